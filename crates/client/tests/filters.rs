@@ -4,7 +4,7 @@ use crate::support;
 use crate::support::{ClientFrame, Rig, after, after_each, at, config, filter_channel};
 use multibeam_client::{Event, FilterError, GapReason, Part, PartitionId, Start, SubscribeError};
 use multibeam_wire::limits::EARLY_CREDIT_BYTES;
-use multibeam_wire::{CloseCode, HEADER_BYTES, Header, Seq, SubscriptionId};
+use multibeam_wire::{CloseCode, Gap, HEADER_BYTES, Header, Payload, Position, Seq, SubscriptionId};
 
 const FILTER: &str = "alarm.>";
 
@@ -178,6 +178,29 @@ fn subscription_to_new_messages_gets_no_old_ones_from_a_partition_that_was_out_o
     };
     assert_eq!((parts[0].from, parts[0].replay_count), (at(20), 0));
     assert_eq!((new.position, rig.session.stats().duplicates_dropped), (at(21), 0));
+}
+
+/// The topics of partition 2 have moved to partition 3, which the node reaches only later.
+#[test]
+fn subscription_to_new_messages_misses_nothing_of_an_added_partition_that_was_out_of_reach() {
+    let mut rig = Rig::connected(config());
+    let id = filter(&mut rig, Start::New);
+    rig.reopen();
+    let bytes = rig.node.subscribed_to(id, &[rig.node.part(1, 10, 10), rig.node.waiting_part(3)]);
+    rig.input(&bytes);
+    let from = Position::default();
+    let all = multibeam_wire::Part { from, ..rig.node.part(3, 0, 1) };
+    let bytes = rig.node.subscribed_to(id, &[rig.node.part(1, 10, 10), all]);
+    rig.input(&bytes);
+    let reason = multibeam_wire::GapReason::Generation;
+    let bytes = rig.node.frame(&Payload::Gap(Gap { channel: filter_channel(3), from, to: at(0), reason }));
+    rig.input(&bytes);
+    deliver(&mut rig, 3, "alarm.moved", 1, 0);
+    assert!(matches!(rig.next(id), Some(Event::Unreachable { .. })));
+    assert!(matches!(rig.next(id), Some(Event::Subscribed { .. })));
+    let reason = GapReason::Reported(reason);
+    assert_eq!(rig.next(id), Some(Event::Gap { partition: PartitionId(3), from, to: at(0), reason }));
+    assert_eq!(rig.message(id).position, at(1));
 }
 
 #[test]

@@ -36,6 +36,9 @@ pub(super) struct Subscription {
     subscribed_queued: bool,
     /// Partitions that the node cannot reach, as the application knows.
     unreachable: BTreeSet<PartitionId>,
+    /// Partitions that have been out of reach since the subscription began. One that is added later is not among them: it
+    /// continues topics that were subscribed in another partition, so none of its messages and gaps is too old.
+    not_begun: BTreeSet<PartitionId>,
     /// Messages up to here are older than a subscription to new ones, which began late. The node sends them all the same.
     too_old: BTreeMap<PartitionId, Position>,
     pub(super) ended: bool,
@@ -60,6 +63,7 @@ impl Subscription {
             channels: BTreeSet::new(),
             subscribed_queued: false,
             unreachable: BTreeSet::new(),
+            not_begun: BTreeSet::new(),
             too_old: BTreeMap::new(),
             ended: false,
             queue: VecDeque::new(),
@@ -82,11 +86,16 @@ impl Subscription {
         let waiting =
             parts.iter().filter(|part| part.waits).map(|part| PartitionId(part.partition)).collect();
         let before = std::mem::replace(&mut self.unreachable, waiting);
+        let still_not_begun = match self.received {
+            None => self.unreachable.clone(),
+            Some(_) => &self.not_begun & &self.unreachable,
+        };
+        let not_begun = std::mem::replace(&mut self.not_begun, still_not_begun);
         // A node sends everything from a partition that the cursor of the filter does not have.
         let is_late = |part: &wire::Part| {
             self.start == Start::New
                 && part.from == Position::default()
-                && before.contains(&PartitionId(part.partition))
+                && not_begun.contains(&PartitionId(part.partition))
         };
         let late = parts.iter().filter(|part| !part.waits && is_late(part));
         self.too_old.extend(late.map(|part| (PartitionId(part.partition), part.head)));
