@@ -25,20 +25,16 @@ impl Oracles {
             if now.contains(&(node, incarnation)) {
                 continue;
             }
-            let since_ms = self.draining.remove(&node).unwrap_or(now_ms);
             let left = before.records().values().filter(|record| uses(record, node)).count();
             if left == 0 {
                 self.count("cluster_drained");
-            } else if schedule.is_undisturbed_since(since_ms) && self.has_spare_nodes(before) {
+            } else if schedule.is_stop_undisturbed(node, incarnation) && self.has_spare_nodes(before) {
                 let detail = format!(
                     "node {:016x} stopped at {now_ms} ms, and {left} partitions had not left it",
                     node.0
                 );
                 self.fail("P10", detail);
             }
-        }
-        for (node, _) in now {
-            self.draining.entry(node).or_insert(now_ms);
         }
     }
 

@@ -57,8 +57,6 @@ pub struct Oracles {
     /// Leader and voters of the consensus.
     consensus: (String, Vec<String>),
     isolated: BTreeSet<usize>,
-    /// Since when members have been draining.
-    pub(super) draining: BTreeMap<NodeId, u64>,
     /// Why the cluster does not count as recovered.
     pub missing: String,
     /// Occurrences of the states in [`RARE`].
@@ -99,7 +97,6 @@ impl Oracles {
             steady_since_ms: None,
             consensus: Default::default(),
             isolated: BTreeSet::new(),
-            draining: BTreeMap::new(),
             missing: String::new(),
             rare,
         }

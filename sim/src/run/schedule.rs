@@ -8,6 +8,8 @@ use crate::plan::{FaultEvent, HOSTILE_HOST, NodeFault, QUIET_MS};
 use crate::world::World;
 use clients::HostFault;
 use multibeam_testkit::Fault;
+use multibeam_testkit::core::NodeId;
+use multibeam_wire::link::Incarnation;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -61,8 +63,10 @@ pub(crate) struct Schedule {
     down: [bool; CLIENTS.len()],
     /// When a fault last began or ended.
     pub(crate) changed_ms: u64,
-    /// When a fault last began or ended, except for the restart of a node.
-    fault_ms: u64,
+    /// How often a fault has begun or ended, except for the restart of a node.
+    changes: u64,
+    /// `changes` when a process was first asked to stop.
+    changes_at_stop: BTreeMap<(NodeId, Incarnation), u64>,
     /// Until when the removal of each node is explained by a fault.
     excused_ms: Vec<u64>,
     /// Since when clients can reach each node; `None` while they can't.
@@ -86,7 +90,8 @@ impl Schedule {
             network: NetworkFaults::default(),
             down: [false; CLIENTS.len()],
             changed_ms: 0,
-            fault_ms: 0,
+            changes: 0,
+            changes_at_stop: BTreeMap::new(),
             excused_ms: vec![QUIET_MS; nodes],
             reachable_ms: vec![Some(0); nodes],
             clients_ms: 0,
@@ -113,7 +118,8 @@ impl Schedule {
                 break;
             }
             self.next += 1;
-            (self.changed_ms, self.fault_ms) = (now_ms, now_ms);
+            self.changed_ms = now_ms;
+            self.changes += 1;
             self.world.log(now_ms, &format!("fault: {fault:?}"));
             let hit = match fault {
                 FaultEvent::Client(fault) => self.begin_client_fault(sim, fault, now_ms),
@@ -223,9 +229,10 @@ impl Schedule {
         Some(self.reachable_ms[node]?.max(self.clients_ms))
     }
 
-    /// Whether no fault has been active since then, although nodes may have been down.
-    pub(crate) fn is_undisturbed_since(&self, since_ms: u64) -> bool {
-        self.fault_ms <= since_ms && self.undo.values().all(|undo| matches!(undo, Undo::Start { .. }))
+    /// Whether no fault has been active since the node was asked to stop, although other nodes may have been down.
+    pub(crate) fn is_stop_undisturbed(&self, node: NodeId, incarnation: Incarnation) -> bool {
+        self.changes_at_stop.get(&(node, incarnation)) == Some(&self.changes)
+            && self.undo.values().all(|undo| matches!(undo, Undo::Start { .. }))
     }
 
     /// Whether no fault is active.
@@ -294,6 +301,10 @@ impl Schedule {
             }
             NodeFault::Stop { node, for_ms } => {
                 self.world.disturb();
+                if let Some(cluster) = &*self.world.nodes[node].cluster.borrow() {
+                    let own = cluster.own();
+                    self.changes_at_stop.entry((own.node, own.incarnation)).or_insert(self.changes);
+                }
                 self.world.nodes[node].stop(for_ms)
             }
             NodeFault::Pause { node, for_ms } => {
@@ -369,7 +380,7 @@ impl Schedule {
     fn end(&mut self, sim: &mut Sim<'_>, undo: Undo, now_ms: u64) {
         self.changed_ms = now_ms;
         if !matches!(undo, Undo::Start { .. }) {
-            self.fault_ms = now_ms;
+            self.changes += 1;
         }
         let world = Rc::clone(&self.world);
         match undo {
