@@ -321,7 +321,6 @@ impl Session {
 
     fn invariants(&self) {
         if cfg!(debug_assertions) {
-            self.state.subscriptions.invariants();
             self.state.publishes.invariants();
             assert!(self.closed || !matches!(self.link, Link::Closed));
             assert!(self.redirect.is_none() || matches!(self.link, Link::Open(_)));

@@ -75,12 +75,12 @@ pub fn check_sleep(
     if handles > sockets.sockets_max() {
         return Err(Violation::ReserveTaken { handles, sockets_max: sockets.sockets_max() });
     }
-    let mut by_token = std::collections::BTreeMap::new();
-    for view in sockets.views() {
-        by_token.insert(view.token, view);
-    }
+    let mut views = Vec::with_capacity(handles);
+    views.extend(sockets.views());
+    views.sort_unstable_by_key(|view| view.token);
     for asleep in sleeper.asleep() {
-        let Some(view) = by_token.get(&asleep.token) else {
+        let Ok(view) = views.binary_search_by_key(&asleep.token, |view| view.token).map(|at| &views[at])
+        else {
             return Err(Violation::Leak { connections, handles, dropped });
         };
         if asleep.has_unread || (asleep.awaits_read_edge && view.readable && !view.read_edge) {

@@ -27,6 +27,9 @@ const STEADY_MS: u64 = 1_000;
 /// From the last fault to recovery: silent voters are replaced one by one.
 const RECOVERED_WITHIN_MS: u64 = 40_000;
 
+/// Interval of looks at leader and voters of the consensus, for the log. Each takes a full status of the nodes.
+const CONSENSUS_EACH_MS: u64 = 200;
+
 /// Last observed state of one node.
 #[derive(Clone, Default)]
 struct NodeState {
@@ -56,6 +59,7 @@ pub struct Oracles {
     steady_since_ms: Option<u64>,
     /// Leader and voters of the consensus.
     consensus: (String, Vec<String>),
+    consensus_due_ms: u64,
     isolated: BTreeSet<usize>,
     /// Why the cluster does not count as recovered.
     pub missing: String,
@@ -96,6 +100,7 @@ impl Oracles {
             handed_over: BTreeSet::new(),
             steady_since_ms: None,
             consensus: Default::default(),
+            consensus_due_ms: 0,
             isolated: BTreeSet::new(),
             missing: String::new(),
             rare,
@@ -369,7 +374,7 @@ impl Oracles {
         let name = self.world.name(cut_off);
         if lasted >= ISOLATED_WITHIN_MS
             && let Some(cluster) = &*self.world.nodes[cut_off].cluster.borrow()
-            && !cluster.status().isolated
+            && !cluster.is_isolated()
         {
             self.world.fail("P8", format!("{name} has been cut off for {lasted} ms and is not isolated"));
         }
@@ -510,7 +515,10 @@ impl Oracles {
 
     /// Checks what needs a full status of each node.
     pub(crate) fn observe_status(&mut self, now_ms: u64) {
-        self.log_consensus(now_ms);
+        if now_ms >= self.consensus_due_ms {
+            self.consensus_due_ms = now_ms + CONSENSUS_EACH_MS;
+            self.log_consensus(now_ms);
+        }
         self.count_isolated();
     }
 

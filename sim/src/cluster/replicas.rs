@@ -71,7 +71,8 @@ impl Replicas {
 
     fn observe_one(&mut self, shard: &Shard, id: PartitionId, replica: &Replication) -> Result<(), String> {
         let key = (id, replica.own());
-        let known = self.states.get(&key).cloned().unwrap_or_default();
+        let unknown = State::default();
+        let known = self.states.get(&key).unwrap_or(&unknown);
         let is_same = known.generation == replica.generation();
         let state = State {
             generation: replica.generation(),
@@ -81,7 +82,7 @@ impl Replicas {
             leader_epoch: replica.leader_epoch(),
             is_ready: replica.is_ready(),
         };
-        if state == known && state.compared == replica.polled() {
+        if state == *known && state.compared == replica.polled() {
             return Ok(());
         }
         let history = self.histories.entry((id, state.generation)).or_default();

@@ -15,6 +15,9 @@ const RARE_SEEDS_MIN: u64 = 100;
 /// Part of the deliveries by nodes without a replica, in percent. With fewer, a sweep tests proxies too little.
 const PROXIED_MIN: u64 = 30;
 
+/// Without a terminal, a line of progress is printed after so many seeds: about one a minute.
+const PROGRESS_SEEDS: u64 = 100;
+
 /// Runs seeds, `jobs` at a time, and passes each outcome to `each` until it returns `false`.
 pub fn sweep_with(
     seeds: impl Iterator<Item = u64> + Send + 'static,
@@ -72,6 +75,9 @@ pub(super) fn sweep(
     sweep_with(seeds, jobs, Options { mutation, ..Options::default() }, |outcome| {
         summary.add(&outcome);
         bar.inc(1);
+        if bar.is_hidden() && summary.seeds.is_multiple_of(PROGRESS_SEEDS) {
+            eprintln!("{} of {count} seeds run, {} clean", summary.seeds, summary.clean);
+        }
         if !outcome.failures.is_empty() {
             let replay = replay(outcome.seed, mutation);
             let line = format!(

@@ -231,7 +231,9 @@ impl Subscription {
     /// Returns the next event for the application, with an id if it needs a manual ack.
     pub(super) fn next(&mut self) -> Option<(Event, Option<AckId>)> {
         let queued = self.queue.pop_front()?;
-        Some(self.unacked.push(queued))
+        let next = self.unacked.push(queued);
+        self.invariants();
+        Some(next)
     }
 
     /// Frames that are queued or with the application.
@@ -255,6 +257,7 @@ impl Subscription {
         if !self.is_muted {
             self.push(event, frame, cursor_update);
         }
+        self.invariants();
         !self.is_muted
     }
 

@@ -71,6 +71,7 @@ impl Subscriptions {
         let id = SubscriptionId(self.last_id);
         self.subscriptions.insert(id, Subscription::new(selector, start));
         self.to_subscribe.insert(id);
+        self.invariants();
         Ok(id)
     }
 
@@ -84,6 +85,7 @@ impl Subscriptions {
         let system = system.ok_or(SubscribeError::SystemSubscribed)?;
         system.is_muted = false;
         system.unacked.reset(system.received().cloned().as_ref());
+        self.invariants();
         Ok(id)
     }
 
@@ -99,7 +101,7 @@ impl Subscriptions {
             system.clear(&mut self.acked_frames);
             system.is_muted = true;
             system.unacked.set_manual_acks(false);
-            return;
+            return self.invariants();
         }
         let Some(mut subscription) = self.subscriptions.remove(&id) else { return };
         self.to_subscribe.remove(&id);
@@ -110,6 +112,7 @@ impl Subscriptions {
             self.to_unsubscribe.insert(id);
         }
         subscription.clear(&mut self.acked_frames);
+        self.invariants();
     }
 
     /// Resets the state of the previous connection; all subscriptions have to be requested again.
@@ -126,6 +129,7 @@ impl Subscriptions {
                 self.to_subscribe.insert(id);
             }
         }
+        self.invariants();
     }
 
     /// Unacknowledged bytes received on any connection.
@@ -206,6 +210,7 @@ impl Subscriptions {
         if subscription.handle_subscribed(&subscribed.parts, is_complete) {
             notices.push_back(Notice::Readable(id));
         }
+        self.invariants();
         Ok(())
     }
 
@@ -337,7 +342,8 @@ impl Subscriptions {
         Some((id, partition, subscription))
     }
 
-    pub(super) fn invariants(&self) {
+    /// For calls that add or remove subscriptions or channels. A subscription checks itself when its cursors move.
+    fn invariants(&self) {
         debug_assert!(self.to_subscribe.iter().all(|id| self.subscriptions.contains_key(id)));
         debug_assert!(self.to_unsubscribe.iter().all(|id| !self.subscriptions.contains_key(id)));
         debug_assert!(self.channels.iter().all(|(channel, (id, _))| {
