@@ -1,5 +1,6 @@
 //! The interface of the crate: the consensus of one node.
 
+mod election_timer;
 mod health;
 
 use crate::error::{ConsensusError, ProposeError, RpcError};
@@ -10,6 +11,7 @@ use crate::settings::Settings;
 use crate::status::{Role, Status};
 use crate::store::{Log, Store};
 use crate::types::{Applied, Proposal, Raft, Types};
+use election_timer::ElectionTimer;
 use multibeam_proto::cluster::PROMOTE_LAG_MAX;
 use multibeam_proto::cluster::metadata::{BATCH_BYTES_MAX, Batch, ClusterMetadata, Outcome};
 use multibeam_wire::limits::VOTERS_MAX;
@@ -69,6 +71,7 @@ struct Inner {
     /// Notices reports of openraft, and counts them.
     reports: std::sync::Mutex<(watch::Receiver<RaftMetrics<u64, EmptyNode>>, u64)>,
     proposals: Semaphore,
+    election_timer: ElectionTimer,
     stopping: OnceLock<()>,
 }
 
@@ -101,7 +104,9 @@ impl Consensus {
             let servers = Mutex::new(Some(raft.server_metrics()));
             let (proposals, stopping) = (Semaphore::new(PROPOSALS_MAX), OnceLock::new());
             let reports = std::sync::Mutex::new((raft.metrics(), 0));
-            let inner = Inner { raft, id, store, published, servers, reports, proposals, stopping };
+            let election_timer = ElectionTimer::start(raft.clone(), &settings);
+            let inner =
+                Inner { raft, id, store, published, servers, reports, proposals, election_timer, stopping };
             Ok(Self { inner: Arc::new(inner) })
         })
     }
@@ -119,6 +124,7 @@ impl Consensus {
             let raft = &self.inner.raft;
             match request {
                 Request::Append(request) => {
+                    self.inner.election_timer.handle_leader_heard();
                     let response = raft.append_entries(request).await.map_err(|_| RpcError::Stopped)?;
                     Ok(encode_response(&response))
                 }
@@ -127,6 +133,7 @@ impl Consensus {
                     Ok(encode_response(&response))
                 }
                 Request::Snapshot(vote, stored) => {
+                    self.inner.election_timer.handle_leader_heard();
                     let response = raft.install_full_snapshot(vote, stored.snapshot()).await;
                     Ok(encode_response(&response.map_err(|_| RpcError::Stopped)?))
                 }
@@ -332,6 +339,7 @@ impl Consensus {
     /// depose the leader when it returns; allow it otherwise, or no leader is ever elected.
     pub fn allow_election(&self, allowed: bool) {
         self.inner.raft.runtime_config().elect(allowed);
+        self.inner.election_timer.allow(allowed);
     }
 
     /// Stops within 2 s. Nothing is lost if the process ends without it.

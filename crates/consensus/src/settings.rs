@@ -75,6 +75,13 @@ impl Settings {
         (self.election_max + self.election_min).saturating_sub(self.heartbeat * 3 / 2)
     }
 
+    /// Longest time from the loss of a leader to the next election: openraft checks its timeout every one and a half
+    /// heartbeat intervals.
+    #[must_use]
+    pub fn votes_asked_max(&self) -> Duration {
+        (self.election_max + self.heartbeat) * 2
+    }
+
     /// # Errors
     /// The first combination that does not fit.
     pub fn check(&self) -> Result<(), SettingsError> {

@@ -115,6 +115,32 @@ fn stopped_leader_is_replaced_and_returns_as_follower() {
 }
 
 #[test]
+fn election_is_not_delayed_by_an_earlier_one_that_was_lost_with_a_shorter_log() {
+    run(async || {
+        let mut cluster = Cluster::of(9, 3).await;
+        let leader = cluster.leader().await;
+        let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+        let (lagging, other) = (followers[0], followers[1]);
+        cluster.node(other).allow_election(false);
+        // It misses an entry, and the other follower refuses its vote.
+        cluster.network.cut(lagging, leader);
+        cluster.propose(batch(1)).await;
+        sleep(cluster.settings.votes_asked_max()).await;
+        assert_eq!(cluster.node(lagging).status().role, Role::Candidate);
+        cluster.node(lagging).allow_election(false);
+        cluster.network.heal();
+        cluster.converge(1).await;
+        cluster.node(lagging).allow_election(true);
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(cluster.leader().await, leader);
+
+        cluster.stop(leader).await;
+        sleep(cluster.settings.votes_asked_max() + cluster.settings.heartbeat).await;
+        assert_eq!(cluster.node(lagging).status().role, Role::Leader);
+    });
+}
+
+#[test]
 fn nothing_is_committed_without_a_majority() {
     run(async || {
         let cluster = Cluster::of(6, 3).await;
