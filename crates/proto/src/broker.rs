@@ -6,6 +6,7 @@ mod config;
 mod dedup;
 mod entry_pool;
 mod footprint;
+mod lagging;
 mod partition;
 mod partitions;
 mod peer_message;

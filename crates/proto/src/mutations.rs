@@ -90,6 +90,8 @@ mutations! {
     FloodEvictsOthers "flood-evicts-others",
     /// The search for the history of a new filter looks at all topics at once.
     SearchNotSliced "search-not-sliced",
+    /// Topic logs get places in a full ring in the order of arrival, however many of them one client has.
+    RingNotShared "ring-not-shared",
     /// Input is handled in one turn, whatever work it causes.
     WorkUnlimited "work-unlimited",
     /// A filter does not get every eighth message.

@@ -174,7 +174,8 @@ fn eviction_makes_gap_certain_for_followers() {
     let mut state_after = |node: &mut Node, publisher: &mut Peer, first, count| {
         fill(node, publisher, &topics[0], first, count);
         let name = TopicLogName { text: topics[0].as_str().into(), partition, filter: false };
-        follower.push(0, Command::Follow { topic_log: TopicLogId { slot: 0, generation: 0 }, name });
+        follower
+            .push(0, Command::Follow { topic_log: TopicLogId { slot: 0, generation: 0 }, name, client: 0 });
         follower.flush();
         follower.arm();
         node.run();

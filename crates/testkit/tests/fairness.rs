@@ -2,8 +2,9 @@
 
 use crate::support::{Node, publish, subscribe};
 use multibeam_node::event_loop::LoopLimits;
+use multibeam_node::kernel::Mailbox;
 use multibeam_proto::mutations::{Mutation, activate};
-use multibeam_proto::{ClassSet, ShardConfig, Stat, built_in};
+use multibeam_proto::{ClassSet, Command, ShardConfig, Stat, built_in};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{CloseCode, Payload, Seq, Start};
 use std::sync::Arc;
@@ -274,4 +275,25 @@ fn clients_do_not_publish_to_the_system_class() {
     let received = client.receive(&mut node);
     assert!(received[0].contains("code: 17, outcome: Definite"), "{received:?}");
     assert_eq!(node.stat(Stat::Stored), 0);
+}
+
+/// The home shard needs it to let clients take turns in a full ring.
+#[test]
+fn request_to_follow_names_the_client() {
+    let mut node = Node::with_idle_shards(1, ShardConfig::default(), LoopLimits::default(), Caps::default());
+    let topics = (0..).map(|number| format!("a.{number}"));
+    let topics = topics.filter(|topic| ClassSet::default().partition_of(topic).home(2).0 == 1);
+    let mut clients = [node.client(), node.client()];
+    for (subscription, topic) in (1..=3).zip(topics) {
+        clients[usize::from(subscription == 3)].send(&mut node, &subscribe(subscription, &topic, Start::New));
+    }
+    let (mut home, mut named) = (node.mailbox_of(1), Vec::new());
+    while let Some((_, command)) = home.pop() {
+        if let Command::Follow { name, client, .. } = command
+            && !name.filter
+        {
+            named.push(client);
+        }
+    }
+    assert!(named[0] == named[1] && named[1] != named[2], "{named:?}");
 }

@@ -13,7 +13,7 @@ fn answer(node: &mut Node, home: usize, newest: u64) -> Option<TopicLogName> {
     let followed = loop {
         let (from, command) = home.pop()?;
         home.drained();
-        let Command::Follow { topic_log, name } = command else { continue };
+        let Command::Follow { topic_log, name, .. } = command else { continue };
         let state = TopicLogState {
             generation: Generation(1),
             head: Offset(newest),

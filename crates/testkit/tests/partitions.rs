@@ -162,7 +162,7 @@ impl Nodes {
     fn history(&mut self, at: usize) -> Vec<String> {
         let name =
             TopicLogName { text: self.topic.as_str().into(), partition: self.partition, filter: false };
-        self.command(at, CLIENTS, Command::Follow { topic_log: TopicLogId::default(), name });
+        self.command(at, CLIENTS, Command::Follow { topic_log: TopicLogId::default(), name, client: 0 });
         std::mem::take(&mut self.homes[at].delivered)
     }
 }

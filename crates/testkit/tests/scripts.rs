@@ -85,6 +85,8 @@ const SIMULATOR_ONLY: &[Mutation] = &[
     Mutation::FloodEvictsOthers,
     Mutation::SearchNotSliced,
     Mutation::WorkUnlimited,
+    // Needs thousands of filters; see `replicate.rs` in `proto`.
+    Mutation::RingNotShared,
     // See `connection_limits.rs`.
     Mutation::HalfFrameShareIgnored,
     Mutation::LaterClassIgnored,

@@ -201,7 +201,7 @@ impl Peer {
                 self.awaited -= 1;
                 Some(Command::Published(request))
             }
-            Some(Command::Follow { topic_log, name }) => {
+            Some(Command::Follow { topic_log, name, .. }) => {
                 self.awaited -= 1;
                 let key = (name.partition, name.text.to_string());
                 let known = self.followers.get(&key).map(|(topic_log, _)| *topic_log);
@@ -439,6 +439,6 @@ impl Peer {
             TopicLogId { slot: self.topics, generation: 1 }
         });
         self.following.entry(key).or_insert((topic_log, false, 0));
-        Some(Command::Follow { topic_log, name })
+        Some(Command::Follow { topic_log, name, client: topic_log.slot })
     }
 }

@@ -26,6 +26,10 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
     (Mutation::FloodEvictsOthers, FAIRNESS),
     (Mutation::SearchNotSliced, FAIRNESS),
     (
+        Mutation::RingNotShared,
+        "only costs time; detected by the tests of crates/proto/src/broker/shard/replicate.rs",
+    ),
+    (
         Mutation::HalfFrameShareIgnored,
         "needs many half-sent frames; detected by crates/testkit/tests/connection_limits.rs",
     ),

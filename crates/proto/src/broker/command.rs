@@ -42,6 +42,8 @@ pub enum Command {
         /// Topic log of the follower.
         topic_log: TopicLogId,
         name: TopicLogName,
+        /// Slot of the first subscriber's session. Clients take turns when the ring is full.
+        client: u32,
     },
     /// Home shard → shard: answer to [`Command::Follow`].
     Followed {

@@ -28,6 +28,7 @@ use crate::broker::command::{Command, MessagePool, PeerMessages, PublishRequest,
 use crate::broker::config::ShardConfig;
 use crate::broker::dedup::Producers;
 use crate::broker::entry_pool::EntryPool;
+use crate::broker::lagging::LaggingQueue;
 use crate::broker::replication::{Proposal, Replication};
 use crate::broker::ring_quota::RingQuotas;
 use crate::broker::routes::Routes;
@@ -127,7 +128,7 @@ pub struct Shard {
     ahead: Vec<(ConnectionId, SubscriptionId)>,
     is_committing: bool,
     /// Per thread: topic logs with messages that its follower has not got.
-    lagging: Vec<VecDeque<TopicLogId>>,
+    lagging: Vec<LaggingQueue>,
     /// Completed requests for reuse.
     #[allow(clippy::vec_box, reason = "commands contain boxes, which are reused")]
     spare_requests: Vec<Box<PublishRequest>>,
@@ -225,7 +226,7 @@ impl Shard {
             waiting: BTreeSet::new(),
             ahead: Vec::new(),
             is_committing: false,
-            lagging: vec![VecDeque::new(); threads],
+            lagging: (0..threads).map(|_| LaggingQueue::default()).collect(),
             spare_requests: Vec::new(),
             message_pool: MessagePool::default(),
             filter_frames: FilterFrames::default(),

@@ -41,6 +41,8 @@ pub(crate) struct Member {
 pub(crate) struct Follower {
     pub(crate) shard: ShardId,
     pub(crate) topic_log: TopicLogId,
+    /// The client of that shard in whose turns it gets places in the ring.
+    pub(crate) client: u32,
     /// Everything up to here was sent, or is known to be lost.
     pub(crate) sent: Position,
     /// Index of the next message to send.

@@ -1,6 +1,6 @@
 //! Queue in which clients have their turns one after the other, however much each of them has in it.
 //!
-//! For searches: each new filter takes one.
+//! For searches, of which each new filter takes one, and for places in a ring.
 
 use std::collections::BTreeMap;
 

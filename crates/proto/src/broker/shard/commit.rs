@@ -592,7 +592,7 @@ mod tests {
         for (slot, text) in (0..).zip([&*topic, "a.*"]) {
             let name = TopicLogName { text: text.into(), partition, filter: slot == 1 };
             let topic_log = TopicLogId { slot, generation: 1 };
-            shard.command(reader, Command::Follow { topic_log, name }, now);
+            shard.command(reader, Command::Follow { topic_log, name, client: 0 }, now);
         }
         let mut turn = |number: Option<u64>, ring_places| {
             shard.turn_started();

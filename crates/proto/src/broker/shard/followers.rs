@@ -156,7 +156,7 @@ impl Shard {
         for FollowChange { topic_log, text, filter, after } in changes {
             let name = TopicLogName { text: text.into(), partition, filter };
             match after {
-                Some(after) => self.to_follow.push(Follow { from, topic_log, name, after }),
+                Some(after) => self.to_follow.push(Follow { from, topic_log, name, client: 0, after }),
                 None => self.unfollow(from, topic_log, &name),
             }
         }

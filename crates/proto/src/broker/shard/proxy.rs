@@ -491,7 +491,7 @@ mod tests {
                 filter: text.contains(['*', '>']),
             };
             let topic_log = TopicLogId { slot, generation: 1 };
-            self.command(node, READER, Command::Follow { topic_log, name });
+            self.command(node, READER, Command::Follow { topic_log, name, client: 0 });
             self.run();
         }
 

@@ -37,8 +37,8 @@ impl Shard {
                 self.late_awaited -= 1;
                 self.request_ended(request);
             }
-            Command::Follow { topic_log, name } => {
-                self.to_follow.push(Follow { from, topic_log, name, after: Position::default() });
+            Command::Follow { topic_log, name, client } => {
+                self.to_follow.push(Follow { from, topic_log, name, client, after: Position::default() });
             }
             Command::Followed { topic_log, result, .. } => self.followed(topic_log, result),
             Command::Append { topic_log, prev, message } => {
@@ -220,16 +220,16 @@ impl Shard {
 
     /// Adds a follower to the queue of lagging ones.
     fn fall_behind(&mut self, slot: u32, to: ShardId) {
-        let id = self.topics.id(slot);
         let Some(topic_log) = self.topics.at_mut(slot) else { return };
         if let Some(follower) = topic_log.followers_mut().iter_mut().find(|follower| follower.shard == to)
             && !follower.queued
         {
             follower.queued = true;
+            let follower = *follower;
             if self.is_peer(to) {
                 self.queue_for_peer(slot, to);
             } else {
-                self.lagging[usize::from(to.0)].push_back(id);
+                self.lagging[usize::from(to.0)].push(&self.topics, slot, &follower);
             }
         }
     }
@@ -240,29 +240,25 @@ impl Shard {
             // Its messages are sent at the end of the turn.
             return;
         }
-        while let Some(id) = self.lagging[usize::from(to.0)].pop_front() {
-            let Some(slot) = self.topics.slot(id) else { continue };
-            let Some(topic_log) = self.topics.at_mut(slot) else { continue };
-            let Some(at) = topic_log.followers().iter().position(|follower| follower.shard == to) else {
-                continue;
-            };
-            let follower = topic_log.followers()[at];
+        while let Some(lagging) = self.lagging[usize::from(to.0)].pop() {
+            let Some((slot, at)) = lagging.find(&self.topics) else { continue };
             let next = self.topics.next_sent(slot, at);
             let Some(topic_log) = self.topics.at_mut(slot) else { continue };
+            let follower = topic_log.followers()[at];
             let Some(next) = next else {
                 topic_log.caught_up(at);
                 continue;
             };
             if !self.quotas.take(to) {
                 self.stats.add(Stat::RingFull, u64::from(matches!(next, NextSent::Message(_))));
-                self.lagging[usize::from(to.0)].push_front(id);
+                self.lagging[usize::from(to.0)].put_back(lagging);
                 break;
             }
             let has_more = topic_log.sent(at, next);
             let index = match next {
                 NextSent::Lost(lost) => {
                     if has_more {
-                        self.lagging[usize::from(to.0)].push_front(id);
+                        self.lagging[usize::from(to.0)].put_back(lagging);
                     }
                     self.outbox.push_back((to, Command::Lost { topic_log: follower.topic_log, to: lost }));
                     continue;
@@ -270,7 +266,7 @@ impl Shard {
                 NextSent::Message(index) => index,
             };
             if has_more {
-                self.lagging[usize::from(to.0)].push_back(id);
+                self.lagging[usize::from(to.0)].push(&self.topics, slot, &follower);
             }
             let Some(topic_log) = self.topics.at(slot) else { continue };
             let Some((entry, delivery)) = self.topics.message(topic_log, index) else { continue };
@@ -366,7 +362,7 @@ impl Shard {
     }
 
     fn add_follower(&mut self, slot: u32, follow: &Follow) -> TopicLogState {
-        let Follow { from, topic_log: theirs, after, .. } = *follow;
+        let Follow { from, topic_log: theirs, client, after, .. } = *follow;
         let (is_new, is_peer) = (after.generation == Generation(0), self.is_peer(from));
         if !is_new {
             // It repeats its request, on another link or for a newer state.
@@ -389,7 +385,8 @@ impl Shard {
                 // Its state says what was evicted before.
                 let sent = if is_new { topic_log.lost().max(topic_log.first_prev()) } else { after };
                 let next_index = topic_log.index_after(after);
-                let follower = Follower { shard: from, topic_log: theirs, sent, next_index, queued: false };
+                let follower =
+                    Follower { shard: from, topic_log: theirs, client, sent, next_index, queued: false };
                 topic_log.followers_mut().push(follower);
                 if topic_log.next_sent(&follower).is_some() {
                     self.fall_behind(slot, from);
@@ -399,16 +396,13 @@ impl Shard {
         state
     }
 
-    /// Removes a follower. Returns whether it was one.
-    fn remove_follower(&mut self, slot: u32, from: ShardId, theirs: TopicLogId) -> bool {
-        let id = self.topics.id(slot);
-        let Some(topic_log) = self.topics.at_mut(slot) else { return false };
+    /// Removes a follower. The queue of lagging ones skips it.
+    fn remove_follower(&mut self, slot: u32, from: ShardId, theirs: TopicLogId) {
+        let Some(topic_log) = self.topics.at_mut(slot) else { return };
         let is_meant = |follower: &Follower| follower.shard == from && follower.topic_log == theirs;
-        let Some(at) = topic_log.followers().iter().position(is_meant) else { return false };
-        if topic_log.followers_mut().swap_remove(at).queued && !self.is_peer(from) {
-            self.lagging[usize::from(from.0)].retain(|lagging| *lagging != id);
+        if let Some(at) = topic_log.followers().iter().position(is_meant) {
+            topic_log.followers_mut().swap_remove(at);
         }
-        true
     }
 
     pub(super) fn unfollow(&mut self, from: ShardId, theirs: TopicLogId, name: &TopicLogName) {
@@ -440,8 +434,67 @@ impl Shard {
 mod tests {
     use super::*;
     use crate::broker::config::ShardConfig;
+    use crate::broker::lagging::HEAD_MAX;
+    use crate::broker::replication::Entry;
     use crate::broker::shard::ShardSetup;
     use crate::ids::Replica;
+
+    /// How many messages pass the ring before that of a neighbour, after two publishes that match 2,000 filters of one client.
+    fn sent_before_neighbour() -> usize {
+        let routes = Arc::new(Routes::alone(Replica::default(), Generation(1)));
+        let setup = ShardSetup { id: ShardId(0), shards: 2, routes, seed: 1 };
+        let (mut shard, now, reader) =
+            (Shard::new(ShardConfig::default(), setup), Time(1_000_000), ShardId(1));
+        let classes = Arc::clone(&shard.config.classes);
+        let mut topics = (0..).map(|n| format!("t{n}{}", ".a".repeat(11)));
+        let flooded = topics.find(|topic| classes.partition_of(topic).home(2) == ShardId(0)).unwrap();
+        let partition = classes.partition_of(&flooded);
+        let quiet = topics.find(|topic| classes.partition_of(topic) == partition).unwrap();
+        let overlapping = |slot: u32| {
+            let levels = flooded.split('.').enumerate();
+            let levels = levels.map(|(at, level)| if (slot << 1) >> at & 1 == 1 { "*" } else { level });
+            levels.collect::<Vec<_>>().join(".")
+        };
+        for slot in 0..=2000 {
+            let (text, client) = if slot == 0 { (quiet.clone(), 0) } else { (overlapping(slot), 1) };
+            let name = TopicLogName { text: text.into(), partition, filter: slot > 0 };
+            shard.command(
+                reader,
+                Command::Follow { topic_log: TopicLogId { slot, generation: 1 }, name, client },
+                now,
+            );
+            shard.turn_started();
+            shard.commit_publishes(true, now);
+        }
+        for (number, topic) in (1..).zip([&flooded, &flooded, &quiet]) {
+            let entry = Arc::new(Entry { number, topic: topic.into(), ..Entry::default() });
+            shard.topics.partition_mut(partition, now).replication.append(entry, now).unwrap();
+            shard.queue_commit(partition);
+            shard.turn_started();
+            shard.commit_publishes(true, now);
+        }
+        let mut sent = Vec::new();
+        for _ in 0..50 {
+            shard.turn_started();
+            shard.set_quota(reader, 100);
+            while let Some((_, command)) = shard.poll_command() {
+                if let Command::Append { topic_log, .. } = command {
+                    sent.push(topic_log.slot);
+                }
+            }
+        }
+        assert_eq!(sent.len(), 4001);
+        sent.iter().position(|slot| *slot == 0).unwrap()
+    }
+
+    #[test]
+    fn clients_take_turns_in_a_full_ring() {
+        assert_eq!(sent_before_neighbour(), HEAD_MAX + 1);
+        mutations::activate(Some(Mutation::RingNotShared));
+        let before = sent_before_neighbour();
+        mutations::activate(None);
+        assert_eq!(before, 2000);
+    }
 
     /// All in one turn, as when a client subscribes twice with a cursor that is ahead, leaves, and comes back.
     #[test]
@@ -456,7 +509,7 @@ mod tests {
         let partition = classes.partition_of(&text);
         let name = TopicLogName { text: text.into(), partition, filter: false };
         let id = |slot| TopicLogId { slot, generation: 1 };
-        let follow = |slot| Command::Follow { topic_log: id(slot), name: name.clone() };
+        let follow = |slot| Command::Follow { topic_log: id(slot), name: name.clone(), client: 0 };
         let unfollow = Command::Unfollow { topic_log: id(0), name: name.clone() };
         for command in [follow(0), follow(0), unfollow, follow(1)] {
             shard.command(reader, command, now);

@@ -34,6 +34,8 @@ pub(super) struct Follow {
     /// Topic log of the follower.
     pub(super) topic_log: TopicLogId,
     pub(super) name: TopicLogName,
+    /// As in [`Command::Follow`]. Not used for other nodes.
+    pub(super) client: u32,
     /// It has everything up to here.
     pub(super) after: Position,
 }
@@ -49,6 +51,11 @@ struct SubscriptionPart {
 /// exist.
 fn is_undecided(topic_log: &TopicLog, sub: &Sub) -> bool {
     sub.start() == Some(StartKind::After) && sub.cursor > topic_log.head() && sub.index > 0
+}
+
+/// The client whose turns a topic log uses.
+fn first_client(topic_log: &TopicLog) -> u32 {
+    topic_log.members.first().map_or(0, |member| member.slot)
 }
 
 impl Shard {
@@ -237,7 +244,7 @@ impl Shard {
         let id = self.topics.id(slot);
         let Some(topic_log) = self.topics.at_mut(slot) else { return };
         topic_log.pending_replies += 1;
-        let (home, client) = (topic_log.home, topic_log.members.first().map_or(0, |member| member.slot));
+        let (home, client) = (topic_log.home, first_client(topic_log));
         let at = usize::from(home.0);
         if name.filter {
             self.search_requests[at].push(client, (id, name));
@@ -320,7 +327,8 @@ impl Shard {
             FollowRequest::Follow(topic_log, _) if self.topics.slot(*topic_log).is_none() => return None,
             FollowRequest::Follow(topic_log, name) if self.quotas.take_request(to) => {
                 self.searches[usize::from(to.0)] += usize::from(name.filter);
-                Command::Follow { topic_log: *topic_log, name: name.clone() }
+                let client = self.topics.at(topic_log.slot).map_or(0, first_client);
+                Command::Follow { topic_log: *topic_log, name: name.clone(), client }
             }
             FollowRequest::Unfollow(topic_log, name) if self.quotas.take_first(to) => {
                 Command::Unfollow { topic_log: *topic_log, name: name.clone() }
