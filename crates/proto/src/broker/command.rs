@@ -13,6 +13,7 @@
 use crate::broker::replication::Proposal;
 use crate::broker::routes::Routes;
 use crate::broker::topic_log::frames::Entry;
+use crate::broker::work;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, Replica, TopicLogId};
 use crate::time::Time;
@@ -287,7 +288,7 @@ pub(crate) struct MessagePool {
 const POOLED_MESSAGES_MAX: usize = 1024;
 
 impl MessagePool {
-    /// Returns a message with this content: the last one if it is the same, else one that is not in use.
+    /// Returns a message with this content: a recent one if it is the same, else one that is not in use.
     /// `with_topic` is set for filters.
     pub(crate) fn lend(
         &mut self,
@@ -296,12 +297,13 @@ impl MessagePool {
         entry: Entry,
         delivery: &Delivery<'_>,
     ) -> Arc<Message> {
-        let is_same = |last: &&Arc<Message>| {
-            (last.partition, last.position) == (partition, delivery.position)
-                && last.topic.is_empty() != with_topic
+        let is_same = |lent: &&Arc<Message>| {
+            (lent.partition, lent.position) == (partition, delivery.position)
+                && lent.topic.is_empty() != with_topic
         };
-        if let Some(last) = self.lent.back().filter(is_same) {
-            return Arc::clone(last);
+        // Filters that lag behind are at different messages.
+        if let Some(lent) = self.lent.iter().rev().take(work::look_back(delivery.body.len())).find(is_same) {
+            return Arc::clone(lent);
         }
         let fill = |message: &mut Message| {
             (message.partition, message.position) = (partition, delivery.position);

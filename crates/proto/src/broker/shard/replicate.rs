@@ -522,6 +522,33 @@ mod tests {
         assert_eq!(answers.filter(|(_, command)| command.is_reply()).count(), 3);
     }
 
+    /// Of 200 filters, every other one is a message ahead.
+    #[test]
+    fn filters_at_different_messages_share_their_copies() {
+        let routes = Arc::new(Routes::alone(Replica::default(), Generation(1)));
+        let setup = ShardSetup { id: ShardId(1), shards: 2, routes, seed: 1 };
+        let (mut shard, now) = (Shard::new(ShardConfig::default(), setup), Time(1_000_000));
+        let (partition, mut lent) = (PartitionId::default(), Vec::new());
+        for number in 0..200 {
+            let name = TopicLogName { text: format!("*.{number}").into(), partition, filter: true };
+            let slot = shard.topics.open_follower(&name, ShardId(0), false, 1000).unwrap();
+            let id = shard.topics.id(slot);
+            shard.topics.at_mut(slot).unwrap().pending_replies = 1;
+            shard.followed(id, Ok(TopicLogState { generation: Generation(1), ..TopicLogState::default() }));
+            let (position, body) = (Position::new(1, 1 + number % 2), &[number as u8 % 2; 8000]);
+            shard.appended(
+                id,
+                Arrival { position, prev: Offset(0), ingress: now, ttl_ms: 0, topic: Some("a.1"), body },
+            );
+            let (entry, delivery) = shard.topics.message(shard.topics.at(slot).unwrap(), 0).unwrap();
+            lent.push(shard.message_pool.lend(partition, true, entry, &delivery));
+            assert_eq!(lent.last().unwrap().body, body);
+        }
+        let copies: BTreeSet<_> = lent.iter().map(Arc::as_ptr).collect();
+        // With five, both are in the newest quarter of the log.
+        assert_eq!((shard.topics.messages(), copies.len()), (5, 2));
+    }
+
     /// Its home shard has evicted the last message, which it never sent.
     #[test]
     fn filter_keeps_earlier_messages_when_the_last_one_is_lost() {

@@ -3,6 +3,7 @@
 use super::memory::PoolId;
 use super::{Evictions, Topics};
 use crate::broker::topic_log::{Arrival, Match, TopicLog};
+use crate::broker::work;
 use crate::class::{ClassId, RETAIN_BYTES_MAX, Retention};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -66,7 +67,7 @@ impl Topics {
     }
 
     /// Appends a message that another shard relays for a filter of this one. If several filters match it, it
-    /// comes once for each, and is stored once.
+    /// comes once for each, and they share a recent copy.
     pub(crate) fn append_relayed(&mut self, slot: u32, arrival: &Arrival<'_>) {
         let Some(partition) = self.at(slot).map(|topic_log| topic_log.partition) else { return };
         let Some(relay) = self.relays.get(&partition).copied() else { return };
@@ -76,9 +77,12 @@ impl Topics {
             self.restart(relay.slot, generation);
         }
         let Some(relayed) = self.at(relay.slot) else { return };
-        let last = relayed.next_index().checked_sub(1);
-        let is_known = last.and_then(|last| relayed.offset(last)) == Some(arrival.position.offset);
-        if !is_known {
+        // Filters that lag behind are at different messages. An old copy could be evicted before it is read.
+        let look_back = work::look_back(arrival.body.len()).min(relayed.len().div_ceil(4));
+        let mut recent = (0..relayed.next_index()).rev().take(look_back);
+        let known = recent.find(|index| relayed.offset(*index) == Some(arrival.position.offset));
+        let index = known.unwrap_or(relayed.next_index());
+        if known.is_none() {
             self.make_room(relay.slot, arrival);
             self.change(relay.slot, 1, |relayed, retain| {
                 // Each filter may refer to as many messages as a topic retains, up to the most that a topic can have.
@@ -89,7 +93,6 @@ impl Topics {
                 add(relayed, &retain, |relayed| relayed.store(arrival))
             });
         }
-        let index = self.at(relay.slot).map_or(0, |relayed| relayed.next_index() - 1);
         let (offset, prev) = (arrival.position.offset, arrival.prev);
         self.append_match(slot, Match { offset, prev, log: self.id(relay.slot), index });
     }
