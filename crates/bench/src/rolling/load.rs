@@ -7,6 +7,7 @@ use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{Layout, Place};
 use multibeam_client::{Client, Config, Event, Start, Subscription, TcpConnector};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -54,6 +55,7 @@ struct Shared {
     watch: Stopwatch,
     publishes: Cell<bool>,
     logs: RefCell<Vec<Log>>,
+    refusals: RefCell<BTreeMap<String, usize>>,
 }
 
 pub(super) struct Load {
@@ -62,10 +64,12 @@ pub(super) struct Load {
 }
 
 /// Sums over all clients.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Served {
     pub(super) acknowledged: usize,
     pub(super) refused: usize,
+    /// Refused publishes by error.
+    pub(super) refusals: BTreeMap<String, usize>,
     /// Acknowledged and not delivered.
     pub(super) lost: usize,
     pub(super) repeated: usize,
@@ -98,6 +102,7 @@ impl Load {
             watch: Stopwatch::start(),
             publishes: Cell::new(true),
             logs: RefCell::new(Vec::new()),
+            refusals: RefCell::default(),
         });
         let mut subscriptions = Vec::new();
         for (index, client) in clients.iter().enumerate() {
@@ -145,6 +150,7 @@ impl Load {
         Served {
             acknowledged: sum(|log| log.acked.len()),
             refused: sum(|log| log.refused),
+            refusals: self.shared.refusals.take(),
             lost: sum(Log::lost),
             repeated: sum(|log| log.arrived.iter().filter(|count| **count > 1).count()),
             out_of_order: sum(|log| log.out_of_order),
@@ -177,13 +183,14 @@ impl Shared {
             let publishing = client.publish(format!("rolling.{index}"), number.to_string());
             let shared = Rc::clone(&self);
             tokio::task::spawn_local(async move {
-                let is_stored = publishing.await.is_ok();
+                let result = publishing.await;
                 let log = &mut shared.logs.borrow_mut()[index];
-                if is_stored {
+                if let Err(error) = result {
+                    log.refused += 1;
+                    *shared.refusals.borrow_mut().entry(error.to_string()).or_default() += 1;
+                } else {
                     log.acked.push(number);
                     log.answers.end(shared.watch.elapsed());
-                } else {
-                    log.refused += 1;
                 }
             });
         }

@@ -5,6 +5,7 @@ use super::load::{Read, Served};
 use crate::cores::Cores;
 use crate::report::{Machine, to_json};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
@@ -44,6 +45,8 @@ pub(super) struct RollingReport {
     restarts: Vec<RestartReport>,
     acknowledged: usize,
     refused: usize,
+    /// Refused publishes by error.
+    refusals: BTreeMap<String, usize>,
     lost: usize,
     repeated: usize,
     out_of_order: usize,
@@ -65,7 +68,7 @@ struct RestartReport {
 impl RollingReport {
     pub(super) fn new(args: &RollingArgs, restarts: &[Restart], served: &Served, histories: &[Read]) -> Self {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
-        let Served { acknowledged, refused, lost, repeated, out_of_order } = *served;
+        let Served { acknowledged, refused, refusals, lost, repeated, out_of_order } = served.clone();
         let is_kept = histories.iter().all(|read| read.found == read.expected);
         let is_served = restarts.iter().all(|restart| restart.longest_wait <= WAIT_MAX);
         Self {
@@ -84,6 +87,7 @@ impl RollingReport {
                 .collect(),
             acknowledged,
             refused,
+            refusals,
             lost,
             repeated,
             out_of_order,
@@ -112,6 +116,9 @@ impl RollingReport {
         text.push_str("\n\n");
         for (number, line) in (1..).zip(&self.lines) {
             let _ = writeln!(text, "node {number}  {line}");
+        }
+        for (error, count) in &self.refusals {
+            let _ = writeln!(text, "{count} publishes refused: {error}");
         }
         let found: Vec<String> = self.history_found.iter().map(usize::to_string).collect();
         let _ = writeln!(
