@@ -35,6 +35,7 @@ const DETECTED_BY: &[(Mutation, u64)] = &[
     (Mutation::KeyNumbersReused, 9),
     (Mutation::FilterCursorAhead, 0),
     (Mutation::AckReleasesRun, 0),
+    (Mutation::CopyForEachFilter, 0),
     (Mutation::WorkUnlimited, 51),
     (Mutation::FilterMissesMessage, 0),
     (Mutation::ReceiptOffByOne, 0),

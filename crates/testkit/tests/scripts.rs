@@ -85,6 +85,7 @@ const SIMULATOR_ONLY: &[Mutation] = &[
     Mutation::FloodEvictsOthers,
     Mutation::SearchNotSliced,
     Mutation::WorkUnlimited,
+    Mutation::CopyForEachFilter,
     // Needs thousands of filters; see `replicate.rs` in `proto`.
     Mutation::RingNotShared,
     // See `connection_limits.rs`.

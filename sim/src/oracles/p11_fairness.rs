@@ -6,7 +6,7 @@
 
 use crate::nodes::Node;
 use crate::world::World;
-use multibeam_testkit::core::Stat;
+use multibeam_testkit::core::{Shard, Stat};
 
 pub(crate) const ORACLE: &str = "P11";
 
@@ -16,6 +16,16 @@ const FRAME_WORK_MAX: u64 = 1_200;
 
 /// Most work of a part of a partition's state, which a replica applies at once: 64 KiB of messages, and their filters.
 const STATE_WORK_MAX: u64 = 10_000;
+
+/// Turns between two calls of [`check_copies`]. A copy stays for much longer.
+pub(crate) const COPIES_EACH_TURNS: u64 = 64;
+
+/// Checks that a shard stores a message once, whatever number of filters matches it.
+pub fn check_copies(world: &World, node: &Node, shard: &Shard) {
+    if let Some((partition, offset)) = shard.stored_twice() {
+        world.fail(ORACLE, format!("{} stores {offset:?} of {partition:?} twice for its filters", node.name));
+    }
+}
 
 /// Checks the work of all shards.
 pub fn check_work(world: &World, node: &Node) {

@@ -631,6 +631,12 @@ impl Shard {
             .map_or_else(Vec::new, |history| self.producers.numbers_between(history, after, Offset(u64::MAX)))
     }
 
+    /// A recent message of which filters have more than one copy. For checks.
+    #[must_use]
+    pub fn stored_twice(&self) -> Option<(PartitionId, Offset)> {
+        self.topics.stored_twice()
+    }
+
     /// Number of topic logs.
     #[must_use]
     pub fn topics(&self) -> usize {

@@ -317,9 +317,15 @@ impl TopicLog {
         self.invariants();
     }
 
-    /// Adds a message regardless of its order. For the messages of a partition that another shard relays for
-    /// the filters of this one.
-    pub(crate) fn store(&mut self, arrival: &Arrival<'_>) {
+    /// Adds a message to a relay log, regardless of its order, with its [`Entry::link`].
+    pub(crate) fn store_relayed(&mut self, arrival: &Arrival<'_>, link: u64) {
+        self.store(arrival);
+        if let Messages::Stored(frames) = &mut self.messages {
+            frames.link_last(link);
+        }
+    }
+
+    fn store(&mut self, arrival: &Arrival<'_>) {
         let Arrival { position, prev, .. } = *arrival;
         self.head = self.head.max(position.offset);
         let delivery = Delivery {

@@ -3,6 +3,7 @@
 pub(crate) mod filters;
 mod memory;
 pub(crate) mod reading;
+mod relay;
 mod retention;
 mod search;
 
@@ -24,6 +25,7 @@ use memory::Pools;
 use multibeam_random::mix;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{ChannelId, Generation, Offset};
+use relay::Relay;
 use search::Search;
 use smol_str::SmolStr;
 use std::cell::Cell;
@@ -63,13 +65,6 @@ pub(crate) struct Topics {
     uses: u64,
     forgotten: u64,
     evictions: Evictions,
-}
-
-/// The log with the relayed messages of a partition, and how many filters refer to it.
-#[derive(Clone, Copy, Debug)]
-struct Relay {
-    slot: u32,
-    filters: usize,
 }
 
 /// Messages evicted by age and by the memory budget. Evictions by the limits of a topic are not counted.
@@ -400,7 +395,7 @@ impl Topics {
                 None => {
                     let relayed = TopicLogName { text: SmolStr::default(), ..name.clone() };
                     let slot = self.insert(&relayed, home, Source::Following, is_proxied, state);
-                    self.relays.insert(name.partition, Relay { slot, filters: 1 });
+                    self.relays.insert(name.partition, Relay::new(slot));
                 }
             }
         }
@@ -595,6 +590,7 @@ impl Topics {
     pub(crate) fn invariants(&self) {
         assert_eq!(self.names.len(), self.table.len(), "names and topic logs differ");
         assert!(self.idle.len() <= 2 * self.table.len() + IDLE_DEAD_MIN + 1 || self.table.is_empty());
+        assert_eq!(self.stored_twice(), None, "a relayed message is stored twice");
         let logs = || self.table.iter().map(|(slot, _, topic_log)| (slot, topic_log));
         self.pools.check(logs().map(|(slot, topic_log)| (Self::pool(topic_log), slot, topic_log.memory())));
         let stored = |topic_log: &TopicLog| topic_log.frames().map_or(0, |frames| frames.len());

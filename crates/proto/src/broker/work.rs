@@ -44,7 +44,7 @@ pub(crate) const fn of_bytes(bytes: usize) -> u64 {
     bytes as u64 / 256
 }
 
-/// Number of recent messages among which a copy of a body is searched. With more, it is cheaper to copy it again.
+/// Number of recent messages in the rings among which a copy of a body is searched. With more, it is cheaper to copy it again.
 pub(crate) const fn look_back(bytes: usize) -> usize {
     1 + bytes / 1024
 }

@@ -545,8 +545,7 @@ mod tests {
             assert_eq!(lent.last().unwrap().body, body);
         }
         let copies: BTreeSet<_> = lent.iter().map(Arc::as_ptr).collect();
-        // With five, both are in the newest quarter of the log.
-        assert_eq!((shard.topics.messages(), copies.len()), (5, 2));
+        assert_eq!((shard.topics.messages(), copies.len()), (2, 2));
     }
 
     /// Its home shard has evicted the last message, which it never sent.

@@ -20,7 +20,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Entry {
     pub(crate) offset: Offset,
-    /// Offset of the previous message, or the floor.
+    /// Offset of the previous message, or the floor. In a relay log, see [`Entry::link`].
     pub(crate) prev: Offset,
     /// Start of the event loop iteration that received it from the publisher.
     pub(crate) ingress: Time,
@@ -34,6 +34,12 @@ impl Entry {
     /// Time to live after `ingress`; 0 for no limit.
     pub(crate) fn ttl_ms(&self) -> u32 {
         self.ttl_ms
+    }
+
+    /// In a relay log: index of the next message in its hash chain. It takes the place of `prev`, of which each filter has
+    /// its own.
+    pub(crate) fn link(&self) -> u64 {
+        self.prev.0
     }
 
     pub(crate) fn expired(&self, now: Time) -> bool {
@@ -163,6 +169,14 @@ impl Frames {
         self.last = Entry { offset, prev: delivery.prev, ingress, ttl_ms, at };
         self.entries.push_back(self.last);
         self.has_ttl |= ttl_ms > 0;
+    }
+
+    /// Sets [`Entry::link`] of the last message.
+    pub(crate) fn link_last(&mut self, link: u64) {
+        self.last.prev = Offset(link);
+        if let Some(last) = self.entries.back_mut() {
+            *last = self.last;
+        }
     }
 
     /// Removes the oldest message.

@@ -3,21 +3,13 @@
 use super::memory::PoolId;
 use super::{Evictions, Topics};
 use crate::broker::topic_log::{Arrival, Match, TopicLog};
-use crate::broker::work;
-use crate::class::{ClassId, RETAIN_BYTES_MAX, Retention};
+use crate::class::{ClassId, Retention};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use std::time::Duration;
 
 /// Interval between checks for expired messages, in microseconds. Retention ages are at least 1 s.
 const TICK_US: u64 = 100_000;
-
-/// Relayed messages that are kept at least: one filter that matches many must not evict those of another before its
-/// subscribers have got them.
-const RELAYED_MIN: u32 = 256;
-
-/// As [`RELAYED_MIN`], in bytes.
-const RELAYED_BYTES_MIN: u32 = 64 << 10;
 
 /// Longest frame of a message without its topic and body.
 const FRAME_OVERHEAD_MAX: usize = 4 + 5 + 1 + 10 + 10 + 10 + 3;
@@ -38,7 +30,7 @@ impl Topics {
 
     /// At the memory budget, one of the largest logs does not grow: it evicts its own messages and uses their
     /// space. So logs of similar size do not take memory from each other all the time.
-    fn make_room(&mut self, slot: u32, arrival: &Arrival<'_>) {
+    pub(super) fn make_room(&mut self, slot: u32, arrival: &Arrival<'_>) {
         let Some(topic_log) = self.at(slot) else { return };
         let bytes = arrival.body.len() + arrival.topic.map_or(0, str::len) + FRAME_OVERHEAD_MAX;
         let (memory, pool) = (topic_log.memory(), Self::pool(topic_log));
@@ -64,37 +56,6 @@ impl Topics {
         self.change(slot, 1, |topic_log, retain| {
             add(topic_log, retain, |topic_log| topic_log.append_match(matched))
         });
-    }
-
-    /// Appends a message that another shard relays for a filter of this one. If several filters match it, it
-    /// comes once for each, and they share a recent copy.
-    pub(crate) fn append_relayed(&mut self, slot: u32, arrival: &Arrival<'_>) {
-        let Some(partition) = self.at(slot).map(|topic_log| topic_log.partition) else { return };
-        let Some(relay) = self.relays.get(&partition).copied() else { return };
-        let generation = arrival.position.generation;
-        if self.at(relay.slot).is_some_and(|relayed| relayed.generation() != generation) {
-            // Offsets begin anew.
-            self.restart(relay.slot, generation);
-        }
-        let Some(relayed) = self.at(relay.slot) else { return };
-        // Filters that lag behind are at different messages. An old copy could be evicted before it is read.
-        let look_back = work::look_back(arrival.body.len()).min(relayed.len().div_ceil(4));
-        let mut recent = (0..relayed.next_index()).rev().take(look_back);
-        let known = recent.find(|index| relayed.offset(*index) == Some(arrival.position.offset));
-        let index = known.unwrap_or(relayed.next_index());
-        if known.is_none() {
-            self.make_room(relay.slot, arrival);
-            self.change(relay.slot, 1, |relayed, retain| {
-                // Each filter may refer to as many messages as a topic retains, up to the most that a topic can have.
-                let filters = u32::try_from(relay.filters).unwrap_or(u32::MAX);
-                let messages = retain.messages.saturating_mul(filters).max(RELAYED_MIN);
-                let bytes = retain.bytes.saturating_mul(filters).clamp(RELAYED_BYTES_MIN, RETAIN_BYTES_MAX);
-                let retain = Retention { messages, bytes, age: None };
-                add(relayed, &retain, |relayed| relayed.store(arrival))
-            });
-        }
-        let (offset, prev) = (arrival.position.offset, arrival.prev);
-        self.append_match(slot, Match { offset, prev, log: self.id(relay.slot), index });
     }
 
     /// Changes the messages of a log, and counts its memory and messages. `change` returns how many messages
@@ -193,7 +154,7 @@ fn stored(topic_log: &TopicLog) -> usize {
 }
 
 /// Adds a message, and evicts others beyond the limits. Returns how many.
-fn add(topic_log: &mut TopicLog, retain: &Retention, append: impl FnOnce(&mut TopicLog)) -> usize {
+pub(super) fn add(topic_log: &mut TopicLog, retain: &Retention, append: impl FnOnce(&mut TopicLog)) -> usize {
     let mut evicted = 0;
     // Before the message is added: one more than the limit would double the memory of the index.
     while topic_log.len() >= retain.messages as usize && topic_log.evict() {
