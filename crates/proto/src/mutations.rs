@@ -92,6 +92,8 @@ mutations! {
     SearchNotSliced "search-not-sliced",
     /// Topic logs get places in a full ring in the order of arrival, however many of them one client has.
     RingNotShared "ring-not-shared",
+    /// A topic log keeps the turns of its first subscriber in a full ring, however many subscriptions that one has.
+    TurnsOfFirstClient "turns-of-first-client",
     /// A relayed message is stored for each filter that matches it.
     CopyForEachFilter "copy-for-each-filter",
     /// Input is handled in one turn, whatever work it causes.

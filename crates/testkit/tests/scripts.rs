@@ -86,8 +86,9 @@ const SIMULATOR_ONLY: &[Mutation] = &[
     Mutation::SearchNotSliced,
     Mutation::WorkUnlimited,
     Mutation::CopyForEachFilter,
-    // Needs thousands of filters; see `replicate.rs` in `proto`.
+    // Need thousands of filters; see `sim/tests/full_ring.rs`.
     Mutation::RingNotShared,
+    Mutation::TurnsOfFirstClient,
     // See `connection_limits.rs`.
     Mutation::HalfFrameShareIgnored,
     Mutation::LaterClassIgnored,

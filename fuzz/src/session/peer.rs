@@ -105,7 +105,11 @@ impl Peer {
                 }
                 Ok(())
             }
-            Command::Append { topic_log, prev, message } => self.appended(topic_log, prev, &message, history),
+            Command::Append { topic_log, prev, message, .. } => {
+                self.appended(topic_log, prev, &message, history)
+            }
+            // Only the order in a full ring depends on it.
+            Command::UseTurns { .. } => Ok(()),
             Command::Lost { topic_log, to } => self.lost(topic_log, to),
             command @ (Command::Publish(_) | Command::Follow { .. } | Command::Unfollow { .. }) => {
                 self.inbox.push_back(command);
@@ -362,7 +366,8 @@ impl Peer {
         };
         let offset = logged.offset;
         self.followers.insert(name.clone(), (topic_log, offset));
-        Some(Command::Append { topic_log, prev: Offset(prev), message: Arc::new(message) })
+        let waited_for = [None, Some(0), Some(1), Some(u32::MAX)][offset as usize % 4];
+        Some(Command::Append { topic_log, prev: Offset(prev), message: Arc::new(message), waited_for })
     }
 
     /// Sends a new publish to the shard, or an earlier one again.

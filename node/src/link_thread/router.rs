@@ -149,6 +149,7 @@ impl<M: Mailbox> Router<M> {
             | Command::Follow { .. }
             | Command::Followed { .. }
             | Command::Append { .. }
+            | Command::UseTurns { .. }
             | Command::Unfollow { .. }
             | Command::Reachable { .. }
             | Command::SentToPeer(_)

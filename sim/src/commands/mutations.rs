@@ -25,10 +25,8 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
     (Mutation::ClassShareIgnored, FAIRNESS),
     (Mutation::FloodEvictsOthers, FAIRNESS),
     (Mutation::SearchNotSliced, FAIRNESS),
-    (
-        Mutation::RingNotShared,
-        "only costs time; detected by the tests of crates/proto/src/broker/shard/replicate.rs",
-    ),
+    (Mutation::RingNotShared, FULL_RING),
+    (Mutation::TurnsOfFirstClient, FULL_RING),
     (
         Mutation::HalfFrameShareIgnored,
         "needs many half-sent frames; detected by crates/testkit/tests/connection_limits.rs",
@@ -68,6 +66,8 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
 
 const FAIRNESS: &str =
     "needs more topics and messages than a plan has; detected by crates/testkit/tests/fairness.rs";
+
+const FULL_RING: &str = "needs thousands of filters; detected by sim/tests/full_ring.rs";
 
 const AGENTS: &str = "too rare with whole nodes; detected by crates/testkit/tests/agents";
 

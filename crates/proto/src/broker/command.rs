@@ -9,6 +9,7 @@
 //!   shows it.
 //! * *latest value*: [`Command::Unfollow`], [`Command::Reachable`], [`Command::PublishedLate`], [`Command::PeerLink`],
 //!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::Stop`]. Kept as state of the sender until the ring has space.
+//!   [`Command::UseTurns`] needs no state: the next [`Command::Append`] shows that it is still due.
 
 use crate::broker::replication::Proposal;
 use crate::broker::routes::Routes;
@@ -62,6 +63,15 @@ pub enum Command {
         /// Offset of the previous message in the topic log, or the floor.
         prev: Offset,
         message: Arc<Message>,
+        /// The client for whose turn the message had to wait, if the ring was that full.
+        waited_for: Option<u32>,
+    },
+    /// Shard → home shard: a followed topic log uses the turns of this client from now on.
+    UseTurns {
+        /// Topic log of the follower.
+        topic_log: TopicLogId,
+        name: TopicLogName,
+        client: u32,
     },
     /// Home shard → shard: a followed topic log has lost all messages up to that position, or begins a new generation.
     Lost {
@@ -149,6 +159,7 @@ impl Command {
             | Self::PublishedLate(_)
             | Self::Follow { .. }
             | Self::Append { .. }
+            | Self::UseTurns { .. }
             | Self::Unfollow { .. }
             | Self::Reachable { .. }
             | Self::SendToPeer(_)

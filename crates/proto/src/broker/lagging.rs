@@ -2,6 +2,9 @@
 //!
 //! One publish can add thousands of them, if a client has as many filters that match it. So only the head of the queue is in
 //! the order of arrival, and behind it clients take turns (P11).
+//!
+//! A topic log begins with the turns of its first subscriber. Once it has to wait for them, the follower's shard chooses the
+//! subscriber with the fewest subscriptions. So a client can't slow a topic down for others by subscribing to it.
 
 use crate::broker::topic_log::Follower;
 use crate::broker::topics::Topics;
@@ -20,6 +23,8 @@ pub(crate) struct Lagging {
     shard: ShardId,
     /// Topic log of the follower.
     theirs: TopicLogId,
+    /// The client for whose turn it waits, unless it went straight to the head.
+    pub(crate) waits_for: Option<u32>,
 }
 
 impl Lagging {
@@ -41,12 +46,16 @@ pub(crate) struct LaggingQueue {
 impl LaggingQueue {
     /// Adds a follower of the topic log in `slot`.
     pub(crate) fn push(&mut self, topics: &Topics, slot: u32, follower: &Follower) {
-        let lagging =
-            Lagging { topic_log: topics.id(slot), shard: follower.shard, theirs: follower.topic_log };
+        let lagging = Lagging {
+            topic_log: topics.id(slot),
+            shard: follower.shard,
+            theirs: follower.topic_log,
+            waits_for: None,
+        };
         if (self.head.len() < HEAD_MAX && self.rest.is_empty()) || mutations::on(Mutation::RingNotShared) {
             self.head.push_back(lagging);
         } else {
-            self.rest.push(follower.client, lagging);
+            self.rest.push(follower.client, Lagging { waits_for: Some(follower.client), ..lagging });
             self.rest.tidy(|lagging| lagging.find(topics).is_some());
         }
     }

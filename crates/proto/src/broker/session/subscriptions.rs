@@ -121,6 +121,11 @@ impl Default for Subscriptions {
 }
 
 impl Subscriptions {
+    /// Upper bound of the number of subscriptions, in constant time.
+    pub(crate) fn places(&self) -> usize {
+        self.places.len()
+    }
+
     /// All subscriptions with their index.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &Sub)> {
         self.places.iter().enumerate().filter(|(_, sub)| !sub.is_free()).map(|(at, sub)| (at as u32, sub))

@@ -41,11 +41,15 @@ impl Shard {
                 self.to_follow.push(Follow { from, topic_log, name, client, after: Position::default() });
             }
             Command::Followed { topic_log, result, .. } => self.followed(topic_log, result),
-            Command::Append { topic_log, prev, message } => {
+            Command::Append { topic_log, prev, message, waited_for } => {
                 let Message { position, ingress, ttl_ms, ref topic, ref body, .. } = *message;
                 let arrival = Arrival { position, prev, ingress, ttl_ms, topic: Some(topic), body };
                 self.appended(topic_log, arrival);
+                if let Some(client) = waited_for {
+                    self.choose_turns(from, topic_log, client);
+                }
             }
+            Command::UseTurns { topic_log, name, client } => self.use_turns(from, topic_log, &name, client),
             Command::Unfollow { topic_log, name } => self.unfollow(from, topic_log, &name),
             Command::Lost { topic_log, to } => self.lost(topic_log, to),
             Command::Reachable { partition } => self.follow_reachable(partition),
@@ -273,8 +277,36 @@ impl Shard {
             let partition = topic_log.partition;
             let message = self.message_pool.lend(partition, topic_log.filter, entry, &delivery);
             self.work += work::FOLLOWER;
-            let (topic_log, prev) = (follower.topic_log, delivery.prev);
-            self.outbox.push_back((to, Command::Append { topic_log, prev, message }));
+            let (topic_log, prev, waited_for) = (follower.topic_log, delivery.prev, lagging.waits_for);
+            self.outbox.push_back((to, Command::Append { topic_log, prev, message, waited_for }));
+        }
+    }
+
+    /// A followed topic log has waited for the turn of `current`. Asks for those of its subscriber with the fewest
+    /// subscriptions, which come round most often.
+    fn choose_turns(&mut self, home: ShardId, id: TopicLogId, current: u32) {
+        let Some(topic_log) = self.topics.slot(id).and_then(|slot| self.topics.at(slot)) else { return };
+        self.work += work::of_members(topic_log.members.len());
+        let places = |client| self.sessions.at(client).map_or(usize::MAX, |it| it.subscriptions.places());
+        let clients = topic_log.members.iter().map(|member| member.slot);
+        if let Some(client) = clients.min_by_key(|client| (places(*client), *client != current))
+            && client != current
+            && !mutations::on(Mutation::TurnsOfFirstClient)
+            && self.quotas.take_first(home)
+        {
+            self.outbox
+                .push_back((home, Command::UseTurns { topic_log: id, name: topic_log.name(), client }));
+        }
+    }
+
+    fn use_turns(&mut self, from: ShardId, theirs: TopicLogId, name: &TopicLogName, client: u32) {
+        let is_meant = |follower: &Follower| follower.shard == from && follower.topic_log == theirs;
+        for slot in [self.topics.find_name(name), self.topics.find_proxied(name)].into_iter().flatten() {
+            if let Some(topic_log) = self.topics.at_mut(slot)
+                && let Some(at) = topic_log.followers().iter().position(is_meant)
+            {
+                topic_log.followers_mut()[at].client = client;
+            }
         }
     }
 

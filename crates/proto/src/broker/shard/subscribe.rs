@@ -53,7 +53,7 @@ fn is_undecided(topic_log: &TopicLog, sub: &Sub) -> bool {
     sub.start() == Some(StartKind::After) && sub.cursor > topic_log.head() && sub.index > 0
 }
 
-/// The client whose turns a topic log uses.
+/// The client whose turns a topic log uses at first.
 fn first_client(topic_log: &TopicLog) -> u32 {
     topic_log.members.first().map_or(0, |member| member.slot)
 }
