@@ -212,6 +212,10 @@ fn step_all(
     loop {
         let now_ms = sim.elapsed().as_millis() as u64;
         world.outside_us.set(now_ms * 1000);
+        if schedule.is_fault_due(now_ms) {
+            // The fault may kill the only node that has applied the newest metadata, and has acted on it.
+            oracles.observe(&schedule, now_ms);
+        }
         if let Some(healed_ms) = healed_ms {
             schedule.due(sim, now_ms);
             if world.phase.get() == Phase::Healing && !oracles.has_recovered(healed_ms, now_ms) {

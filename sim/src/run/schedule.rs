@@ -99,6 +99,10 @@ impl Schedule {
         }
     }
 
+    pub(super) fn is_fault_due(&self, now_ms: u64) -> bool {
+        self.world.plan.faults.get(self.next).is_some_and(|(at, _)| *at <= now_ms)
+    }
+
     /// Ends and begins the faults that are due, ends first.
     pub(super) fn due(&mut self, sim: &mut Sim<'_>, now_ms: u64) {
         while let Some(entry) = self.undo.first_entry() {
