@@ -258,8 +258,9 @@ impl<P: Platform> Dialler<P> {
         }
     }
 
-    /// Starts anew, once, if the dial becomes due meanwhile: the system repeats a packet that was lost while the peer was
-    /// down only after a second.
+    /// Starts anew if the dial becomes due meanwhile: the system repeats a packet that was lost while the peer was down
+    /// only after a second. A forged LINK_HELLO also makes it due, so the second attempt gets its whole time, and further
+    /// ones run beside it.
     async fn connect(&self) -> Result<P::LinkStream, HandshakeError> {
         let platform = &self.cluster.inner.platform;
         tokio::select! {
@@ -267,7 +268,28 @@ impl<P: Platform> Dialler<P> {
             stream = self.in_time(platform.dial(&self.address)) => return Ok(stream??),
             () = self.due() => {}
         }
-        Ok(self.in_time(platform.dial(&self.address)).await??)
+        tokio::select! {
+            biased;
+            stream = self.in_time(platform.dial(&self.address)) => Ok(stream??),
+            stream = self.connect_when_due() => Ok(stream),
+        }
+    }
+
+    /// Makes an attempt each time the dial becomes due, in place of the last one, and at most each [`PAUSE_MIN`].
+    async fn connect_when_due(&self) -> P::LinkStream {
+        let platform = &self.cluster.inner.platform;
+        let due_again = async || {
+            platform.sleep(PAUSE_MIN).await;
+            self.due().await;
+        };
+        due_again().await;
+        loop {
+            tokio::select! {
+                biased;
+                Ok(stream) = platform.dial(&self.address) => return stream,
+                () = due_again() => {}
+            }
+        }
     }
 
     async fn run_connection(
