@@ -251,7 +251,7 @@ fn stale_node_repeats_no_message_of_a_former_partition() {
     deliver(&mut rig, 1, "alarm.a", 11, 10);
     deliver(&mut rig, 1, "alarm.a", 12, 11);
     assert_eq!(rig.message(id).position, at(12));
-    assert_eq!(rig.session.stats().duplicates_dropped, 1);
+    assert_eq!(rig.session.stats().duplicates_dropped, 0, "the node could not know");
 }
 
 /// The message was queued before the application learns that the filter has another partition.

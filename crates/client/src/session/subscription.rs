@@ -39,7 +39,8 @@ pub(super) struct Subscription {
     /// Partitions that have been out of reach since the subscription began. One that is added later is not among them: it
     /// continues topics that were subscribed in another partition, so none of its messages and gaps is too old.
     not_begun: BTreeSet<PartitionId>,
-    /// Messages up to here are older than a subscription to new ones, which began late. The node sends them all the same.
+    /// The node sends the messages up to here because SUBSCRIBE had no position in their partition: a subscription to new
+    /// messages began late there, or it is among `former`. They don't count as duplicates.
     too_old: BTreeMap<PartitionId, Position>,
     pub(super) ended: bool,
     queue: VecDeque<QueuedEvent>,
@@ -122,7 +123,9 @@ impl Subscription {
             Some(received) => {
                 for (partition, from) in starts {
                     if received.position_in(partition).is_none() {
-                        received.advance(partition, self.former.get(&partition).copied().unwrap_or(from));
+                        let former = self.former.get(&partition).copied();
+                        self.too_old.extend(former.map(|position| (partition, position)));
+                        received.advance(partition, former.unwrap_or(from));
                     }
                 }
                 let known: BTreeSet<_> = parts.iter().map(|part| PartitionId(part.partition)).collect();
