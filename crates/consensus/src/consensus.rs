@@ -6,7 +6,7 @@ mod health;
 use crate::error::{ConsensusError, ProposeError, RpcError};
 use crate::machine::{Machine, Published};
 use crate::network::{DecodeError, NODES_MAX, Peers, Request, Rpc, encode_response};
-use crate::runtime::with_seed;
+use crate::runtime;
 use crate::settings::Settings;
 use crate::status::{Role, Status};
 use crate::store::{Log, Store};
@@ -98,7 +98,7 @@ impl Consensus {
             let config = Arc::new(settings.config());
             let raft = Raft::new(id.0, config, Peers(rpcs), Log(store.clone()), machine);
             // Nodes may share a seed, but not an election timeout.
-            let raft = with_seed(seed ^ id.0.rotate_left(32), raft).await.map_err(stopped)?;
+            let raft = runtime::start(seed ^ id.0.rotate_left(32), raft).await.map_err(stopped)?;
             // After the first answer the metrics are valid.
             raft.is_initialized().await.map_err(stopped)?;
             let servers = Mutex::new(Some(raft.server_metrics()));

@@ -1,23 +1,54 @@
-//! Tokio runtime for openraft with seeded randomness, which makes simulated runs repeatable.
+//! Tokio runtime for openraft, with seeded randomness and without ticks on nodes that have no vote.
 //!
 //! openraft draws one random number, the election timeout, when a node starts and before it first awaits
-//! anything. [`with_seed`] wraps that call.
+//! anything. [`start`] seeds it, which makes simulated runs repeatable.
+//!
+//! openraft ticks every one and a half heartbeats, also if its ticks are disabled. Only voters and leaders act on a tick;
+//! on the other members it would be a fifth of the wake-ups of an idle node.
 
+use crate::types::Raft;
 use multibeam_random::Random;
-use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+use openraft::error::Fatal;
+use openraft::metrics::RaftServerMetrics;
+use openraft::{AsyncRuntime, EmptyNode, OptionalSend, ServerState, TokioRuntime};
 use rand_core::{Error, RngCore, impls};
 use std::cell::Cell;
 use std::future::Future;
 use std::pin::{Pin, pin};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
+use tokio::sync::watch;
+
+/// Role and voters of a node, once it has started.
+type Server = Arc<OnceLock<watch::Receiver<RaftServerMetrics<u64, EmptyNode>>>>;
+
+tokio::task_local! {
+    /// The node that a task of openraft belongs to.
+    static SERVER: Server;
+}
 
 thread_local! {
     static STATE: Cell<Option<Random>> = const { Cell::new(None) };
 }
 
+/// Runs `new`, which starts a node.
+pub(crate) async fn start(
+    seed: u64,
+    new: impl Future<Output = Result<Raft, Fatal<u64>>>,
+) -> Result<Raft, Fatal<u64>> {
+    let server = Server::default();
+    let raft = SERVER.scope(Arc::clone(&server), with_seed(seed, new)).await?;
+    server.get_or_init(|| raft.server_metrics());
+    Ok(raft)
+}
+
+fn needs_ticks(server: &RaftServerMetrics<u64, EmptyNode>) -> bool {
+    server.state != ServerState::Learner || server.membership_config.voter_ids().any(|id| id == server.id)
+}
+
 /// Runs `work`. Random numbers drawn in its first step come from `seed`.
-pub(crate) async fn with_seed<F: Future>(seed: u64, work: F) -> F::Output {
+async fn with_seed<F: Future>(seed: u64, work: F) -> F::Output {
     let mut work: Pin<&mut F> = pin!(work);
     let mut first = Some(Random::new(seed));
     std::future::poll_fn(|context| {
@@ -62,7 +93,7 @@ pub(crate) struct SeededTokio;
 impl AsyncRuntime for SeededTokio {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
-    type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
+    type Sleep = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
@@ -76,15 +107,23 @@ impl AsyncRuntime for SeededTokio {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        TokioRuntime::spawn(SERVER.scope(SERVER.try_get().unwrap_or_default(), future))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        TokioRuntime::sleep(duration)
+        Box::pin(TokioRuntime::sleep(duration))
     }
 
+    /// openraft calls this only to wait for its next tick.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        TokioRuntime::sleep_until(deadline)
+        let server = SERVER.try_with(|server| server.get().cloned()).ok().flatten();
+        Box::pin(async move {
+            if let Some(mut server) = server {
+                // After an error openraft has stopped, which the tick notices.
+                let _ = server.wait_for(needs_ticks).await;
+            }
+            TokioRuntime::sleep_until(deadline).await;
+        })
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
