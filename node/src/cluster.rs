@@ -51,6 +51,7 @@ use multibeam_consensus::{Consensus, Rpc, Setup, Store};
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_proto::cluster::{Agent, Balance, ClusterConfig, FenceTarget, NodeIdentity};
 use multibeam_proto::{Replica, Time};
+use multibeam_wire::link::DiskId;
 use routes::WaitingChanges;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -107,6 +108,8 @@ struct Inner<P: Platform> {
     /// The last term in which this node led the consensus, and the last entry of its log at the start of that
     /// term.
     leader_since: Cell<(u64, Option<u64>)>,
+    /// The voter that last answered as controller.
+    last_controller: Cell<Option<DiskId>>,
     /// Why the node has to stop.
     failure: RefCell<Option<String>>,
     failed: Notify,
@@ -229,6 +232,7 @@ impl<P: Platform> Cluster<P> {
             links: RefCell::default(),
             state: RefCell::default(),
             leader_since: Cell::default(),
+            last_controller: Cell::default(),
             failure: RefCell::default(),
             failed: Notify::new(),
             progress: Notify::new(),
@@ -251,9 +255,6 @@ impl<P: Platform> Cluster<P> {
         bootstrap::resume(self).await.map_err(|error| ClusterError::Consensus(error.to_string()))?;
         drive::spawn(self, rpcs_receiver);
         self.inner.platform.spawn(self.clone().pass_on_proposals(proposals));
-        if self.inner.settings.is_configured() {
-            self.inner.platform.spawn(self.clone().balance_clients());
-        }
         if let Some(listener) = listener {
             links::accept::spawn(self, listener);
         }

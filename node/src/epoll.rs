@@ -22,6 +22,7 @@ pub use doorbell::Doorbell;
 pub use driver::drive_epoll;
 pub use io::{EpollIo, ShardSockets};
 pub use listen::listen_shards;
+pub(crate) use timer::Timer;
 
 use crate::kernel::Joined;
 use multibeam_proto::Time;

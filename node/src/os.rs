@@ -18,7 +18,7 @@ pub use shards::{ShardsEnded, is_shard};
 pub use signals::Signals;
 
 use crate::config::NodeConfig;
-use crate::epoll::{Clock, EpollKernel};
+use crate::epoll::{Clock, EpollKernel, Timer};
 use crate::event_loop::Loop;
 use crate::platform::{Platform, ShardsSetup, Started};
 use crate::{Ready, run};
@@ -28,10 +28,13 @@ use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe::Receiver;
 use tokio::sync::Notify;
 use tokio::task::LocalSet;
 
@@ -72,12 +75,15 @@ pub fn serve(config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(), S
     let sockets_max = descriptors::sockets_per_shard(raise_descriptor_limit(), &config)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("can't start the runtime: {error}"))?;
-    LocalSet::new().block_on(&runtime, async {
+    let tasks = LocalSet::new();
+    // As a task it is polled for its own events only, and not after each of the other tasks.
+    let node = tasks.spawn_local(async move {
         let platform = OsPlatform::open(&config.data_dir).map_err(|error| error.to_string())?;
         platform.inner.sockets_max.set(sockets_max);
         platform.handle_signals().map_err(|error| format!("can't catch signals: {error}"))?;
         run(platform, config, |started, _| ready(started)).await.map_err(|error| error.to_string())
-    })
+    });
+    tasks.block_on(&runtime, node).unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 impl OsPlatform {
@@ -150,6 +156,20 @@ impl Platform for OsPlatform {
         tokio::time::sleep(duration)
     }
 
+    /// The timer wheel of tokio also wakes the thread at the last multiple of 64 ms before a deadline.
+    fn timer(&self) -> io::Result<impl AsyncFnMut(Time) -> io::Result<()>> {
+        let (clock, mut timer) = (self.inner.clock, Timer::new()?);
+        // It reads like a pipe; `AsyncFd` would need code that the compiler can't check.
+        let mut expiries = Receiver::from_owned_fd_unchecked(timer.as_fd().try_clone_to_owned()?)?;
+        Ok(async move |at| {
+            timer.expire_by(clock.boot_us(at))?;
+            // A read that does not fill the buffer tells tokio that nothing is left.
+            let _count_bytes = expiries.read(&mut [0; 16]).await?;
+            timer.expired();
+            Ok(())
+        })
+    }
+
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         tokio::task::spawn_local(task);
     }
@@ -212,7 +232,8 @@ impl Platform for OsPlatform {
         F: AsyncFnOnce(OsLinkThread, RingMailbox) + Send + 'static,
     {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let work = move || LocalSet::new().block_on(&runtime, serve(OsLinkThread, mailbox));
+        let thread = OsLinkThread(self.inner.clock);
+        let work = move || LocalSet::new().block_on(&runtime, serve(thread, mailbox));
         std::thread::Builder::new().name("links".to_owned()).spawn(work)?;
         Ok(())
     }

@@ -53,6 +53,9 @@ pub trait LinkThread: Clone + 'static {
     /// A connection between two nodes.
     type Stream: AsyncRead + AsyncWrite + Unpin;
 
+    /// The clock of [`Platform::now`].
+    fn now(&self) -> Time;
+
     fn sleep(&self, duration: std::time::Duration) -> impl Future<Output = ()>;
 
     /// Takes over a connection that was opened on the runtime thread, which its traffic wakes no more.
@@ -86,6 +89,13 @@ pub trait Platform: Clone + 'static {
     fn entropy(&self, out: &mut [u8]);
 
     fn sleep(&self, duration: std::time::Duration) -> impl Future<Output = ()>;
+
+    /// Creates a function that waits until a time, for a task that does so all the time. Each wait wakes the thread
+    /// once; [`Platform::sleep`] may wake it twice.
+    ///
+    /// # Errors
+    /// No descriptor or memory left.
+    fn timer(&self) -> io::Result<impl AsyncFnMut(Time) -> io::Result<()>>;
 
     /// Starts a task on the current thread.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);

@@ -1,12 +1,12 @@
 //! Link threads of two nodes with real mailboxes between them and their shards. The connections are in memory.
 
-use multibeam_node::epoll::Doorbell;
+use multibeam_node::epoll::{Clock, Doorbell};
 use multibeam_node::kernel::Mailbox;
 use multibeam_node::link_thread::{DataLinks, LinkEnd, LinkSetup, data_links, serve};
 use multibeam_node::link_tls::MaybeTls;
 use multibeam_node::os::{Mailboxes, RingMailbox};
 use multibeam_node::platform::LinkThread;
-use multibeam_proto::{Command, NodeId, PeerMessages, Replica};
+use multibeam_proto::{Command, NodeId, PeerMessages, Replica, Time};
 use multibeam_wire::link::Incarnation;
 use std::io;
 use std::sync::Arc;
@@ -18,10 +18,14 @@ use tokio::time::{sleep, timeout};
 const HEARTBEAT: Duration = Duration::from_millis(20);
 
 #[derive(Clone)]
-struct InMemory;
+struct InMemory(Clock);
 
 impl LinkThread for InMemory {
     type Stream = DuplexStream;
+
+    fn now(&self) -> Time {
+        self.0.now()
+    }
 
     async fn sleep(&self, duration: Duration) {
         sleep(duration).await;
@@ -54,7 +58,7 @@ impl Node {
             silent_after: HEARTBEAT * 5,
         };
         let (links, new_links) = data_links();
-        spawn_local(serve(InMemory, mailbox, setup, new_links));
+        spawn_local(serve(InMemory(Clock::start()), mailbox, setup, new_links));
         let replica = Replica { node: NodeId(id), incarnation: Incarnation(1) };
         Self { replica, shard: shards.pop().unwrap(), links: Arc::new(links), _runtime: runtime }
     }

@@ -162,6 +162,10 @@ impl SimPlatform {
 impl LinkThread for SimPlatform {
     type Stream = SimLink;
 
+    fn now(&self) -> Time {
+        Platform::now(self)
+    }
+
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> {
         Platform::sleep(self, duration)
     }
@@ -196,6 +200,14 @@ impl Platform for SimPlatform {
     async fn sleep(&self, duration: Duration) {
         tokio::time::sleep(self.on_its_clock(duration)).await;
         self.incarnation.pause.resumed().await;
+    }
+
+    fn timer(&self) -> io::Result<impl AsyncFnMut(Time) -> io::Result<()>> {
+        Ok(async |at: Time| {
+            // Simulated time advances in milliseconds.
+            Platform::sleep(self, at.since(Platform::now(self)).max(Duration::from_millis(1))).await;
+            Ok(())
+        })
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {

@@ -16,6 +16,17 @@ impl Time {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
+    /// The next multiple of `interval`, at most that long after `self`. Periodic work that is due at such times shares
+    /// one wake-up with other work, also with that of other nodes if the driver has aligned the clocks.
+    ///
+    /// # Panics
+    /// If `interval` is less than a microsecond.
+    #[must_use]
+    pub fn next_multiple(self, interval: Duration) -> Self {
+        let interval_us = u64::try_from(interval.as_micros()).unwrap_or(u64::MAX);
+        Self(self.0 - self.0 % interval_us) + interval
+    }
+
     /// The earlier of two deadlines; `None` means never.
     #[must_use]
     pub fn earliest(a: Option<Self>, b: Option<Self>) -> Option<Self> {

@@ -5,16 +5,17 @@ use super::requests::{self, Leaving, Load};
 use crate::platform::Platform;
 use multibeam_proto::NodeId;
 use multibeam_proto::cluster::{REPORT_INTERVAL, Surplus};
-use std::time::Duration;
-
-/// Time for the controller to answer.
-const ANSWER_MAX: Duration = Duration::from_millis(500);
+use std::convert::Infallible;
+use std::io;
 
 impl<P: Platform> Cluster<P> {
     /// Runs as long as the node.
-    pub(super) async fn balance_clients(self) {
+    pub(super) async fn balance_clients(&self) -> io::Result<Infallible> {
+        let mut wait_until = self.inner.platform.timer()?;
+        let heartbeat = self.inner.settings.times.heartbeat.min(REPORT_INTERVAL);
         loop {
-            self.inner.platform.sleep(REPORT_INTERVAL).await;
+            // Together with a heartbeat, but not with the reports of all other nodes: each answer builds on the earlier ones.
+            wait_until((self.now() + (REPORT_INTERVAL - heartbeat / 2)).next_multiple(heartbeat)).await?;
             let is_alone = self.metadata().members().len() < 2;
             if is_alone || self.is_isolated() || self.inner.draining.get().is_some() {
                 continue;
@@ -35,14 +36,10 @@ impl<P: Platform> Cluster<P> {
             return Some(self.weigh_clients(node, clients));
         }
         let bytes = requests::encode(&Load { clients });
-        for voter in self.possible_controllers() {
-            let answer = self.request(voter, requests::LOAD, bytes.clone(), ANSWER_MAX).await;
-            // Only the controller's answer has content.
-            if let Some(Leaving { clients, to_nodes }) = answer.and_then(|answer| requests::decode(&answer)) {
-                return Some(Surplus { clients, to_nodes: to_nodes.into_iter().map(Into::into).collect() });
-            }
-        }
-        None
+        // Only the controller's answer has content.
+        let Leaving { clients, to_nodes } =
+            self.ask_controller(requests::LOAD, &bytes, requests::decode).await?;
+        Some(Surplus { clients, to_nodes: to_nodes.into_iter().map(Into::into).collect() })
     }
 
     /// As controller: how many clients of that node should leave.

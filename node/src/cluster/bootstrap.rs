@@ -84,7 +84,7 @@ impl<P: Platform> Cluster<P> {
     /// handshakes said that this node has no cluster.
     pub(super) fn joined(&self, id: ClusterId) {
         self.inner.agent.borrow_mut().set_cluster(id);
-        self.inner.links.borrow().close_where(|_, _, _| true);
+        self.inner.links.borrow().close_all();
     }
 
     /// Creates the cluster of the configured initial voters and returns its id. Has no effect if this node

@@ -10,7 +10,10 @@ use multibeam_consensus::{ProposeError, Role, Rpc, Status};
 use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::Batch;
 use multibeam_proto::cluster::{Action, ConsensusFacts, FenceRequest, Output};
+use multibeam_proto::mutations::{self, Mutation};
 use multibeam_wire::link::{DiskId, Epoch, Incarnation, LinkPayload, NodeId};
+use std::convert::Infallible;
+use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -24,7 +27,10 @@ const SIGN_OFF_MAX: Duration = Duration::from_millis(800);
 /// Starts the tasks that run as long as the node.
 pub(super) fn spawn<P: Platform>(cluster: &Cluster<P>, rpcs: mpsc::Receiver<Rpc>) {
     let spawn = &cluster.inner.platform;
-    spawn.spawn(tick(cluster.clone()));
+    spawn_periodic(cluster, tick);
+    if cluster.inner.settings.is_configured() {
+        spawn_periodic(cluster, Cluster::balance_clients);
+    }
     spawn.spawn(watch_consensus(cluster.clone()));
     spawn.spawn(send_rpcs(cluster.clone(), rpcs));
     let watched = cluster.clone();
@@ -35,17 +41,28 @@ pub(super) fn spawn<P: Platform>(cluster: &Cluster<P>, rpcs: mpsc::Receiver<Rpc>
     cluster.update_consensus();
 }
 
+/// Starts a task that ends only if its timer fails. The node stops then.
+fn spawn_periodic<P: Platform>(
+    cluster: &Cluster<P>,
+    task: impl AsyncFnOnce(&Cluster<P>) -> io::Result<Infallible> + 'static,
+) {
+    let own = cluster.clone();
+    cluster.inner.platform.spawn(async move {
+        let Err(error) = task(&own).await;
+        own.fail(format!("a timer of the node failed: {error}; restart the node"));
+    });
+}
+
 /// Calls the agent whenever it is due.
-async fn tick<P: Platform>(cluster: Cluster<P>) {
-    let mut updated = Time::default();
+async fn tick<P: Platform>(cluster: &Cluster<P>) -> io::Result<Infallible> {
+    let mut wait_until = cluster.inner.platform.timer()?;
+    let mut consensus_at = Time::default();
     loop {
+        let next = cluster.inner.agent.borrow().next_tick(cluster.now());
+        wait_until(next).await?;
         let now = cluster.now();
-        let next = cluster.inner.agent.borrow().next_tick(now);
-        cluster.inner.platform.sleep(next.since(now).max(Duration::from_millis(1))).await;
-        let now = cluster.now();
-        let heartbeat = cluster.inner.settings.times.heartbeat;
-        if now.since(updated) >= heartbeat {
-            updated = now;
+        if consensus_at <= now {
+            consensus_at = now.next_multiple(cluster.inner.settings.times.heartbeat);
             // The age of the last quorum acknowledgement changes without a notification.
             cluster.update_consensus();
         }
@@ -172,14 +189,19 @@ impl<P: Platform> Cluster<P> {
         self.inner.links.borrow().send_state(to, last.insert(state));
     }
 
-    /// Closes control connections of silent peers and of earlier incarnations.
+    /// Closes control connections of silent peers.
     fn close_silent(&self, now: Time) {
-        let agent = self.inner.agent.borrow();
-        self.inner.links.borrow().close_where(|(disk, dialled), incarnation, outbox| {
-            let silent = agent.is_silent(disk, dialled, || outbox.heard.get(), now)
-                && !multibeam_proto::mutations::on(multibeam_proto::mutations::Mutation::SilenceNeverNoticed);
-            silent || !agent.is_current(disk, incarnation)
-        });
+        if mutations::on(Mutation::SilenceNeverNoticed) {
+            return;
+        }
+        let (agent, links) = (self.inner.agent.borrow(), self.inner.links.borrow());
+        for (disk, dialled) in agent.watched().iter().flat_map(|disk| [(*disk, false), (*disk, true)]) {
+            if let Some(outbox) = links.outbox(disk, dialled)
+                && agent.is_silent(disk, dialled, outbox.heard.get(), now)
+            {
+                outbox.close();
+            }
+        }
     }
 
     fn run_action(&self, action: Action) {

@@ -11,7 +11,7 @@ mod parts;
 use connection::Established;
 use multibeam_consensus::Unreachable;
 use multibeam_proto::Time;
-use multibeam_wire::link::{DiskId, Identity, Incarnation, LinkPayload, LinkPurpose};
+use multibeam_wire::link::{DiskId, Identity, LinkPayload, LinkPurpose};
 use outbox::Outbox;
 use smol_str::SmolStr;
 use std::cell::{Cell, RefCell};
@@ -109,7 +109,7 @@ impl Links {
     }
 
     /// The outbox of the control connection to a peer that this node dialled, or accepted.
-    fn outbox(&self, peer: DiskId, dialled: bool) -> Option<&Rc<Outbox>> {
+    pub(super) fn outbox(&self, peer: DiskId, dialled: bool) -> Option<&Rc<Outbox>> {
         self.established.get(&(peer, dialled)).map(|link| &link.outbox)
     }
 
@@ -143,7 +143,8 @@ impl Links {
         }
     }
 
-    /// Registers an established control connection and closes an earlier one of the same kind.
+    /// Registers an established control connection. Closes an earlier one of the same kind, and one to an earlier
+    /// incarnation.
     fn register(&mut self, established: &Established, outbox: &Rc<Outbox>) {
         let Established { peer, dialled, .. } = established;
         // While nodes find each other, a peer may be rejected first and accepted a moment later.
@@ -151,6 +152,10 @@ impl Links {
         let link = EstablishedLink { outbox: Rc::clone(outbox), peer: *peer };
         if let Some(before) = self.established.insert((peer.disk, *dialled), link) {
             before.outbox.close();
+        }
+        let other = self.established.get(&(peer.disk, !dialled));
+        if let Some(earlier) = other.filter(|other| other.peer.incarnation != peer.incarnation) {
+            earlier.outbox.close();
         }
         // A peer that dials is up, and gets heartbeats only on a connection that this node has dialled.
         if !dialled && !self.established.contains_key(&(peer.disk, true)) {
@@ -175,12 +180,8 @@ impl Links {
         was_registered
     }
 
-    pub(super) fn close_where(&self, is_obsolete: impl Fn(Key, Incarnation, &Outbox) -> bool) {
-        for (key, link) in &self.established {
-            if is_obsolete(*key, link.peer.incarnation, &link.outbox) {
-                link.outbox.close();
-            }
-        }
+    pub(super) fn close_all(&self) {
+        self.established.values().for_each(|link| link.outbox.close());
     }
 
     /// The node at `address`, if a control connection to it is established, by this or another address.
@@ -239,7 +240,7 @@ impl Links {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_wire::link::{ClusterId, Epoch, NodeId};
+    use multibeam_wire::link::{ClusterId, Epoch, Incarnation, NodeId};
 
     #[test]
     fn rejected_peer_is_not_shown_after_it_was_linked() {

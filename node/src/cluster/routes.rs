@@ -120,19 +120,33 @@ impl<P: Platform> Cluster<P> {
             return self.merge_changes(ops);
         }
         let bytes = requests::encode(&ProposeChanges { ops });
+        self.ask_controller(requests::CHANGES, &bytes, |answer| (answer == [1]).then_some(())).await;
+    }
+
+    /// Sends a request to one voter after the other, until `of_controller` accepts an answer.
+    pub(super) async fn ask_controller<T>(
+        &self,
+        kind: u16,
+        bytes: &[u8],
+        of_controller: impl Fn(&[u8]) -> Option<T>,
+    ) -> Option<T> {
         for voter in self.possible_controllers() {
-            let response = self.request(voter, requests::CHANGES, bytes.clone(), ANSWER_MAX).await;
-            if response.is_some_and(|response| response == [1]) {
-                return;
+            let answer = self.request(voter, kind, bytes.to_vec(), ANSWER_MAX).await;
+            if let Some(answer) = answer.and_then(|answer| of_controller(&answer)) {
+                self.inner.last_controller.set(Some(voter));
+                return Some(answer);
             }
         }
+        None
     }
 
     /// Voters that may be the controller, the most likely first. Only voters know the leader of the consensus: a node that has
     /// lost its vote still has the one of that time.
     pub(super) fn possible_controllers(&self) -> Vec<DiskId> {
         let agent = self.inner.agent.borrow();
-        ordered(agent.facts().leader, agent.voters().all())
+        let voters = agent.voters();
+        let leader = agent.facts().leader.filter(|_| voters.contains(agent.node_identity().disk));
+        ordered(leader.or(self.inner.last_controller.get()), voters.all())
     }
 
     /// Proposes changes as controller: the first at once, and together those that come soon after it.

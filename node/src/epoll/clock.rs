@@ -3,36 +3,51 @@
 use multibeam_proto::Time;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Counts from the start of the node, so that times are small numbers. It uses CLOCK_BOOTTIME, which
-/// continues while the machine is suspended, so that leases expire then.
+/// The clock starts at the seconds of the wall clock. A minute is a multiple of the intervals of periodic work.
+const MINUTE_US: i64 = 60_000_000;
+
+/// Counts from the minute in which the node started, so that times are small numbers. Nodes whose wall clocks agree reach
+/// each [`Time::next_multiple`] together, and a receiver handles their heartbeats in few wake-ups. Nothing else depends
+/// on that. It uses CLOCK_BOOTTIME, which continues while the machine is suspended, so that leases expire then.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    start_us: u64,
+    /// Negative if the machine started in the same minute.
+    zero_us: i64,
 }
 
 impl Clock {
-    /// Creates a clock that reads zero now.
+    /// Creates a clock that reads less than a minute now.
     #[must_use]
     pub fn start() -> Self {
-        Self { start_us: boot_us() }
+        Self { zero_us: read_us(ClockId::Boottime) - read_us(ClockId::Realtime).rem_euclid(MINUTE_US) }
     }
 
-    /// Microseconds since [`Clock::start`].
     #[must_use]
     pub fn now(&self) -> Time {
-        Time(boot_us() - self.start_us)
+        Time((read_us(ClockId::Boottime) - self.zero_us).cast_unsigned())
     }
 
-    /// Microseconds from the start of the machine to `at`.
-    pub(super) fn boot_us(&self, at: Time) -> u64 {
-        self.start_us.saturating_add(at.0)
+    /// Microseconds from the start of the machine to `at`; at least 1, since 0 would cancel a timer.
+    pub(crate) fn boot_us(&self, at: Time) -> u64 {
+        at.0.saturating_add_signed(self.zero_us).max(1)
     }
 }
 
-/// Microseconds since the machine started.
-fn boot_us() -> u64 {
-    let time = clock_gettime(ClockId::Boottime);
-    // The system never returns negative values for this clock.
-    let (seconds, nanos) = (time.tv_sec.unsigned_abs(), u64::from(time.tv_nsec.unsigned_abs() as u32));
-    seconds * 1_000_000 + nanos / 1000
+fn read_us(clock: ClockId) -> i64 {
+    let time = clock_gettime(clock);
+    time.tv_sec * 1_000_000 + time.tv_nsec / 1000
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_shows_the_seconds_of_the_wall_clock() {
+        let before = read_us(ClockId::Realtime);
+        let now = Clock::start().now().0.cast_signed();
+        let elapsed = read_us(ClockId::Realtime) - before;
+        // Each of the readings is rounded down.
+        assert!((now + 2 - before).rem_euclid(MINUTE_US) <= 2 * elapsed + 4, "{now} at {before}");
+    }
 }

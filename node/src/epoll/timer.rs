@@ -1,4 +1,4 @@
-//! Timer of a shard, which wakes its thread from epoll.
+//! Timer that wakes a thread from epoll.
 //!
 //! A timeout of the wait would be set and cancelled again for each message. Deadlines mostly move back, so the timer
 //! stays as it is until it expires, and is set anew then.
@@ -9,9 +9,9 @@ use rustix::time::{
 };
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-/// It is registered edge-triggered, so each expiry is an event, and it never has to be read.
+/// A shard registers it edge-triggered, so each expiry is an event, and it never has to be read.
 #[derive(Debug)]
-pub(super) struct Timer {
+pub(crate) struct Timer {
     timer: OwnedFd,
     /// When it expires, in microseconds since the machine started.
     at_us: Option<u64>,
@@ -20,7 +20,7 @@ pub(super) struct Timer {
 impl Timer {
     /// # Errors
     /// No descriptor or memory left.
-    pub(super) fn new() -> std::io::Result<Self> {
+    pub(crate) fn new() -> std::io::Result<Self> {
         let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
         Ok(Self { timer: timerfd_create(TimerfdClockId::Boottime, flags)?, at_us: None })
     }
@@ -29,7 +29,7 @@ impl Timer {
     ///
     /// # Errors
     /// The timer is broken.
-    pub(super) fn expire_by(&mut self, at_us: u64) -> std::io::Result<()> {
+    pub(crate) fn expire_by(&mut self, at_us: u64) -> std::io::Result<()> {
         if self.at_us.is_some_and(|set| set <= at_us) {
             return Ok(());
         }
@@ -44,7 +44,7 @@ impl Timer {
     }
 
     /// It has expired.
-    pub(super) fn expired(&mut self) {
+    pub(crate) fn expired(&mut self) {
         self.at_us = None;
     }
 }

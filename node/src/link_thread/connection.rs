@@ -14,6 +14,7 @@ use std::io::IoSlice;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Buffers of one write: enough for a full socket buffer of small ones.
@@ -89,8 +90,7 @@ impl<T: LinkThread> Connection<T> {
         let (thread, port) = (self.thread.clone(), Rc::clone(&self.port));
         loop {
             let was_quiet = self.is_quiet && self.busy_intervals == 0;
-            let heartbeats = if was_quiet { QUIET_HEARTBEATS } else { 1 };
-            let mut interval = pin!(thread.sleep(self.shared.setup.heartbeat * heartbeats));
+            let mut interval = pin!(thread.sleep(self.interval(was_quiet)));
             let is_over = loop {
                 // The timer comes first: a connection that is never idle must not starve it.
                 let moved = tokio::select! {
@@ -116,6 +116,17 @@ impl<T: LinkThread> Connection<T> {
                 return end;
             }
         }
+    }
+
+    /// Time until the next interval begins. All quiet connections begin theirs together, in one wake-up of the thread.
+    fn interval(&self, is_quiet: bool) -> Duration {
+        let heartbeat = self.shared.setup.heartbeat;
+        if !is_quiet {
+            return heartbeat;
+        }
+        // A timer that expires a moment early must not begin two intervals.
+        let now = self.thread.now();
+        (now + heartbeat).next_multiple(heartbeat * QUIET_HEARTBEATS).since(now)
     }
 
     /// Keeps an idle connection alive, and closes that of a silent peer. Silence is counted in intervals, so that a

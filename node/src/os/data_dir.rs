@@ -129,9 +129,10 @@ impl Disk for DiskFile {
 
     fn sync(&self) -> io::Result<()> {
         let clock = Clock::start();
+        let began = clock.now();
         let synced = self.file.sync_data().map_err(|error| named("write", &self.path, &error));
         // Only a metric, so no ordering is needed.
-        self.longest_sync_us.fetch_max(clock.now().0, Ordering::Relaxed);
+        self.longest_sync_us.fetch_max(clock.now().0 - began.0, Ordering::Relaxed);
         synced
     }
 

@@ -1,16 +1,22 @@
 //! What the link thread uses of the system.
 
+use crate::epoll::Clock;
 use crate::platform::LinkThread;
+use multibeam_proto::Time;
 use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 use tokio::net::TcpStream;
 
 #[derive(Clone, Copy, Debug)]
-pub struct OsLinkThread;
+pub struct OsLinkThread(pub(super) Clock);
 
 impl LinkThread for OsLinkThread {
     type Stream = TcpStream;
+
+    fn now(&self) -> Time {
+        self.0.now()
+    }
 
     async fn sleep(&self, duration: Duration) {
         tokio::time::sleep(duration).await;

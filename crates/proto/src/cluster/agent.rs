@@ -67,6 +67,8 @@ pub struct Agent {
     isolation: Isolation,
     election_gate: ElectionGate,
     controller: Controller,
+    /// Epoch and voters by which the watched peers were chosen.
+    watched_by: (u64, Voters),
     heartbeat_at: Time,
     heartbeats: u64,
     signed_off: bool,
@@ -102,6 +104,7 @@ impl Agent {
             isolation: Isolation::new(config.isolated_after, now),
             election_gate: ElectionGate::default(),
             controller: Controller::default(),
+            watched_by: Default::default(),
             heartbeat_at: now,
             heartbeats: 0,
             signed_off: false,
@@ -249,7 +252,8 @@ impl Agent {
         // A grant to another incarnation of this node does not count.
         let mut lease = *lease;
         lease.granted &= lease.incarnation == self.own.incarnation && !self.signed_off;
-        peer.round_trip = self.holder.handle_lease(from, &lease, now).or(peer.round_trip);
+        let round_trip = self.holder.handle_lease(from, &lease, now).or(peer.round_trip);
+        peer.round_trip = peer.sends_since.and(round_trip);
         // The controller looks at the peers with the next tick.
         self.update_lease(now);
     }
@@ -388,17 +392,17 @@ impl Agent {
 
     pub fn tick(&mut self, now: Time) {
         if self.heartbeat_at <= now {
-            self.heartbeat_at = now + self.config.heartbeat;
+            self.heartbeat_at = now.next_multiple(self.config.heartbeat);
             self.send_heartbeats(now);
         }
         self.update(now);
     }
 
-    /// When [`Agent::tick`] is due at the latest: after a quarter of a heartbeat if this voter has peers to watch.
+    /// When [`Agent::tick`] is due at the latest: within a quarter of a heartbeat if this voter has peers to watch.
     #[must_use]
     pub fn next_tick(&self, now: Time) -> Time {
         let is_idle = self.peers.is_empty() || !self.facts.voters.contains(self.own.disk);
-        let soon = if is_idle { self.heartbeat_at } else { now + self.config.heartbeat / 4 };
+        let soon = if is_idle { self.heartbeat_at } else { now.next_multiple(self.config.heartbeat / 4) };
         soon.min(self.heartbeat_at)
     }
 
@@ -410,6 +414,8 @@ impl Agent {
     /// a silent member and remove it. Two members without a vote notice each other's silence by the data connection.
     fn choose_watched(&mut self, now: Time) {
         let (voters, metadata) = (self.voters(), &self.metadata);
+        let by = (metadata.epoch(), voters);
+        let has_changed = std::mem::replace(&mut self.watched_by, by) != by;
         let is_member = |node: NodeId, incarnation: Incarnation| {
             metadata.members().get(&node).is_some_and(|member| member.incarnation == incarnation)
         };
@@ -425,16 +431,22 @@ impl Agent {
             let sends = all || peer_votes || (votes && (is_earlier || peer.lease.is_zero()));
             (sends, all || votes || (peer_votes && is_earlier))
         };
-        self.peers.watch(directions, now);
+        self.peers.watch(directions, has_changed, now);
     }
 
-    /// Whether a control connection to a peer is to be closed because no frame has arrived on it since `heard()`. `dialled`: by
+    /// The peers that this node exchanges heartbeats with. Only those can be [silent](Agent::is_silent).
+    #[must_use]
+    pub fn watched(&self) -> &[DiskId] {
+        self.peers.watched()
+    }
+
+    /// Whether a control connection to a peer is to be closed because no frame has arrived on it since `heard`. `dialled`: by
     /// this node. If there are no heartbeats on that connection, it ends with the other one.
     #[must_use]
-    pub fn is_silent(&self, disk: DiskId, dialled: bool, heard: impl Fn() -> Time, now: Time) -> bool {
+    pub fn is_silent(&self, disk: DiskId, dialled: bool, heard: Time, now: Time) -> bool {
         let Some(peer) = self.peers.get(disk) else { return false };
         match if dialled { peer.sends_since } else { peer.receives_since } {
-            Some(since) => now.since(heard().max(since)) >= self.config.silent_after,
+            Some(since) => now.since(heard.max(since)) >= self.config.silent_after,
             None => peer.is_watched() && self.peers.contact(peer, now) == Contact::Silent,
         }
     }
@@ -463,8 +475,8 @@ impl Agent {
             return;
         }
         let is_due = |peer: &PeerState| peer.dialled && peer.sends_since.is_some();
-        for (to, peer) in self.peers.iter().filter(|(_, peer)| is_due(peer)) {
-            debug_assert_ne!(to, self.own.disk, "{peer:?}");
+        for &to in self.peers.watched().iter().filter(|to| self.peers.get(**to).is_some_and(is_due)) {
+            debug_assert_ne!(to, self.own.disk);
             self.holder.record_request(to, number, now);
             self.outputs.push_back(Output::Heartbeat { to, heartbeat: LinkHeartbeat { number, epoch } });
         }

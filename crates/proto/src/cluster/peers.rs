@@ -172,13 +172,25 @@ pub struct PeerStatus {
 #[derive(Clone, Debug)]
 pub struct Peers {
     by_disk: BTreeMap<DiskId, PeerState>,
+    /// Number of linked peers. With it and `watched`, a heartbeat of a member costs the same in clusters of any size.
+    linked: usize,
+    watched: Vec<DiskId>,
+    /// A peer has changed in a way that may change the directions of heartbeats.
+    has_changed: bool,
     heartbeat: Duration,
     silent_after: Duration,
 }
 
 impl Peers {
     pub(super) const fn new(heartbeat: Duration, silent_after: Duration) -> Self {
-        Self { by_disk: BTreeMap::new(), heartbeat, silent_after }
+        Self {
+            by_disk: BTreeMap::new(),
+            linked: 0,
+            watched: Vec::new(),
+            has_changed: false,
+            heartbeat,
+            silent_after,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -221,6 +233,8 @@ impl Peers {
             }
         }
         known.linked_since.get_or_insert(now);
+        self.has_changed = true;
+        self.index();
     }
 
     /// If the table is full, forgets the unconnected peer that was heard longest ago.
@@ -260,6 +274,7 @@ impl Peers {
         if !peer.is_linked() {
             peer.linked_since = None;
         }
+        self.index();
         true
     }
 
@@ -283,7 +298,8 @@ impl Peers {
         let peer = self.by_disk.get_mut(&from)?;
         peer.heard = now;
         peer.epoch = peer.epoch.max(lease.epoch);
-        peer.lease = Duration::from_millis(lease.lease_ms.into());
+        let length = Duration::from_millis(lease.lease_ms.into());
+        self.has_changed |= std::mem::replace(&mut peer.lease, length) != length;
         Some(peer)
     }
 
@@ -300,7 +316,18 @@ impl Peers {
     }
 
     /// Chooses the peers to exchange heartbeats with. `directions`: whether this node sends them, and whether the peer does.
-    pub(super) fn watch(&mut self, directions: impl Fn(DiskId, &PeerState) -> (bool, bool), now: Time) {
+    /// `has_changed`: it may answer differently than at the last call.
+    pub(super) fn watch(
+        &mut self,
+        directions: impl Fn(DiskId, &PeerState) -> (bool, bool),
+        has_changed: bool,
+        now: Time,
+    ) {
+        if !(std::mem::take(&mut self.has_changed) || has_changed) {
+            let chosen = |peer: &PeerState| (peer.sends_since.is_some(), peer.receives_since.is_some());
+            debug_assert!(self.iter().all(|(disk, peer)| directions(disk, peer) == chosen(peer)));
+            return;
+        }
         for (disk, peer) in &mut self.by_disk {
             let (sends, receives) = directions(*disk, peer);
             if !peer.is_watched() && (sends || receives) {
@@ -314,6 +341,7 @@ impl Peers {
                 peer.round_trip = None;
             }
         }
+        self.index();
     }
 
     pub(super) fn contact(&self, peer: &PeerState, now: Time) -> Contact {
@@ -340,8 +368,17 @@ impl Peers {
     }
 
     /// Number of peers with a control connection.
-    pub(super) fn linked(&self) -> usize {
-        self.by_disk.values().filter(|peer| peer.is_linked()).count()
+    pub(super) const fn linked(&self) -> usize {
+        self.linked
+    }
+
+    pub(super) fn watched(&self) -> &[DiskId] {
+        &self.watched
+    }
+
+    fn index(&mut self) {
+        self.watched = self.iter().filter(|(_, peer)| peer.is_watched()).map(|(disk, _)| disk).collect();
+        self.linked = self.by_disk.values().filter(|peer| peer.is_linked()).count();
     }
 
     pub(super) fn statuses(&self, now: Time) -> impl Iterator<Item = PeerStatus> + '_ {

@@ -227,7 +227,8 @@ impl<P: Platform> Dialler<P> {
             tokio::select! {
                 biased;
                 () = self.target.changed.notified(), if self.purpose == LinkPurpose::Data => {}
-                () = self.cluster.inner.platform.sleep(PAUSE_REJECTED) => {}
+                // The end of a connection by another address is not notified.
+                () = self.cluster.inner.platform.sleep(PAUSE_REJECTED), if has_other => {}
             }
         }
         false

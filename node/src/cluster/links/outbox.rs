@@ -83,7 +83,7 @@ impl Outbox {
         Rc::new(outbox)
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.closed.set(true);
         self.changed.notify_one();
     }

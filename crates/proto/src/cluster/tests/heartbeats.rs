@@ -27,6 +27,16 @@ fn joins(count: u64) -> Vec<Op> {
     joins
 }
 
+#[test]
+fn heartbeats_are_sent_at_multiples_of_their_interval() {
+    let mut agent = agent();
+    link(&mut agent, 2, ms(0));
+    for (now, is_due, next) in [(30, true, 100), (99, false, 100), (104, true, 200), (450, true, 500)] {
+        assert_eq!(heartbeats(&mut agent, ms(now)) == [2], is_due, "at {now} ms");
+        assert_eq!(agent.next_tick(ms(now)), ms(next));
+    }
+}
+
 /// Node 2 has the only vote.
 #[test]
 fn members_without_a_vote_send_each_other_no_heartbeats() {
@@ -44,6 +54,7 @@ fn members_without_a_vote_send_each_other_no_heartbeats() {
 
     agent.handle_metadata(metadata(&[&members, &raised]), ms(100));
     assert_eq!(heartbeats(&mut agent, ms(100)), [2]);
+    assert_eq!(agent.watched(), [DiskId(102)]);
     assert_eq!(contact(&agent, 2, ms(5000)), Contact::Silent);
     assert_eq!(contact(&agent, 4, ms(5000)), Contact::Alive);
 
@@ -84,7 +95,7 @@ fn voter_sends_members_no_heartbeats() {
 
     // The connection that node 1 dialled ends only with the other one.
     let is_silent = |agent: &Agent, node: u64, dialled, now| {
-        agent.is_silent(DiskId(100 + node), dialled, || ms(50), ms(now))
+        agent.is_silent(DiskId(100 + node), dialled, ms(50), ms(now))
     };
     for now in (150..=1000_u64).step_by(50) {
         agent.handle_heartbeat(DiskId(102), &LinkHeartbeat { number: 1, epoch: Epoch(0) }, ms(now));
