@@ -1,8 +1,18 @@
-//! Runs a measurement beside a cluster whose nodes have hosts of their own.
+//! Runs a measurement beside a cluster, whose nodes may have hosts of their own.
 
 use multibeam::Failure;
+use multibeam::admin_client::Question;
+use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{Layout, Nodes};
 use multibeam::stop::Stopper;
+use multibeam_node::cluster::{ClusterStatus, PartitionStatus};
+use std::time::Duration;
+
+/// Pause between two looks at a cluster whose partitions move.
+const LOOK_EACH: Duration = Duration::from_millis(200);
+
+/// Longer than the minute for which a node that has left keeps its place.
+const SETTLED_MAX: Duration = Duration::from_secs(180);
 
 /// Starts the nodes, measures where the clients are, and stops the nodes.
 pub(crate) fn measure<T: Send>(
@@ -31,4 +41,35 @@ async fn run<T>(
     };
     nodes.stop(&mut stopper).await;
     measured
+}
+
+/// The cluster as the node of that place sees it.
+pub(crate) async fn status(layout: &Layout, index: usize) -> Result<ClusterStatus, String> {
+    let place = &layout.places[index];
+    layout.ask(place, &Question::Look("/cluster")).await?.json(place.admin)
+}
+
+/// Waits until the cluster has that many members, and each partition the replicas and the leader that it should have.
+pub(crate) async fn settled(
+    layout: &Layout,
+    nodes: &mut Nodes<'_>,
+    members: usize,
+) -> Result<ClusterStatus, Failure> {
+    let is_placed =
+        |record: &PartitionStatus| record.state == "served" && record.placed.first() == Some(&record.leader);
+    let watch = Stopwatch::start();
+    while watch.elapsed() < SETTLED_MAX {
+        if let Some(ended) = nodes.ended() {
+            return Err(ended.into());
+        }
+        let status = status(layout, 0).await?;
+        if status.members.len() == members && status.records.iter().all(is_placed) {
+            return Ok(status);
+        }
+        tokio::time::sleep(LOOK_EACH).await;
+    }
+    layout.keep();
+    let (seconds, folder) = (SETTLED_MAX.as_secs(), layout.folder.display());
+    Err(format!("a cluster of {members} nodes did not settle within {seconds} s; {folder} has the logs")
+        .into())
 }

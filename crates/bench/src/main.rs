@@ -18,8 +18,10 @@ mod cores;
 mod failover;
 mod floor;
 mod generator;
+mod growth;
 mod hosts;
 mod idle;
+mod members;
 mod processes;
 mod progress;
 mod protocol;
@@ -61,6 +63,10 @@ enum Bench {
     Failover(failover::FailoverArgs),
     /// A cluster whose nodes are restarted one after the other under load: time without service, and lost messages.
     Rolling(rolling::RollingArgs),
+    /// A cluster that grows from one node to three and five, and shrinks again, under load: balance and lost messages.
+    Growth(growth::GrowthArgs),
+    /// Idle clusters of several sizes: CPU time, and time until the partitions of a killed node are led again.
+    Members(members::MembersArgs),
     /// Publishes to a cluster of three nodes, beside NATS with JetStream: CPU time and latency.
     Replication(replication::ReplicationArgs),
     /// Messages that cross a cluster of three nodes, beside a single node: CPU time.
@@ -152,6 +158,8 @@ fn bench(bench: Bench) -> Result<(), String> {
     match bench {
         Bench::Failover(args) => failover::failover(&args),
         Bench::Rolling(args) => rolling::rolling(&args),
+        Bench::Growth(args) => growth::growth(&args),
+        Bench::Members(args) => members::members(&args),
         Bench::Replication(args) => replication::replication(&args),
         Bench::Proxies(args) => proxies::proxies(&args),
         Bench::Child(Child::Floor(args)) => floor::floor(&args),

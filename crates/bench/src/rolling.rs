@@ -8,7 +8,7 @@
 //!
 //! With `--from`, the nodes run another build at first, and each restart updates one.
 
-mod load;
+pub(crate) mod load;
 mod report;
 
 use crate::progress::Progress;
@@ -79,7 +79,7 @@ async fn restart_all(
     progress.say(&format!("storing {} MiB", args.history));
     let history = History::store(layout, args.history).await?;
     progress.say(&format!("connecting {} clients", args.clients));
-    let load = Load::start(layout, args.clients as usize).await?;
+    let load = Load::start(&layout.places, args.clients as usize).await?;
     tokio::time::sleep(STEADY).await;
     let program = std::env::current_exe().map_err(|error| format!("can't find this program: {error}"))?;
     let mut restarts = Vec::new();

@@ -130,6 +130,34 @@ fn failover_measures_how_long_clients_wait() {
 }
 
 #[test]
+fn growth_counts_leaders_and_messages() {
+    let base = ports::free_base().to_string();
+    let Output { status, stdout, stderr } =
+        bench(&["growth", "--clients", "20", "--json", "--base-port", &base]);
+    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
+    let report: Value = serde_json::from_slice(&stdout).unwrap();
+    let steps = report["steps"].as_array().unwrap();
+    let sizes: Vec<usize> = steps.iter().map(|step| step["leaders"].as_array().unwrap().len()).collect();
+    assert_eq!(sizes, [3, 5, 3]);
+    assert!(steps.iter().all(|step| (1.0..=1.3).contains(&step["imbalance"].as_f64().unwrap())), "{report}");
+    assert!(report["acknowledged"].as_u64().unwrap() > 0, "{report}");
+    assert!(["lost", "repeated", "out_of_order"].iter().all(|key| report[key] == 0), "{report}");
+}
+
+#[test]
+fn members_measures_idle_nodes_and_a_takeover() {
+    let base = ports::free_base().to_string();
+    let Output { status, stdout, stderr } =
+        bench(&["members", "--nodes", "4", "--seconds", "1", "--runs", "1", "--json", "--base-port", &base]);
+    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
+    let report: Value = serde_json::from_slice(&stdout).unwrap();
+    let [cluster] = &report["clusters"].as_array().unwrap()[..] else { panic!("{report}") };
+    let [all, voters] = ["cpu_percent", "voters_cpu_percent"].map(|key| cluster[key].as_f64().unwrap());
+    assert!(cluster["nodes"] == 4 && 0.0 < voters && voters < all, "{report}");
+    assert_eq!(cluster["takeovers_ms"].as_array().unwrap().len(), 1);
+}
+
+#[test]
 fn replication_measures_publishes_of_three_nodes() {
     let base = ports::free_base().to_string();
     let sizes = ["--pairs", "1", "--publishes", "300", "--rate", "100", "--outstanding", "4"];

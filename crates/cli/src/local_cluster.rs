@@ -63,7 +63,7 @@ async fn attempt(layout: &Layout) -> Result<String, String> {
     let (place, first) = (&layout.places[0], layout.places[0].admin);
     let begin = Question::Change("/cluster/bootstrap", json!({}));
     let cluster = layout.ask(place, &begin).await?.good(first)?;
-    for place in &layout.places {
+    for place in layout.initial() {
         let answer = layout.ask(place, &Question::Look("/readyz")).await?;
         if !answer.is_good() {
             let why = answer.word("why").unwrap_or_default();
@@ -72,7 +72,7 @@ async fn attempt(layout: &Layout) -> Result<String, String> {
     }
     let status = layout.ask(place, &Question::Look("/cluster")).await?;
     let status: Joined = status.json(first)?;
-    let (joined, all) = (status.members.len(), layout.places.len());
+    let (joined, all) = (status.members.len(), layout.initial().len());
     if joined < all {
         return Err(format!("{joined} of {all} nodes have joined"));
     }

@@ -6,8 +6,10 @@ use multibeam::Failure;
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{Layout, Place};
 use multibeam_client::{Client, Config, Event, Start, Subscription, TcpConnector};
+use serde::Serialize;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::fmt::Write;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -58,22 +60,42 @@ struct Shared {
     refusals: RefCell<BTreeMap<String, usize>>,
 }
 
-pub(super) struct Load {
+pub(crate) struct Load {
     clients: Vec<Client>,
     shared: Rc<Shared>,
 }
 
 /// Sums over all clients.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Served {
-    pub(super) acknowledged: usize,
-    pub(super) refused: usize,
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct Served {
+    acknowledged: usize,
+    refused: usize,
     /// Refused publishes by error.
-    pub(super) refusals: BTreeMap<String, usize>,
+    refusals: BTreeMap<String, usize>,
     /// Acknowledged and not delivered.
-    pub(super) lost: usize,
-    pub(super) repeated: usize,
-    pub(super) out_of_order: usize,
+    lost: usize,
+    repeated: usize,
+    out_of_order: usize,
+}
+
+impl Served {
+    /// Whether each publish was acknowledged, and arrived once and in order.
+    pub(crate) const fn is_whole(&self) -> bool {
+        self.lost + self.repeated + self.out_of_order + self.refused == 0
+    }
+
+    /// Lines for people.
+    pub(crate) fn text(&self) -> String {
+        let Self { acknowledged, refused, refusals, lost, repeated, out_of_order } = self;
+        let mut text = format!(
+            "{acknowledged} messages acknowledged, {refused} refused; {lost} lost, {repeated} repeated, \
+             {out_of_order} out of order\n"
+        );
+        for (error, count) in refusals {
+            let _ = writeln!(text, "{count} publishes refused: {error}");
+        }
+        text
+    }
 }
 
 fn connect(servers: Vec<String>) -> Client {
@@ -89,12 +111,12 @@ async fn subscribe(client: &Client, topic: &str, start: Start) -> Result<Subscri
 }
 
 impl Load {
-    /// Connects the clients, a third to each node, and lets them publish once all are subscribed.
-    pub(super) async fn start(layout: &Layout, count: usize) -> Result<Self, Failure> {
-        let servers: Vec<String> = layout.places.iter().map(|place| place.clients.to_string()).collect();
+    /// Connects the clients, as many to each node, and lets them publish once all are subscribed.
+    pub(crate) async fn start(places: &[Place], count: usize) -> Result<Self, Failure> {
+        let servers: Vec<String> = places.iter().map(|place| place.clients.to_string()).collect();
         let clients = (0..count).map(|index| {
             let mut servers = servers.clone();
-            servers.rotate_left(index % layout.places.len());
+            servers.rotate_left(index % places.len());
             connect(servers)
         });
         let clients: Vec<Client> = clients.collect();
@@ -126,7 +148,7 @@ impl Load {
     }
 
     /// The longest time since the last call in which a client got no answer to a publish, or no message.
-    pub(super) fn longest_wait(&self) -> Duration {
+    pub(crate) fn longest_wait(&self) -> Duration {
         let now = self.shared.watch.elapsed();
         let mut logs = self.shared.logs.borrow_mut();
         let pauses = logs.iter_mut().flat_map(|log| [&mut log.answers, &mut log.deliveries]);
@@ -136,7 +158,7 @@ impl Load {
     }
 
     /// Ends the load and counts messages.
-    pub(super) async fn finish(self) -> Served {
+    pub(crate) async fn finish(self) -> Served {
         self.shared.publishes.set(false);
         let begun = Stopwatch::start();
         while !self.shared.is_complete() && begun.elapsed() < ARRIVED_MAX {

@@ -5,7 +5,6 @@ use super::load::{Read, Served};
 use crate::cores::Cores;
 use crate::report::{Machine, to_json};
 use serde::Serialize;
-use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
@@ -43,13 +42,8 @@ pub(super) struct RollingReport {
     clients: u32,
     history_mebibytes: u32,
     restarts: Vec<RestartReport>,
-    acknowledged: usize,
-    refused: usize,
-    /// Refused publishes by error.
-    refusals: BTreeMap<String, usize>,
-    lost: usize,
-    repeated: usize,
-    out_of_order: usize,
+    #[serde(flatten)]
+    served: Served,
     /// Messages of the history, and how many each node has in order.
     history: usize,
     history_found: Vec<usize>,
@@ -68,7 +62,6 @@ struct RestartReport {
 impl RollingReport {
     pub(super) fn new(args: &RollingArgs, restarts: &[Restart], served: &Served, histories: &[Read]) -> Self {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
-        let Served { acknowledged, refused, refusals, lost, repeated, out_of_order } = served.clone();
         let is_kept = histories.iter().all(|read| read.found == read.expected);
         let is_served = restarts.iter().all(|restart| restart.longest_wait <= WAIT_MAX);
         Self {
@@ -85,15 +78,10 @@ impl RollingReport {
                     longest_wait_ms: ms(restart.longest_wait),
                 })
                 .collect(),
-            acknowledged,
-            refused,
-            refusals,
-            lost,
-            repeated,
-            out_of_order,
+            served: served.clone(),
             history: histories.first().map_or(0, |read| read.expected),
             history_found: histories.iter().map(|read| read.found).collect(),
-            is_met: lost + repeated + out_of_order + refused == 0 && is_kept && is_served,
+            is_met: served.is_whole() && is_kept && is_served,
             lines: restarts.iter().map(Restart::line).collect(),
         }
     }
@@ -117,19 +105,11 @@ impl RollingReport {
         for (number, line) in (1..).zip(&self.lines) {
             let _ = writeln!(text, "node {number}  {line}");
         }
-        for (error, count) in &self.refusals {
-            let _ = writeln!(text, "{count} publishes refused: {error}");
-        }
         let found: Vec<String> = self.history_found.iter().map(usize::to_string).collect();
         let _ = writeln!(
             text,
-            "\n{} messages acknowledged, {} refused; {} lost, {} repeated, {} out of order\n\
-             history: {} messages, of which the nodes have {}\n{}",
-            self.acknowledged,
-            self.refused,
-            self.lost,
-            self.repeated,
-            self.out_of_order,
+            "\n{}history: {} messages, of which the nodes have {}\n{}",
+            self.served.text(),
             self.history,
             found.join(", "),
             if self.is_met { "met" } else { "missed" }

@@ -4,7 +4,7 @@
 //!  DIR/node-1.toml   clients P, links P + 1, admin P + 80
 //!  DIR/node-1.log    what it prints
 //!  DIR/node-1/       its data
-//!  DIR/node-2…       each port 10 higher
+//!  DIR/node-2…       each port 10 higher; after eight nodes they continue behind the admin ports
 //! ```
 //!
 //! With a [`Network`], each node has a host of its own and all have the same ports. Then a node can be cut off.
@@ -13,6 +13,7 @@ use super::super::admin_client::{Answer, Question, request};
 use super::super::cluster::issue_certificates;
 use super::network::Network;
 use multibeam_node::os::DataDir;
+use multibeam_proto::cluster::ClusterConfig;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -32,11 +33,14 @@ const ADMIN: u16 = 80;
 /// Client port of the first node: above the privileged ports, with room for five nodes.
 pub const BASE_PORTS: RangeInclusive<i64> = 1024..=65_000;
 
-const _: () = {
-    let last = (NODES[NODES.len() - 1] - 1) * PORTS_APART;
-    assert!(last + LINKS < ADMIN, "the ports of two nodes are the same");
-    assert!(*BASE_PORTS.end() + (last + ADMIN) as i64 <= u16::MAX as i64);
-};
+const _: () =
+    assert!(*BASE_PORTS.end() + (offset(NODES[NODES.len() - 1] - 1) + ADMIN) as i64 <= u16::MAX as i64);
+
+/// Distance of a node's client port from that of the first node.
+const fn offset(index: u16) -> u16 {
+    let packed = index * PORTS_APART;
+    packed + packed / ADMIN * ADMIN
+}
 
 /// Event loops of a node, unless it matters: more than one, but few threads in total.
 pub const FEW_SHARDS: usize = 2;
@@ -84,6 +88,8 @@ pub struct Place {
 pub struct Layout {
     pub folder: PathBuf,
     pub places: Vec<Place>,
+    /// Number of nodes that begin the cluster, if others join later.
+    initial: Option<usize>,
     /// Event loops of each node.
     shards: usize,
     /// Further lines of each configuration, for the section `[cluster]` and later ones.
@@ -107,10 +113,34 @@ impl Layout {
         let program = std::env::current_exe().map_err(|error| format!("can't find this program: {error}"))?;
         let places = (0..nodes).map(|index| Place::new(&absolute, &program, base_port, index)).collect();
         let is_temporary = AtomicBool::new(folder.is_none());
-        let layout =
-            Self { folder: absolute, places, shards, more: String::new(), network: None, is_temporary };
+        let layout = Self {
+            folder: absolute,
+            places,
+            initial: None,
+            shards,
+            more: String::new(),
+            network: None,
+            is_temporary,
+        };
         layout.write_all()?;
         Ok(layout)
+    }
+
+    /// Lets only the first nodes begin the cluster, which has the default number of voters. The others join when they are
+    /// started.
+    ///
+    /// # Errors
+    /// The files can't be written.
+    pub fn beginning_with(mut self, nodes: usize) -> Result<Self, String> {
+        self.initial = Some(nodes);
+        self.write_all()?;
+        Ok(self)
+    }
+
+    /// The nodes that begin the cluster.
+    #[must_use]
+    pub fn initial(&self) -> &[Place] {
+        &self.places[..self.initial.unwrap_or(self.places.len())]
     }
 
     /// Gives each node a host of its own. `more`: further lines of the configurations, for the section `[cluster]` and
@@ -187,7 +217,10 @@ impl Layout {
         })?;
         // A string of JSON is one of TOML.
         let path = serde_json::Value::from(path);
-        let voters: Vec<String> = self.places.iter().map(|place| format!("\"{}\"", place.links)).collect();
+        let voters: Vec<String> = self.initial().iter().map(|place| format!("\"{}\"", place.links)).collect();
+        let is_initial = self.initial().iter().any(|initial| initial.name == *name);
+        let key = if is_initial { "initial_voters" } else { "join" };
+        let target = self.initial.map_or(voters.len(), |_| ClusterConfig::default().voters);
         Ok(format!(
             "{FIRST_LINE}\n\
              listen = \"{clients}\"\n\
@@ -198,12 +231,11 @@ impl Layout {
              [cluster]\n\
              listen = \"{links}\"\n\
              name = \"{name}\"\n\
-             initial_voters = [{}]\n\
-             voters = {}\n\
+             {key} = [{}]\n\
+             voters = {target}\n\
              {}{}",
             self.shards,
             voters.join(", "),
-            voters.len(),
             self.more,
             self.tls(name)
         ))
@@ -243,7 +275,7 @@ impl Layout {
 impl Place {
     fn new(folder: &Path, program: &Path, base_port: u16, index: u16) -> Self {
         let name = format!("node-{}", index + 1);
-        let at = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, base_port + index * PORTS_APART + port));
+        let at = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, base_port + offset(index) + port));
         Self {
             clients: at(0),
             links: at(LINKS),
@@ -287,6 +319,18 @@ mod tests {
         }
         layout.tidy();
         assert!(folder.exists(), "a folder that was given stays");
+        fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn nodes_that_join_later_have_distinct_ports_and_name_the_first_ones() {
+        let folder = scratch("later");
+        let layout = Layout::prepare(20, FEW_SHARDS, 7400, Some(&folder)).unwrap().beginning_with(1).unwrap();
+        let ports: BTreeSet<SocketAddr> =
+            layout.places.iter().flat_map(|place| [place.clients, place.links, place.admin]).collect();
+        assert_eq!(ports.len(), 60);
+        let last = NodeConfig::load(Some(&layout.places[19].config), Overrides::default(), |_| None).unwrap();
+        assert_eq!((last.cluster.join, last.cluster.times.voters), (vec!["127.0.0.1:7401".to_owned()], 3));
         fs::remove_dir_all(&folder).unwrap();
     }
 

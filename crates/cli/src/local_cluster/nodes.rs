@@ -40,14 +40,15 @@ struct Node<'a> {
 }
 
 impl<'a> Nodes<'a> {
-    /// Starts one process for each place.
+    /// Starts the nodes that begin the cluster; [`Nodes::start_again`] starts the others.
     ///
     /// # Errors
     /// The first that can't be started; those before it are killed.
     pub fn start(layout: &'a Layout, restarts: bool) -> Result<Self, String> {
         let mut nodes = Self { layout, all: Vec::new(), restarts };
-        for place in &layout.places {
-            let child = Some(start(layout, place, &place.program)?);
+        for (index, place) in layout.places.iter().enumerate() {
+            let is_initial = index < layout.initial().len();
+            let child = is_initial.then(|| start(layout, place, &place.program)).transpose()?;
             let program = place.program.clone();
             nodes.all.push(Node { place, program, child, polls_down: 0 });
         }

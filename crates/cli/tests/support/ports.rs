@@ -53,10 +53,10 @@ pub(crate) fn free_addresses(count: usize) -> Vec<SocketAddr> {
     (0..count).map(|_| next()).collect()
 }
 
-/// A base port from which three nodes have free ports.
+/// A base port from which five nodes have free ports.
 pub(crate) fn free_base() -> u16 {
     let all_free = |base: u16| {
-        let mut ports = (0..3).flat_map(|node| [0, 1, 80].map(|port| base + 10 * node + port));
+        let mut ports = (0..5).flat_map(|node| [0, 1, 80].map(|port| base + 10 * node + port));
         ports.all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok())
     };
     loop {
