@@ -218,7 +218,7 @@ impl Subscriptions {
     /// once.
     ///
     /// # Errors
-    /// [`CloseCode::BadPayload`] if the topic does not belong to the subscription.
+    /// [`CloseCode::BadPayload`] if the topic does not belong to the subscription, or that has not begun.
     pub(super) fn handle_delivery(
         &mut self,
         delivery: &Delivery<'_>,
@@ -227,6 +227,7 @@ impl Subscriptions {
         notices: &mut VecDeque<Notice>,
     ) -> Result<bool, CloseCode> {
         let Some((id, partition, subscription)) = self.on_channel(delivery.channel) else { return Ok(false) };
+        subscription.received().ok_or(CloseCode::BadPayload)?;
         let topic = subscription.selector.topic_of(delivery).ok_or(CloseCode::BadPayload)?;
         let queued = subscription.handle_delivery(delivery, topic, partition, frame, stats);
         if queued {
@@ -237,19 +238,23 @@ impl Subscriptions {
 
     /// Queues a gap reported by the node. Returns false if it was dropped, so that its frame can be acked at
     /// once.
+    ///
+    /// # Errors
+    /// [`CloseCode::BadPayload`] if the subscription has not begun in any partition.
     pub(super) fn handle_gap(
         &mut self,
         gap: &Gap,
         frame: ReceivedFrame,
         stats: &mut ClientStats,
         notices: &mut VecDeque<Notice>,
-    ) -> bool {
-        let Some((id, partition, subscription)) = self.on_channel(gap.channel) else { return false };
+    ) -> Result<bool, CloseCode> {
+        let Some((id, partition, subscription)) = self.on_channel(gap.channel) else { return Ok(false) };
+        subscription.received().ok_or(CloseCode::BadPayload)?;
         let queued = subscription.handle_gap(gap, partition, frame, stats);
         if queued {
             notices.push_back(Notice::Readable(id));
         }
-        queued
+        Ok(queued)
     }
 
     /// The node refused the subscription. The error is its last event.

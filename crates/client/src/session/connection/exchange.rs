@@ -170,7 +170,8 @@ impl Exchange {
             }
             Payload::Gap(gap) => {
                 let seq = self.deliveries.receive_gap().map_err(|code| self.violation(code))?;
-                (seq, subscriptions.handle_gap(gap, self.frame(seq, 0), stats, notices))
+                let queued = subscriptions.handle_gap(gap, self.frame(seq, 0), stats, notices);
+                (seq, queued.map_err(|code| self.violation(code))?)
             }
             Payload::Subscribed(subscribed) => {
                 let epoch = self.established.map(|known| known.generation).unwrap_or_default();
