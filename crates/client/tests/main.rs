@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "a test fails by a panic")]
 
 mod client;
+mod conformance;
 mod cursors;
 mod filters;
 mod liveness;
