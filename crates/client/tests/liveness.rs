@@ -8,32 +8,6 @@ use std::io;
 use std::time::Duration;
 
 #[test]
-fn heartbeat_is_sent_in_last_quarter_of_each_interval() {
-    let mut rig = Rig::connected(config());
-    for _ in 0..30 {
-        rig.advance(2_000);
-        let bytes = rig.node.frame(&Payload::Heartbeat);
-        rig.input(&bytes);
-    }
-    let mut times = rig.times(&ClientFrame::Heartbeat);
-    times.insert(0, 0);
-    assert!(times.len() > 6, "{times:?}");
-    assert!(times.windows(2).all(|pair| (7_500..=10_000).contains(&(pair[1] - pair[0]))), "{times:?}");
-}
-
-#[test]
-fn no_heartbeat_is_sent_while_other_frames_are() {
-    let mut rig = Rig::connected(config());
-    for n in 1..=20 {
-        rig.advance(2_000);
-        rig.publish(b"x");
-        let ack = rig.node.acks(n);
-        rig.input(&ack);
-    }
-    assert_eq!(rig.times(&ClientFrame::Heartbeat), []);
-}
-
-#[test]
 fn connection_is_closed_after_three_silent_intervals() {
     let mut rig = Rig::connected(config());
     rig.advance(29_999);
@@ -167,18 +141,4 @@ fn server_with_other_protocol_is_reported() {
     let error = rig.session.status().last_error.clone().unwrap().to_string();
     assert_eq!(error, "node:1 violated the protocol: frame does not begin with \"MB\" (BAD_MAGIC)");
     assert_eq!(rig.session.status().failures_in_row, 1);
-}
-
-#[test]
-fn unexpected_frame_in_handshake_ends_connection() {
-    let mut rig = Rig::new(config());
-    rig.open();
-    let bytes = rig.node.frame(&Payload::Heartbeat);
-    rig.input(&bytes);
-    assert_eq!(rig.last_frame(), Some(ClientFrame::Bye(300)));
-    rig.lose();
-    rig.open();
-    rig.welcome();
-    rig.welcome();
-    assert_eq!(rig.last_frame(), Some(ClientFrame::Bye(302)));
 }

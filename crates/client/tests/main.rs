@@ -14,6 +14,5 @@ mod queue;
 mod reconnect;
 mod redirect;
 mod stored;
-mod subscribe;
 mod support;
 mod system;

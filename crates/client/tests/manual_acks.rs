@@ -1,8 +1,7 @@
-//! Manual acks: in any order, acknowledged to the node as a contiguous prefix, redelivery of dropped
-//! messages.
+//! Manual acks: redelivery of dropped messages, and cursors. The conformance scripts have the rest.
 
-use crate::support::{Rig, after, at, config, gap_event, subscribed_event};
-use multibeam_client::{Config, Event, GapReason, Start};
+use crate::support::{Rig, after, at, config, subscribed_event};
+use multibeam_client::{Event, Start};
 use multibeam_wire::{Seq, SubscriptionId};
 
 fn manual(rig: &mut Rig) -> SubscriptionId {
@@ -25,26 +24,6 @@ fn deliver(rig: &mut Rig, id: SubscriptionId, offsets: std::ops::RangeInclusive<
 fn acked(rig: &mut Rig) -> u32 {
     rig.advance(500);
     rig.node.acked_by_client.0
-}
-
-#[test]
-fn acks_in_any_order_acknowledge_contiguous_prefix() {
-    let mut rig = Rig::connected(config());
-    let id = manual(&mut rig);
-    deliver(&mut rig, id, 1..=4);
-    let ack_ids: Vec<_> = (1..=4).map(|offset| (offset, rig.next_to_ack(id))).collect();
-    assert!(ack_ids.iter().all(|(offset, (returned, _))| offset == returned));
-    assert_eq!(rig.next(id), None);
-    assert_eq!(acked(&mut rig), 0, "requesting the next event acks nothing");
-    for (index, prefix) in [(2, 0), (1, 0), (0, 3), (3, 4)] {
-        rig.ack(id, ack_ids[index].1.1);
-        assert_eq!(rig.session.acked_cursor(id), Some(&after(prefix)));
-        assert_eq!(u64::from(acked(&mut rig)), prefix);
-    }
-    assert_eq!(rig.session.cursor(id), Some(&after(4)));
-    // A second ack has no effect.
-    rig.ack(id, ack_ids[1].1.1);
-    assert_eq!(rig.session.acked_cursor(id), Some(&after(4)));
 }
 
 #[test]
@@ -71,60 +50,6 @@ fn nacked_message_is_redelivered_before_newer_ones() {
     rig.ack(id, ack_ids[0]);
     assert_eq!(rig.session.acked_cursor(id), Some(&after(2)));
     assert_eq!(acked(&mut rig), 2);
-}
-
-#[test]
-fn gap_is_acked_automatically_but_does_not_pass_unacked_message() {
-    let mut rig = Rig::connected(config());
-    let id = manual(&mut rig);
-    deliver(&mut rig, id, 1..=1);
-    let gap = rig.node.gap(id, 1, 5);
-    rig.input(&gap);
-    deliver(&mut rig, id, 6..=6);
-    let (_, first) = rig.next_to_ack(id);
-    let reason = GapReason::Reported(multibeam_wire::GapReason::Overflow);
-    assert_eq!(rig.next(id), Some(gap_event(1, 5, reason)));
-    let (_, sixth) = rig.next_to_ack(id);
-    rig.ack(id, sixth);
-    assert_eq!(rig.session.acked_cursor(id), Some(&after(0)));
-    rig.ack(id, first);
-    assert_eq!(rig.session.acked_cursor(id), Some(&after(6)));
-    assert_eq!(acked(&mut rig), 3);
-}
-
-#[test]
-fn unacked_messages_reduce_window_after_reconnect() {
-    let mut rig = Rig::connected(Config { window_bytes: 4 * 1024, ..config() });
-    let id = manual(&mut rig);
-    deliver(&mut rig, id, 1..=4);
-    let ack_ids: Vec<_> = (1..=4).map(|_| rig.next_to_ack(id).1).collect();
-    assert_eq!(rig.node.client_window, 4);
-    rig.reopen();
-    assert_eq!(rig.received[0].1.window, 0, "four messages are unacked");
-    assert_eq!(rig.starts(), [Start::from(at(4))], "unacked messages are not requested again");
-    let mut granted = vec![0];
-    for ack_id in ack_ids {
-        rig.ack(id, ack_id);
-        granted.push(rig.node.client_window);
-    }
-    assert!(granted.is_sorted() && granted[4] >= 3, "{granted:?}");
-    assert_eq!(rig.session.acked_cursor(id), Some(&after(4)));
-}
-
-#[test]
-fn unsubscribe_acknowledges_unacked_messages_and_later_acks_have_no_effect() {
-    let mut rig = Rig::connected(config());
-    let id = manual(&mut rig);
-    deliver(&mut rig, id, 1..=3);
-    let held = [rig.next_to_ack(id).1, rig.next_to_ack(id).1];
-    rig.session.nack(id, held[1]);
-    rig.session.unsubscribe(id, rig.now_ms);
-    rig.pump();
-    assert_eq!(acked(&mut rig), 3);
-    rig.ack(id, held[0]);
-    rig.session.nack(id, held[1]);
-    assert_eq!(rig.next(id), None);
-    assert_eq!(acked(&mut rig), 3);
 }
 
 #[test]

@@ -113,53 +113,6 @@ fn publish_ends_at_its_own_deadline() {
 }
 
 #[test]
-fn publish_expires_in_queue_when_time_to_live_is_over() {
-    let mut rig = Rig::new(config());
-    let at_once = rig.publish_with(Publish::to(TOPIC, "x").ttl(Duration::ZERO));
-    assert_eq!(rig.outcome(at_once), Some(Err(PublishError::Expired)));
-    let short = rig.publish_with(Publish::to(TOPIC, "x").ttl(SECOND));
-    let long = rig.publish_with(Publish::to(TOPIC, "x").ttl(3 * SECOND));
-    let ever = rig.publish_with(Publish::to(TOPIC, "x").ttl(1_000_000_000 * SECOND));
-    rig.advance(1_000);
-    assert_eq!(rig.outcome(short), Some(Err(PublishError::Expired)));
-    assert!(PublishError::Expired.is_definite() && !PublishError::Expired.is_retryable());
-    rig.open();
-    rig.welcome();
-    let opened_ms = u32::try_from(rig.now_ms).unwrap();
-    assert_eq!(
-        sent(&rig),
-        [(1, 0, Some(3_000 - opened_ms)), (2, 0, Some(u32::MAX))],
-        "the remaining time to live"
-    );
-    // A publish that was sent is resent even after its time to live: only the answer tells whether it is
-    // stored.
-    rig.advance(3_000);
-    assert_eq!(rig.outcome(long), None);
-    rig.reopen();
-    assert_eq!(sent(&rig)[0], (1, 0, Some(1)));
-    let ack = rig.node.acks(2);
-    rig.input(&ack);
-    assert_eq!((rig.outcome(long), rig.outcome(ever)), (Some(stored()), Some(stored())));
-}
-
-#[test]
-fn publish_uses_one_number_for_each_key() {
-    let mut rig = Rig::connected(config());
-    rig.publish_with(to_users(3));
-    rig.publish(b"x");
-    assert_eq!(sent(&rig), [(1, 3, None), (4, 0, None)]);
-    rig.reopen();
-    rig.publish(b"y");
-    assert_eq!(rig.publishes(), [(1, Some(1)), (4, Some(1)), (5, None)]);
-    let Some((_, _, ClientFrame::Publish { topic, keys, .. })) =
-        rig.received.iter().find(|(_, header, _)| header.seq.0 == 1)
-    else {
-        panic!("a publish")
-    };
-    assert_eq!((topic.as_str(), keys.as_slice()), ("user.*.msg", &["0", "1", "2"].map(str::to_owned)[..]));
-}
-
-#[test]
 fn limit_in_flight_counts_numbers_not_frames() {
     let mut rig = Rig::connected(config());
     for _ in 0..5 {
@@ -285,20 +238,6 @@ fn expected(partition: u32, offset: u64) -> Receipt {
 }
 
 #[test]
-fn receipts_have_position_of_each_message() {
-    let mut rig = Rig::connected(config());
-    let publish_ids = [rig.publish(b"1"), rig.publish(b"2"), rig.publish(b"3")];
-    // A receipt before its acknowledgement, and one for a range of frames.
-    let early = rig.node.acks_with(0, &[receipt(3, 1, 8, 70)]);
-    rig.input(&early);
-    assert_eq!(rig.outcomes, []);
-    let bytes = rig.node.acks_with(3, &[receipt(1, 2, 5, 41)]);
-    rig.input(&bytes);
-    let receipts = publish_ids.map(|publish_id| rig.outcome(publish_id).unwrap().unwrap().receipt());
-    assert_eq!(receipts, [expected(5, 41), expected(5, 42), expected(8, 70)].map(Some));
-}
-
-#[test]
 fn publish_with_keys_ends_with_a_result_for_each_key() {
     let stored = |offset| KeyResult::Stored { partition: 5, position: at(offset), replicas: 2 };
     let refused = |outcome| KeyResult::Refused { code: ErrorCode::TopicsMax as u16, outcome };
@@ -327,18 +266,6 @@ fn publish_with_keys_ends_with_a_result_for_each_key() {
     let ack = rig.node.acks(rig.node.ack.0 + 1);
     rig.input(&ack);
     assert_eq!(rig.outcome(publish_id), Some(Err(PublishError::Unknown)));
-}
-
-#[test]
-fn receipts_of_lost_connection_are_dropped() {
-    let mut rig = Rig::connected(config());
-    let publish_id = rig.publish(b"1");
-    let early = rig.node.acks_with(0, &[receipt(1, 1, 5, 41)]);
-    rig.input(&early);
-    rig.reopen();
-    let ack = rig.node.acks_with(1, &[receipt(1, 1, 5, 40)]);
-    rig.input(&ack);
-    assert_eq!(rig.outcome(publish_id).unwrap().unwrap().receipts, [expected(5, 40)]);
 }
 
 #[test]

@@ -50,92 +50,9 @@ fn client_disconnects_at_redirect_deadline_and_tries_named_servers_first() {
     assert!(rig.now_ms > left_at_ms, "pauses between attempts that fail");
 }
 
-#[test]
-fn client_without_other_server_disconnects_at_slot_or_deadline() {
-    for (slot_ms, deadline_ms) in [(60_000, 500), (500, 60_000)] {
-        let mut rig = Rig::connected(config());
-        let bytes = rig.node.frame(&go_away(slot_ms, deadline_ms, &[]));
-        rig.input(&bytes);
-        rig.advance(499);
-        assert!(!rig.closing);
-        rig.advance(1);
-        assert!(rig.closing && rig.replacement_dials.is_empty());
-    }
-}
-
-/// After a stable connection the client reconnects at once, because it has waited for its slot. After a short
-/// one it pauses: otherwise two nodes could redirect it back and forth without end.
-#[test]
-fn client_pauses_after_redirect_of_short_connection() {
-    for (held_ms, pauses) in [(9_000, true), (10_001, false)] {
-        let mut rig = Rig::connected(config());
-        rig.advance(held_ms);
-        let bytes = rig.node.frame(&go_away(0, 0, &["b:9"]));
-        rig.input(&bytes);
-        rig.advance(0);
-        assert!(rig.closing);
-        rig.lose();
-        let left_at_ms = rig.now_ms;
-        rig.open();
-        assert_eq!((rig.now_ms > left_at_ms, rig.server.as_str()), (pauses, "b:9"), "held for {held_ms} ms");
-    }
-}
-
 fn reject<'a>(retry_after_ms: u32, addresses: &'a [&'a str]) -> Payload<'a> {
     let (code, addresses) = (CloseCode::ConnectionsMax as u16, Addresses::new(addresses));
     Payload::Reject(Reject { code, retry_after_ms, addresses, detail: "Come back later." })
-}
-
-/// Opens a connection, on which the node sends REJECT. Returns when and where.
-fn rejected(rig: &mut Rig, retry_after_ms: u32, addresses: &[&str]) -> (u64, String) {
-    rig.open();
-    let opened = (rig.now_ms, rig.server.clone());
-    let bytes = rig.node.frame(&reject(retry_after_ms, addresses));
-    rig.input(&bytes);
-    assert!(rig.closing);
-    rig.lose();
-    opened
-}
-
-#[test]
-fn rejected_client_goes_to_named_servers_at_once_and_to_others_at_its_slot() {
-    let mut rig = Rig::new(Config { servers: vec!["node:1".into(), "node:2".into()], ..config() });
-    assert_eq!(rejected(&mut rig, 60_000, &["b:9", "c:9"]), (0, "node:1".into()));
-    rig.open();
-    assert_eq!((rig.now_ms, rig.server.as_str()), (0, "b:9"));
-    rig.lose();
-    rig.open();
-    assert!((1..60_000).contains(&rig.now_ms) && rig.server == "c:9", "{} {}", rig.now_ms, rig.server);
-    rig.lose();
-    rig.open();
-    assert_eq!((rig.now_ms, rig.server.as_str()), (60_000, "node:2"));
-}
-
-#[test]
-fn slot_does_not_matter_once_a_named_server_has_accepted_the_client() {
-    let mut rig = Rig::new(Config { servers: vec!["node:1".into(), "node:2".into()], ..config() });
-    rejected(&mut rig, 60_000, &["b:9"]);
-    rig.open();
-    rig.welcome();
-    rig.lose();
-    rig.open();
-    assert!(rig.now_ms < 1_000 && rig.server == "node:2", "{} {}", rig.now_ms, rig.server);
-}
-
-#[test]
-fn full_nodes_do_not_send_a_client_back_and_forth_without_pause() {
-    let mut rig = Rig::new(config());
-    let times: Vec<u64> = (0..20)
-        .map(|attempt| rejected(&mut rig, 0, if attempt % 2 == 0 { &["b:9"] } else { &["node:1"] }).0)
-        .collect();
-    assert_eq!(times[..2], [0, 0]);
-    assert!(times.windows(2).skip(1).all(|two| two[1] - two[0] >= 100), "{times:?}");
-    rig.open();
-    rig.welcome();
-    rig.lose();
-    let (at_ms, _) = rejected(&mut rig, 0, &["b:9"]);
-    rig.open();
-    assert_eq!((rig.now_ms, rig.server.as_str()), (at_ms, "b:9"), "WELCOME ends the pauses");
 }
 
 #[test]
@@ -156,16 +73,6 @@ fn rejected_client_reconnects_at_its_slot() {
     rig.open();
     rig.welcome();
     assert_eq!(rig.session.status().state, State::Connected);
-}
-
-#[test]
-fn slot_of_rejected_client_is_limited_to_one_hour() {
-    let mut rig = Rig::new(config());
-    rig.open();
-    let bytes = rig.node.frame(&reject(u32::MAX, &[]));
-    rig.input(&bytes);
-    rig.lose();
-    assert_eq!(rig.session.next_deadline_ms(), Some(rig.now_ms + 3_600_000));
 }
 
 #[test]

@@ -1,10 +1,8 @@
 //! Redirects: the client connects to another node before it closes the current connection.
 
-use crate::support::{ClientFrame, Rig, accept, after, at, client, config, stored};
+use crate::support::{ClientFrame, Rig, accept, after, client, config, stored};
 use multibeam_client::{Config, ConnectionError, Start, State};
-use multibeam_wire::{
-    Addresses, CloseCode, GoAway, GoAwayReason, Payload, Reject, Seq, SubscriptionId, SystemStart,
-};
+use multibeam_wire::{Addresses, CloseCode, GoAway, GoAwayReason, Payload, Seq};
 
 const BYE: ClientFrame = ClientFrame::Bye(CloseCode::Normal as u16);
 
@@ -91,44 +89,6 @@ fn redirect_switches_only_to_node_with_lease_and_keeps_publishes_and_subscriptio
 }
 
 #[test]
-fn message_of_isolated_node_during_handshake_with_another_is_kept() {
-    let mut rig = Rig::connected(two_servers());
-    let id = rig.subscribe(Start::New);
-    let bytes =
-        [rig.node.subscribed(id, 0, 0), rig.node.frame(&go_away(GoAwayReason::Isolated, 0, &["b:9"]))];
-    rig.input(&bytes.concat());
-    next_attempt(&mut rig);
-    rig.open_replacement();
-    let delivery = rig.node.delivery(id, 1, 0, b"one");
-    rig.input(&delivery);
-    rig.welcome_replacement(true);
-    assert_eq!(rig.starts(), [Start::After(after(1))]);
-    rig.next(id);
-    assert_eq!(&*rig.message(id).body, b"one");
-}
-
-/// The other node would begin behind messages that the present one has announced.
-#[test]
-fn client_does_not_move_to_a_node_that_would_skip_system_messages() {
-    let mut rig = isolated(config(), &["b:9"]);
-    next_attempt(&mut rig);
-    rig.open_replacement();
-    let part = rig.node.part(9, 3, 3);
-    let bytes = rig.node.subscribed_to(SubscriptionId::SYSTEM, &[part]);
-    rig.input(&bytes);
-    rig.welcome_replacement(true);
-    assert!(!rig.closing && rig.replacement.is_none());
-    assert_eq!(rig.session.stats().redirects, 0);
-
-    next_attempt(&mut rig);
-    rig.open_replacement();
-    let ClientFrame::Hello { system, .. } = rig.received_by_replacement[0] else { panic!("no HELLO") };
-    assert_eq!(system, SystemStart::After(at(3)));
-    rig.welcome_replacement(true);
-    assert_eq!(rig.session.stats().redirects, 1);
-}
-
-#[test]
 fn client_of_single_isolated_server_stays_connected_and_retries_with_backoff() {
     let mut rig = isolated(config(), &[]);
     for attempt in 0..12 {
@@ -147,77 +107,6 @@ fn client_of_single_isolated_server_stays_connected_and_retries_with_backoff() {
     let pauses: Vec<u64> = rig.replacement_dials.windows(2).map(|two| two[1].0 - two[0].0).collect();
     assert!(pauses.iter().all(|ms| (100..=15_000).contains(ms)), "{pauses:?}");
     assert!(pauses.iter().max().unwrap() > &2_000, "{pauses:?}");
-}
-
-#[test]
-fn redirect_is_cancelled_only_when_withdrawn() {
-    let mut rig = isolated(two_servers(), &["b:9"]);
-    rig.publish(b"held up");
-    next_attempt(&mut rig);
-    rig.open_replacement();
-    // What was committed before is still acknowledged.
-    let bytes = [rig.node.frame(&Payload::Heartbeat), rig.node.acks(1)].concat();
-    rig.input(&bytes);
-    assert_eq!(rig.session.status().state, State::Stale);
-    let withdrawn = rig.node.frame(&go_away(GoAwayReason::Withdrawn, 0, &[]));
-    rig.input(&withdrawn);
-    assert_eq!(rig.session.status().state, State::Connected);
-    assert_eq!((rig.received_by_replacement.last(), rig.replacement.is_none()), (Some(&BYE), true));
-    rig.advance(25_000);
-    assert_eq!(rig.replacement_dials.len(), 1);
-    assert!(!rig.closing);
-}
-
-#[test]
-fn next_server_is_tried_after_connect_or_handshake_timeout() {
-    let mut rig = isolated(two_servers(), &["b:9", "c:9"]);
-    next_attempt(&mut rig);
-    next_attempt(&mut rig);
-    rig.open_replacement();
-    next_attempt(&mut rig);
-    assert_eq!(servers(&rig), ["b:9", "c:9", "node:2"]);
-    let [(b, _), (c, _), (d, _)] = rig.replacement_dials[..] else { unreachable!() };
-    // Each time-out is 5 s, followed by a pause.
-    assert!(c - b > 5_000 && d - c > 5_000, "{:?}", rig.replacement_dials);
-}
-
-#[test]
-fn replacement_that_is_rejected_goes_to_named_server_at_once_or_waits_for_its_slot() {
-    let reject = |rig: &mut Rig, retry_after_ms, addresses: &[&str]| {
-        rig.open_replacement();
-        let addresses = Addresses::new(addresses);
-        let reject = Reject { code: 400, retry_after_ms, addresses, detail: "" };
-        let bytes = rig.replacement.as_mut().unwrap().frame(&Payload::Reject(reject));
-        rig.input_replacement(&bytes);
-    };
-    let mut rig = isolated(two_servers(), &["b:9"]);
-    next_attempt(&mut rig);
-    let rejected_at_ms = rig.now_ms;
-    reject(&mut rig, 60_000, &["c:9"]);
-    next_attempt(&mut rig);
-    // `next_attempt` advances the clock by at least 1 ms.
-    assert!(rig.now_ms <= rejected_at_ms + 1, "{} {rejected_at_ms}", rig.now_ms);
-    let rejected_at_ms = rig.now_ms;
-    reject(&mut rig, 30_000, &[]);
-    next_attempt(&mut rig);
-    assert_eq!(servers(&rig), ["b:9", "c:9", "node:2"]);
-    assert_eq!(rig.replacement_dials[2].0, rejected_at_ms + 30_000);
-    assert!(!rig.closing);
-}
-
-#[test]
-fn reconnect_during_redirect_uses_named_servers_first() {
-    let mut rig = isolated(two_servers(), &["b:9", "c:9"]);
-    next_attempt(&mut rig);
-    rig.open_replacement();
-    rig.lose();
-    let lost_at_ms = rig.now_ms;
-    rig.open();
-    assert_eq!((rig.now_ms, rig.server.as_str()), (lost_at_ms, "b:9"));
-    rig.welcome();
-    assert_eq!(rig.session.status().state, State::Connected);
-    rig.advance(20_000);
-    assert_eq!(rig.replacement_dials.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -273,51 +162,4 @@ fn client_uses_another_node_if_its_own_answers_no_request() {
     let ack = rig.node.acks(1);
     rig.input(&ack);
     assert_eq!(rig.outcome(publish_id), Some(stored()));
-}
-
-#[test]
-fn client_stays_if_its_node_answers_in_the_meantime() {
-    let mut rig = with_another_node();
-    rig.advance(11_000);
-    let publish_id = rig.publish(b"held up");
-    rig.advance(4_000);
-    rig.open_replacement();
-    let ack = rig.node.acks(1);
-    rig.input(&ack);
-    assert_eq!(rig.outcome(publish_id), Some(stored()));
-    assert_eq!((rig.received_by_replacement.last(), rig.replacement.is_none()), (Some(&BYE), true));
-    assert_eq!(rig.session.status().server.as_deref(), Some("node:1"));
-}
-
-/// Many clients may wait for a node that fails then. They must not return all at once.
-#[test]
-fn client_of_a_node_that_fails_without_an_answer_returns_after_a_delay() {
-    let mut rig = with_another_node();
-    rig.advance(11_000);
-    rig.publish(b"held up");
-    rig.advance(3_000);
-    let lost_ms = rig.now_ms;
-    rig.lose();
-    rig.open();
-    assert!(rig.now_ms > lost_ms);
-}
-
-#[test]
-fn client_with_one_node_waits_for_it() {
-    let mut rig = Rig::connected(config());
-    rig.publish(b"held up");
-    rig.advance(4_000);
-    assert_eq!(servers(&rig), [""; 0]);
-}
-
-#[test]
-fn nodes_named_in_welcome_are_tried_after_the_configured_ones() {
-    let mut rig = with_another_node();
-    let mut tried = Vec::new();
-    for _ in 0..4 {
-        rig.lose();
-        rig.open();
-        tried.push(rig.server.clone());
-    }
-    assert_eq!(tried, ["b:9", "node:1", "b:9", "node:1"]);
 }

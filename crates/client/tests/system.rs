@@ -1,9 +1,8 @@
 //! System messages: acknowledged and dropped until the application subscribes to them.
 
-use crate::support;
 use crate::support::{ClientFrame, Rig, after, at, config};
 use multibeam_client::{Config, Event, GapReason, PartitionId, SubscribeError};
-use multibeam_wire::{ChannelId, CloseCode, Part, SubscriptionId, SystemStart};
+use multibeam_wire::{ChannelId, Part, SubscriptionId, SystemStart};
 
 const CHANNEL: ChannelId = ChannelId(77);
 
@@ -100,16 +99,4 @@ fn client_without_system_messages_does_not_ask_for_them() {
     let mut rig = Rig::connected(Config { system_messages: false, ..config() });
     assert_eq!(system(&rig), SystemStart::None);
     assert_eq!(rig.session.subscribe_system(), Err(SubscribeError::SystemOff));
-}
-
-#[test]
-fn system_message_without_topic_ends_connection() {
-    let mut rig = Rig::connected(config());
-    let id = SubscriptionId(1_000);
-    let part = Part { channel: support::channel(id), ..rig.node.part(9, 0, 0) };
-    let bytes = rig.node.subscribed_to(SubscriptionId::SYSTEM, &[part]);
-    rig.input(&bytes);
-    let bytes = rig.node.delivery(id, 1, 0, b"x");
-    rig.input(&bytes);
-    assert_eq!(rig.last_frame(), Some(ClientFrame::Bye(CloseCode::BadPayload as u16)));
 }

@@ -56,11 +56,6 @@ pub fn subscribed_event(from: u64, head: u64) -> Event {
     Event::Subscribed { parts: vec![part] }
 }
 
-/// Gap of a subscription to one topic.
-pub fn gap_event(from: u64, to: u64, reason: multibeam_client::GapReason) -> Event {
-    Event::Gap { partition: PartitionId(TOPIC_PARTITION), from: at(from), to: at(to), reason }
-}
-
 pub fn at(offset: u64) -> Position {
     Position::new(1, offset)
 }

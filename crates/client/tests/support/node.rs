@@ -2,9 +2,9 @@
 
 use multibeam_client::{Cursor, PartitionId, Start};
 use multibeam_wire::{
-    self as wire, Addresses, ChannelId, Delivery, Direction, Encoder, Features, Gap, GapReason, Generation,
-    Header, Inbound, KeyResult, Offset, Part, Parts, Payload, Position, Receipt, Receipts, Results, Seq,
-    Subscribed, SubscriptionId, SystemStart, Welcome, WindowUnit,
+    self as wire, Addresses, ChannelId, Delivery, Direction, Encoder, Features, Generation, Header, Inbound,
+    KeyResult, Offset, Part, Parts, Payload, Position, Receipt, Receipts, Results, Seq, Subscribed,
+    SubscriptionId, SystemStart, Welcome, WindowUnit,
 };
 
 /// A frame received from the client, with owned content.
@@ -156,12 +156,6 @@ impl Node {
         }
     }
 
-    /// Part of a filter in a partition that the node can't reach.
-    pub fn waiting_part(&self, partition: u32) -> Part {
-        let part = Part { waits: true, ..self.part(partition, 0, 0) };
-        Part { from: Position::default(), head: Position::default(), ..part }
-    }
-
     /// A delivery that names its topic, for a filter or the system subscription.
     pub fn delivery_of(&mut self, channel: ChannelId, topic: &str, offset: u64, prev: u64) -> Vec<u8> {
         let (position, prev) = (Position::new(self.generation, offset), Offset(prev));
@@ -199,24 +193,6 @@ impl Node {
             topic: None,
             body,
         }))
-    }
-
-    /// A delivery that replaces earlier ones.
-    pub fn conflated(&mut self, id: SubscriptionId, offset: u64, prev: u64) -> Vec<u8> {
-        let (position, prev) = (Position::new(self.generation, offset), Offset(prev));
-        self.frame(&Payload::Delivery(Delivery {
-            channel: channel(id),
-            position,
-            prev,
-            skipped: true,
-            topic: None,
-            body: b"",
-        }))
-    }
-
-    pub fn gap(&mut self, id: SubscriptionId, from: u64, to: u64) -> Vec<u8> {
-        let (from, to) = (Position::new(self.generation, from), Position::new(self.generation, to));
-        self.frame(&Payload::Gap(Gap { channel: channel(id), from, to, reason: GapReason::Overflow }))
     }
 }
 
