@@ -67,7 +67,7 @@ fn list_files(folder: &Path, path: &str, files: &mut Vec<String>) {
         let path = format!("{path}/{name}");
         if !entry.file_type().unwrap().is_dir() {
             files.push(path);
-        } else if name != "target" && name != ".git" {
+        } else if !["target", ".git", "node_modules"].contains(&name.as_str()) {
             list_files(&entry.path(), &path, files);
         }
     }
