@@ -1,0 +1,9 @@
+// What both entry points export beside `connect`.
+
+export type { Body, Client, ClientOptions, PublishOptions, StatusEvent, SubscribeOptions } from "./client.js";
+export { ConnectionError, MultibeamError, PublishError, SubscribeError } from "./errors.js";
+export type * from "./events.js";
+export type { ReadOptions, Subscription } from "./subscription.js";
+export { ErrorCode } from "./wire/codes.js";
+export type { Outcome, Receipt } from "./wire/node-frames.js";
+export type { Position } from "./wire/position.js";

@@ -1,0 +1,214 @@
+// The client handle: turns the outputs of a session into promises and events.
+//
+//   Client, Subscription     handles of the application
+//          │
+//       Session              state machine without I/O or clock
+//          │
+//        Driver ── Transport
+
+import type { Config, Settings } from "./config.js";
+import { Driver, type Notice, nowMs } from "./driver.js";
+import { ConnectionError, PublishError } from "./errors.js";
+import type { Stats, Status } from "./events.js";
+import { Session } from "./session.js";
+import { type Owner, type ReadOptions, Subscription } from "./subscription.js";
+import type { Transport } from "./transport.js";
+import type { WebSocketClass } from "./transport/websocket.js";
+import { utf8 } from "./wire/bytes.js";
+import type { Receipt } from "./wire/node-frames.js";
+
+export interface ClientOptions extends Partial<Settings> {
+  /** For runtimes without a global `WebSocket`, such as Node.js before version 22. */
+  WebSocket?: WebSocketClass;
+}
+
+export interface PublishOptions {
+  /** Time to live, counted from the call. Afterwards the message is neither sent nor delivered. */
+  ttlMs?: number;
+  /** Replaces the option `publishDeadlineMs` of the client. */
+  deadlineMs?: number;
+  /** Ends the publish like its deadline: if the message was already sent, the outcome is unknown. */
+  signal?: AbortSignal;
+}
+
+export interface SubscribeOptions extends ReadOptions {
+  /** The next message (default), the last stored one, the oldest retained one, or those after a cursor. */
+  from?: "new" | "last" | "first" | (string & {});
+}
+
+/** A string is sent as UTF-8. Bytes are copied. */
+export type Body = string | Uint8Array;
+
+export class StatusEvent extends Event {
+  constructor(readonly status: Status) {
+    super("status");
+  }
+}
+
+export interface Client {
+  addEventListener(
+    type: "status",
+    listener: (event: StatusEvent) => void,
+    options?: Parameters<EventTarget["addEventListener"]>[2],
+  ): void;
+  addEventListener(...args: Parameters<EventTarget["addEventListener"]>): void;
+  removeEventListener(type: "status", listener: (event: StatusEvent) => void): void;
+  removeEventListener(...args: Parameters<EventTarget["removeEventListener"]>): void;
+}
+
+/** A client of a cluster. It connects in the background, and reconnects until it is closed. */
+export class Client extends EventTarget {
+  readonly #session: Session;
+  readonly #driver: Driver;
+  readonly #owner: Owner;
+  readonly #serverCount: number;
+  readonly #publishes = new Map<number, (result: Receipt[] | PublishError) => void>();
+  /** Resumes the iteration of a subscription that waits for an event. */
+  readonly #readers = new Map<number, () => void>();
+  /** Checks the conditions of the pending calls of `waitConnected` and `waitForRoom`. */
+  readonly #waiters = new Set<() => void>();
+
+  /** Applications call `connect`. */
+  constructor(config: Config, transport: Transport, producer: Uint8Array) {
+    super();
+    this.#session = new Session(config, producer, Math.random);
+    this.#driver = new Driver(this.#session, transport, (notice) => this.#handleNotice(notice));
+    this.#serverCount = config.servers.length;
+    this.#owner = {
+      session: this.#session,
+      driver: this.#driver,
+      readable: ({ id }) => new Promise((resolve) => this.#replaceReader(id, resolve)),
+    };
+  }
+
+  /** Each change is also dispatched as the event `status`. */
+  get status(): Status {
+    return this.#session.status;
+  }
+
+  get stats(): Stats {
+    return { ...this.#session.stats };
+  }
+
+  /**
+   * Resolves when the cluster has stored the message; with its receipt, unless the node sends none. Messages are
+   * sent, and stored within a topic, in the order of the calls. Rejects with a {@link PublishError}.
+   */
+  async publish(topic: string, body: Body, options: PublishOptions = {}): Promise<Receipt | undefined> {
+    return (await this.#publish(topic, undefined, body, options))[0];
+  }
+
+  /** Publishes to one topic for each of 1 to 64 keys, which replace the `*` of a template like `user.*.msg`. */
+  async publishEach(template: string, keys: readonly string[], body: Body, options: PublishOptions = {}) {
+    return this.#publish(template, keys.map(String), body, options);
+  }
+
+  /** Subscribes to a topic, or to a filter such as `alarm.*` or `alarm.>`. Throws a `SubscribeError`. */
+  subscribe(topic: string, options: SubscribeOptions = {}): Subscription {
+    return new Subscription(this.#owner, this.#session.subscribe(topic, options.from ?? "new"), options);
+  }
+
+  /** Subscribes to the notices of the cluster (topics `sys.>`), from now on. Throws a `SubscribeError`. */
+  subscribeSystem(options: ReadOptions = {}): Subscription {
+    return new Subscription(this.#owner, this.#session.subscribeSystem(), options);
+  }
+
+  /**
+   * Resolves when the client is connected, even if its state is stale. Rejects with the last error once an attempt
+   * for each server has failed; the client continues to connect.
+   */
+  async waitConnected({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
+    const isConnected = ({ state }: Status) => state === "connected" || state === "stale";
+    const status = await this.#until(
+      (it) => isConnected(it) || it.failuresInRow >= this.#serverCount,
+      signal,
+    );
+    if (status.state === "closed") throw new ConnectionError("closed", "client is closed");
+    if (!isConnected(status)) throw status.lastError;
+  }
+
+  /** Back-pressure: resolves when the publish queue has room for one more message of any size. */
+  async waitForRoom({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
+    await this.#until(() => this.#session.hasRoom, signal);
+  }
+
+  /**
+   * Closes the client and waits up to a second for its connection to end. Open publishes fail, so await them
+   * first. Subscriptions end after their queued events.
+   */
+  close(): Promise<void> {
+    this.#session.close(nowMs());
+    this.#driver.wake();
+    return this.#driver.finished;
+  }
+
+  #publish(
+    topic: string,
+    keys: string[] | undefined,
+    body: Body,
+    options: PublishOptions,
+  ): Promise<Receipt[]> {
+    const { ttlMs, deadlineMs, signal } = options;
+    // `new Uint8Array` would turn a number into zeros, and an object into an empty message.
+    if (typeof body !== "string" && !ArrayBuffer.isView(body)) {
+      throw new PublishError(
+        "invalid",
+        `body for "${topic}" is of type ${typeof body}; pass a string or bytes`,
+      );
+    }
+    const bytes = typeof body === "string" ? utf8(body) : copyOf(body);
+    const id = this.#session.publish({ topic, keys, body: bytes, ttlMs, deadlineMs }, nowMs());
+    const abort = () => {
+      this.#session.abortPublish(id, signal?.reason);
+      this.#driver.wake();
+    };
+    signal?.addEventListener("abort", abort);
+    if (signal?.aborted) abort();
+    this.#driver.wake();
+    return new Promise((resolve, reject) => {
+      this.#publishes.set(id, (result) => {
+        signal?.removeEventListener("abort", abort);
+        if (result instanceof PublishError) reject(result);
+        else resolve(result);
+      });
+    });
+  }
+
+  /** Resolves with the status at which the condition holds, or the client is closed. */
+  #until(holds: (status: Status) => boolean, signal: AbortSignal | undefined): Promise<Status> {
+    return new Promise((resolve, reject) => {
+      const check = () => {
+        if (signal?.aborted) reject(signal.reason);
+        else if (this.#session.isClosed || holds(this.status)) resolve(this.status);
+        else return;
+        this.#waiters.delete(check);
+        signal?.removeEventListener("abort", check);
+      };
+      this.#waiters.add(check);
+      signal?.addEventListener("abort", check);
+      check();
+    });
+  }
+
+  /** Resumes the previous reader. For the system topics it may belong to a subscription that was just closed. */
+  #replaceReader(id: number, reader?: () => void): void {
+    this.#readers.get(id)?.();
+    if (reader) this.#readers.set(id, reader);
+    else this.#readers.delete(id);
+  }
+
+  #handleNotice(notice: Notice): void {
+    if (notice.type === "readable") return this.#replaceReader(notice.subscription);
+    if (notice.type === "status") {
+      this.dispatchEvent(new StatusEvent(notice.status));
+    } else {
+      this.#publishes.get(notice.publish)?.(notice.result);
+      this.#publishes.delete(notice.publish);
+    }
+    for (const check of this.#waiters) check();
+  }
+}
+
+function copyOf({ buffer, byteOffset, byteLength }: ArrayBufferView): Uint8Array {
+  return new Uint8Array(buffer, byteOffset, byteLength).slice();
+}

@@ -1,0 +1,110 @@
+// Driver of a client: opens, writes and closes sockets and keeps one timer, as the session tells it.
+
+import type { Session } from "./session.js";
+import type { Output } from "./session/context.js";
+import type { Socket, Transport } from "./transport.js";
+
+/** How long a socket stays open after BYE. Closing it with unread input could make the node lose the BYE. */
+const CLOSING_MS_MAX = 1000;
+
+/** `setTimeout` fires at once for a longer delay. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
+
+/** Outputs for the application. */
+export type Notice = Exclude<Output, { connection: number }>;
+
+type Timer = ReturnType<typeof setTimeout>;
+
+export function nowMs(): number {
+  return Math.floor(performance.now());
+}
+
+export class Driver {
+  /** Resolves when the session and all its sockets are closed. */
+  readonly finished: Promise<void>;
+  readonly #session: Session;
+  readonly #transport: Transport;
+  readonly #notify: (notice: Notice) => void;
+  /** The current connection, a replacement, and those of the last second that are closing. */
+  readonly #sockets = new Map<number, { socket: Socket; closing?: Timer }>();
+  #finish!: () => void;
+  #isWoken = false;
+  #timer: Timer | undefined;
+  #timerAtMs = Infinity;
+
+  constructor(session: Session, transport: Transport, notify: (notice: Notice) => void) {
+    this.#session = session;
+    this.#transport = transport;
+    this.#notify = notify;
+    this.finished = new Promise((resolve) => (this.#finish = resolve));
+    this.wake();
+  }
+
+  /** Polls the session in a microtask, so that consecutive calls of the application share one write. */
+  wake(): void {
+    if (this.#isWoken) return;
+    this.#isWoken = true;
+    queueMicrotask(() => {
+      this.#isWoken = false;
+      this.#poll();
+    });
+  }
+
+  #poll(): void {
+    for (const output of this.#session.poll(nowMs())) {
+      if (output.type === "dial") this.#dial(output.connection, output.server);
+      else if (output.type === "send") this.#sockets.get(output.connection)?.socket.send(output.bytes);
+      else if (output.type === "close") this.#close(output.connection);
+      else this.#notify(output);
+    }
+    this.#setTimer(this.#session.nextDeadlineMs);
+    if (this.#session.isClosed && this.#sockets.size === 0) this.#finish();
+  }
+
+  #dial(id: number, server: string): void {
+    const session = this.#session;
+    const close = (detail: string) => {
+      clearTimeout(this.#sockets.get(id)?.closing);
+      this.#sockets.delete(id);
+      session.handleDisconnected(id, detail);
+      this.wake();
+    };
+    const open = () => {
+      session.handleConnected(id, nowMs());
+      this.wake();
+    };
+    const data = (bytes: Uint8Array) => {
+      session.handleBytes(id, bytes, nowMs());
+      this.wake();
+    };
+    try {
+      this.#sockets.set(id, { socket: this.#transport(server, { open, data, close }) });
+    } catch (error) {
+      close(String(error));
+    }
+  }
+
+  #close(id: number): void {
+    const entry = this.#sockets.get(id);
+    if (!entry) return;
+    entry.closing = setTimeout(() => {
+      this.#sockets.delete(id);
+      entry.socket.destroy();
+      this.wake();
+    }, CLOSING_MS_MAX);
+    entry.socket.end();
+  }
+
+  /** Most frames postpone the deadline. An early timer only costs a poll, so it is left as it is. */
+  #setTimer(atMs: number): void {
+    if (atMs >= this.#timerAtMs && atMs < Infinity) return;
+    clearTimeout(this.#timer);
+    this.#timerAtMs = atMs;
+    if (atMs === Infinity) return;
+    const fire = () => {
+      this.#timerAtMs = Infinity;
+      this.wake();
+    };
+    this.#timer = setTimeout(fire, Math.min(Math.max(atMs - nowMs(), 0), TIMER_MS_MAX));
+  }
+}

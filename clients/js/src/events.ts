@@ -1,0 +1,92 @@
+// Events of a subscription, and the status of a client.
+
+import type { ConnectionError } from "./errors.js";
+import type { Gap } from "./wire/node-frames.js";
+import type { Position } from "./wire/position.js";
+
+/** Events of the same partition, and so of the same topic, arrive in the order of their positions. */
+export type SubscriptionEvent = Message | GapEvent | SubscribedEvent | UnreachableEvent;
+
+export interface Message {
+  type: "message";
+  topic: string;
+  partition: number;
+  position: Position;
+  body: Uint8Array;
+  /** How often the application got this message, this time included. Above 1 only after `nack`. */
+  attempt: number;
+  /** The body, decoded as UTF-8. */
+  text(): string;
+  /** With `manualAcks`: the message is processed. Messages can be acknowledged in any order. */
+  ack(): void;
+  /** With `manualAcks`: the subscription delivers the message again, before any newer one. */
+  nack(): void;
+}
+
+/** The messages after `from`, up to and including `to`, will not be delivered. */
+export interface GapEvent {
+  type: "gap";
+  partition: number;
+  from: Position;
+  to: Position;
+  /** `silent`: the client found a gap that the node did not report. That is a bug of the cluster. */
+  reason: Gap["reason"] | "silent";
+}
+
+/**
+ * The subscription has begun. Not repeated after a reconnect; another one follows for partitions that were
+ * unreachable, and for those that are new to a filter.
+ */
+export interface SubscribedEvent {
+  type: "subscribed";
+  parts: {
+    partition: number;
+    /** The first message comes after this position. */
+    from: Position;
+    /** Messages up to here are replayed, later ones are live. */
+    head: Position;
+    /** Number of messages to replay. Some may be reported as a gap instead. */
+    replayCount: number;
+    /** Whether a gap follows, because the cluster no longer has all messages after the cursor. */
+    gap: boolean;
+  }[];
+}
+
+/** The node can't reach these partitions. They deliver nothing until a `subscribed` event names them. */
+export interface UnreachableEvent {
+  type: "unreachable";
+  partitions: number[];
+}
+
+export interface Status {
+  /**
+   * `stale`: the node is cut off from the majority of its cluster. Publishes wait and new messages may not
+   * arrive, but nothing is lost. `waiting`: the client pauses before its next attempt to connect.
+   */
+  readonly state: "connecting" | "connected" | "stale" | "waiting" | "closed";
+  /** Server of the current connection or attempt. */
+  readonly server?: string;
+  /** Consecutive attempts that failed before the handshake was complete. */
+  readonly failuresInRow: number;
+  /** Why the last attempt failed or the last connection ended. Kept after a reconnect. */
+  readonly lastError?: ConnectionError;
+}
+
+/** Counters of a client since it was created. */
+export class Stats {
+  /** Completed handshakes. */
+  connects = 0;
+  /** Moves to another node while the client was still connected to the old one. */
+  redirects = 0;
+  publishesStored = 0;
+  publishesResent = 0;
+  /** Messages queued for subscriptions. */
+  messages = 0;
+  gapsReported = 0;
+  /** Above 0 is a bug of the cluster. */
+  silentGaps = 0;
+  /** Messages and gaps that a subscription had received before. */
+  duplicatesDropped = 0;
+  /** System messages that arrived without a subscription to them. */
+  systemDropped = 0;
+}

@@ -1,0 +1,289 @@
+// State machine of a client over all its connections, without I/O, clock or randomness of its own.
+//
+// A driver reports what happens to connections with the `handle` methods. After any call, and at
+// `nextDeadlineMs`, it calls `poll` and carries out the outputs. Times are milliseconds on a monotonic clock.
+
+import type { Config } from "./config.js";
+import { ConnectionError, PublishError, SubscribeError } from "./errors.js";
+import type { Stats, Status } from "./events.js";
+import { Backoff } from "./session/backoff.js";
+import { Connection, type Ending, type Hint } from "./session/connection.js";
+import { Context, type Output } from "./session/context.js";
+import { Publishes, type PublishRequest } from "./session/publishes.js";
+import { Redirect, type RedirectRequest } from "./session/redirect.js";
+import type { Stream } from "./session/stream.js";
+import { Subscriptions } from "./session/subscriptions.js";
+import { CloseCode, GoAwayReason, label } from "./wire/codes.js";
+
+const CLOSED = "client is closed; create a new one";
+
+export class Session {
+  status: Status = { state: "connecting", failuresInRow: 0 };
+  readonly #context: Context;
+  readonly #publishes: Publishes;
+  readonly #subscriptions: Subscriptions;
+  readonly #backoff: Backoff;
+  readonly #redirectBackoff: Backoff;
+  #current: Connection | undefined;
+  #redirect: Redirect | undefined;
+  #lastConnectionId = 0;
+  /** When to dial, if there is no current connection. */
+  #dialAtMs = 0;
+  #nextServerIndex = 0;
+  /** Servers named by the last node; tried before the configured ones. */
+  #namedServers: string[] = [];
+  /** When other servers than these may be tried, if the last node has rejected the client. */
+  #othersAtMs = 0;
+  /**
+   * Whether the client has gone to the servers of a REJECT at once. Until the next WELCOME it pauses before it
+   * follows another one: otherwise two full nodes could send it back and forth without end.
+   */
+  #hasFollowedReject = false;
+
+  /** `producer`: 16 random bytes that no other client has. `random`: like `Math.random`, for jitter. */
+  constructor(config: Config, producer: Uint8Array, random: () => number) {
+    this.#context = new Context(config, producer, random);
+    this.#publishes = new Publishes(this.#context);
+    this.#subscriptions = new Subscriptions(this.#context);
+    this.#backoff = new Backoff(this.#context);
+    this.#redirectBackoff = new Backoff(this.#context);
+  }
+
+  get isClosed(): boolean {
+    return this.status.state === "closed";
+  }
+
+  get stats(): Stats {
+    return this.#context.stats;
+  }
+
+  /** Whether the publish queue accepts a message of any size. */
+  get hasRoom(): boolean {
+    return this.#publishes.hasRoom();
+  }
+
+  /** The latest time for the next `poll`; `Infinity` after `close`. */
+  get nextDeadlineMs(): number {
+    return Math.min(
+      this.#current?.nextDeadlineMs ?? this.#dialAtMs,
+      this.#redirect?.nextDeadlineMs ?? this.#current?.lateAtMs ?? Infinity,
+      this.#publishes.nextDeadlineMs,
+    );
+  }
+
+  /** Queues a message and returns the id that its `published` output has. Throws a {@link PublishError}. */
+  publish(request: PublishRequest, nowMs: number): number {
+    if (this.isClosed) throw new PublishError("closed", CLOSED);
+    return this.#publishes.add(request, nowMs);
+  }
+
+  /** Ends a publish as its deadline would. */
+  abortPublish(id: number, cause: unknown): void {
+    this.#publishes.abort(id, cause);
+  }
+
+  /** The application reads the events from the inbox of the result. Throws a {@link SubscribeError}. */
+  subscribe(topic: string, from: string): Stream {
+    if (this.isClosed) throw new SubscribeError("closed", CLOSED);
+    return this.#subscriptions.add(topic, from);
+  }
+
+  subscribeSystem(): Stream {
+    if (this.isClosed) throw new SubscribeError("closed", CLOSED);
+    return this.#subscriptions.addSystem();
+  }
+
+  unsubscribe(stream: Stream): void {
+    this.#subscriptions.remove(stream);
+  }
+
+  /** Ends the connection with BYE, and all publishes and subscriptions. Queued events can still be read. */
+  close(nowMs: number): void {
+    if (this.isClosed) return;
+    this.#publishes.close();
+    this.#subscriptions.close();
+    this.#cancelRedirect(nowMs);
+    this.#current?.end(new ConnectionError("closed", "client is closed"), CloseCode.NORMAL);
+    this.#current?.close(nowMs);
+    this.#current = undefined;
+    this.#dialAtMs = Infinity;
+    this.#setStatus({ state: "closed" });
+  }
+
+  handleConnected(id: number, nowMs: number): void {
+    const connection = this.#find(id);
+    if (connection === this.#current) connection?.activate();
+    connection?.handleConnected(nowMs);
+  }
+
+  /** The bytes may be split anywhere. The session may keep them, so the driver must not reuse the buffer. */
+  handleBytes(id: number, bytes: Uint8Array, nowMs: number): void {
+    const connection = this.#find(id);
+    if (!connection) return;
+    const wasWelcomed = !!connection.welcome;
+    connection.handleBytes(bytes, nowMs);
+    if (wasWelcomed || !connection.welcome) return;
+    if (connection === this.#current) this.#handleWelcome(connection);
+    else this.#handleReplacementWelcome(connection, nowMs);
+  }
+
+  /** The connection could not be opened, or has ended. */
+  handleDisconnected(id: number, detail: string): void {
+    this.#find(id)?.handleDisconnected(detail);
+  }
+
+  /** Handles the deadlines that have passed, and returns what the driver has to do. */
+  poll(nowMs: number): Output[] {
+    this.#publishes.expire(nowMs);
+    if (this.#current) this.#pollCurrent(this.#current, nowMs);
+    if (!this.#current && nowMs >= this.#dialAtMs) {
+      this.#current = this.#dial(this.#nextServer(), nowMs);
+      this.#setStatus({ state: "connecting", server: this.#current.server });
+    }
+    return this.#context.outputs.splice(0);
+  }
+
+  #pollCurrent(current: Connection, nowMs: number): void {
+    current.handleTimeout(nowMs);
+    if (current.welcome) this.#checkNode(current, nowMs);
+    const redirect = this.#redirect;
+    if (redirect && nowMs >= redirect.leaveAtMs) {
+      current.end(redirect.cause, CloseCode.NORMAL, { addresses: redirect.addresses });
+    }
+    if (current.ending) return this.#closeCurrent(current, current.ending, nowMs);
+    if (redirect) this.#pollRedirect(redirect, nowMs);
+    if (current.isOpen) current.poll(nowMs);
+  }
+
+  #handleWelcome(connection: Connection): void {
+    this.stats.connects++;
+    this.#othersAtMs = 0;
+    this.#hasFollowedReject = false;
+    this.#setStatus({ state: "connected", server: connection.server, failuresInRow: 0 });
+  }
+
+  /** Closes the current connection and schedules the next attempt. */
+  #closeCurrent(current: Connection, ending: Ending, nowMs: number): void {
+    const hint = ending.hint ?? this.#redirect?.hint(nowMs);
+    const wasStable = current.isStable(nowMs);
+    this.#cancelRedirect(nowMs, current.isOpen);
+    current.close(nowMs);
+    this.#current = undefined;
+    if (wasStable) this.#backoff.reset();
+    let pauseMs = this.#backoff.nextMs();
+    if (hint) {
+      this.#namedServers = [...hint.addresses];
+      if (hint.othersAfterMs !== undefined) this.#othersAtMs = nowMs + hint.othersAfterMs;
+      pauseMs = this.#pauseMsOf(hint) ?? (wasStable ? 0 : pauseMs);
+    }
+    this.#dialAtMs = Math.max(nowMs + pauseMs, this.#namedServers.length > 0 ? 0 : this.#othersAtMs);
+    const failuresInRow = this.status.failuresInRow + (current.welcome ? 0 : 1);
+    this.#setStatus({ state: "waiting", failuresInRow, lastError: ending.error });
+  }
+
+  /** The pause that a node has asked for, if any. */
+  #pauseMsOf(hint: Hint): number | undefined {
+    if (hint.othersAfterMs === undefined || this.#hasFollowedReject) return hint.retryAfterMs;
+    this.#hasFollowedReject = true;
+    return 0;
+  }
+
+  #nextServer(): string {
+    const named = this.#namedServers.shift();
+    if (named !== undefined) return named;
+    const servers = [...new Set([...this.#context.config.servers, ...this.#context.others])];
+    const index = this.#nextServerIndex % servers.length;
+    this.#nextServerIndex = index + 1;
+    return servers[index]!;
+  }
+
+  /** Begins or ends a redirect, after a GOAWAY or while the node answers no request. */
+  #checkNode(current: Connection, nowMs: number): void {
+    const { goAway } = current;
+    current.goAway = undefined;
+    const isLate = nowMs >= current.lateAtMs;
+    if (goAway || (!isLate && this.#redirect?.isRequested === false)) this.#cancelRedirect(nowMs);
+    if (goAway && goAway.reason !== GoAwayReason.withdrawn) {
+      const { reason, addresses, retryAfterMs: slotMs } = goAway;
+      const cause = current.error("redirected", `redirected the client (${label(GoAwayReason, reason)})`);
+      const stays = reason === GoAwayReason.isolated || reason === GoAwayReason.balance;
+      const deadlineMs = stays ? Infinity : goAway.deadlineMs;
+      this.#startRedirect({ cause, slotMs, deadlineMs, addresses }, current, nowMs);
+    } else if (isLate && !this.#redirect) {
+      const { config, others: addresses } = this.#context;
+      const cause = current.error("unanswered", `answered no request for ${config.answerTimeoutMs} ms`);
+      // Many clients may wait for the same node.
+      const slotMs = this.#context.between(0, config.answerTimeoutMs / 3);
+      this.#startRedirect({ cause, slotMs, deadlineMs: Infinity, addresses }, current, nowMs);
+    }
+    const state = current.isIsolated ? "stale" : "connected";
+    if (state !== this.status.state) this.#setStatus({ state });
+  }
+
+  #startRedirect(request: RedirectRequest, current: Connection, nowMs: number): void {
+    const isStable = current.isStable(nowMs);
+    if (isStable) this.#redirectBackoff.reset();
+    const pauseMs = isStable ? 0 : this.#redirectBackoff.nextMs();
+    this.#redirect = new Redirect(request, current, this.#context.config.servers, pauseMs, nowMs);
+  }
+
+  #pollRedirect(redirect: Redirect, nowMs: number): void {
+    const { attempt } = redirect;
+    attempt?.handleTimeout(nowMs);
+    if (attempt?.ending) {
+      const { error, hint } = attempt.ending;
+      attempt.close(nowMs);
+      const pauseMs = this.#redirectBackoff.nextMs();
+      redirect.attempt = undefined;
+      redirect.attemptAtMs = nowMs + ((hint && this.#pauseMsOf(hint)) ?? pauseMs);
+      if (hint) redirect.tryFirst(hint.addresses);
+      this.#setStatus({ lastError: error });
+    }
+    if (!redirect.attempt && nowMs >= redirect.attemptAtMs) {
+      redirect.attempt = this.#dial(redirect.nextServer(), nowMs);
+    }
+    redirect.attempt?.poll(nowMs);
+  }
+
+  /** Switches to the replacement connection if its node can serve the client. */
+  #handleReplacementWelcome(next: Connection, nowMs: number): void {
+    if (!next.welcome?.hasLease) {
+      next.end(next.error("no_lease", "has no lease: it is cut off from its cluster"), CloseCode.NORMAL);
+    } else if (next.missesSystem) {
+      next.end(next.error("misses_system", "would skip system messages"), CloseCode.NORMAL);
+    }
+    if (next.ending) return;
+    const previous = this.#current!;
+    previous.end(this.#redirect!.cause, CloseCode.NORMAL);
+    previous.close(nowMs);
+    this.#redirect = undefined;
+    this.#current = next;
+    next.activate();
+    this.stats.redirects++;
+    this.status = { ...this.status, lastError: previous.ending?.error };
+    this.#handleWelcome(next);
+    // Process the frames that arrived after WELCOME.
+    next.handleBytes(new Uint8Array(0), nowMs);
+  }
+
+  #cancelRedirect(nowMs: number, sendsBye = true): void {
+    const attempt = this.#redirect?.attempt;
+    if (sendsBye) attempt?.end(attempt.error("closed", "is no longer needed"), CloseCode.NORMAL);
+    attempt?.close(nowMs);
+    this.#redirect = undefined;
+  }
+
+  #dial(server: string, nowMs: number): Connection {
+    const state = { context: this.#context, publishes: this.#publishes, subscriptions: this.#subscriptions };
+    return new Connection(++this.#lastConnectionId, server, state, nowMs);
+  }
+
+  #find(id: number): Connection | undefined {
+    return [this.#current, this.#redirect?.attempt].find((connection) => connection?.id === id);
+  }
+
+  #setStatus(change: Partial<Status>): void {
+    this.status = { ...this.status, ...change };
+    this.#context.outputs.push({ type: "status", status: this.status });
+  }
+}

@@ -1,0 +1,341 @@
+// One connection to a node, from dialling to its end: handshake, received frames, what to send when, timers.
+//
+// A connection that has to end only sets `ending`; the session closes it. The replacement connection of a
+// redirect sends only HELLO, and processes no frame after WELCOME, until the session has activated it.
+
+import { WINDOW_UNIT_LOG2 } from "../config.js";
+import { ConnectionError } from "../errors.js";
+import { concat, truncate } from "../wire/bytes.js";
+import { type ClientFrame, encodePayload } from "../wire/client-frames.js";
+import { CloseCode, Feature, GoAwayReason, Violation } from "../wire/codes.js";
+import { creditOf, Decoder, encodeFrame, type FrameType, type Header, nextSeq } from "../wire/framing.js";
+import { DETAIL_BYTES_MAX, EARLY_CREDIT_BYTES, REQUESTS_IN_FLIGHT_MAX } from "../wire/limits.js";
+import type { GoAway, NodeFrame, ReceiptRange, Reject, Welcome } from "../wire/node-frames.js";
+import { decodePayload } from "../wire/node-frames.js";
+import { Position } from "../wire/position.js";
+import type { Context } from "./context.js";
+import { Deliveries } from "./deliveries.js";
+import type { Publish, Publishes } from "./publishes.js";
+import { Requests } from "./requests.js";
+import type { Subscriptions } from "./subscriptions.js";
+
+const FEATURES = Feature.receipts | Feature.compact | Feature.nodes;
+
+/** Heartbeat intervals without a frame after which the connection counts as dead. */
+const SILENT_INTERVALS_MAX = 3;
+
+/** Shortest accepted heartbeat interval, so that a node can't make a client busy. */
+const HEARTBEAT_INTERVAL_MS_MIN = 20;
+
+/** Upper limit for the time after which a connection counts as stable and resets the backoff. */
+const STABLE_MS_MAX = 10_000;
+
+/** Longest accepted slot in a REJECT. A longer one is probably an error that would keep clients away. */
+const RETRY_AFTER_MS_MAX = 3_600_000;
+
+/** When and where to connect next, as a node has asked. It takes precedence over the backoff. */
+export interface Hint {
+  /** Servers to try first, in this order. */
+  addresses: string[];
+  /** Pause before the next attempt. Unset: none after a stable connection, otherwise the backoff. */
+  retryAfterMs?: number;
+  /** Set by a REJECT with addresses: pause before an attempt with any other server. */
+  othersAfterMs?: number;
+}
+
+export interface Ending {
+  error: ConnectionError;
+  /** Close code to send to the node, if any. */
+  bye?: number;
+  hint?: Hint;
+}
+
+export class Connection {
+  isOpen = false;
+  welcome: Welcome | undefined;
+  ending: Ending | undefined;
+  /** The newest GOAWAY, until the session takes it. */
+  goAway: GoAway | undefined;
+  /** Whether the node said that it is cut off from its cluster. */
+  isIsolated = false;
+  readonly #context: Context;
+  readonly #publishes: Publishes;
+  readonly #subscriptions: Subscriptions;
+  readonly #decoder = new Decoder();
+  readonly #requests = new Requests();
+  readonly #deliveries: Deliveries;
+  /** Encoded frames of the present poll. The limits of `Requests` bound them. */
+  readonly #output: Uint8Array[] = [];
+  /** Whether this connection carries the subscriptions and publishes. */
+  #isActive = false;
+  /** HELLO asked for new system messages only. */
+  #beginsSystem = false;
+  /** Requests sent before WELCOME, with their headers. */
+  #earlyBytes = 0;
+  /** A publish that did not fit into the send window. Saves encoding it again until it fits. */
+  #blocked: { publish: Publish; credit: number } | undefined;
+  #intervalMs = 0;
+  /** When dialling, the handshake or the silence of the node has taken too long. */
+  #timeoutAtMs: number;
+  #heartbeatAtMs = Infinity;
+  #stableAtMs = Infinity;
+
+  constructor(
+    readonly id: number,
+    readonly server: string,
+    state: { context: Context; publishes: Publishes; subscriptions: Subscriptions },
+    nowMs: number,
+  ) {
+    this.#context = state.context;
+    this.#publishes = state.publishes;
+    this.#subscriptions = state.subscriptions;
+    this.#deliveries = new Deliveries(state.context);
+    this.#timeoutAtMs = nowMs + state.context.config.connectTimeoutMs;
+    this.#context.outputs.push({ type: "dial", connection: id, server });
+  }
+
+  get nextDeadlineMs(): number {
+    return Math.min(this.#timeoutAtMs, this.#heartbeatAtMs, this.#deliveries.ackDueMs);
+  }
+
+  /** When the node has taken too long to answer a request. */
+  get lateAtMs(): number {
+    return this.welcome ? this.#requests.waitsSinceMs + this.#context.config.answerTimeoutMs : Infinity;
+  }
+
+  /** Whether another node has begun the system messages since HELLO, which asked for new ones only. */
+  get missesSystem(): boolean {
+    return this.#beginsSystem && !!this.#subscriptions.system.received;
+  }
+
+  isStable(nowMs: number): boolean {
+    return nowMs >= this.#stableAtMs;
+  }
+
+  /** Makes this the current connection. Subscriptions and unanswered publishes are sent again. */
+  activate(): void {
+    this.#isActive = true;
+    this.#publishes.handleConnected();
+    this.#subscriptions.handleConnected();
+  }
+
+  /** An error whose subject is the server. */
+  error(code: ConnectionError["code"], fact: string, details?: { number: number; retryable?: boolean }) {
+    return new ConnectionError(code, `${this.server} ${fact}`, details);
+  }
+
+  /** Ends the connection, unless it is ending already. */
+  end(error: ConnectionError, bye?: number, hint?: Hint): void {
+    this.ending ??= { error, bye, hint };
+  }
+
+  handleConnected(nowMs: number): void {
+    const { config, producer } = this.#context;
+    this.isOpen = true;
+    this.#timeoutAtMs = nowMs + config.handshakeTimeoutMs;
+    const system = config.systemMessages ? (this.#subscriptions.system.received?.position ?? "new") : "none";
+    this.#beginsSystem = system === "new";
+    this.#deliveries.update(nowMs);
+    const { agent } = config;
+    this.#put(
+      { type: "HELLO", features: FEATURES, unitLog2: WINDOW_UNIT_LOG2, producer, agent, system },
+      nowMs,
+    );
+  }
+
+  handleDisconnected(detail: string): void {
+    if (this.isOpen) this.end(this.error("lost", `is disconnected: ${detail}`));
+    else this.end(this.error("unreachable", `is unreachable: ${detail}; is a node listening there?`));
+    this.isOpen = false;
+  }
+
+  handleBytes(bytes: Uint8Array, nowMs: number): void {
+    if (this.ending) return;
+    this.#decoder.push(bytes);
+    try {
+      while (!this.ending && (this.#isActive || !this.welcome)) {
+        const next = this.#decoder.next();
+        if (!next) return;
+        this.#handleFrame(next.header, next.payload, nowMs);
+      }
+    } catch (error) {
+      if (!(error instanceof Violation)) throw error;
+      const number = error.closeCode;
+      const fact = `violated the protocol: ${error.message} (code ${number})`;
+      this.end(this.error("protocol", fact, { number }), number);
+    }
+  }
+
+  handleTimeout(nowMs: number): void {
+    if (nowMs < this.#timeoutAtMs) return;
+    if (this.welcome) {
+      const fact = `sent nothing for ${SILENT_INTERVALS_MAX * this.#intervalMs} ms`;
+      this.end(this.error("silent", fact), CloseCode.HEARTBEAT_TIMEOUT);
+    } else if (this.isOpen) {
+      this.end(this.error("handshake_timeout", "did not answer HELLO in time; is this a client port?"));
+    } else {
+      this.end(this.error("connect_timeout", "did not accept the connection in time"));
+    }
+  }
+
+  /** Outputs everything that is due. */
+  poll(nowMs: number): void {
+    if (this.#isActive) {
+      this.#deliveries.update(nowMs);
+      this.#putSubscriptions(nowMs);
+      if (this.welcome) {
+        this.#putPublishes(this.welcome.generation, nowMs);
+        if (nowMs >= this.#deliveries.ackDueMs) this.#put({ type: "ACK" }, nowMs);
+        else if (this.#deliveries.isWindowUpdateDue) this.#put({ type: "WINDOW_UPDATE" }, nowMs);
+        else if (nowMs >= this.#heartbeatAtMs) this.#put({ type: "HEARTBEAT" }, nowMs);
+      }
+    }
+    this.#flush();
+  }
+
+  /** Outputs the BYE of the ending, if it has one, and closes the connection. */
+  close(nowMs: number): void {
+    if (this.isOpen && this.ending?.bye !== undefined) {
+      this.#deliveries.update(nowMs);
+      const detail = truncate(this.ending.error.message, DETAIL_BYTES_MAX);
+      this.#put({ type: "BYE", code: this.ending.bye, detail }, nowMs);
+      this.#flush();
+    }
+    this.#context.outputs.push({ type: "close", connection: this.id });
+  }
+
+  #handleFrame(header: Header, payload: Uint8Array, nowMs: number): void {
+    const frame = decodePayload(header.type, payload);
+    if (frame.type === "BYE") return this.end(this.#closedByNode(frame));
+    const isHandshake = frame.type === "WELCOME" || frame.type === "REJECT";
+    if (isHandshake && this.welcome)
+      throw new Violation(CloseCode.HELLO_TWICE, `${frame.type} after WELCOME`);
+    if (!isHandshake && !this.welcome)
+      throw new Violation(CloseCode.HELLO_EXPECTED, `${frame.type} before WELCOME`);
+    if (frame.type === "REJECT") return this.end(this.#closedByNode(frame), undefined, hintOf(frame));
+    const expected = nextSeq(this.#deliveries.last, frame.type);
+    if (header.seq !== expected) {
+      throw new Violation(
+        CloseCode.SEQ_BROKEN,
+        `sequence number ${header.seq} received, expected ${expected}`,
+      );
+    }
+    // The acknowledgement in the same header may cover the answered request, and would end it as stored.
+    this.#handleAnswer(frame);
+    for (const publish of this.#requests.handleAck(header.ack, nowMs)) this.#publishes.handleAck(publish);
+    if (frame.type === "WELCOME") this.#handleWelcome(frame, nowMs);
+    const { unitLog2, generation } = this.welcome!;
+    this.#requests.windowBytes = header.window << unitLog2;
+    this.#timeoutAtMs = nowMs + SILENT_INTERVALS_MAX * this.#intervalMs;
+
+    if (frame.type === "DATA" || frame.type === "GAP") {
+      const credit = frame.type === "DATA" ? creditOf(payload) : 0;
+      this.#subscriptions.handleFrame(frame, () => this.#deliveries.receive(credit));
+    } else if (frame.type === "SUBSCRIBED") {
+      this.#subscriptions.handleSubscribed(frame, generation);
+    } else if (frame.type === "GOAWAY") {
+      if (frame.reason === GoAwayReason.isolated) this.isIsolated = true;
+      if (frame.reason === GoAwayReason.withdrawn) this.isIsolated = false;
+      this.goAway = frame;
+    }
+  }
+
+  #handleWelcome(welcome: Welcome, nowMs: number): void {
+    if (welcome.features & ~FEATURES) {
+      throw new Violation(CloseCode.FEATURE_MISSING, "WELCOME has features that HELLO did not offer");
+    }
+    this.welcome = welcome;
+    this.#context.others = welcome.addresses;
+    this.#requests.countMax = Math.min(Math.max(welcome.requestsMax, 1), REQUESTS_IN_FLIGHT_MAX);
+    this.#deliveries.handleWelcome(1 << welcome.unitLog2);
+    this.#decoder.isCompact = !!(welcome.features & Feature.compact);
+    this.#intervalMs = Math.max(welcome.heartbeatMs, HEARTBEAT_INTERVAL_MS_MIN);
+    this.#stableAtMs = nowMs + Math.min(2 * this.#intervalMs, STABLE_MS_MAX);
+    this.#postponeHeartbeat(nowMs);
+  }
+
+  #handleAnswer(frame: NodeFrame): void {
+    if (frame.type === "ERROR") {
+      const publish = this.#requests.publishOf(frame.refSeq);
+      if (publish) this.#publishes.handleRefusal(publish, frame);
+      else this.#subscriptions.handleRefusal(frame.refSeq, frame);
+    } else if (frame.type === "RESULTS") {
+      const publish = this.#requests.publishOf(frame.refSeq);
+      if (publish) this.#publishes.handleResults(publish, frame.results);
+    } else if (frame.type === "RECEIPTS" && this.welcome!.features & Feature.receipts) {
+      for (const range of frame.receipts) this.#handleReceipts(range);
+    }
+  }
+
+  #handleReceipts({ seq, count, partition, position: first, replicas }: ReceiptRange): void {
+    if (count > REQUESTS_IN_FLIGHT_MAX)
+      throw new Violation(CloseCode.ACK_INVALID, `receipt for ${count} frames`);
+    for (let step = 0; step < count; step++) {
+      const publish = this.#requests.publishOf((seq + step) >>> 0);
+      const position = new Position(first.generation, first.offset + BigInt(step));
+      if (publish) this.#publishes.handleReceipt(publish, { partition, position, replicas });
+    }
+  }
+
+  #closedByNode({ code, detail }: { code: number; detail: string }): ConnectionError {
+    // The classes malformed (1xx) and incompatible (2xx) need another client or another node version.
+    const retryable = code < 100 || code >= 300;
+    return this.error("bye", `closed the connection with code ${code}: ${detail}`, {
+      number: code,
+      retryable,
+    });
+  }
+
+  #putSubscriptions(nowMs: number): void {
+    for (let frame; this.#requests.hasRoom && (frame = this.#subscriptions.front());) {
+      const payload = encodePayload(frame);
+      if (!this.welcome) {
+        if (this.#earlyBytes > 0 && this.#earlyBytes + creditOf(payload) > EARLY_CREDIT_BYTES) return;
+        this.#earlyBytes += creditOf(payload);
+      }
+      this.#requests.add(nowMs);
+      this.#putPayload(frame.type, payload, nowMs);
+      this.#subscriptions.frontSent(frame, this.#requests.last);
+    }
+  }
+
+  #putPublishes(generation: bigint, nowMs: number): void {
+    for (let publish; this.#requests.hasRoom && (publish = this.#publishes.front());) {
+      if (this.#blocked?.publish === publish && !this.#requests.fits(this.#blocked.credit)) return;
+      const payload = encodePayload(this.#publishes.frameOf(publish, nowMs));
+      const credit = creditOf(payload);
+      this.#blocked = this.#requests.fits(credit) ? undefined : { publish, credit };
+      if (this.#blocked) return;
+      this.#requests.add(nowMs, publish, credit);
+      this.#putPayload("DATA", payload, nowMs);
+      this.#publishes.frontSent(publish, generation);
+    }
+  }
+
+  #put(frame: ClientFrame, nowMs: number): void {
+    this.#putPayload(frame.type, encodePayload(frame), nowMs);
+  }
+
+  /** A sequenced frame must already have its number. */
+  #putPayload(type: FrameType, payload: Uint8Array, nowMs: number): void {
+    const { acked: ack, window } = this.#deliveries;
+    this.#output.push(encodeFrame({ type, seq: this.#requests.last, ack, window }, payload));
+    this.#deliveries.headerSent();
+    if (this.welcome) this.#postponeHeartbeat(nowMs);
+  }
+
+  #postponeHeartbeat(nowMs: number): void {
+    this.#heartbeatAtMs = nowMs + this.#intervalMs - this.#context.between(0, this.#intervalMs / 4);
+  }
+
+  #flush(): void {
+    if (this.#output.length === 0) return;
+    this.#context.outputs.push({ type: "send", connection: this.id, bytes: concat(this.#output.splice(0)) });
+  }
+}
+
+function hintOf({ addresses, retryAfterMs }: Reject): Hint {
+  const slotMs = Math.min(retryAfterMs, RETRY_AFTER_MS_MAX);
+  if (addresses.length > 0) return { addresses, othersAfterMs: slotMs };
+  return { addresses, retryAfterMs: slotMs || undefined };
+}

@@ -1,0 +1,109 @@
+// Sequenced frames received on one connection: acknowledgements to send, and the receive window.
+//
+//   1 …… sent ack │ …… acked        │ acked+1 …… last
+//    ack was sent │ ack is to be sent │ the application has not acknowledged this frame or an earlier one
+
+import { WINDOW_UNIT_LOG2 } from "../config.js";
+import { CloseCode, Violation } from "../wire/codes.js";
+import { fitsWindow } from "../wire/framing.js";
+import type { Context } from "./context.js";
+import { Queue } from "./queue.js";
+
+/** How long an acknowledgement waits for another frame to carry it. */
+const ACK_DELAY_MS_MAX = 500;
+
+/** GAP frames use no credit, so they have a limit of their own. A node sends one for each evicted range. */
+export const GAPS_UNACKED_MAX = 65_536;
+
+/** Marks a received frame as done. Further calls have no effect. */
+export type Release = () => void;
+
+export class Deliveries {
+  last = 0;
+  acked = 0;
+  /** When to send an acknowledgement if no other frame has carried it. */
+  ackDueMs = Infinity;
+  readonly #context: Context;
+  /** Frames after `acked`. A GAP has no credit. */
+  readonly #unacked = new Queue<{ credit: number; isDone: boolean }>();
+  /** Frames after the acknowledgement that was sent. */
+  readonly #inFlight = { bytes: 0, gaps: 0 };
+  /** The part of these up to `acked`. */
+  #done = { bytes: 0, gaps: 0 };
+  /** This connection's part of `Context.heldBytes`. */
+  #heldBytes = 0;
+  /** The part of earlier connections, which reduces the window. It never grows: a window can't shrink. */
+  #carriedBytes = Infinity;
+  #unitBytes = 1 << WINDOW_UNIT_LOG2;
+  #sentWindow = 0;
+  /** The largest window that the node may have seen. */
+  #grantedBytes = 0;
+
+  constructor(context: Context) {
+    this.#context = context;
+  }
+
+  /** The field of the next header. */
+  get window(): number {
+    const bytes = Math.max(this.#context.config.windowBytes - this.#carriedBytes, 0);
+    return Math.min(Math.floor(bytes / this.#unitBytes), 0xffff);
+  }
+
+  get isWindowUpdateDue(): boolean {
+    const grownBytes = (this.window - this.#sentWindow) * this.#unitBytes;
+    return grownBytes > 0 && (this.#sentWindow === 0 || grownBytes >= this.#context.config.windowBytes >> 2);
+  }
+
+  handleWelcome(unitBytes: number): void {
+    this.#unitBytes = unitBytes;
+    this.#grantedBytes = Math.max(this.#grantedBytes, this.#sentWindow * unitBytes);
+  }
+
+  /** Counts a DATA frame, or with a credit of 0 a GAP. */
+  receive(credit: number): Release {
+    const inFlight = this.#inFlight;
+    if (
+      credit ? !fitsWindow(this.#grantedBytes, inFlight.bytes, credit) : inFlight.gaps >= GAPS_UNACKED_MAX
+    ) {
+      throw new Violation(CloseCode.WINDOW_EXCEEDED, "more frames in flight than the window allows");
+    }
+    const frame = { credit, isDone: false };
+    this.last = (this.last + 1) >>> 0;
+    this.#unacked.push(frame);
+    inFlight.bytes += credit;
+    if (!credit) inFlight.gaps++;
+    this.#hold(credit);
+    return () => {
+      if (!frame.isDone) this.#hold(-credit);
+      frame.isDone = true;
+    };
+  }
+
+  /** Applies the releases since the last call to `acked`, `ackDueMs` and `window`. */
+  update(nowMs: number): void {
+    while (this.#unacked.at(0)?.isDone) {
+      const { credit } = this.#unacked.shift()!;
+      this.acked = (this.acked + 1) >>> 0;
+      this.#done.bytes += credit;
+      if (!credit) this.#done.gaps++;
+      this.ackDueMs = Math.min(this.ackDueMs, nowMs + ACK_DELAY_MS_MAX);
+    }
+    if (this.#done.bytes >= this.#context.config.windowBytes >> 2) this.ackDueMs = nowMs;
+    this.#carriedBytes = Math.min(this.#carriedBytes, this.#context.heldBytes - this.#heldBytes);
+  }
+
+  /** A header with the present `acked` and `window` was encoded. */
+  headerSent(): void {
+    this.#inFlight.bytes -= this.#done.bytes;
+    this.#inFlight.gaps -= this.#done.gaps;
+    this.#done = { bytes: 0, gaps: 0 };
+    this.ackDueMs = Infinity;
+    this.#sentWindow = this.window;
+    this.#grantedBytes = Math.max(this.#grantedBytes, this.#sentWindow * this.#unitBytes);
+  }
+
+  #hold(bytes: number): void {
+    this.#heldBytes += bytes;
+    this.#context.heldBytes += bytes;
+  }
+}

@@ -1,0 +1,121 @@
+// Events of one subscription from their arrival to their acknowledgement, and the two cursors that follow them.
+//
+//   … acked │ with the application, or acknowledged after one that is │ returned │ queued …
+//
+// A process that resumes after the `acked` cursor misses nothing.
+
+import type { Message, SubscriptionEvent } from "../events.js";
+import type { Position } from "../wire/position.js";
+import { Cursor, type Keep } from "./cursor.js";
+import type { Release } from "./deliveries.js";
+import { Queue } from "./queue.js";
+
+/** The client adds the methods of a message. */
+export type QueuedEvent = Exclude<SubscriptionEvent, Message> | Omit<Message, "text" | "ack" | "nack">;
+
+export interface Entry {
+  readonly event: QueuedEvent;
+  /** How the event moves a cursor: to another cursor, or forward in one partition. */
+  update?: Cursor | [partition: number, to: Position];
+  readonly release?: Release;
+  /** Unset while the entry is queued. `automatic`: acknowledged when the application asks for the next. */
+  state?: "automatic" | "manual" | "nacked" | "acked";
+}
+
+export class Inbox {
+  manualAcks = false;
+  /** After the last event that the application got. */
+  returned: Cursor | undefined;
+  /** Before the first event without an acknowledgement. */
+  acked: Cursor | undefined;
+  readonly #queued = new Queue<Entry>();
+  readonly #unacked = new Queue<Entry>();
+  #last: Entry | undefined;
+  #nackedCount = 0;
+
+  constructor(cursor: Cursor | undefined) {
+    this.returned = cursor?.clone();
+    this.acked = cursor?.clone();
+  }
+
+  /** Number of events after the `acked` cursor. */
+  get backlog(): number {
+    return this.#queued.length + this.#unacked.length;
+  }
+
+  push(entry: Entry): void {
+    this.#queued.push(entry);
+  }
+
+  /** Acknowledges the last event, unless it needs a manual ack, and returns the next one. */
+  next(): Entry | undefined {
+    if (this.#last?.state === "automatic") this.#finish(this.#last);
+    this.#last = this.#nackedCount > 0 ? this.#redeliver() : this.#takeQueued();
+    return this.#last;
+  }
+
+  /** Has no effect unless the entry waits for a manual ack. */
+  ack(entry: Entry): void {
+    if (entry.state === "manual") this.#finish(entry);
+  }
+
+  /** Has no effect unless the entry waits for a manual ack. */
+  nack(entry: Entry): void {
+    if (entry.state !== "manual") return;
+    entry.state = "nacked";
+    this.#nackedCount++;
+  }
+
+  /** Drops all events and releases their frames. The cursors stay. */
+  clear(): void {
+    for (let entry; (entry = this.#unacked.shift() ?? this.#queued.shift());) {
+      entry.state = "acked";
+      entry.release?.();
+    }
+    this.#nackedCount = 0;
+  }
+
+  /** Removes partitions that a filter no longer covers from the cursors. */
+  retain(keep: Keep): void {
+    retain(this.acked, this.#unacked, keep);
+    retain(this.returned, this.#queued, keep);
+  }
+
+  #takeQueued(): Entry | undefined {
+    const entry = this.#queued.shift();
+    if (!entry) return;
+    entry.state = this.manualAcks && entry.event.type === "message" ? "manual" : "automatic";
+    this.returned = moved(this.returned, entry);
+    this.#unacked.push(entry);
+    return entry;
+  }
+
+  #redeliver(): Entry {
+    const entry = this.#unacked.toArray().find(({ state }) => state === "nacked")!;
+    entry.state = "manual";
+    if (entry.event.type === "message") entry.event.attempt++;
+    this.#nackedCount--;
+    return entry;
+  }
+
+  #finish(entry: Entry): void {
+    entry.state = "acked";
+    entry.release?.();
+    while (this.#unacked.at(0)?.state === "acked") this.acked = moved(this.acked, this.#unacked.shift()!);
+  }
+}
+
+function moved(cursor: Cursor | undefined, { update }: Entry): Cursor | undefined {
+  if (update instanceof Cursor) return update.clone();
+  if (update) cursor?.advance(...update);
+  return cursor;
+}
+
+/** A cursor can't be empty, so former partitions stay in it, and move, until it has another partition. */
+function retain(cursor: Cursor | undefined, following: Queue<Entry>, keep: Keep): void {
+  let hasKept = cursor?.retain(keep);
+  for (const entry of following.toArray()) {
+    if (entry.update instanceof Cursor) hasKept = entry.update.retain(keep);
+    else if (entry.update && hasKept && !keep(entry.update[0])) entry.update = undefined;
+  }
+}

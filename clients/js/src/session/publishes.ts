@@ -1,0 +1,256 @@
+// Publishes from the call to their result, over all connections.
+//
+//   unsent ──first sent──► sent ──acknowledged, refused, deadline──► result
+//                          (numbered; sent again, in order, on each new connection)
+//
+// A publish gets its producer numbers, one for each key, when it is first sent. So numbers have no holes.
+
+import { PublishError, refused } from "../errors.js";
+import { utf8 } from "../wire/bytes.js";
+import type { PublishFrame } from "../wire/client-frames.js";
+import { BODY_BYTES_MAX, DEDUP_WINDOW, KEY_BYTES_MAX, KEYS_MAX, PAYLOAD_BYTES_MAX } from "../wire/limits.js";
+import type { Receipt, Refusal } from "../wire/node-frames.js";
+import { topicFault } from "../wire/topic.js";
+import type { Context } from "./context.js";
+
+export interface PublishRequest {
+  /** With `keys`, a template. */
+  topic: string;
+  keys?: string[];
+  /** Must not change: a retry needs the same content. */
+  body: Uint8Array;
+  ttlMs?: number;
+  deadlineMs?: number;
+}
+
+export interface Publish {
+  readonly id: number;
+  readonly request: PublishRequest;
+  /** Size in the queue. */
+  readonly bytes: number;
+  /** How many producer numbers it uses. */
+  readonly numbers: number;
+  readonly deadlineAtMs: number;
+  readonly expiresAtMs: number;
+  /** The first number and the newest known generation, set when it is first sent. */
+  first?: { number: number; generation: bigint };
+  /** From the current connection, for a publish without keys. */
+  receipt?: Receipt;
+}
+
+export class Publishes {
+  /** No publish is due before this time. */
+  nextDeadlineMs = Infinity;
+  readonly #context: Context;
+  #lastId = 0;
+  #nextNumber = 1;
+  /** `unsent` and `sent`, by id. Limited by `publishQueueMessagesMax` and `publishQueueBytesMax`. */
+  readonly #open = new Map<number, Publish>();
+  #bytes = 0;
+  readonly #unsent = new Set<Publish>();
+  readonly #sent = new Set<Publish>();
+  /** The part of `sent` that was not yet sent on the current connection. */
+  #toResend = new Set<Publish>();
+  /** Sent on the current connection and unanswered, including those that have ended at their deadline. */
+  readonly #inFlight = new Set<Publish>();
+  #inFlightNumbers = 0;
+  /** Newest generation in a receipt of the current connection. The node may learn of it after its WELCOME. */
+  #generation = 0n;
+
+  constructor(context: Context) {
+    this.#context = context;
+  }
+
+  hasRoom(bytes = PAYLOAD_BYTES_MAX): boolean {
+    const { publishQueueMessagesMax, publishQueueBytesMax } = this.#context.config;
+    return this.#open.size < publishQueueMessagesMax && this.#bytes + bytes <= publishQueueBytesMax;
+  }
+
+  /** Queues a publish and returns its id. Throws a {@link PublishError} if it is invalid or there is no room. */
+  add(request: PublishRequest, nowMs: number): number {
+    const { topic, keys = [], body, ttlMs = Infinity } = request;
+    const fault = faultOf(request);
+    if (fault) throw new PublishError("invalid", `publish to "${topic}" is invalid: ${fault}`);
+    const bytes = utf8(topic + keys.join("")).length + body.length;
+    if (!this.hasRoom(bytes)) {
+      const fact = `publish queue is full with ${this.#open.size} messages of ${this.#bytes} bytes`;
+      throw new PublishError("queue_full", `${fact}; await waitForRoom() first`, { retryable: true });
+    }
+    const publish = {
+      id: ++this.#lastId,
+      request,
+      bytes,
+      numbers: keys.length || 1,
+      deadlineAtMs: nowMs + (request.deadlineMs ?? this.#context.config.publishDeadlineMs),
+      expiresAtMs: nowMs + ttlMs,
+    };
+    this.#open.set(publish.id, publish);
+    this.#unsent.add(publish);
+    this.#bytes += bytes;
+    this.nextDeadlineMs = Math.min(this.nextDeadlineMs, dueMs(publish));
+    return publish.id;
+  }
+
+  /** Prepares to send all of `sent` again on a new connection. */
+  handleConnected(): void {
+    this.#toResend = new Set(this.#sent);
+    for (const publish of this.#sent) publish.receipt = undefined;
+    this.#inFlight.clear();
+    this.#inFlightNumbers = 0;
+    this.#generation = 0n;
+  }
+
+  /** The next publish to send on the current connection, if the deduplication window allows it. */
+  front(): Publish | undefined {
+    const [retry] = this.#toResend;
+    if (retry) return retry;
+    const [[publish], [oldest]] = [this.#unsent, this.#sent];
+    // Beyond this span the cluster could no longer recognise a retry of the oldest publish.
+    const span = this.#nextNumber - (oldest?.first?.number ?? this.#nextNumber);
+    if (publish && Math.max(span, this.#inFlightNumbers) + publish.numbers <= DEDUP_WINDOW) return publish;
+  }
+
+  frameOf({ request: { topic, keys, body }, first, expiresAtMs }: Publish, nowMs: number): PublishFrame {
+    // A retry is sent even after its time to live, because only the answer tells whether it is stored.
+    const leftMs = Math.min(Math.max(Math.floor(expiresAtMs - nowMs), 1), 0xffff_ffff);
+    const ttlMs = expiresAtMs < Infinity ? leftMs : undefined;
+    const number = BigInt(first?.number ?? this.#nextNumber);
+    return { type: "DATA", number, topic, retryOf: first?.generation, ttlMs, keys, body };
+  }
+
+  /** The front was sent to a node whose WELCOME had this generation. */
+  frontSent(publish: Publish, generation: bigint): void {
+    this.#inFlight.add(publish);
+    this.#inFlightNumbers += publish.numbers;
+    if (this.#toResend.delete(publish)) {
+      this.#context.stats.publishesResent++;
+      return;
+    }
+    this.#learn(generation);
+    publish.first = { number: this.#nextNumber, generation: this.#generation };
+    this.#nextNumber += publish.numbers;
+    this.#unsent.delete(publish);
+    this.#sent.add(publish);
+  }
+
+  handleReceipt(publish: Publish, receipt: Receipt): void {
+    this.#learn(receipt.position.generation);
+    publish.receipt = receipt;
+  }
+
+  /** The node has acknowledged the publish. Only RESULTS can confirm one with keys. */
+  handleAck(publish: Publish): void {
+    const { request, receipt } = publish;
+    this.#answer(publish, () => (request.keys ? unconfirmed(publish) : receipt ? [receipt] : []));
+  }
+
+  handleRefusal(publish: Publish, refusal: Refusal): void {
+    this.#answer(publish, () => new PublishError(...refused(subjectOf(publish), refusal)));
+  }
+
+  handleResults(publish: Publish, results: (Receipt | Refusal)[]): void {
+    for (const result of results) if ("position" in result) this.#learn(result.position.generation);
+    this.#answer(publish, () => resultOfKeys(publish, results));
+  }
+
+  /** Ends the publishes whose deadline or time to live is over. */
+  expire(nowMs: number): void {
+    if (nowMs < this.nextDeadlineMs) return;
+    this.nextDeadlineMs = Infinity;
+    for (const publish of this.#open.values()) {
+      if (nowMs < dueMs(publish)) this.nextDeadlineMs = Math.min(this.nextDeadlineMs, dueMs(publish));
+      else if (nowMs < publish.expiresAtMs) this.#giveUp(publish, "timed_out", "reached its deadline");
+      else this.#giveUp(publish, "expired", "reached the end of its time to live");
+    }
+  }
+
+  abort(id: number, cause: unknown): void {
+    const publish = this.#open.get(id);
+    if (publish) this.#giveUp(publish, "aborted", "was aborted", cause);
+  }
+
+  close(): void {
+    for (const publish of this.#open.values()) this.#giveUp(publish, "closed", "ended with its client");
+    this.nextDeadlineMs = Infinity;
+  }
+
+  #learn(generation: bigint): void {
+    if (generation > this.#generation) this.#generation = generation;
+  }
+
+  /** The first answer decides; it comes too late for a publish that has ended. */
+  #answer(publish: Publish, result: () => Receipt[] | PublishError): void {
+    if (this.#inFlight.delete(publish)) this.#inFlightNumbers -= publish.numbers;
+    if (this.#open.has(publish.id)) this.#end(publish, result());
+  }
+
+  #giveUp(publish: Publish, code: PublishError["code"], fact: string, cause?: unknown): void {
+    if (publish.first) return this.#end(publish, unconfirmed(publish, cause));
+    const message = `${subjectOf(publish)} ${fact} before it was sent; it is not stored`;
+    this.#end(publish, new PublishError(code, message, { retryable: code === "timed_out", cause }));
+  }
+
+  #end(publish: Publish, result: Receipt[] | PublishError): void {
+    this.#open.delete(publish.id);
+    for (const set of [this.#unsent, this.#sent, this.#toResend]) set.delete(publish);
+    this.#bytes -= publish.bytes;
+    if (Array.isArray(result)) this.#context.stats.publishesStored++;
+    this.#context.outputs.push({ type: "published", publish: publish.id, result });
+  }
+}
+
+/** The time to live ends only a publish that was never sent. */
+function dueMs({ first, deadlineAtMs, expiresAtMs }: Publish): number {
+  return first ? deadlineAtMs : Math.min(deadlineAtMs, expiresAtMs);
+}
+
+function subjectOf(publish: Publish): string {
+  return `publish to "${publish.request.topic}"`;
+}
+
+function unconfirmed(publish: Publish, cause?: unknown): PublishError {
+  const message = `${subjectOf(publish)} was sent but not confirmed; it may or may not be stored`;
+  return new PublishError("unconfirmed", message, { outcome: "unknown", retryable: true, cause });
+}
+
+function resultOfKeys(publish: Publish, answers: (Receipt | Refusal)[]): Receipt[] | PublishError {
+  const { keys } = publish.request;
+  if (answers.length !== keys?.length) return unconfirmed(publish);
+  const results = answers.map((answer, at) =>
+    "position" in answer ? answer : new PublishError(...refused(`key "${keys[at]}"`, answer)),
+  );
+  const errors = results.filter((result) => result instanceof PublishError);
+  if (!errors[0]) return results as Receipt[];
+  const isDefinite = errors.length === keys.length && errors.every(({ outcome }) => outcome === "definite");
+  const message = `${subjectOf(publish)} failed for ${errors.length} of ${keys.length} keys: ${errors[0].message}`;
+  const retryable = errors.every((error) => error.retryable);
+  return new PublishError("keys", message, {
+    outcome: isDefinite ? "definite" : "unknown",
+    retryable,
+    results,
+  });
+}
+
+/** The rule that a publish breaks, if any. */
+function faultOf({ topic, keys, body, ttlMs = 0, deadlineMs = 0 }: PublishRequest): string | undefined {
+  if (![ttlMs, deadlineMs].every((ms) => typeof ms === "number" && ms >= 0)) {
+    return "ttlMs and deadlineMs must be numbers of at least 0";
+  }
+  let bodyBytesMax = BODY_BYTES_MAX;
+  if (keys) {
+    if (keys.length === 0 || keys.length > KEYS_MAX) return `use 1 to ${KEYS_MAX} keys`;
+    if (!topic.split(".").includes("*")) return "a template needs one segment '*'";
+    // The list has a prefix of one byte, and each key one of up to two.
+    bodyBytesMax--;
+    for (const key of keys) {
+      const keyBytes = utf8(key).length;
+      if (keyBytes > KEY_BYTES_MAX || key.includes(".")) {
+        return `a key must be one segment of at most ${KEY_BYTES_MAX} bytes`;
+      }
+      bodyBytesMax -= keyBytes + 2;
+    }
+  }
+  if (body.length > bodyBytesMax) return `the body has ${body.length} bytes; use at most ${bodyBytesMax}`;
+  const topics = keys?.map((key) => topic.replace("*", () => key)) ?? [topic];
+  return topics.map((name) => topicFault(name)).find(Boolean);
+}

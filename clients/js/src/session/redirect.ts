@@ -1,0 +1,88 @@
+// State of a redirect: the node sent GOAWAY, or answers no request, and the client looks for another node.
+//
+//   GOAWAY ──slot──► dialling ──open──► handshake ──WELCOME with a lease──► switch
+//                    ▲   └────────────────┴── failed, no lease ──┐
+//                    └───────────────── backoff ◄────────────────┘
+//
+// There is one attempt at a time, and the current connection stays in use. If it ends first, the redirect is
+// over and the session reconnects as usual, first to the servers named in GOAWAY.
+
+import type { ConnectionError } from "../errors.js";
+import { ADDRESSES_MAX } from "../wire/limits.js";
+import type { Connection, Hint } from "./connection.js";
+
+/** Times are in milliseconds from now. */
+export interface RedirectRequest {
+  cause: ConnectionError;
+  /** When this client may connect elsewhere. */
+  slotMs: number;
+  /** When the node closes the connection; `Infinity` if it does not. */
+  deadlineMs: number;
+  addresses: string[];
+}
+
+export class Redirect {
+  readonly cause: ConnectionError;
+  readonly addresses: string[];
+  /** When to close the current connection even without a replacement. */
+  readonly leaveAtMs: number;
+  /** The replacement connection. */
+  attempt: Connection | undefined;
+  /** When to begin the next attempt, if there is none. */
+  attemptAtMs: number;
+  readonly #slotAtMs: number;
+  /** Named and configured servers. Empty if there is no other node. */
+  readonly #servers: string[];
+  /** Servers that were not tried in this round. */
+  #untried: string[] = [];
+
+  constructor(
+    request: RedirectRequest,
+    current: Connection,
+    configured: string[],
+    pauseMs: number,
+    nowMs: number,
+  ) {
+    const { cause, slotMs, deadlineMs, addresses } = request;
+    // The current server name may lead to another node (DNS, load balancer). It is tried last, and only if the
+    // node is isolated: a draining node would redirect the client again, and a slow one welcome it.
+    const last = current.isIsolated && configured.includes(current.server) ? [current.server] : [];
+    const others = configured.filter((server) => server !== current.server);
+    this.#servers = [...new Set([...addresses, ...others, ...last])];
+    const isAlone = this.#servers.length === 0;
+    this.cause = cause;
+    this.addresses = addresses;
+    this.#slotAtMs = nowMs + slotMs;
+    // Without another server there is nothing to connect to before leaving; only the slot matters.
+    this.leaveAtMs = nowMs + (isAlone && deadlineMs < Infinity ? Math.min(deadlineMs, slotMs) : deadlineMs);
+    this.attemptAtMs = isAlone ? Infinity : nowMs + Math.max(slotMs, pauseMs);
+  }
+
+  get nextDeadlineMs(): number {
+    return Math.min(this.attempt?.nextDeadlineMs ?? this.attemptAtMs, this.leaveAtMs);
+  }
+
+  /** Whether the node has asked the client to leave, and so knows when it comes back. */
+  get isRequested(): boolean {
+    return this.cause.code !== "unanswered";
+  }
+
+  /** What remains of the redirect if the current connection ends first. */
+  hint(nowMs: number): Hint | undefined {
+    if (!this.isRequested) return;
+    return { addresses: this.addresses, retryAfterMs: Math.max(this.#slotAtMs - nowMs, 0) || undefined };
+  }
+
+  nextServer(): string {
+    if (this.#untried.length === 0) this.#untried = [...this.#servers];
+    return this.#untried.shift()!;
+  }
+
+  /** Tries the servers of a REJECT next. */
+  tryFirst(addresses: string[]): void {
+    this.#untried = [...new Set([...addresses, ...this.#untried])].slice(
+      0,
+      ADDRESSES_MAX + this.#servers.length,
+    );
+  }
+}

@@ -1,0 +1,180 @@
+// One subscription over all connections: checks each frame against the last received position, and turns it
+// into events. A new connection resumes after that position, so queued events are not requested again.
+
+import type { SubscribeError } from "../errors.js";
+import type { GapEvent } from "../events.js";
+import type { Start } from "../wire/client-frames.js";
+import { PARTS_MAX } from "../wire/limits.js";
+import type { Delivery, Gap, Part } from "../wire/node-frames.js";
+import { ORIGIN, Position } from "../wire/position.js";
+import { hasWildcard, matches, topicFault } from "../wire/topic.js";
+import type { Context } from "./context.js";
+import { Cursor } from "./cursor.js";
+import type { Release } from "./deliveries.js";
+import { type Entry, Inbox } from "./inbox.js";
+
+/** Number of the subscription to the system topics. */
+export const SYSTEM = 0xffff_ffff;
+
+export type From = "new" | "last" | "first" | Cursor;
+
+export class Stream {
+  /** Unset while nothing is subscribed to the system topics; their events are dropped then. */
+  inbox: Inbox | undefined;
+  received: Cursor | undefined;
+  /** Why the subscription has ended. */
+  error: SubscribeError | undefined;
+  /** Number of the SUBSCRIBE frame on the current connection. */
+  requestSeq: number | undefined;
+  /** Channels on the current connection. */
+  channels = new Set<number>();
+  readonly isFilter: boolean;
+  readonly #context: Context;
+  readonly #from: From;
+  #hasBegun = false;
+  /** Partitions that the node can't reach, as the application knows. */
+  #unreachable: number[] = [];
+  /**
+   * Partitions that have been out of reach since the subscription began. One that is added later is not among
+   * them: it continues topics of another partition, so none of its messages is too old.
+   */
+  #notBegun: number[] = [];
+  /** Last positions in partitions that the filter has lost. A node with older metadata may send them again. */
+  readonly #former = new Map<number, Position>();
+  /** The node sends messages up to here because SUBSCRIBE had no position. They don't count as duplicates. */
+  readonly #tooOld = new Map<number, Position>();
+
+  constructor(
+    context: Context,
+    readonly id: number,
+    readonly topic: string,
+    from: From,
+  ) {
+    this.#context = context;
+    this.#from = from;
+    this.isFilter = hasWildcard(topic);
+    if (from instanceof Cursor) this.received = from.clone();
+  }
+
+  /** Where to begin on a new connection. */
+  get start(): Start {
+    const from = this.received ?? this.#from;
+    return from instanceof Cursor ? from.toStart() : from;
+  }
+
+  /** The topic of a delivery; `undefined` if it does not belong to this subscription. */
+  topicOf({ topic }: Delivery): string | undefined {
+    if (this.id !== SYSTEM && !this.isFilter)
+      return (topic ?? this.topic) === this.topic ? this.topic : undefined;
+    if (topic && !topicFault(topic) && (this.id === SYSTEM || matches(this.topic, topic))) return topic;
+  }
+
+  /** With `isComplete`, partitions without a part do not belong to the subscription any more. */
+  handleSubscribed(parts: Part[], isComplete: boolean): void {
+    const [wasUnreachable, notBegun] = [this.#unreachable, this.#notBegun];
+    this.#unreachable = parts.filter((part) => part.waits).map((part) => part.partition);
+    this.#notBegun = this.#unreachable.filter((partition) => !this.received || notBegun.includes(partition));
+    const begun = parts.filter((part) => !part.waits).map((part) => this.#skipOld(part, notBegun));
+    const isKnown = (partition: number) =>
+      this.received?.positionIn(partition) || this.#former.has(partition);
+    const added = begun.filter(
+      ({ partition }) => !this.#hasBegun || wasUnreachable.includes(partition) || !isKnown(partition),
+    );
+    this.#addPositions(begun);
+    // The cursor of a topic has no partition, and so stays valid in another one.
+    if (this.isFilter && isComplete) this.#retain(new Set(parts.map((part) => part.partition)));
+
+    const lost = this.#unreachable.filter((partition) => !wasUnreachable.includes(partition));
+    if (lost.length > 0) this.#push({ event: { type: "unreachable", partitions: lost } });
+    if (added.length === 0) return;
+    this.#hasBegun = true;
+    const reported = added.map(({ partition, from, head, count, gap }) => {
+      return { partition, from, head, replayCount: count, gap };
+    });
+    this.#push({ event: { type: "subscribed", parts: reported }, update: this.received?.clone() });
+  }
+
+  handleDelivery(delivery: Delivery, topic: string, partition: number, release: Release): void {
+    const { position, body } = delivery;
+    if (this.#isRepeated(partition, position)) return release();
+    const cursor = this.received?.positionIn(partition);
+    const previous = new Position(position.generation, delivery.prev);
+    if (cursor && previous.isAfter(cursor)) {
+      this.#pushGap(partition, cursor, previous, delivery.skipped ? "conflated" : "silent");
+    }
+    this.#context.stats[this.inbox ? "messages" : "systemDropped"]++;
+    this.received?.advance(partition, position);
+    const event = { type: "message", topic, partition, position, body, attempt: 1 } as const;
+    this.#push({ event, update: [partition, position], release });
+  }
+
+  handleGap({ from, to, reason }: Gap, partition: number, release: Release): void {
+    if (this.#isRepeated(partition, to)) return release();
+    const cursor = this.received?.positionIn(partition);
+    this.#pushGap(partition, cursor?.isAfter(from) ? cursor : from, to, reason, release);
+  }
+
+  /** Tells the driver that the application has something to read. */
+  notify(): void {
+    this.#context.outputs.push({ type: "readable", subscription: this.id });
+  }
+
+  /** A node sends everything from a partition that the cursor lacks, even if only new messages were asked for. */
+  #skipOld(part: Part, notBegun: number[]): Part {
+    if (this.#from !== "new" || part.from.isAfter(ORIGIN) || !notBegun.includes(part.partition)) return part;
+    this.#tooOld.set(part.partition, part.head);
+    return { ...part, from: part.head, count: 0, gap: false };
+  }
+
+  #addPositions(begun: Part[]): void {
+    for (const { partition, from } of begun) {
+      this.received ??= this.isFilter ? new Cursor([]) : Cursor.ofTopic(from);
+      // A requested position stays even if the node begins later: the next message then reveals the gap.
+      if (this.received.positionIn(partition)) continue;
+      const former = this.#former.get(partition);
+      if (former) this.#tooOld.set(partition, former);
+      this.received.advance(partition, former ?? from);
+    }
+  }
+
+  #retain(partitions: Set<number>): void {
+    if (!this.received) return;
+    const keep = (partition: number) => partitions.has(partition);
+    for (const [partition, position] of this.received.parts()) {
+      if (!keep(partition)) this.#former.set(partition, position);
+    }
+    while (this.#former.size > PARTS_MAX) this.#former.delete(Math.min(...this.#former.keys()));
+    for (const partition of this.#tooOld.keys()) {
+      if (!keep(partition) && !this.#former.has(partition)) this.#tooOld.delete(partition);
+    }
+    this.received.retain(keep);
+    this.inbox?.retain(keep);
+  }
+
+  /** Whether the position was received before. Counts it if the node could have known. */
+  #isRepeated(partition: number, position: Position): boolean {
+    const cursor = this.received?.positionIn(partition);
+    if (!cursor || position.isAfter(cursor)) return false;
+    const tooOld = this.#tooOld.get(partition);
+    if (!tooOld || position.isAfter(tooOld)) this.#context.stats.duplicatesDropped++;
+    return true;
+  }
+
+  #pushGap(
+    partition: number,
+    from: Position,
+    to: Position,
+    reason: GapEvent["reason"],
+    release?: Release,
+  ): void {
+    this.#context.stats[reason === "silent" ? "silentGaps" : "gapsReported"]++;
+    this.received?.advance(partition, to);
+    this.#push({ event: { type: "gap", partition, from, to, reason }, update: [partition, to], release });
+  }
+
+  #push(entry: Entry): void {
+    if (!this.inbox) return entry.release?.();
+    this.inbox.push(entry);
+    this.notify();
+  }
+}

@@ -1,0 +1,176 @@
+// All subscriptions of a client: the requests to send, and the channels of the current connection.
+
+import { refused, SubscribeError } from "../errors.js";
+import type { ClientFrame } from "../wire/client-frames.js";
+import { CloseCode, Violation } from "../wire/codes.js";
+import type { Delivery, Gap, Refusal, Subscribed } from "../wire/node-frames.js";
+import { hasWildcard, topicFault } from "../wire/topic.js";
+import type { Context } from "./context.js";
+import { Cursor } from "./cursor.js";
+import { GAPS_UNACKED_MAX, type Release } from "./deliveries.js";
+import { Inbox } from "./inbox.js";
+import { type From, Stream, SYSTEM } from "./stream.js";
+
+/** Limits what a reconnect has to send. */
+const SUBSCRIPTIONS_MAX = 65_536;
+
+/**
+ * Events of a subscription after its acknowledged cursor. One connection can't reach this: a message uses more
+ * than 16 bytes of the window and gives at most two events. Many can, if a message is never acknowledged.
+ */
+const backlogEventsMax = (windowBytes: number) => GAPS_UNACKED_MAX + windowBytes / 8;
+
+type Request = Extract<ClientFrame, { subscription: number }>;
+
+export class Subscriptions {
+  /** Exists without a subscriber, so that its position is known when the application subscribes. */
+  readonly system: Stream;
+  readonly #context: Context;
+  #lastId = 0;
+  readonly #streams = new Map<number, Stream>();
+  readonly #channels = new Map<number, { stream: Stream; partition: number }>();
+  readonly #toSubscribe = new Set<Stream>();
+  readonly #toUnsubscribe = new Set<number>();
+  /** Newest generation in a WELCOME: the epoch of the metadata of its node. */
+  #newestEpoch = 0n;
+
+  constructor(context: Context) {
+    this.#context = context;
+    this.system = new Stream(context, SYSTEM, "sys", "new");
+    this.#streams.set(SYSTEM, this.system);
+  }
+
+  /** `from`: `new`, `last`, `first`, or the text of a cursor. */
+  add(topic: string, from: string): Stream {
+    const invalid = (fault: string) => new SubscribeError("invalid", `subscription to "${topic}": ${fault}`);
+    const fault = topicFault(topic, true);
+    if (fault) throw invalid(fault);
+    const start: From | undefined =
+      from === "new" || from === "last" || from === "first" ? from : Cursor.parse(from);
+    if (!start || (start instanceof Cursor && hasWildcard(topic) !== !start.position)) {
+      throw invalid(`can't begin at "${from}"; use new, last, first, or a cursor of this topic or filter`);
+    }
+    if (this.#streams.size > SUBSCRIPTIONS_MAX || this.#lastId + 1 === SYSTEM) {
+      throw new SubscribeError("limit", "client has too many subscriptions; close one", { retryable: true });
+    }
+    const stream = new Stream(this.#context, ++this.#lastId, topic, start);
+    stream.inbox = new Inbox(stream.received);
+    this.#streams.set(stream.id, stream);
+    this.#toSubscribe.add(stream);
+    return stream;
+  }
+
+  /** Queues system messages from now on. */
+  addSystem(): Stream {
+    if (!this.#context.config.systemMessages) {
+      throw new SubscribeError("invalid", "system messages are turned off; set the option systemMessages");
+    }
+    if (this.system.inbox) {
+      const message = "client is already subscribed to system messages; close that subscription first";
+      throw new SubscribeError("limit", message, { retryable: true });
+    }
+    this.system.inbox = new Inbox(this.system.received);
+    this.system.error = undefined;
+    return this.system;
+  }
+
+  /** Ends a subscription and drops its events. */
+  remove(stream: Stream): void {
+    stream.inbox?.clear();
+    stream.inbox = undefined;
+    this.#stop(stream, true);
+  }
+
+  /** All subscriptions have to be requested again. */
+  handleConnected(): void {
+    this.#toUnsubscribe.clear();
+    this.#toSubscribe.clear();
+    this.#channels.clear();
+    for (const stream of this.#streams.values()) {
+      stream.requestSeq = undefined;
+      stream.channels.clear();
+      if (stream !== this.system) this.#toSubscribe.add(stream);
+    }
+  }
+
+  /** The next frame to send. UNSUBSCRIBE is first, because it makes room on the node. */
+  front(): Request | undefined {
+    const [[subscription], [stream]] = [this.#toUnsubscribe, this.#toSubscribe];
+    if (subscription) return { type: "UNSUBSCRIBE", subscription };
+    return stream && { type: "SUBSCRIBE", subscription: stream.id, topic: stream.topic, start: stream.start };
+  }
+
+  frontSent({ subscription }: Request, seq: number): void {
+    if (this.#toUnsubscribe.delete(subscription)) return;
+    const stream = this.#streams.get(subscription)!;
+    stream.requestSeq = seq;
+    this.#toSubscribe.delete(stream);
+  }
+
+  /** The channels replace earlier ones of the subscription. `epoch` is the generation in WELCOME. */
+  handleSubscribed({ subscription, parts }: Subscribed, epoch: bigint): void {
+    // A node that is cut off may not know all partitions.
+    const isComplete = epoch >= this.#newestEpoch;
+    if (isComplete) this.#newestEpoch = epoch;
+    const channels = new Set(parts.map((part) => part.channel));
+    const stream = this.#streams.get(subscription);
+    if (channels.size < parts.length || (stream && !stream.isFilter && parts.length > 1)) {
+      throw new Violation(CloseCode.BAD_PAYLOAD, "SUBSCRIBED repeats a channel or has too many parts");
+    }
+    for (const channel of [...channels, ...(stream?.channels ?? [])]) {
+      this.#channels.get(channel)?.stream.channels.delete(channel);
+      this.#channels.delete(channel);
+    }
+    if (!stream) return;
+    stream.channels = channels;
+    for (const { channel, partition } of parts) this.#channels.set(channel, { stream, partition });
+    stream.handleSubscribed(parts, isComplete);
+    this.#checkBacklog(stream);
+  }
+
+  /** `receive` counts the frame. It is not called for an invalid one, whose credit would never be released. */
+  handleFrame(frame: Delivery | Gap, receive: () => Release): void {
+    const target = this.#channels.get(frame.channel);
+    if (!target) return receive()();
+    const { stream, partition } = target;
+    if (!stream.received) throw new Violation(CloseCode.BAD_PAYLOAD, `${frame.type} before its part began`);
+    if (frame.type === "GAP") {
+      stream.handleGap(frame, partition, receive());
+    } else {
+      const topic = stream.topicOf(frame);
+      if (!topic) throw new Violation(CloseCode.BAD_PAYLOAD, "DATA has a topic of another subscription");
+      stream.handleDelivery(frame, topic, partition, receive());
+    }
+    this.#checkBacklog(stream);
+  }
+
+  /** The node may refuse a SUBSCRIBE after it has acknowledged it, when it reaches a partition late. */
+  handleRefusal(seq: number, refusal: Refusal): void {
+    for (const stream of this.#streams.values()) {
+      if (stream.requestSeq !== seq) continue;
+      stream.error = new SubscribeError(...refused(`subscription to "${stream.topic}"`, refusal));
+      return this.#stop(stream, false);
+    }
+  }
+
+  close(): void {
+    for (const stream of this.#streams.values()) stream.notify();
+  }
+
+  #checkBacklog(stream: Stream): void {
+    const backlog = stream.inbox?.backlog ?? 0;
+    if (backlog <= backlogEventsMax(this.#context.config.windowBytes)) return;
+    const fact = `subscription to "${stream.topic}" has ${backlog} events after its acknowledged cursor`;
+    stream.error = new SubscribeError("backlog", `${fact}; read all events and acknowledge each message`);
+    this.remove(stream);
+  }
+
+  /** Stops the deliveries of a subscription. Those of the system topics can't be stopped. */
+  #stop(stream: Stream, tellsNode: boolean): void {
+    stream.notify();
+    if (stream === this.system || !this.#streams.delete(stream.id)) return;
+    this.#toSubscribe.delete(stream);
+    for (const channel of stream.channels) this.#channels.delete(channel);
+    if (tellsNode && stream.requestSeq !== undefined) this.#toUnsubscribe.add(stream.id);
+  }
+}

@@ -1,0 +1,122 @@
+// The subscription handle.
+
+import type { Driver } from "./driver.js";
+import type { SubscriptionEvent } from "./events.js";
+import type { Session } from "./session.js";
+import type { Entry, Inbox } from "./session/inbox.js";
+import type { Stream } from "./session/stream.js";
+
+export interface ReadOptions {
+  /** A message is processed when its `ack` is called, instead of when the next event is requested. */
+  manualAcks?: boolean;
+  /** Closes the subscription. The iteration throws the reason of the signal. */
+  signal?: AbortSignal;
+}
+
+/** What a subscription needs of its client. */
+export interface Owner {
+  session: Session;
+  driver: Driver;
+  /** Resolves when the stream has an event, or has ended. */
+  readable(stream: Stream): Promise<void>;
+}
+
+const decoder = new TextDecoder();
+
+/**
+ * The events of a topic or filter, over all reconnects. Leaving the `for await` loop closes the subscription.
+ * The loop throws a `SubscribeError` if the node refuses the subscription.
+ *
+ * Unprocessed messages fill the receive window, which all subscriptions of a client share. So a subscription
+ * that is not read eventually stops the others.
+ */
+export class Subscription implements AsyncIterable<SubscriptionEvent> {
+  readonly #owner: Owner;
+  readonly #stream: Stream;
+  readonly #inbox: Inbox;
+  readonly #signal: AbortSignal | undefined;
+  readonly #events = this.#read();
+
+  /** Applications call `Client.subscribe`. */
+  constructor(owner: Owner, stream: Stream, { manualAcks = false, signal }: ReadOptions) {
+    this.#owner = owner;
+    this.#stream = stream;
+    this.#inbox = stream.inbox!;
+    this.#inbox.manualAcks = manualAcks;
+    this.#signal = signal;
+    signal?.addEventListener("abort", this.close);
+    if (signal?.aborted) this.close();
+    owner.driver.wake();
+  }
+
+  /**
+   * The cursor after the last event that the application got. Save it together with the result of that event,
+   * and pass it as `from` to continue there. With manual acks, use {@link ackedCursor}.
+   */
+  get cursor(): string | undefined {
+    return this.#inbox.returned?.toString();
+  }
+
+  /** The cursor up to which all events are acknowledged. A subscription that begins there misses nothing. */
+  get ackedCursor(): string | undefined {
+    return this.#inbox.acked?.toString();
+  }
+
+  [Symbol.asyncIterator](): AsyncGenerator<SubscriptionEvent, undefined> {
+    return this.#events;
+  }
+
+  /** Unsubscribes, drops the queued events and ends the iteration. The cursors stay readable. */
+  readonly close = (): void => {
+    this.#signal?.removeEventListener("abort", this.close);
+    if (this.#isOpen) this.#owner.session.unsubscribe(this.#stream);
+    this.#owner.driver.wake();
+  };
+
+  /** The stream of the system topics gets a new inbox for each subscription. */
+  get #isOpen(): boolean {
+    return this.#stream.inbox === this.#inbox;
+  }
+
+  async *#read(): AsyncGenerator<SubscriptionEvent, undefined> {
+    const { session, driver, readable } = this.#owner;
+    try {
+      for (;;) {
+        this.#signal?.throwIfAborted();
+        const entry = this.#inbox.next();
+        driver.wake();
+        if (entry) yield this.#eventOf(entry);
+        else if (this.#stream.error) throw this.#stream.error;
+        else if (!this.#isOpen || session.isClosed) return;
+        else await readable(this.#stream);
+      }
+    } finally {
+      this.#stopReading();
+    }
+  }
+
+  /** Messages that are still being processed when the client closes keep moving the acknowledged cursor. */
+  #stopReading(): void {
+    if (this.#owner.session.isClosed) this.#signal?.removeEventListener("abort", this.close);
+    else this.close();
+  }
+
+  #eventOf(entry: Entry): SubscriptionEvent {
+    const { event } = entry;
+    if (event.type !== "message") return event;
+    const { driver } = this.#owner;
+    return {
+      ...event,
+      text: () => decoder.decode(event.body),
+      ack: () => {
+        this.#inbox.ack(entry);
+        driver.wake();
+      },
+      nack: () => {
+        this.#inbox.nack(entry);
+        this.#stream.notify();
+        driver.wake();
+      },
+    };
+  }
+}

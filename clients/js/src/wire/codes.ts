@@ -1,0 +1,61 @@
+// Numbered reasons of the protocol.
+
+/** Why a node refused a request. */
+export const ErrorCode = {
+  TOPIC_INVALID: 1,
+  BODY_TOO_LONG: 2,
+  DEDUP_EXPIRED: 3,
+  TOPICS_MAX: 4,
+  SUBSCRIPTIONS_MAX: 5,
+  SUBSCRIPTION_TAKEN: 6,
+  SUBSCRIPTION_UNKNOWN: 7,
+  CURSOR_AHEAD: 8,
+  DEADLINE: 9,
+  FILTER_INVALID: 10,
+  FILTER_MATCHES_NOTHING: 11,
+  FILTER_TOO_WIDE: 12,
+  KEYS_INVALID: 13,
+  CURSOR_MISMATCH: 14,
+  NUMBER_REUSED: 15,
+  NUMBER_PASSED: 16,
+  TOPIC_RESERVED: 17,
+  OFFLINE: 18,
+} as const;
+
+/** The close codes that a client sends. A bundler inlines an enum. */
+export enum CloseCode {
+  NORMAL = 0,
+  BAD_MAGIC = 100,
+  UNKNOWN_TYPE = 101,
+  BAD_PAYLOAD = 102,
+  FRAME_TOO_LONG = 103,
+  BAD_COMPACT_HEADER = 104,
+  BAD_VERSION = 200,
+  FEATURE_MISSING = 203,
+  HELLO_EXPECTED = 300,
+  HELLO_TWICE = 302,
+  SEQ_BROKEN = 303,
+  ACK_INVALID = 304,
+  WINDOW_EXCEEDED = 305,
+  HEARTBEAT_TIMEOUT = 306,
+  WRONG_DIRECTION = 308,
+}
+
+export const GoAwayReason = { drain: 1, isolated: 2, balance: 3, withdrawn: 4 } as const;
+
+export const Feature = { receipts: 1n, compact: 2n, nodes: 4n } as const;
+
+/** The name of a number in one of these tables, or the number itself if this client is older than it. */
+export function label(table: Record<string, number>, number: number): string {
+  return Object.keys(table).find((name) => table[name] === number) ?? `code ${number}`;
+}
+
+/** The node broke a rule of the protocol. The connection catches this and sends BYE with `closeCode`. */
+export class Violation extends Error {
+  constructor(
+    readonly closeCode: number,
+    detail: string,
+  ) {
+    super(detail);
+  }
+}

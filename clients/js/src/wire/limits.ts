@@ -1,0 +1,23 @@
+// Limits of the protocol, from docs/PROTOCOL.md. Lengths of strings are in bytes of UTF-8.
+
+export const PAYLOAD_BYTES_MAX = 65_535;
+export const BODY_BYTES_MAX = 65_024;
+export const TOPIC_BYTES_MAX = 255;
+export const TOPIC_SEGMENTS_MAX = 16;
+export const KEY_BYTES_MAX = 128;
+export const KEYS_MAX = 64;
+export const PARTS_MAX = 256;
+export const AGENT_BYTES_MAX = 64;
+export const DETAIL_BYTES_MAX = 200;
+export const ADDRESS_BYTES_MAX = 128;
+export const ADDRESSES_MAX = 8;
+export const RECEIPTS_MAX = 256;
+
+/** Requests that a client sends before WELCOME, with their headers. */
+export const EARLY_CREDIT_BYTES = 4096;
+
+/** Producer numbers that a partition remembers for each producer. */
+export const DEDUP_WINDOW = 256;
+
+/** Unanswered requests of a connection. Equal to the above, so that a node recognises every retry. */
+export const REQUESTS_IN_FLIGHT_MAX = DEDUP_WINDOW;

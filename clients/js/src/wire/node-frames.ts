@@ -1,0 +1,222 @@
+// Payloads that a node sends, and their decoding.
+
+import { Reader } from "./bytes.js";
+import { Feature } from "./codes.js";
+import type { FrameType } from "./framing.js";
+import * as limits from "./limits.js";
+import type { Position } from "./position.js";
+
+/** The index is the number of the reason, minus 1. */
+export const GAP_REASONS = ["overflow", "generation", "uncertain", "conflated", "expired"] as const;
+
+/** `definite`: the request certainly had no effect. `unknown`: it may have had one. */
+export type Outcome = "definite" | "unknown";
+
+/** Where a message is stored. */
+export interface Receipt {
+  partition: number;
+  position: Position;
+  /** Number of in-sync replicas that have the message. */
+  replicas: number;
+}
+
+export interface Refusal {
+  code: number;
+  outcome: Outcome;
+  detail?: string;
+}
+
+export interface Welcome {
+  type: "WELCOME";
+  features: bigint;
+  unitLog2: number;
+  heartbeatMs: number;
+  generation: bigint;
+  session: bigint;
+  requestsMax: number;
+  hasLease: boolean;
+  addresses: string[];
+}
+
+export interface Delivery {
+  type: "DATA";
+  channel: number;
+  /** The message replaces earlier ones (conflation). */
+  skipped: boolean;
+  position: Position;
+  /** Offset of the previous message of the topic or filter. */
+  prev: bigint;
+  topic: string | undefined;
+  body: Uint8Array;
+}
+
+export interface Part {
+  channel: number;
+  partition: number;
+  gap: boolean;
+  /** The node can't reach the partition. */
+  waits: boolean;
+  from: Position;
+  head: Position;
+  count: number;
+}
+
+export interface Subscribed {
+  type: "SUBSCRIBED";
+  subscription: number;
+  parts: Part[];
+}
+
+export interface Gap {
+  type: "GAP";
+  channel: number;
+  from: Position;
+  to: Position;
+  reason: (typeof GAP_REASONS)[number];
+}
+
+export interface GoAway {
+  type: "GOAWAY";
+  reason: number;
+  deadlineMs: number;
+  retryAfterMs: number;
+  addresses: string[];
+}
+
+export interface Reject {
+  type: "REJECT";
+  code: number;
+  retryAfterMs: number;
+  addresses: string[];
+  detail: string;
+}
+
+/** Receipts of `count` frames from `seq` on, with consecutive offsets. */
+export interface ReceiptRange extends Receipt {
+  seq: number;
+  count: number;
+}
+
+export type NodeFrame =
+  | Welcome
+  | Delivery
+  | Subscribed
+  | Gap
+  | GoAway
+  | Reject
+  | ({ type: "ERROR"; refSeq: number } & Refusal)
+  | { type: "RESULTS"; refSeq: number; results: (Receipt | Refusal)[] }
+  | { type: "RECEIPTS"; receipts: ReceiptRange[] }
+  | { type: "BYE"; code: number; detail: string }
+  | { type: "HEARTBEAT" | "ACK" | "WINDOW_UPDATE" };
+
+/** Throws a `Violation` if the payload is malformed. */
+export function decodePayload(type: FrameType, payload: Uint8Array): NodeFrame {
+  const reader: Reader = new Reader(payload, type);
+  const frame = readFrame(type, reader);
+  reader.check(reader.at === payload.length, "the fields end");
+  return frame;
+}
+
+// The properties of an object literal are evaluated in their order, which is the order on the wire.
+function readFrame(type: FrameType, reader: Reader): NodeFrame {
+  const code = () => reader.number(0xffff);
+  const detail = () => reader.string(limits.DETAIL_BYTES_MAX);
+  switch (type) {
+    case "DATA":
+      return readDelivery(reader);
+    case "WELCOME":
+      return readWelcome(reader);
+    case "SUBSCRIBED":
+      return { type, subscription: reader.number(), parts: readParts(reader) };
+    case "GAP": {
+      const [channel, from, to] = [reader.number(), reader.position(), reader.position()];
+      reader.check(to.isAfter(from), "empty range");
+      return { type, channel, from, to, reason: GAP_REASONS[reader.number(GAP_REASONS.length, 1) - 1]! };
+    }
+    case "ERROR": {
+      const refused = { type, refSeq: reader.number(), code: code() };
+      return { ...refused, outcome: reader.number(1) ? "unknown" : "definite", detail: detail() };
+    }
+    case "GOAWAY": {
+      const [reason, deadlineMs, retryAfterMs] = [code(), reader.number(), reader.number()];
+      return { type, reason, deadlineMs, retryAfterMs, addresses: readAddresses(reader) };
+    }
+    case "REJECT": {
+      const rejected = { type, code: code(), retryAfterMs: reader.number() };
+      return { ...rejected, addresses: readAddresses(reader), detail: detail() };
+    }
+    case "BYE":
+      return { type, code: code(), detail: detail() };
+    case "RESULTS": {
+      const result = (): Receipt | Refusal => {
+        const outcome = reader.number(2);
+        if (outcome === 0) return readReceipt(reader);
+        return { code: code(), outcome: outcome === 1 ? "definite" : "unknown" };
+      };
+      return { type, refSeq: reader.number(), results: reader.list(limits.KEYS_MAX, 1, result) };
+    }
+    case "RECEIPTS": {
+      const range = () => ({
+        seq: reader.number(),
+        count: reader.number(undefined, 1),
+        ...readReceipt(reader),
+      });
+      return { type, receipts: reader.list(limits.RECEIPTS_MAX, 1, range) };
+    }
+    default:
+      // The decoder has rejected the types that only clients send.
+      return { type } as NodeFrame;
+  }
+}
+
+function readDelivery(reader: Reader): Delivery {
+  const [channel, flags, position] = [reader.number(), reader.number(3), reader.position()];
+  const distance = reader.u64();
+  reader.check(distance > 0n && distance <= position.offset, "invalid distance");
+  const topic = flags & 2 ? reader.string(limits.TOPIC_BYTES_MAX) : undefined;
+  const body = reader.body();
+  return {
+    type: "DATA",
+    channel,
+    skipped: !!(flags & 1),
+    position,
+    prev: position.offset - distance,
+    topic,
+    body,
+  };
+}
+
+function readWelcome(reader: Reader): Welcome {
+  const features = reader.u64();
+  return {
+    type: "WELCOME",
+    features,
+    unitLog2: reader.number(15, 4),
+    heartbeatMs: reader.number(),
+    generation: reader.u64(),
+    session: reader.u64(),
+    requestsMax: reader.number(),
+    hasLease: reader.number(1) === 1,
+    addresses: features & Feature.nodes ? readAddresses(reader) : [],
+  };
+}
+
+function readParts(reader: Reader): Part[] {
+  let previous = -1;
+  return reader.list(limits.PARTS_MAX, 1, () => {
+    const [channel, partition, flags] = [reader.number(), reader.number(), reader.number(3)];
+    reader.check(partition > previous, "unsorted partitions");
+    previous = partition;
+    const [from, head, count] = [reader.position(), reader.position(), Number(reader.u64())];
+    return { channel, partition, gap: !!(flags & 1), waits: !!(flags & 2), from, head, count };
+  });
+}
+
+function readAddresses(reader: Reader): string[] {
+  return reader.list(limits.ADDRESSES_MAX, 0, () => reader.string(limits.ADDRESS_BYTES_MAX));
+}
+
+function readReceipt(reader: Reader): Receipt {
+  return { partition: reader.number(), position: reader.position(), replicas: reader.number() };
+}

@@ -1,0 +1,34 @@
+// Topic names and filters.
+
+import { utf8 } from "./bytes.js";
+import { TOPIC_BYTES_MAX, TOPIC_SEGMENTS_MAX } from "./limits.js";
+
+/** A lone surrogate (Cs) has no encoding in UTF-8. */
+const SEGMENT = /^[^\p{White_Space}\p{Cc}\p{Cs}*>]+$/u;
+
+export function hasWildcard(text: string): boolean {
+  return /[*>]/.test(text);
+}
+
+/** The rule that a topic name or filter breaks, if any. */
+export function topicFault(topic: string, isFilter = false): string | undefined {
+  const segments = topic.split(".");
+  if (utf8(topic).length > TOPIC_BYTES_MAX) return `use at most ${TOPIC_BYTES_MAX} bytes`;
+  if (segments.length > TOPIC_SEGMENTS_MAX) return `use at most ${TOPIC_SEGMENTS_MAX} segments`;
+  for (const [at, segment] of segments.entries()) {
+    const isWildcard = segment === "*" || (segment === ">" && at === segments.length - 1);
+    if (SEGMENT.test(segment) || (isFilter && isWildcard)) continue;
+    if (isFilter && hasWildcard(segment)) return "'*' must be a whole segment, '>' the last segment";
+    return "a segment must not be empty or contain white space, control characters, '*' or '>'";
+  }
+}
+
+/** Whether a valid filter matches a valid topic. */
+export function matches(filter: string, topic: string): boolean {
+  const [patterns, segments] = [filter.split("."), topic.split(".")];
+  const fits =
+    patterns.at(-1) === ">" ? segments.length >= patterns.length : segments.length === patterns.length;
+  return (
+    fits && patterns.every((pattern, at) => pattern === "*" || pattern === ">" || pattern === segments[at])
+  );
+}

@@ -1,0 +1,182 @@
+// The public interface without a node: options, signals, status events, and the package itself.
+
+import assert from "node:assert/strict";
+import { getEventListeners, once } from "node:events";
+import { type AddressInfo, createServer } from "node:net";
+import { test, type TestContext } from "node:test";
+import { gzipSync } from "node:zlib";
+import { connect } from "multibeam";
+import { Line } from "./support/line.js";
+import { read } from "./support/files.js";
+import { NodeEnd } from "./support/node-end.js";
+import { OPTIONS } from "./support/processes.js";
+
+const BUNDLE_GZIPPED_BYTES_MAX = 15_000;
+
+/** A client whose WebSockets are in the hands of the test. */
+function scripted(t: TestContext, urls: string | string[] = "ws://node:1") {
+  const sockets: Socket[] = [];
+  class Socket {
+    readonly node = new NodeEnd();
+    readonly frames: Line[] = [];
+    readonly sizes: number[] = [];
+    onopen!: () => void;
+    onmessage!: (event: { data: ArrayBufferLike | string }) => void;
+    onclose!: (event: { code: number }) => void;
+
+    constructor(readonly url: string) {
+      sockets.push(this);
+    }
+
+    send(bytes: Uint8Array) {
+      this.sizes.push(bytes.length);
+      this.frames.push(...this.node.decode(bytes));
+    }
+
+    close() {
+      setImmediate(() => this.onclose({ code: 1000 }));
+    }
+
+    async answer(frame: string) {
+      if (this.frames.length === 0) this.onopen();
+      await settled();
+      this.onmessage({ data: this.node.encode(Line.parse(frame)).buffer });
+      await settled();
+    }
+  }
+  const client = connect(urls, { WebSocket: Socket, backoffMsMin: 1, backoffMsMax: 1 });
+  t.after(() => client.close());
+  const socket = async (index: number) => {
+    while (!sockets[index]) await settled();
+    return sockets[index];
+  };
+  return { client, socket };
+}
+
+function settled(): Promise<void> {
+  return new Promise((resolve) => setImmediate(resolve));
+}
+
+test("bundle for browsers is small and imports nothing", (t) => {
+  const bundle = read("clients/js/dist/multibeam.min.js");
+  const bytes = gzipSync(bundle, { level: 9 }).length;
+  t.diagnostic(`${bytes} bytes gzipped`);
+  assert.ok(bytes < BUNDLE_GZIPPED_BYTES_MAX, `${bytes} bytes`);
+  assert.doesNotMatch(bundle, /\bimport\b|\brequire\b|\bBuffer\b|\bprocess\./);
+  assert.equal(JSON.parse(read("clients/js/package.json")).dependencies, undefined);
+});
+
+test("invalid servers and options throw", () => {
+  for (const urls of [[], "http://node:1", ["ws://node:1", "node:2"], "node:port"]) {
+    assert.throws(() => connect(urls), TypeError);
+  }
+  for (const options of [{ windowBytes: 0 }, { connectTimeoutMs: NaN }, { backoffMsMax: 99 }]) {
+    assert.throws(() => connect("node:1", options), RangeError);
+  }
+});
+
+test("named nodes take the scheme of the configured servers", OPTIONS, async (t) => {
+  const { socket } = scripted(t, ["wss://push.example/path", "wss://[::1]:7400/"]);
+  await (await socket(0)).answer("WELCOME try=[::1]:7400 try=n3:7400");
+  (await socket(0)).close();
+  (await socket(1)).close();
+  const urls = await Promise.all([0, 1, 2].map(async (index) => (await socket(index)).url));
+  assert.deepEqual(urls, ["wss://push.example:443/path", "wss://[::1]:7400", "wss://n3:7400"]);
+});
+
+test("publishes of one turn share a write, in WebSocket messages of at most 64 KiB", OPTIONS, async (t) => {
+  const { client, socket } = scripted(t);
+  const first = await socket(0);
+  await first.answer("WELCOME");
+  const published = Promise.all([1, 2, 3].map(() => client.publish("a", new Uint8Array(30_000))));
+  await first.answer("ACK ack=3");
+  await published;
+  assert.deepEqual(first.sizes.slice(1), [65_536, 3 * 30_020 - 65_536]);
+});
+
+test("each change of the status is an event", OPTIONS, async (t) => {
+  const { client, socket } = scripted(t);
+  const states: string[] = [];
+  client.addEventListener("status", ({ status }) => states.push(status.state));
+  const first = await socket(0);
+  await first.answer("WELCOME");
+  await client.waitConnected();
+  await first.answer("GOAWAY reason=2 retry_after_ms=3600000");
+  first.onmessage({ data: "text" });
+  await settled();
+  assert.equal(client.status.lastError?.message, "node:1 is disconnected: it sent a text message");
+  await client.close();
+  assert.deepEqual(states, ["connecting", "connected", "stale", "waiting", "closed"]);
+});
+
+test("aborted publish is definite only if it was not sent", OPTIONS, async (t) => {
+  const { client, socket } = scripted(t);
+  await (await socket(0)).answer("WELCOME requests=1");
+  const controller = new AbortController();
+  const { signal } = controller;
+  const [sent, unsent] = [client.publish("a", "", { signal }), client.publish("b", "", { signal })];
+  await settled();
+  controller.abort("reason");
+  await assert.rejects(sent, { code: "unconfirmed", outcome: "unknown", cause: "reason" });
+  await assert.rejects(unsent, { code: "aborted", outcome: "definite", cause: "reason" });
+  await (await socket(0)).answer("ACK ack=1");
+  await assert.rejects(client.publish("c", "", { signal }), { code: "aborted" });
+  assert.deepEqual(
+    (await socket(0)).frames.flatMap((frame) => frame.all("topic")),
+    ["a"],
+  );
+  assert.equal(getEventListeners(signal, "abort").length, 0);
+});
+
+test(
+  "publish ends at its deadline, and rejects a body that is neither text nor bytes",
+  OPTIONS,
+  async (t) => {
+    const { client } = scripted(t);
+    await assert.rejects(client.publish("a", "", { deadlineMs: 5 }), { code: "timed_out" });
+    await assert.rejects(client.publish("a", { some: "object" } as never), { code: "invalid" });
+  },
+);
+
+test("signal, close and break end a subscription and unsubscribe", OPTIONS, async (t) => {
+  const { client, socket } = scripted(t);
+  const first = await socket(0);
+  await first.answer("WELCOME");
+  const controller = new AbortController();
+  const aborted = client.subscribe("a", { signal: controller.signal })[Symbol.asyncIterator]().next();
+  const [closed, left] = [client.subscribe("b"), client.subscribe("c")];
+  const pending = closed[Symbol.asyncIterator]().next();
+  await first.answer("SUBSCRIBED subscription=3 channel=1 from=1:5");
+  controller.abort(new Error("reason"));
+  await assert.rejects(aborted, /reason/);
+  closed.close();
+  assert.equal((await pending).done, true);
+  for await (const _ of left) break;
+  await settled();
+  const unsubscribed = first.frames.filter(({ words }) => words[0] === "UNSUBSCRIBE");
+  assert.deepEqual([unsubscribed.length, left.cursor], [3, "1:5"]);
+});
+
+test("close ends waiting subscriptions and calls", OPTIONS, async (t) => {
+  const { client } = scripted(t);
+  const pending = client.subscribe("a")[Symbol.asyncIterator]().next();
+  const waiting = assert.rejects(client.waitConnected(), { code: "closed" });
+  await settled();
+  await client.close();
+  assert.equal((await pending).done, true);
+  await waiting;
+});
+
+test("waitConnected rejects when no server is reachable", OPTIONS, async (t) => {
+  const server = createServer().listen(0, "127.0.0.1");
+  await once(server, "listening");
+  const { port } = server.address() as AddressInfo;
+  await once(server.close(), "close");
+  const client = connect(`127.0.0.1:${port}`);
+  t.after(() => client.close());
+  await assert.rejects(client.waitConnected(), {
+    code: "unreachable",
+    retryable: true,
+    message: /ECONNREFUSED/,
+  });
+});

@@ -1,0 +1,199 @@
+// The public interface against real nodes.
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { webcrypto } from "node:crypto";
+import { test, type TestContext } from "node:test";
+import { promisify } from "node:util";
+import {
+  type Client,
+  type ClientOptions,
+  connect,
+  ErrorCode,
+  type Message,
+  type Subscription,
+} from "multibeam";
+import { WebSocket } from "ws";
+import { bridge } from "./support/bridge.js";
+import { pathOf, read } from "./support/files.js";
+import { BINARY, cluster, OPTIONS, serve } from "./support/processes.js";
+
+const run = promisify(execFile);
+
+/** A slow machine must not end a publish. */
+const PATIENT = { publishDeadlineMs: Infinity };
+
+/** With this window a subscriber is far behind at a fault, so that the next node has to replay. */
+const LAGGING = { ...PATIENT, windowBytes: 1024 };
+
+function open(t: TestContext, urls: string, options?: ClientOptions): Client {
+  const client = connect(urls, { ...PATIENT, ...options });
+  t.after(() => client.close());
+  return client;
+}
+
+async function next(subscription: Subscription) {
+  return (await subscription[Symbol.asyncIterator]().next()).value;
+}
+
+async function nextMessage(subscription: Subscription): Promise<Message> {
+  const event = await next(subscription);
+  assert.equal(event?.type, "message");
+  return event as Message;
+}
+
+async function subscribed(...args: [Client, ...Parameters<Client["subscribe"]>]): Promise<Subscription> {
+  const subscription = args[0].subscribe(args[1], args[2]);
+  assert.equal((await next(subscription))?.type, "subscribed");
+  return subscription;
+}
+
+/**
+ * Publishes numbered messages and reads them with the same client. `fault` comes while publishes are unanswered and
+ * messages unread. Each number must arrive once, in order, unless the node refused it or left its outcome unknown.
+ */
+async function checkNothingIsLostOrRepeated(
+  t: TestContext,
+  client: Client,
+  fault: () => void,
+): Promise<void> {
+  const alarms = await subscribed(client, "alarm.*");
+  const results: Promise<string>[] = [];
+  const publish = (count: number) => {
+    for (let n = 0; n < count; n++) {
+      const published = client.publish("alarm.fire", String(results.length));
+      results.push(published.then(() => "stored").catch((error) => error.outcome));
+    }
+  };
+  // The class retains 1,024 messages, so none is evicted.
+  publish(600);
+  assert.equal(await results[100], "stored");
+  fault();
+  publish(300);
+  const outcomes = await Promise.all(results);
+  while (!(await client.publish("alarm.end", "").catch(() => undefined)));
+  t.diagnostic(`${outcomes.filter((outcome) => outcome === "stored").length} of ${outcomes.length} stored`);
+  const numbers: number[] = [];
+  for await (const event of alarms) {
+    assert.notEqual(event.type, "gap");
+    if (event.type !== "message") continue;
+    if (event.topic === "alarm.end") break;
+    numbers.push(Number(event.text()));
+  }
+  const isDue = (n: number) => outcomes[n] === "stored" || (outcomes[n] === "unknown" && numbers.includes(n));
+  assert.deepEqual(numbers, [...outcomes.keys()].filter(isDue));
+  const { connects, publishesResent, silentGaps, duplicatesDropped } = client.stats;
+  assert.ok(connects > 1 && publishesResent > 0, "the fault has interrupted publishes");
+  assert.deepEqual({ silentGaps, duplicatesDropped }, { silentGaps: 0, duplicatesDropped: 0 });
+}
+
+test("single node", OPTIONS, async (t) => {
+  const node = await serve(t);
+
+  await t.test("message arrives with the position of its receipt", async (t) => {
+    const client = open(t, node.clients);
+    const chat = await subscribed(client, "chat.größe");
+    const body = Uint8Array.of(0, 1, 255);
+    const published = client.publish("chat.größe", body);
+    body.fill(9);
+    const [receipt, message] = [await published, await nextMessage(chat)];
+    assert.deepEqual([message.body, message.position], [Uint8Array.of(0, 1, 255), receipt?.position]);
+    assert.equal(chat.cursor, String(message.position));
+  });
+
+  await t.test("another client continues after the cursor of a filter", async (t) => {
+    const [first, second] = [open(t, node.clients), open(t, node.clients)];
+    const news = await subscribed(first, "news.>");
+    const topics = Array.from({ length: 20 }, (_, n) => `news.${n}`);
+    await Promise.all(topics.map((topic) => first.publish(topic, "")));
+    const seen = [];
+    for await (const event of news) if (event.type === "message" && seen.push(event.topic) === 7) break;
+    const resumed = await subscribed(second, "news.>", { from: news.cursor });
+    while (seen.length < topics.length) seen.push((await nextMessage(resumed)).topic);
+    assert.deepEqual(seen.sort(), topics.sort());
+  });
+
+  await t.test("evicted messages are reported as a gap", async (t) => {
+    const client = open(t, node.clients);
+    const from = String((await client.publish("old.topic", ""))?.position);
+    await Promise.all(Array.from({ length: 300 }, () => client.publish("old.topic", "")));
+    const gap = await next(await subscribed(client, "old.topic", { from }));
+    assert.ok(gap?.type === "gap");
+    assert.deepEqual([gap.reason, String(gap.from)], ["overflow", from]);
+  });
+
+  await t.test("small window and small publish queue slow down but lose nothing", async (t) => {
+    const client = open(t, node.clients, { windowBytes: 1024, publishQueueMessagesMax: 4 });
+    const bulk = await subscribed(client, "bulk.topic");
+    const results = [];
+    for (let n = 0; n < 100; n++) {
+      await client.waitForRoom();
+      results.push(client.publish("bulk.topic", String(n).padEnd(300)));
+    }
+    await Promise.all(results);
+    for (let n = 0; n < 100; n++) assert.equal(Number((await nextMessage(bulk)).text()), n);
+  });
+
+  await t.test("publish with keys reaches each user, and nack repeats the message", async (t) => {
+    const client = open(t, node.clients);
+    const inbox = await subscribed(client, "user.43.msg", { manualAcks: true });
+    const receipts = await client.publishEach("user.*.msg", ["42", "43"], "party");
+    const message = await nextMessage(inbox);
+    const repeated = nextMessage(inbox);
+    message.nack();
+    assert.deepEqual([(await repeated).attempt, (await repeated).text()], [2, "party"]);
+    assert.notEqual(inbox.ackedCursor, inbox.cursor);
+    (await repeated).ack();
+    assert.equal(inbox.ackedCursor, String(receipts[1]?.position));
+  });
+
+  await t.test("refusals have the code of the node", async (t) => {
+    const client = open(t, node.clients);
+    const reserved = { name: "PublishError", number: ErrorCode.TOPIC_RESERVED, outcome: "definite" };
+    await assert.rejects(client.publish("sys.news", ""), reserved);
+    const mismatch = { name: "SubscribeError", code: "refused", number: ErrorCode.CURSOR_AHEAD };
+    const { generation } = (await client.publish("ahead.topic", ""))!.position;
+    await assert.rejects(next(client.subscribe("ahead.topic", { from: `${generation}:999999` })), mismatch);
+  });
+
+  await t.test("notice of the operator arrives", async (t) => {
+    const notices = open(t, node.clients).subscribeSystem();
+    assert.equal((await next(notices))?.type, "subscribed");
+    await run(BINARY, ["notice", "sys.news", "maintenance", "--admin", node.admin]);
+    const { topic, text } = await nextMessage(notices);
+    assert.deepEqual([topic, text()], ["sys.news", "maintenance"]);
+  });
+
+  await t.test("example of the README prints its message and exits", async () => {
+    const example = /```js\n([^]*?)```/.exec(read("clients/js/README.md"))![1]!;
+    const args = ["--input-type=module", "--eval", example.replace("127.0.0.1:7400", node.clients)];
+    const { stdout } = await run(process.execPath, args, { cwd: pathOf("clients/js") });
+    assert.equal(stdout, "alarm.fire third floor\n");
+  });
+
+  await t.test("bundle for browsers loses and repeats nothing when its WebSocket breaks", async (t) => {
+    // Node.js 18 has no global `crypto`.
+    if (!globalThis.crypto) Object.assign(globalThis, { crypto: webcrypto });
+    const bundle: { connect: typeof connect } = await import(pathOf("clients/js/dist/multibeam.min.js"));
+    const { url, cut } = await bridge(t, node.clients);
+    const client = bundle.connect(url, { ...LAGGING, WebSocket });
+    t.after(() => client.close());
+    await checkNothingIsLostOrRepeated(t, client, cut);
+  });
+
+  await t.test("longest messages pass a WebSocket", async (t) => {
+    const client = open(t, (await bridge(t, node.clients)).url, { WebSocket });
+    const files = await subscribed(client, "long.topic");
+    const body = Uint8Array.from({ length: 65_024 }, (_, at) => at % 251);
+    await Promise.all([client.publish("long.topic", body), client.publish("long.topic", body)]);
+    assert.deepEqual([(await nextMessage(files)).body, (await nextMessage(files)).body], [body, body]);
+  });
+});
+
+test("client loses and repeats nothing when its node is killed", OPTIONS, async (t) => {
+  const [node] = await cluster(t);
+  // The client learns the other nodes from WELCOME.
+  const client = open(t, node!.clients, LAGGING);
+  await checkNothingIsLostOrRepeated(t, client, () => process.kill(node!.pid, "SIGKILL"));
+  assert.notEqual(client.status.server, node!.clients);
+});

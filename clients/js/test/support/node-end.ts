@@ -1,0 +1,274 @@
+// The half of the codec that only a node needs, and the notation of docs/PROTOCOL.md for both halves.
+
+import assert from "node:assert/strict";
+import { encodeFields, type Field, Reader } from "../../dist/wire/bytes.js";
+import type { ClientFrame, Start } from "../../dist/wire/client-frames.js";
+import { Feature } from "../../dist/wire/codes.js";
+import { Decoder, type FrameType, type Header, nextSeq } from "../../dist/wire/framing.js";
+import { GAP_REASONS, type NodeFrame, type Receipt, type Refusal } from "../../dist/wire/node-frames.js";
+import { ORIGIN, Position } from "../../dist/wire/position.js";
+import { Encoder } from "./encoder.js";
+import { Line, parsePosition } from "./line.js";
+
+/** The node's end of a connection: encodes the frames of a script, and describes those of the client. */
+export class NodeEnd {
+  readonly #encoder = new Encoder();
+  readonly #decoder = new Decoder([]);
+  #sent = { seq: 0, ack: 0, window: 1000 };
+  #receivedSeq = 0;
+
+  encode(line: Line): Uint8Array {
+    if (line.words[0] === "BYTES") return Buffer.from(line.field("hex")!, "hex");
+    const frame = parseNodeFrame(line);
+    this.#sent = {
+      seq: line.number("seq") ?? nextSeq(this.#sent.seq, frame.type),
+      ack: line.number("ack") ?? this.#sent.ack,
+      window: line.number("window") ?? this.#sent.window,
+    };
+    if (frame.type === "WELCOME" && frame.features & Feature.compact) {
+      this.#encoder.isCompact = this.#decoder.isCompact = true;
+    }
+    return this.#encoder.encode({ type: frame.type, ...this.#sent }, encodeFields(fieldsOf(frame)));
+  }
+
+  decode(bytes: Uint8Array): Line[] {
+    const lines = [];
+    this.#decoder.push(bytes);
+    for (let next; (next = this.#decoder.next());) {
+      const { header, payload } = next;
+      assert.equal(header.seq, nextSeq(this.#receivedSeq, header.type), "frame numbers have no holes");
+      this.#receivedSeq = header.seq;
+      lines.push(describe(header, decodeClientFrame(header.type, payload)));
+    }
+    return lines;
+  }
+}
+
+export function parseNodeFrame(line: Line): NodeFrame {
+  const type = line.words[0] as NodeFrame["type"];
+  const number = (name: string, fallback?: number) =>
+    line.number(name) ?? fallback ?? assert.fail(`no ${name}`);
+  const bigint = (name: string, fallback: bigint) => BigInt(line.field(name) ?? fallback);
+  const [addresses, detail] = [line.all("try"), line.field("detail") ?? ""];
+  const retryAfterMs = number("retry_after_ms", 0);
+  switch (type) {
+    case "WELCOME":
+      return {
+        type,
+        features: bigint("features", 7n),
+        unitLog2: number("unit", 10),
+        heartbeatMs: number("heartbeat_ms", 3_600_000),
+        generation: bigint("generation", 1n),
+        session: bigint("session", 1n),
+        requestsMax: number("requests", 256),
+        hasLease: line.flag("has_lease", true),
+        addresses,
+      };
+    case "DATA": {
+      const [channel, skipped, position] = [
+        number("channel"),
+        line.flag("skipped"),
+        line.position("position")!,
+      ];
+      const prev = bigint("prev", position.offset - 1n);
+      return { type, channel, skipped, position, prev, topic: line.field("topic"), body: line.body() };
+    }
+    case "SUBSCRIBED":
+      return { type, subscription: number("subscription"), parts: line.groups("channel").map(parsePart) };
+    case "GAP": {
+      const reason = GAP_REASONS.find((name) => name === line.field("reason"))!;
+      return {
+        type,
+        channel: number("channel"),
+        from: line.position("from")!,
+        to: line.position("to")!,
+        reason,
+      };
+    }
+    case "ERROR": {
+      const outcome = line.field("outcome") as Refusal["outcome"];
+      return { type, refSeq: number("ref_seq"), code: number("code"), outcome, detail };
+    }
+    case "GOAWAY":
+      return {
+        type,
+        reason: number("reason"),
+        deadlineMs: number("deadline_ms", 0),
+        retryAfterMs,
+        addresses,
+      };
+    case "REJECT":
+      return { type, code: number("code"), retryAfterMs, addresses, detail };
+    case "BYE":
+      return { type, code: number("code"), detail };
+    case "RESULTS":
+      return { type, refSeq: number("ref_seq"), results: line.fields.flatMap(parseResult) };
+    case "RECEIPTS": {
+      const range = (text: string) => {
+        const [seq, count] = text.split(/[+ ]/).map(Number);
+        return { seq: seq!, count: count!, ...parseReceipt(text) };
+      };
+      return { type, receipts: line.all("receipt").map(range) };
+    }
+    default:
+      return { type };
+  }
+}
+
+function parsePart(line: Line) {
+  const from = line.position("from") ?? ORIGIN;
+  return {
+    channel: line.number("channel")!,
+    partition: line.number("partition") ?? 0,
+    gap: line.flag("gap"),
+    waits: line.flag("waits"),
+    from,
+    head: line.position("head") ?? from,
+    count: line.number("count") ?? 0,
+  };
+}
+
+function parseResult([name, value]: [string, string]): (Receipt | Refusal)[] {
+  if (name === "stored") return [parseReceipt(value)];
+  if (name === "refused") return [{ code: Number(value), outcome: "definite" }];
+  return name === "unknown" ? [{ code: Number(value), outcome: "unknown" }] : [];
+}
+
+function parseReceipt(text: string): Receipt {
+  const [, partition, position, replicas] = /partition (\d+) at (\S+) replicas (\d+)/.exec(text)!;
+  return { partition: Number(partition), position: parsePosition(position!), replicas: Number(replicas) };
+}
+
+function fieldsOf(frame: NodeFrame): Field[] {
+  const bits = (first: boolean, second: boolean) => Number(first) | (Number(second) << 1);
+  const place = ({ partition, position, replicas }: Receipt) => [partition, position, replicas];
+  const addresses = "addresses" in frame ? frame.addresses.map((address) => [address]) : [];
+  switch (frame.type) {
+    case "WELCOME": {
+      const { features, unitLog2, heartbeatMs, generation, session, requestsMax, hasLease } = frame;
+      const named = features & Feature.nodes ? addresses : undefined;
+      return [features, unitLog2, heartbeatMs, generation, session, requestsMax, Number(hasLease), named];
+    }
+    case "DATA": {
+      const { channel, skipped, position, prev, topic, body } = frame;
+      return [channel, bits(skipped, topic !== undefined), position, position.offset - prev, topic, body];
+    }
+    case "SUBSCRIBED":
+      return [
+        frame.subscription,
+        frame.parts.map((it) => [
+          it.channel,
+          it.partition,
+          bits(it.gap, it.waits),
+          it.from,
+          it.head,
+          it.count,
+        ]),
+      ];
+    case "GAP":
+      return [frame.channel, frame.from, frame.to, GAP_REASONS.indexOf(frame.reason) + 1];
+    case "ERROR":
+      return [frame.refSeq, frame.code, Number(frame.outcome === "unknown"), frame.detail];
+    case "GOAWAY":
+      return [frame.reason, frame.deadlineMs, frame.retryAfterMs, addresses];
+    case "REJECT":
+      return [frame.code, frame.retryAfterMs, addresses, frame.detail];
+    case "BYE":
+      return [frame.code, frame.detail];
+    case "RESULTS":
+      return [
+        frame.refSeq,
+        frame.results.map((it) =>
+          "code" in it ? [it.outcome === "definite" ? 1 : 2, it.code] : [0, ...place(it)],
+        ),
+      ];
+    case "RECEIPTS":
+      return [frame.receipts.map((range) => [range.seq, range.count, ...place(range)])];
+    default:
+      return [];
+  }
+}
+
+export function decodeClientFrame(type: FrameType, payload: Uint8Array): ClientFrame {
+  const reader = new Reader(payload, type);
+  const frame = readClientFrame(type, reader);
+  assert.equal(reader.at, payload.length);
+  return frame;
+}
+
+function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
+  const string = () => reader.string(255);
+  switch (type) {
+    case "HELLO": {
+      const [features, unitLog2, producer, agent] = [
+        reader.u64(),
+        reader.number(),
+        reader.take(16),
+        string(),
+      ];
+      const system = (["none", "new"] as const)[reader.number(2)] ?? reader.position();
+      return { type, features, unitLog2, producer, agent, system };
+    }
+    case "DATA": {
+      const flags = reader.number(7);
+      return {
+        type,
+        number: reader.u64(),
+        topic: string(),
+        retryOf: flags & 1 ? reader.u64() : undefined,
+        ttlMs: flags & 2 ? reader.number() : undefined,
+        keys: flags & 4 ? reader.list(64, 1, string) : undefined,
+        body: reader.body(),
+      };
+    }
+    case "SUBSCRIBE":
+      return { type, subscription: reader.number(), topic: string(), start: readStart(reader) };
+    case "UNSUBSCRIBE":
+      return { type, subscription: reader.number() };
+    case "BYE":
+      return { type, code: reader.number(), detail: reader.string(200) };
+    default:
+      return { type } as ClientFrame;
+  }
+}
+
+function readStart(reader: Reader): Start {
+  const kind = reader.number(4);
+  if (kind === 4) return reader.list(256, 0, () => [reader.number(), reader.position()]);
+  return (["new", "last", undefined, "first"] as const)[kind] ?? reader.position();
+}
+
+export function describe({ type, seq, ack, window }: Header, frame: ClientFrame): Line {
+  const line = (fields = {}) => Line.of(type, { seq, ack, window }, fields);
+  const after = (start: string | Position) => (start instanceof Position ? `after ${start}` : start);
+  switch (frame.type) {
+    case "HELLO": {
+      const { features, unitLog2: unit, agent, system } = frame;
+      const producer = Buffer.from(frame.producer).toString("hex");
+      return line({ features, unit, producer, agent, system: after(system) });
+    }
+    case "DATA": {
+      const { number, topic, retryOf, ttlMs, keys, body } = frame;
+      return line({
+        number,
+        topic,
+        retry_of: retryOf,
+        ttl_ms: ttlMs,
+        key: keys,
+        body: Buffer.from(body).toString(),
+      });
+    }
+    case "SUBSCRIBE": {
+      const { subscription, topic, start } = frame;
+      if (!Array.isArray(start)) return line({ subscription, topic, start: after(start) });
+      const cursor = start.map(([partition, position]) => `partition ${partition} at ${position}`);
+      return line({ subscription, topic, start: "after each", cursor });
+    }
+    case "UNSUBSCRIBE":
+      return line({ subscription: frame.subscription });
+    case "BYE":
+      return line({ code: frame.code, detail: frame.detail });
+    default:
+      return line();
+  }
+}

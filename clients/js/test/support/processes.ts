@@ -1,0 +1,79 @@
+// Real nodes for tests: the binary named by the variable MULTIBEAM, or the debug build.
+
+import { spawn } from "node:child_process";
+import { randomInt } from "node:crypto";
+import { once } from "node:events";
+import { mkdtempSync, rmSync } from "node:fs";
+import { createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import type { TestContext } from "node:test";
+import { pathOf } from "./files.js";
+
+export const BINARY = process.env.MULTIBEAM ?? pathOf("target/debug/multibeam");
+
+/** Only ends a test that hangs. */
+export const OPTIONS = { timeout: 180_000 };
+
+export interface Node {
+  clients: string;
+  admin: string;
+}
+
+/** Starts a single node, until the end of the test. */
+export async function serve(t: TestContext): Promise<Node> {
+  const args = ["serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--log-level", "error"];
+  const output = await start(t, args, /^\s*admin /);
+  return { clients: /^\s*clients +(\S+)/m.exec(output)![1]!, admin: /http:\/\/([\d.:]+)/.exec(output)![1]! };
+}
+
+/** Starts a cluster of three nodes, until the end of the test. */
+export async function cluster(t: TestContext): Promise<(Node & { pid: number })[]> {
+  const output = await start(
+    t,
+    ["dev", "--nodes", "3", "--base-port", String(await freeBasePort())],
+    /^Ctrl-C/,
+  );
+  const rows = [...output.matchAll(/^node-\d +(\S+) +\S+ +(\S+) +(\d+)$/gm)];
+  return rows.map(([, clients, admin, pid]) => ({ clients: clients!, admin: admin!, pid: Number(pid) }));
+}
+
+/** Returns the output up to the line that matches `ready`. */
+async function start(t: TestContext, args: string[], ready: RegExp): Promise<string> {
+  const folder = mkdtempSync(join(tmpdir(), "multibeam-js-"));
+  const child = spawn(BINARY, [...args, "--data-dir", folder], { stdio: ["ignore", "pipe", "inherit"] });
+  const exited = new Promise((resolve) => child.on("close", resolve));
+  t.after(async () => {
+    child.kill();
+    await exited;
+    rmSync(folder, { recursive: true });
+  });
+  await once(child, "spawn").catch((cause) => {
+    throw new Error(`${BINARY} did not start; run \`cargo build\`, or set MULTIBEAM`, { cause });
+  });
+  let output = "";
+  for await (const line of createInterface(child.stdout)) {
+    output += `${line}\n`;
+    if (!ready.test(line)) continue;
+    child.stdout.resume();
+    return output;
+  }
+  throw new Error(`multibeam ${args[0]} exited before it was ready:\n${output}`);
+}
+
+/** `dev` needs fixed ports. They are below those that the system assigns to outgoing connections. */
+async function freeBasePort(): Promise<number> {
+  for (;;) {
+    const base = randomInt(20_000, 26_000);
+    const ports = [0, 10, 20].flatMap((node) => [0, 1, 80].map((use) => base + node + use));
+    if ((await Promise.all(ports.map(isFree))).every(Boolean)) return base;
+  }
+}
+
+function isFree(port: number): Promise<boolean> {
+  return new Promise((resolve) => {
+    const server = createServer().on("error", () => resolve(false));
+    server.listen(port, "127.0.0.1", () => server.close(() => resolve(true)));
+  });
+}

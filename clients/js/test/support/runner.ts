@@ -1,0 +1,266 @@
+// Runs the steps of one conformance script on a session.
+
+import assert from "node:assert/strict";
+import { configure } from "../../dist/config.js";
+import { PublishError, SubscribeError } from "../../dist/errors.js";
+import { Session } from "../../dist/session.js";
+import type { Entry, Inbox, QueuedEvent } from "../../dist/session/inbox.js";
+import type { Stream } from "../../dist/session/stream.js";
+import type { Receipt } from "../../dist/wire/node-frames.js";
+import { Line } from "./line.js";
+import { NodeEnd } from "./node-end.js";
+
+interface Connection {
+  id: number;
+  server: string;
+  /** Unset until the script has expected the dial. */
+  name?: string;
+  node: NodeEnd;
+  /** Frames of the node that wait for the next one. */
+  held: Uint8Array[];
+  /** Frames of the client that the script has not yet expected. */
+  frames: Line[];
+  isDropped?: boolean;
+  /** The client has closed it, and the script has not yet expected that. */
+  hasClosed?: boolean;
+}
+
+interface Reading {
+  stream: Stream;
+  inbox: Inbox;
+  /** By position. */
+  entries: Map<string, Entry>;
+  hasReportedError?: boolean;
+}
+
+export class Runner {
+  readonly #session: Session;
+  #nowMs = 0;
+  readonly #connections: Connection[] = [];
+  readonly #subscriptions = new Map<string, Reading>();
+  readonly #publishes = new Map<number, string>();
+  /** Results of publishes that the script has not yet expected. */
+  readonly #results: Line[] = [];
+
+  constructor(text: string, random: () => number, backoffMsMax = 100) {
+    const line = Line.parse(text);
+    const config = configure(line.field("server") ? line.all("server") : ["node:1"], {
+      windowBytes: line.number("window_bytes"),
+      publishDeadlineMs: line.number("deadline_ms"),
+      publishQueueMessagesMax: line.number("queue_messages"),
+      publishQueueBytesMax: line.number("queue_bytes"),
+      systemMessages: line.flag("system", true),
+      backoffMsMax,
+    });
+    this.#session = new Session(config, new Uint8Array(16), random);
+    this.#poll();
+  }
+
+  /** With `isStrict`, an input fails if outputs are left over. */
+  step(text: string, isStrict = true): void {
+    const line = Line.parse(text);
+    const [verb = "", name = "", third = ""] = line.words;
+    if (verb === "repeat") {
+      const [first, last] = parseRange(name);
+      const step = text.split(" ").slice(2).join(" ");
+      for (let n = first; n <= last; n++) this.step(step.replaceAll("$", String(n)), n === first);
+    } else if (verb === "connect") {
+      for (const step of [`dial ${name} ${third}`, `open ${name}`, `${name} > HELLO`]) this.step(step);
+      this.step(`${name} < WELCOME ${text.split(" ").slice(3).join(" ")}`, false);
+    } else if (!this.#expect(line)) {
+      if (isStrict) this.assertNoOutput();
+      this.#input(line);
+      this.#poll();
+    }
+  }
+
+  assertNoOutput(): void {
+    assert.equal(this.#outputs().join(", "), "", `unexpected outputs: ${this.#outputs().join(", ")}`);
+  }
+
+  /** Returns false if the line is no expectation. */
+  #expect(line: Line): boolean {
+    const [verb = "", name = "", third = ""] = line.words;
+    if (name === ">") {
+      line.skip(2).assertMatches(this.#connection(verb).frames.shift());
+    } else if (verb === "dial") {
+      const dialled = this.#connections.find((connection) => !connection.name) ?? assert.fail("no dial");
+      assert.equal(dialled.server, third);
+      dialled.name = name;
+    } else if (verb === "closed") {
+      assert.ok(this.#connection(name).hasClosed, "the connection is not closed");
+      this.#connection(name).hasClosed = false;
+    } else if (verb === "result") {
+      line.skip(1).assertMatches(this.#results.shift());
+    } else if (verb === "cursor" || verb === "acked") {
+      const { inbox } = this.#reading(name);
+      assert.equal(String((verb === "cursor" ? inbox.returned : inbox.acked) ?? "-"), third);
+    } else if (verb === "status") {
+      line.assertMatches(describeStatus(this.#session));
+    } else {
+      return false;
+    }
+    return true;
+  }
+
+  #input(line: Line): void {
+    const [verb = "", name = "", third = ""] = line.words;
+    const session = this.#session;
+    if (name === "<" || name === "<<") {
+      const { id, node, held } = this.#connection(verb);
+      held.push(node.encode(line.skip(2)));
+      if (name === "<") session.handleBytes(id, Buffer.concat(held.splice(0)), this.#nowMs);
+      return;
+    }
+    switch (verb) {
+      case "open":
+        return session.handleConnected(this.#connection(name).id, this.#nowMs);
+      case "drop":
+        this.#connection(name).isDropped = true;
+        return session.handleDisconnected(this.#connection(name).id, "dropped");
+      case "wait":
+        return this.#wait(...parseRange(name));
+      case "publish":
+        return this.#publish(name, line);
+      case "subscribe":
+        if (line.flag("invalid")) return assert.throws(() => this.#subscribe(name, line), SubscribeError);
+        return this.#subscribe(name, line);
+      case "next":
+        return line.skip(2).assertMatches(this.#next(this.#reading(name)));
+      case "ack":
+      case "nack":
+        return this.#reading(name).inbox[verb](this.#reading(name).entries.get(third)!);
+      case "unsubscribe":
+        return session.unsubscribe(this.#reading(name).stream);
+      case "close":
+        return session.close(this.#nowMs);
+      default:
+        assert.fail("unknown step");
+    }
+  }
+
+  #wait(minMs: number, maxMs: number): void {
+    const startMs = this.#nowMs;
+    while (this.#nowMs < startMs + maxMs && this.#outputs().length === 0) {
+      assert.ok(this.#session.nextDeadlineMs > this.#nowMs, "a deadline has passed but was not handled");
+      this.#nowMs = Math.min(this.#session.nextDeadlineMs, startMs + maxMs);
+      this.#poll();
+    }
+    const waitedMs = this.#nowMs - startMs;
+    assert.ok(waitedMs >= minMs, `output after ${waitedMs} ms: ${this.#outputs()}`);
+    assert.ok(minMs === maxMs || this.#outputs().length > 0, "no output");
+  }
+
+  #publish(name: string, line: Line): void {
+    const request = {
+      topic: line.field("topic") ?? "a.b",
+      keys: line.field("key") ? line.all("key") : undefined,
+      body: line.body(),
+      ttlMs: line.number("ttl_ms"),
+      deadlineMs: line.number("deadline_ms"),
+    };
+    try {
+      this.#publishes.set(this.#session.publish(request, this.#nowMs), name);
+    } catch (error) {
+      if (!(error instanceof PublishError)) throw error;
+      this.#results.push(describeResult(name, error));
+    }
+  }
+
+  #subscribe(name: string, line: Line): void {
+    const stream = line.flag("system")
+      ? this.#session.subscribeSystem()
+      : this.#session.subscribe(line.field("topic") ?? "a.b", line.field("from") ?? "new");
+    const inbox = stream.inbox!;
+    inbox.manualAcks = line.flag("manual");
+    this.#subscriptions.set(name, { stream, inbox, entries: new Map() });
+  }
+
+  #next(reading: Reading): Line {
+    const { stream, inbox, entries } = reading;
+    const entry = inbox.next();
+    if (entry?.event.type === "message") entries.set(String(entry.event.position), entry);
+    if (entry) return describeEvent(entry.event);
+    if (stream.error && !reading.hasReportedError) {
+      reading.hasReportedError = true;
+      return Line.of(stream.error.code, { code: stream.error.number });
+    }
+    return Line.of(stream.error || stream.inbox !== inbox || this.#session.isClosed ? "end" : "none");
+  }
+
+  #poll(): void {
+    for (const output of this.#session.poll(this.#nowMs)) {
+      if (output.type === "dial") {
+        const { connection: id, server } = output;
+        this.#connections.push({ id, server, node: new NodeEnd(), held: [], frames: [] });
+      } else if (output.type === "send" || output.type === "close") {
+        const connection = this.#connections.find(({ id }) => id === output.connection)!;
+        if (output.type === "send") connection.frames.push(...connection.node.decode(output.bytes));
+        else connection.hasClosed = !connection.isDropped;
+      } else if (output.type === "published") {
+        this.#results.push(describeResult(this.#publishes.get(output.publish)!, output.result));
+      }
+    }
+  }
+
+  /** The outputs that the script has not yet expected. */
+  #outputs(): string[] {
+    const outputs = this.#connections.flatMap(({ name, server, frames, hasClosed }) => [
+      ...(name ? [] : [`dial ${server}`]),
+      ...frames.map((frame) => `${name} > ${frame}`),
+      ...(hasClosed ? [`closed ${name}`] : []),
+    ]);
+    return [...outputs, ...this.#results.map((result) => `result ${result}`)];
+  }
+
+  #connection(name: string): Connection {
+    return this.#connections.find((connection) => connection.name === name) ?? assert.fail(`no ${name}`);
+  }
+
+  #reading(name: string): Reading {
+    return this.#subscriptions.get(name) ?? assert.fail(`no ${name}`);
+  }
+}
+
+/** Parses `N..M`, or `N` for `N..N`. */
+function parseRange(text: string): [number, number] {
+  const [first, last = first] = text.split("..").map(Number);
+  return [first!, last!];
+}
+
+function describeEvent(event: QueuedEvent): Line {
+  switch (event.type) {
+    case "message":
+      return Line.of(event.type, { ...event, body: Buffer.from(event.body).toString() });
+    case "gap":
+      return Line.of(event.type, { ...event });
+    case "subscribed":
+      return Line.of(event.type, ...event.parts.map((part) => ({ ...part, count: part.replayCount })));
+    case "unreachable":
+      return Line.of(event.type, { partition: event.partitions });
+  }
+}
+
+function describeResult(name: string, result: Receipt[] | PublishError): Line {
+  if (result instanceof PublishError) {
+    const { code: error, outcome, retryable, number: code } = result;
+    return Line.of(`${name} failed`, { error, outcome, retryable, code });
+  }
+  const receipt = result.map((it) => `partition ${it.partition} at ${it.position} replicas ${it.replicas}`);
+  return Line.of(`${name} stored`, { receipt });
+}
+
+function describeStatus({ status, stats }: Session): Line {
+  return Line.of("status", {
+    state: status.state,
+    server: status.server,
+    failures: status.failuresInRow,
+    redirects: stats.redirects,
+    stored: stats.publishesStored,
+    resent: stats.publishesResent,
+    messages: stats.messages,
+    gaps: stats.gapsReported,
+    duplicates: stats.duplicatesDropped,
+    silent_gaps: stats.silentGaps,
+  });
+}
