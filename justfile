@@ -12,6 +12,11 @@ test:
 test-release:
     cargo test --release -p multibeam-rings -p multibeam-proto -p multibeam-node
 
+# Check and test the JavaScript SDK, also against real nodes; needs Node.js 18 or later
+test-js:
+    cargo build
+    cd clients/js && npm ci && npm run lint && npm test
+
 # Start a cluster of three nodes on this machine, until Ctrl-C
 cluster:
     cargo run --release -- dev --nodes 3
