@@ -88,6 +88,8 @@ pub struct World {
     pub processes: RefCell<Vec<usize>>,
     /// Publishes of running processes without a result, and the time of each call.
     pub open: RefCell<BTreeMap<PublishId, u64>>,
+    /// By client: when its oldest unanswered publish was last stored.
+    pub advanced_us: RefCell<BTreeMap<usize, u64>>,
     /// Publishes from after the last fault.
     pub fresh: RefCell<BTreeSet<PublishId>>,
     /// Last message of each topic.
@@ -151,6 +153,7 @@ impl World {
             streams_of: RefCell::new(vec![Streams::default(); crate::plan::GOOD_HOSTS + 1]),
             processes: RefCell::new(vec![0; crate::plan::GOOD_HOSTS + 1]),
             open: RefCell::default(),
+            advanced_us: RefCell::default(),
             fresh: RefCell::default(),
             last: RefCell::new(vec![Last::default(); plan.workload.topics.len()]),
             expiring: RefCell::default(),
@@ -196,7 +199,12 @@ impl World {
                     self.fresh.borrow_mut().insert(*publish);
                 }
             }
-            What::Ended { publish, receipts, .. } => {
+            What::Ended { publish, end, receipts } => {
+                let is_oldest =
+                    self.waits_since_us(publish.publisher).is_some_and(|(_, oldest)| oldest == *publish);
+                if is_oldest && *end == End::Stored {
+                    self.advanced_us.borrow_mut().insert(publish.publisher, time_us);
+                }
                 self.open.borrow_mut().remove(publish);
                 self.set_last_position(*publish, receipts);
             }

@@ -156,7 +156,10 @@ impl ClientDeadlines {
             oracles.count("client_answered_in_time");
             let waits =
                 self.world.waits_since_us(index).map(|(since_us, publish)| (since_us / 1000, publish));
-            if let Some((since_ms, publish)) = waits.filter(|(since_ms, _)| long(*since_ms)) {
+            // With buffers of two bytes and a slow shard, a client's own queue may take longer than that to drain.
+            let advanced_ms = self.world.advanced_us.borrow().get(&index).map_or(0, |at_us| at_us / 1000);
+            if let Some((since_ms, publish)) = waits.filter(|(since_ms, _)| long(advanced_ms.max(*since_ms)))
+            {
                 let waited_ms = now_ms - since_ms;
                 let detail =
                     format!("client {index} has waited {waited_ms} ms for the result of {publish:?}");

@@ -18,8 +18,9 @@ use std::sync::Arc;
 /// the proposal.
 const REMOVED_WITHIN_MS: u64 = 6_000;
 
-/// A node without contact knows that it is isolated after 2 s on the slowest clock.
-pub(super) const ISOLATED_WITHIN_MS: u64 = 2_600;
+/// A node without contact is isolated at the first heartbeat 2 s after the end of its lease (R8): after 2.5 s on a clock that
+/// is 10 % slow.
+pub(super) const ISOLATED_WITHIN_MS: u64 = 2_800;
 
 /// How long a cluster must stay healthy to count as recovered.
 const STEADY_MS: u64 = 1_000;

@@ -2,6 +2,8 @@
 //! for ever; messages of one producer and topic are stored in the order of their numbers, and where their
 //! receipts say.
 //!
+//! A publish with an unknown outcome may be stored late, in a generation after the later numbers (decision 24).
+//!
 //! Nothing is delivered that was never published, was definitely not stored, or does not match the
 //! subscription.
 
@@ -29,6 +31,7 @@ struct Checker<'a> {
     last: BTreeMap<usize, Places>,
     invoked: BTreeMap<PublishId, Vec<usize>>,
     not_stored: BTreeSet<PublishId>,
+    unknown: BTreeSet<PublishId>,
     partition_of: BTreeMap<usize, u32>,
     by_position: BTreeMap<(u32, Position), (PublishId, usize)>,
 }
@@ -41,6 +44,7 @@ impl<'a> Checker<'a> {
             last: BTreeMap::new(),
             invoked: BTreeMap::new(),
             not_stored: BTreeSet::new(),
+            unknown: BTreeSet::new(),
             partition_of: BTreeMap::new(),
             by_position: BTreeMap::new(),
         }
@@ -54,7 +58,10 @@ impl<'a> Checker<'a> {
             What::Ended { publish, end: End::NotStored, .. } => {
                 self.not_stored.insert(*publish);
             }
-            What::Ended { publish, receipts, .. } => self.receipts(*publish, receipts)?,
+            What::Ended { publish, end, receipts } => {
+                self.unknown.extend((*end == End::Unknown).then_some(publish));
+                self.receipts(*publish, receipts)?;
+            }
             What::Subscribe { subscription, target, after, .. } => {
                 self.target_of.insert(*subscription, target.clone());
                 self.last.insert(*subscription, after.clone().unwrap_or_default());
@@ -168,6 +175,7 @@ impl<'a> Checker<'a> {
             let key = (*topic, publish.publisher, publish.process);
             if let Some((number, before)) = last.insert(key, (publish.number, *position))
                 && number > publish.number
+                && !(self.unknown.contains(publish) && before.generation < position.generation)
             {
                 return Err(format!(
                     "{publish:?} is stored at {position}, behind number {number} at {before}"
@@ -208,6 +216,21 @@ mod tests {
     #[test]
     fn messages_of_producer_out_of_order_fail() {
         assert!(fails([delivered(0, 1, 5), delivered(0, 2, 4)]));
+    }
+
+    #[test]
+    fn only_an_abandoned_publish_may_be_late_and_only_in_a_later_generation() {
+        let abandoned = || What::Ended { publish: id(4), end: End::Unknown, receipts: Vec::new() };
+        let later = || What::Delivered {
+            subscription: 0,
+            topic: Some(0),
+            partition: fixture::PARTITION,
+            position: Position::new(2, 1),
+            publish: Some(id(4)),
+        };
+        assert!(!fails([abandoned(), delivered(0, 1, 5), later()]));
+        assert!(fails([delivered(0, 1, 5), later()]));
+        assert!(fails([abandoned(), delivered(0, 1, 5), delivered(0, 2, 4)]));
     }
 
     #[test]
