@@ -3,16 +3,19 @@
 //! * [`event_loop`]: a node with the scripted kernel; see `multibeam_testkit::script`.
 //! * [`session`]: one shard with clients and another shard; [`run_session`] also returns its counts.
 //! * [`client_frame`], [`peer_frame`], [`chunked_decoder`], [`compact`]: the codec.
+//! * [`websocket`], [`tls_records`]: the transports.
 
 #![forbid(unsafe_code)]
 
 mod codec;
 #[cfg(feature = "full")]
 mod session;
+mod transport;
 
 pub use codec::{chunked_decoder, client_frame, compact, peer_frame};
 #[cfg(feature = "full")]
 pub use session::{Counts, run as run_session};
+pub use transport::{tls_records, websocket};
 
 /// Runs the bytes as a script.
 ///

@@ -47,3 +47,13 @@ fn chunked_decoder_corpus() {
 fn compact_corpus() {
     replay("compact", multibeam_fuzz::compact);
 }
+
+#[test]
+fn websocket_corpus() {
+    replay("websocket", multibeam_fuzz::websocket);
+}
+
+#[test]
+fn tls_records_corpus() {
+    replay("tls_records", multibeam_fuzz::tls_records);
+}

@@ -11,6 +11,7 @@ mod origin;
 
 pub use exposition::Exposition;
 
+use crate::client_tls::ClientTls;
 use crate::cluster::{ClusterControl, ControlError, LeaseStatus};
 use crate::runtime::{Control, Health, PROBE_TIMEOUT};
 use axum::Router;
@@ -55,12 +56,17 @@ pub struct Admin {
     pub control: Control,
     pub cluster: ClusterControl,
     pub exposition: Arc<Exposition>,
+    /// Its files are watched here, where a slow disk delays no heartbeat.
+    pub client_tls: Option<ClientTls>,
     /// Number of shards over which partitions are spread.
     pub shards: u16,
 }
 
 /// Serves until `stop` is sent or dropped, then finishes the responses in progress.
 pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, stop: oneshot::Receiver<()>) {
+    if let Some(tls) = &admin.client_tls {
+        tokio::task::spawn_local(tls.clone().watch());
+    }
     let check_command = middleware::from_fn(origin::check_command);
     let router = Router::new()
         .route("/", get(|| async { INDEX }))

@@ -22,6 +22,7 @@ mod readings;
 mod requests;
 mod routes;
 mod status;
+mod tickets;
 
 pub use bootstrap::BootstrapError;
 pub use classes::ClassesError;
@@ -37,6 +38,7 @@ pub use status::{
     RemoveError, VoterStatus,
 };
 
+use crate::client_tls::ClientTls;
 use crate::config::ClusterSettings;
 use crate::lease::LeaseCell;
 use crate::link_thread::DataLinks;
@@ -79,6 +81,7 @@ struct Inner<P: Platform> {
     id: String,
     settings: ClusterSettings,
     tls: Option<LinkTls>,
+    client_tls: Option<ClientTls>,
     agent: RefCell<Agent>,
     consensus: Consensus,
     store: Store,
@@ -214,6 +217,7 @@ impl<P: Platform> Cluster<P> {
             id,
             settings,
             tls,
+            client_tls: threads.client_tls,
             agent: RefCell::new(agent),
             consensus,
             store,
@@ -351,6 +355,8 @@ pub struct OtherThreads<S> {
     /// Leads to the shards.
     pub control: Control,
     pub metrics: Arc<[Arc<ShardMetrics>]>,
+    /// Gets the keys of session tickets, which the shards use.
+    pub client_tls: Option<ClientTls>,
 }
 
 /// The open store of a node and the identity that was read from it.

@@ -7,14 +7,17 @@ mod classes;
 mod cluster;
 mod file;
 mod limits;
+mod transports;
 
 pub use classes::{ClassSetting, class_settings, overflow_word, route_word};
 pub use cluster::{ClusterSetting, ClusterSettings, SEEDS_MAX, can_vote, cluster_settings};
 pub use limits::{Limit, LimitsFile};
 
+use crate::client_tls::TlsSettings;
 use crate::event_loop::LoopLimits;
 use multibeam_proto::ShardConfig;
 use multibeam_rings::mpsc::CAPACITY_MAX;
+use multibeam_transport::websocket::Origins;
 use multibeam_wire::limits::BODY_BYTES_MAX;
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -54,6 +57,10 @@ pub struct NodeConfig {
     pub shard: ShardConfig,
     /// Limits of the event loops.
     pub limits: LoopLimits,
+    /// TLS for clients.
+    pub tls: Option<TlsSettings>,
+    /// Web pages that may connect.
+    pub origins: Origins,
     pub cluster: ClusterSettings,
 }
 
@@ -162,6 +169,8 @@ impl NodeConfig {
             messages_bytes_max: MESSAGES_BYTES_DEFAULT,
             shard: ShardConfig::default(),
             limits: LoopLimits::default(),
+            tls: None,
+            origins: Origins::default(),
             cluster: ClusterSettings::default(),
         }
     }

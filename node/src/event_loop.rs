@@ -16,10 +16,12 @@ mod closing;
 mod connections;
 mod inspect;
 mod memory;
+mod opening;
 mod parked;
 mod reading;
 mod sending;
 mod timers;
+mod transporting;
 
 pub use client_address::{Network, NetworkError};
 pub use connections::{Footprint, footprint};
@@ -34,13 +36,16 @@ use connections::{Connections, Flags};
 use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Command, FrameRange, Redirect, Shard, ShardId, Staged, Stat, Time};
+use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_wire::HEADER_BYTES;
 use multibeam_wire::limits::PAYLOAD_BYTES_MAX;
+use opening::RefusalLog;
 use parked::ParkedInput;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use timers::Timers;
+use transporting::TransportBuffers;
 
 /// Budgets, limits and other settings of one loop. The simulator also runs with values down to 2.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -173,8 +178,15 @@ pub struct Loop<K: Kernel> {
     events: Vec<Event>,
     due: Vec<u32>,
     parked: ParkedInput,
-    /// Has room for an incomplete frame and one read behind it.
+    /// Has room for an incomplete frame, what a transport holds, and one read behind them.
     scratch: Vec<u8>,
+    transports: multibeam_transport::Settings,
+    buffers: TransportBuffers,
+    /// Slots with a transport for which nothing was staged after all.
+    unsent: Vec<u32>,
+    /// The last turn answered a TLS handshake, and had no time for all readers.
+    has_handshaken: bool,
+    refusals: RefusalLog,
     /// Closed connections, by [`CloseReason::index`].
     closed: Vec<u64>,
     /// Turns since the loop last slept.
@@ -231,7 +243,12 @@ impl<K: Kernel> Loop<K> {
             events: Vec::new(),
             due: Vec::new(),
             parked: ParkedInput::new(limits.parked_bytes_max),
-            scratch: vec![0; HEADER_BYTES + PAYLOAD_BYTES_MAX + limits.read_chunk],
+            scratch: vec![0; HEADER_BYTES + PAYLOAD_BYTES_MAX + HELD_BYTES_MAX + limits.read_chunk],
+            transports: multibeam_transport::Settings::default(),
+            buffers: TransportBuffers::default(),
+            unsent: Vec::new(),
+            has_handshaken: false,
+            refusals: RefusalLog::default(),
             closed: vec![0; CloseReason::ALL.len()],
             turns_awake: 0,
             threads,
@@ -242,6 +259,12 @@ impl<K: Kernel> Loop<K> {
             redirect: Redirect::None,
             limits: limits.within(sockets_max),
         }
+    }
+
+    /// Replaces the default, which is no TLS, and WebSocket for local pages only.
+    #[must_use]
+    pub fn with_transports(self, transports: multibeam_transport::Settings) -> Self {
+        Self { transports, ..self }
     }
 
     pub fn kernel(&mut self) -> &mut K {

@@ -8,6 +8,7 @@
 #![deny(unsafe_code)]
 
 pub mod admin;
+pub mod client_tls;
 pub mod close;
 pub mod cluster;
 pub mod config;

@@ -15,6 +15,7 @@ mod maybe_tls;
 mod verifier;
 
 pub use error::{HandshakeFailure, LinkTlsError, LinkTlsFile};
+pub(crate) use material::read_pem;
 pub use maybe_tls::MaybeTls;
 
 use material::Material;

@@ -82,7 +82,8 @@ pub trait Platform: Clone + 'static {
     /// The monotonic clock. It continues while the machine is suspended, so that leases expire then.
     fn now(&self) -> Time;
 
-    /// Milliseconds since 1970. Numbers incarnations, and is displayed; no other decision depends on it.
+    /// Milliseconds since 1970. Numbers incarnations, tells the age of ticket keys, and is displayed; no other decision
+    /// depends on it.
     fn wall_ms(&self) -> u64;
 
     /// Fills `out` with random bytes.
@@ -115,7 +116,7 @@ pub trait Platform: Clone + 'static {
     /// Connects to the link port of another node, `host:port`. The caller sets the timeout.
     fn dial(&self, address: &str) -> impl Future<Output = io::Result<Self::LinkStream>>;
 
-    /// The wall clock for the validity of link certificates.
+    /// The wall clock for the validity of certificates and TLS sessions.
     fn certificate_clock(&self) -> Arc<dyn TimeProvider>;
 
     /// Opens the admin listener.

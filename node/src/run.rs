@@ -9,6 +9,7 @@
 //! All I/O goes through [`Platform`]. Nothing here handles clients, topics or messages.
 
 use crate::admin::{self, Admin, Exposition};
+use crate::client_tls::ClientTls;
 use crate::cluster::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
 use crate::config::NodeConfig;
 use crate::event_loop::Loop;
@@ -67,6 +68,9 @@ pub enum RunError {
     /// The admin address can't be bound.
     #[error("{0}")]
     Admin(io::Error),
+    /// The certificate for clients can't be used.
+    #[error("{0}")]
+    Certificate(String),
     /// A shard ended without a stop request. Its topics have no other home shard, so the node ends.
     #[error("{0}; the node stops because no other shard can take over its topics")]
     Shard(String),
@@ -88,6 +92,8 @@ pub async fn run<P: Platform>(
 ) -> Result<(), RunError> {
     // Before anything else, so that no shutdown request is missed.
     let shutdown = platform.shutdown();
+    let client_tls = config.tls.as_ref().map(|tls| ClientTls::load(tls, platform.certificate_clock()));
+    let client_tls = client_tls.transpose().map_err(RunError::Certificate)?;
     let admin_listener = platform.bind_admin(config.admin).await.map_err(RunError::Admin)?;
     let admin = admin_listener.local_addr().map_err(RunError::Admin)?;
     let links = match config.cluster.listen {
@@ -98,12 +104,18 @@ pub async fn run<P: Platform>(
     let metrics: Arc<[Arc<ShardMetrics>]> = (0..config.shards).map(|_| ShardMetrics::new()).collect();
     let lease = LeaseCell::none();
     let Started { listening, mailbox, links_mailbox, ended } =
-        start(&platform, &config, opened.replica(), &metrics, &lease).await?;
+        start(&platform, &config, opened.replica(), &metrics, &lease, client_tls.as_ref()).await?;
     let data_links =
         spawn_links(&platform, &config, opened.node(), links_mailbox).map_err(RunError::Links)?;
     let (control, requests, proposals) = runtime::control();
     platform.spawn(runtime::serve_mailbox(platform.clone(), mailbox, config.shards, requests));
-    let threads = OtherThreads { lease, data_links, control: control.clone(), metrics: Arc::clone(&metrics) };
+    let threads = OtherThreads {
+        lease,
+        data_links,
+        control: control.clone(),
+        metrics: Arc::clone(&metrics),
+        client_tls: client_tls.clone(),
+    };
     let cluster = join(&platform, &config, opened, (links, proposals), threads, listening).await?;
     let (cluster_control, cluster_requests) = cluster::cluster_control();
     platform.spawn(cluster::serve_cluster(cluster.clone(), cluster_requests));
@@ -111,7 +123,10 @@ pub async fn run<P: Platform>(
     let admin_state = Admin {
         control: control.clone(),
         cluster: cluster_control,
-        exposition: Arc::new(Exposition::new(metrics, platform.wall_ms())),
+        exposition: Arc::new(
+            Exposition::new(metrics, platform.wall_ms()).with_certificate(client_tls.clone()),
+        ),
+        client_tls,
         shards: shard_count(&config),
     };
     let admin_server = spawn_admin(&platform, admin_listener, admin_state).map_err(RunError::Admin)?;
@@ -165,6 +180,7 @@ async fn start<P: Platform>(
     own: Replica,
     metrics: &Arc<[Arc<ShardMetrics>]>,
     lease: &LeaseCell,
+    tls: Option<&ClientTls>,
 ) -> Result<Started<P::RuntimeMailbox, P::Ended>, RunError> {
     let mut entropy = [0; 8];
     platform.entropy(&mut entropy);
@@ -179,6 +195,11 @@ async fn start<P: Platform>(
     let (shard_config, limits, metrics) = (config.shard.clone(), config.limits.clone(), Arc::clone(metrics));
     let lease = lease.clone();
     let routes = Arc::new(Routes::new(own, 0, None, BTreeMap::new()));
+    let transports = multibeam_transport::Settings {
+        tls: tls.map(|tls| Arc::clone(&tls.config)),
+        requires_tls: tls.is_some_and(|tls| tls.settings.is_required),
+        origins: config.origins.clone(),
+    };
     let make = move |index: usize, kernel: P::Kernel| {
         let id = ShardId(u16::try_from(index).unwrap_or(u16::MAX));
         // A different seed for each shard.
@@ -186,6 +207,7 @@ async fn start<P: Platform>(
         let routes = Arc::clone(&routes);
         let shard = Shard::new(shard_config.clone(), ShardSetup { id, shards, routes, seed });
         Loop::new(kernel, shard, limits.clone(), Arc::clone(&metrics[index]), lease.clone())
+            .with_transports(transports.clone())
     };
     platform.start_shards(&setup, make).await.map_err(RunError::Listen)
 }

@@ -31,7 +31,7 @@ fn direct(package: &str) -> BTreeSet<String> {
 }
 
 /// Packages that users run or link; the others are for tests and measurements.
-const SHIPPED: [&str; 8] = [
+const SHIPPED: [&str; 9] = [
     "multibeam",
     "multibeam-client",
     "multibeam-consensus",
@@ -39,12 +39,19 @@ const SHIPPED: [&str; 8] = [
     "multibeam-proto",
     "multibeam-random",
     "multibeam-rings",
+    "multibeam-transport",
     "multibeam-wire",
 ];
 
 #[test]
 fn lower_layers_use_no_async_runtime_and_no_system_calls() {
-    for package in ["multibeam-wire", "multibeam-proto", "multibeam-rings", "multibeam-loom-tests"] {
+    for package in [
+        "multibeam-wire",
+        "multibeam-proto",
+        "multibeam-rings",
+        "multibeam-transport",
+        "multibeam-loom-tests",
+    ] {
         let dependencies = all(package);
         for runtime in ["tokio", "mio", "socket2", "axum", "rustix"] {
             assert!(!dependencies.contains(runtime), "{package} depends on {runtime}");
@@ -172,6 +179,7 @@ fn unsafe_code_is_only_in_the_listed_files() {
         "crates/consensus",
         "crates/random",
         "crates/testkit",
+        "crates/transport",
         "fuzz",
     ] {
         let lib = std::fs::read_to_string(root().join(krate).join("src/lib.rs")).unwrap();

@@ -7,6 +7,7 @@ use crate::frames::{Frame, FrameReader, kind};
 use crate::history::Failure;
 use crate::oracles::p7_credit::{self, Ledger};
 use crate::oracles::p8_dead_peers::{self, Liveness};
+use crate::oracles::p9_hostile_input;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -116,6 +117,13 @@ impl MonitoredConnection {
                 }
                 failures.extend(failure(p7_credit::ORACLE, client, ledger.client_received(frame)));
             });
+        });
+    }
+
+    /// The node has sent an invalid TLS record or WebSocket frame, or an alert.
+    pub fn transport_failed(&self, error: &std::io::Error) {
+        self.with(|connection, failures| {
+            failures.extend(failure(p9_hostile_input::ORACLE, &connection.client, Err(error.to_string())));
         });
     }
 

@@ -136,6 +136,8 @@ pub struct HostileEnd {
     pub excused: bool,
     /// A fault of the network, the node's process or its descriptors affected the connection.
     pub disturbed: bool,
+    /// The node could send no frames, since the transport was not open or not valid.
+    pub is_unframed: bool,
     /// A request got no answer.
     pub unanswered: bool,
 }

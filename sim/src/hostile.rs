@@ -10,7 +10,7 @@ mod silent;
 mod window;
 
 use crate::history::What;
-use crate::plan::{HOSTILE_HOST, HostileKind, HostilePlan};
+use crate::plan::{HOSTILE_HOST, HostileKind, HostilePlan, TransportKind};
 use crate::random::Random;
 use crate::world::World;
 use raw::Raw;
@@ -42,7 +42,12 @@ async fn attack(world: Rc<World>, index: usize, plan: HostilePlan) {
     if let HostileKind::Crowd(crowd) = plan.kind {
         return crowd::act(&world, node, crowd, &mut random).await;
     }
-    let Some(mut raw) = Raw::connect(&world, node, format!("{index} {:?}", plan.kind)).await else { return };
+    // A client that shuts down its socket would not finish a handshake.
+    let is_plain = world.plan.node.tls.is_none()
+        || matches!(plan.kind, HostileKind::BrokenTransport | HostileKind::HalfClose);
+    let transport = if is_plain { TransportKind::Plain } else { random.pick(TransportKind::ALL) };
+    let who = format!("{index} {transport:?} {:?}", plan.kind);
+    let Some(mut raw) = Raw::connect_by(&world, node, who, transport).await else { return };
     kinds::act(&mut raw, plan.kind, &mut random).await;
     let mut end = raw.into_end();
     end.disturbed |= disturbed_before || disturbances != world.disturbances.get();

@@ -31,5 +31,6 @@ pub mod random;
 pub mod report;
 pub mod run;
 pub mod trace;
+pub mod transport;
 pub mod workload;
 pub mod world;

@@ -5,6 +5,7 @@ mod classes;
 mod draw;
 mod faults;
 mod node;
+mod transports;
 
 use crate::cluster::plan::ClusterPlan;
 use multibeam_testkit::core::Time;
@@ -15,6 +16,7 @@ pub use classes::{ClassPlan, OverflowPlan, class_of, matches};
 pub use faults::{ClientFault, FaultEvent, NodeFault};
 pub use node::NodeKnobs;
 pub(crate) use node::{ADMIN_PORT, CLIENT_PORT, at_port};
+pub use transports::{TlsKnobs, TransportKind};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
@@ -160,6 +162,7 @@ pub enum StartPlan {
 pub struct ClientKnobs {
     /// Index of the node that it tries first.
     pub server: usize,
+    pub transport: TransportKind,
     pub window_bytes: u32,
     pub window_unit_log2: u8,
     pub compact: bool,
@@ -267,6 +270,8 @@ pub enum HostileKind {
     FilterFlood,
     /// Has many connections, or uses another port.
     Crowd(Crowd),
+    /// Damaged handshakes or frames of TLS and WebSocket.
+    BrokenTransport,
 }
 
 /// Attacks with many connections, or on another port than that of clients.

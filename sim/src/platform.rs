@@ -18,6 +18,7 @@ mod relay;
 
 pub use admin::SimAdminListener;
 pub use disk::{OpenDisk, SimDisk};
+pub(crate) use links::WallClock;
 pub use links::{Pause, SimLink, SimLinkListener};
 pub use mailbox::SimMailbox;
 

@@ -107,7 +107,7 @@ fn connect(
         handshake_ms: knobs.connect_timeout_ms,
     };
     let kill = world.kills[index].clone();
-    let connector = SimConnector::new(&world.plan, kill, streams, watch, permits, random);
+    let connector = SimConnector::new(&world.plan, knobs.transport, kill, streams, watch, permits, random);
     let client = Client::connect(config, connector);
     world.clients.borrow_mut()[index] = Some(client.clone());
     tokio::task::spawn_local(protocol_errors::watch(Rc::clone(world), client.clone(), index));

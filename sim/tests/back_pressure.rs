@@ -88,7 +88,15 @@ fn swallowed(plan: Plan) -> u64 {
         let watch =
             MonitorConfig { monitor: probe.monitor.clone(), name: "probe".to_owned(), handshake_ms: 5_000 };
         let (kill, streams) = (ConnectionFaults::default(), Streams::default());
-        let connector = SimConnector::new(&probe.plan, kill, streams, watch, permits, random);
+        let connector = SimConnector::new(
+            &probe.plan,
+            multibeam_sim::plan::TransportKind::Plain,
+            kill,
+            streams,
+            watch,
+            permits,
+            random,
+        );
         let client = Client::connect(Config::new("node", 1), connector);
         for _ in 0..MESSAGES {
             client.publish(TOPIC, vec![b'x'; BODY_BYTES]).await?;

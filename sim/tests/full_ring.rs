@@ -59,6 +59,7 @@ async fn connect(world: &World, shard: u16, random: &mut Random) -> Client {
         let (faults, streams, permits) = (ConnectionFaults::default(), Streams::default(), Semaphore::new(1));
         let connector = SimConnector::new(
             &world.plan,
+            multibeam_sim::plan::TransportKind::Plain,
             faults,
             streams,
             watch,

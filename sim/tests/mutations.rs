@@ -20,7 +20,7 @@ const DETECTED_BY: &[(Mutation, u64)] = &[
     (Mutation::RegisterLeaks, 3),
     (Mutation::SpaceNotSignalled, 0),
     (Mutation::EndCutsOutput, 9),
-    (Mutation::NoLinger, 174),
+    (Mutation::NoLinger, 120),
     (Mutation::GapOmitted, 0),
     (Mutation::DuplicateOnResume, 0),
     (Mutation::RetryStoredTwice, 36),
@@ -45,7 +45,7 @@ const DETECTED_BY: &[(Mutation, u64)] = &[
     (Mutation::AckTimeoutNever, 0),
     (Mutation::HeartbeatHasty, 0),
     (Mutation::FenceEffectiveAtOnce, 35),
-    (Mutation::TakeoverWithoutFence, 2),
+    (Mutation::TakeoverWithoutFence, 29),
     (Mutation::HeartbeatNeverFires, 1),
     (Mutation::SilenceNeverNoticed, 1),
     (Mutation::WipedDiskKeepsItsVote, 13),
@@ -77,6 +77,8 @@ const DETECTED_BY: &[(Mutation, u64)] = &[
     (Mutation::OtherMessageShared, 19),
     (Mutation::SurplusKept, 1),
     (Mutation::LeadershipKept, 10),
+    (Mutation::UnsentRecordsDropped, 27),
+    (Mutation::HeldInputDropped, 6),
 ];
 
 /// Seeds tried if the listed one does not detect its mutation. Some of them have a suitable plan.

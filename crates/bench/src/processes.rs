@@ -10,7 +10,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -42,13 +42,18 @@ impl Server {
     /// # Errors
     /// The node ends before it accepts clients.
     pub(crate) fn node(cores: &Cores, shards: usize, limits: &[(&str, u64)]) -> Result<Self, String> {
+        let lines: String = limits.iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
+        Self::configured_node(cores, shards, &format!("[limits]\n{lines}"))
+    }
+
+    /// As [`Server::node`], with the text of a configuration file.
+    pub(crate) fn configured_node(cores: &Cores, shards: usize, settings: &str) -> Result<Self, String> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let data_dir = std::env::temp_dir().join(format!("multibeam-bench-{}-{number}", std::process::id()));
         let config = data_dir.join("node.toml");
-        let text: Vec<String> = limits.iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
         std::fs::create_dir_all(&data_dir)
-            .and_then(|()| std::fs::write(&config, format!("[limits]\n{}", text.concat())))
+            .and_then(|()| std::fs::write(&config, settings))
             .map_err(|error| format!("can't write {}: {error}", config.display()))?;
         let mut command = this_program()?;
         command.args(["serve", "--with-parent", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
@@ -65,6 +70,13 @@ impl Server {
         let kind = kind.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
         let mut command = this_program()?;
         command.args(["floor", "--kind", &kind]).args(options);
+        Self::start(cores, command, None)
+    }
+
+    /// Starts the floor for TLS handshakes.
+    pub(crate) fn bare_tls(cores: &Cores, certificate: &Path, key: &Path) -> Result<Self, String> {
+        let mut command = this_program()?;
+        command.arg("bare-tls").args([certificate, key]);
         Self::start(cores, command, None)
     }
 
@@ -91,7 +103,8 @@ impl Server {
 /// The address for clients that a server prints.
 fn clients_address(lines: Lines<BufReader<ChildStdout>>) -> Option<SocketAddr> {
     let mut lines = lines.map_while(Result::ok);
-    let address = lines.find_map(|line| line.trim().strip_prefix("clients ")?.trim().parse().ok())?;
+    let address = lines
+        .find_map(|line| line.trim().strip_prefix("clients ")?.split_whitespace().next()?.parse().ok())?;
     // A server must not find its output closed.
     std::thread::spawn(move || lines.for_each(drop));
     Some(address)

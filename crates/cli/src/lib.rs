@@ -24,7 +24,8 @@ mod values;
 
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use multibeam_client::{Client, Config, TcpConnector};
+use multibeam_client::{Client, Config, ConnectionError, TcpConnector, TlsConnector};
+use multibeam_wire::CloseCode;
 use std::future::Future;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -73,6 +74,9 @@ struct ClientArgs {
     /// Where a node listens for clients; several nodes of a cluster, separated by commas, are tried in turn.
     #[arg(long, value_name = "HOST:PORT,…", default_value = "127.0.0.1:7400", value_delimiter = ',', value_parser = values::server)]
     server: Vec<String>,
+    /// Use TLS, and trust the certificates in this file, such as /etc/ssl/certs/ca-certificates.crt.
+    #[arg(long, value_name = "FILE", value_parser = values::tls_roots)]
+    tls_ca: Option<TlsConnector<TcpConnector>>,
     /// Fail after this time, such as 0.5, 30s or 5m.
     #[arg(long, value_name = "TIME", value_parser = values::span)]
     timeout: Option<Duration>,
@@ -159,7 +163,14 @@ fn run_client<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T,
 
 /// A client for one short task: it fails early where a long-lived one would retry.
 fn client(args: &ClientArgs) -> Client {
-    Client::connect(config(args), TcpConnector)
+    connect(args, config(args))
+}
+
+fn connect(args: &ClientArgs, config: Config) -> Client {
+    match &args.tls_ca {
+        Some(tls) => Client::connect(config, tls.clone()),
+        None => Client::connect(config, TcpConnector),
+    }
 }
 
 fn config(args: &ClientArgs) -> Config {
@@ -175,8 +186,20 @@ fn config(args: &ClientArgs) -> Config {
 }
 
 async fn connected(client: &Client) -> Result<(), String> {
-    let advice = "is a node running there? (--server HOST:PORT chooses another)";
-    client.wait_connected().await.map_err(|error| format!("{error}; {advice}"))
+    client.wait_connected().await.map_err(|error| format!("{error}; {}", advice(&error)))
+}
+
+const fn advice(error: &ConnectionError) -> &'static str {
+    match error {
+        // The kind of all errors of TLS.
+        ConnectionError::Unreachable { kind: std::io::ErrorKind::InvalidData, .. } => {
+            "does the node have a certificate for this host, and does --tls-ca name it or its CA?"
+        }
+        ConnectionError::Bye { number, .. } if *number == CloseCode::TlsRequired as u16 => {
+            "--tls-ca FILE connects with TLS"
+        }
+        _ => "is a node running there? (--server HOST:PORT chooses another)",
+    }
 }
 
 #[cfg(test)]

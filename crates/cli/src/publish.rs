@@ -7,7 +7,7 @@ mod source;
 use super::stop::{Stop, Stopper};
 use super::{ClientArgs, Failure, config, connected, follow, run_client, values};
 use clap::{ArgGroup, Args};
-use multibeam_client::{Client, Publish, PublishError, Published, Publishing, State, TcpConnector};
+use multibeam_client::{Client, Publish, PublishError, Published, Publishing, State};
 use multibeam_wire::fill_template;
 use multibeam_wire::limits::{KEY_BYTES_MAX, KEYS_MAX};
 use report::{Report, Style};
@@ -143,7 +143,7 @@ pub(super) fn publish(args: &PublishArgs) -> Result<(), Failure> {
         let report = Report::new(&target, style, source.len());
         let mut config = config(&args.client);
         config.publish_deadline = Some(DEADLINE);
-        let client = Client::connect(config, TcpConnector);
+        let client = super::connect(&args.client, config);
         let sender =
             Sender { client, target: &target, report, under_way: VecDeque::new(), newest: None, number: 0 };
         sender.run(source, stopper).await

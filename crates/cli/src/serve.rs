@@ -4,12 +4,13 @@ use super::log::LogArgs;
 use super::values;
 use clap::Args;
 use multibeam_node::Ready;
+use multibeam_node::client_tls::{CertificateSource, TlsSettings, self_signed};
 use multibeam_node::config::{LISTEN_DEFAULT, NodeConfig, Overrides, SHARDS};
 use multibeam_node::os::{self, is_shard};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::io::Write;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub(super) struct ServeArgs {
@@ -29,6 +30,9 @@ pub(super) struct ServeArgs {
     /// $HOME/.local/share/multibeam, else ./multibeam-data].
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
+    /// Also accept TLS, with a self-signed certificate in the data directory; for trying out.
+    #[arg(long)]
+    tls_self_signed: bool,
     /// Stops when the parent process ends.
     #[arg(long, hide = true)]
     with_parent: bool,
@@ -45,20 +49,24 @@ fn shards(text: &str) -> Result<usize, String> {
 }
 
 pub(super) fn serve(args: ServeArgs) -> Result<(), String> {
-    let ServeArgs { config, listen, admin, shards, data_dir, with_parent, log } = args;
+    let ServeArgs { config, listen, admin, shards, data_dir, tls_self_signed, with_parent, log } = args;
     log.install()?;
     if with_parent {
         set_parent_process_death_signal(Some(Signal::TERM))
             .map_err(|error| format!("can't be told of the end of the parent: {error}"))?;
     }
     let overrides = Overrides { listen, admin, shards, data_dir };
-    let config = NodeConfig::load(config.as_deref(), overrides, |name| std::env::var_os(name))
+    let mut config = NodeConfig::load(config.as_deref(), overrides, |name| std::env::var_os(name))
         .map_err(|error| error.to_string())?;
+    if tls_self_signed {
+        let source = self_signed(&config.data_dir, config.listen.ip())?;
+        config.tls = Some(TlsSettings { is_required: false, ..TlsSettings::new(source) });
+    }
     end_on_panic();
-    let (data_dir, shards) = (config.data_dir.clone(), config.shards);
+    let announced = config.clone();
     let announce = move |ready: &Ready| {
         // A closed output is no failure.
-        let _ = std::io::stdout().write_all(announcement(ready, shards, &data_dir).as_bytes());
+        let _ = std::io::stdout().write_all(announcement(ready, &announced).as_bytes());
     };
     os::serve(config, Box::new(announce))
 }
@@ -75,7 +83,15 @@ fn end_on_panic() {
     }));
 }
 
-fn announcement(ready: &Ready, shards: usize, data_dir: &Path) -> String {
+fn announcement(ready: &Ready, config: &NodeConfig) -> String {
+    let NodeConfig { shards, data_dir, tls, .. } = config;
+    let (transports, ca) = match tls {
+        Some(TlsSettings { source: CertificateSource::Files { certificate, .. }, is_required, .. }) => (
+            if *is_required { ", only with TLS" } else { ", with or without TLS" },
+            format!(" --tls-ca {}", certificate.display()),
+        ),
+        Some(_) | None => ("", String::new()),
+    };
     let Ready { listening, admin, links } = ready;
     let links =
         if links == multibeam_node::run::NO_LINKS { String::new() } else { format!("  links    {links}\n") };
@@ -84,13 +100,13 @@ fn announcement(ready: &Ready, shards: usize, data_dir: &Path) -> String {
     let command = command_name();
     format!(
         "multibeam {} serves, {shards} shards\n  \
-           clients  {listening}\n  \
+           clients  {listening} (TCP or WebSocket{transports})\n  \
            admin    http://{admin} (/healthz, /readyz, /metrics)\n\
          {links}  \
            data     {}\n\
          try it, each in a terminal of its own:\n  \
-           {command} sub alarm.fire{server}\n  \
-           {command} pub alarm.fire hello{server}\n",
+           {command} sub alarm.fire{server}{ca}\n  \
+           {command} pub alarm.fire hello{server}{ca}\n",
         env!("CARGO_PKG_VERSION"),
         data_dir.display(),
     )

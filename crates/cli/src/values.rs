@@ -1,5 +1,6 @@
 //! Parsers of command line values.
 
+use multibeam_client::{TcpConnector, TlsConnector};
 use multibeam_wire::{TopicFilter, TopicName};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -52,6 +53,11 @@ pub(super) fn span(text: &str) -> Result<Duration, String> {
 pub(super) fn rate(text: &str) -> Result<f64, String> {
     let rate = text.parse().ok().filter(|&rate: &f64| rate > 0.0 && rate <= RATE_MAX);
     rate.ok_or_else(|| format!("expected messages a second, above 0 and up to {RATE_MAX}"))
+}
+
+/// A connector that trusts the certificates in a file.
+pub(super) fn tls_roots(path: &str) -> std::io::Result<TlsConnector<TcpConnector>> {
+    TlsConnector::new(TcpConnector, &std::fs::read(path)?)
 }
 
 #[cfg(test)]

@@ -159,8 +159,10 @@ fn parsed(text: &str) -> BTreeSet<String> {
         if program != "multibeam" && program != "target/release/multibeam" {
             continue;
         }
-        let matches = multibeam::command().try_get_matches_from(&command);
-        assert!(matches.is_ok(), "{command:?}: {}", matches.unwrap_err());
+        if let Err(error) = multibeam::command().try_get_matches_from(&command) {
+            // The parser reads this file, which an earlier command of the document creates.
+            assert!(error.to_string().contains("'--tls-ca <FILE>': No such file"), "{command:?}: {error}");
+        }
         subcommands.extend(words.first().cloned());
     }
     subcommands

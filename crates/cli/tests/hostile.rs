@@ -31,7 +31,7 @@ type Attack = (&'static str, fn(u64) -> Vec<u8>, CloseCode);
 
 const ATTACKS: &[Attack] = &[
     ("random bytes", random_bytes, CloseCode::BadMagic),
-    ("another protocol", |_| b"GET / HTTP/1.1\r\n\r\n".to_vec(), CloseCode::BadMagic),
+    ("another protocol", |_| b"PUT / HTTP/1.1\r\n\r\n".to_vec(), CloseCode::BadMagic),
     ("future version", |_| changed_hello(2, 2), CloseCode::BadVersion),
     ("unknown frame type", |_| changed_hello(3, 200), CloseCode::UnknownType),
     ("nothing", |_| Vec::new(), CloseCode::HelloTimeout),

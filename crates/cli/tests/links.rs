@@ -183,7 +183,7 @@ fn epoch(node: &NodeProcess) -> u64 {
 fn malformed_state_closes_the_link_with_a_reason() {
     let (node, _, peer) = linked();
     let mut later = metadata(3).encode();
-    later[0] += 1;
+    later[0] = u8::MAX;
     let damaged = metadata(3).encode();
     let refused = |to: u64, bytes: &[u8]| {
         let mut wire = Wire::accept(&peer, LinkPurpose::Control, CLUSTER);
@@ -196,7 +196,7 @@ fn malformed_state_closes_the_link_with_a_reason() {
     assert_eq!(refused(4, &metadata(3).encode()), other);
     let (code, detail) = refused(3, &later);
     assert_eq!(code, CloseCode::BadVersion as u16);
-    assert!(detail.contains("cluster metadata has version 4") && detail.contains("upgrade"), "{detail}");
+    assert!(detail.contains("cluster metadata has version 255") && detail.contains("upgrade"), "{detail}");
     let text = cluster(&node, &["status"]).good().stdout;
     let trouble = format!("{}: incompatible metadata: {detail}", peer.local_addr().unwrap());
     assert!(text.contains(&trouble), "{text}");

@@ -34,5 +34,6 @@ mod raw_client;
 #[path = "support/sdk.rs"]
 mod sdk;
 mod subscribe;
+mod tls;
 #[path = "support/wire_client.rs"]
 mod wire_client;

@@ -75,6 +75,8 @@ mod status;
 mod store;
 mod stored_subscription;
 mod subscription;
+#[cfg(feature = "tls")]
+mod tls;
 
 pub use client::Client;
 pub use config::Config;
@@ -97,3 +99,5 @@ pub use store::memory::MemoryCursorStore;
 pub use store::{CursorStore, SavedCursor};
 pub use stored_subscription::StoredSubscription;
 pub use subscription::Subscription;
+#[cfg(feature = "tls")]
+pub use tls::TlsConnector;

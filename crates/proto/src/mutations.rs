@@ -277,6 +277,12 @@ mutations! {
     LeadershipKept "leadership-kept",
     /// Replicas are placed by the rules of a feature level that the cluster does not have yet.
     LevelIgnored "level-ignored",
+    /// Encoded bytes are lost if the socket accepts none of them.
+    UnsentRecordsDropped "unsent-records-dropped",
+    /// Input that a transport can't decode yet is lost if a frame before it is incomplete.
+    HeldInputDropped "held-input-dropped",
+    /// A close frame or close_notify closes the session while frames before it wait.
+    CloseOvertakesFrames "close-overtakes-frames",
 }
 
 /// Mutations of replicated partitions and their records.
@@ -328,6 +334,10 @@ pub const OF_REPLICATION: &[Mutation] = &[
 /// Mutations of moves between nodes.
 pub const OF_MOVES: &[Mutation] =
     &[Mutation::DrainingPlaced, Mutation::SurplusKept, Mutation::LeadershipKept, Mutation::LevelIgnored];
+
+/// Mutations of TLS and WebSocket.
+pub const OF_TRANSPORTS: &[Mutation] =
+    &[Mutation::UnsentRecordsDropped, Mutation::HeldInputDropped, Mutation::CloseOvertakesFrames];
 
 /// Mutations of nodes without a replica.
 pub const OF_PROXIES: &[Mutation] = &[

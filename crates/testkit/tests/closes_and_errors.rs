@@ -55,9 +55,19 @@ const OTHER_CODES: [CloseCode; 4] = [
     CloseCode::WindowExceeded,
 ];
 
+/// `transports.rs` causes these.
+const TRANSPORT_CODES: [CloseCode; 6] = [
+    CloseCode::BadTls,
+    CloseCode::BadUpgrade,
+    CloseCode::BadWebSocket,
+    CloseCode::TlsRequired,
+    CloseCode::TlsUnavailable,
+    CloseCode::OriginRefused,
+];
+
 const CLOSES: &[(CloseCode, Action)] = &[
     (CloseCode::Normal, |node| client_sending(node, &Payload::bye(CloseCode::Normal))),
-    (CloseCode::BadMagic, |node| raw(node, b"GET / HTTP/1.1")),
+    (CloseCode::BadMagic, |node| raw(node, b"PUT / HTTP/1.1")),
     (CloseCode::UnknownType, |node| raw(node, b"MB\x01\xee")),
     (CloseCode::BadPayload, |node| raw(node, b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\0\0")),
     (CloseCode::FrameTooLong, |node| raw(node, b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\xff\xff")),
@@ -173,7 +183,10 @@ fn each_close_code_can_be_caused_and_ends_the_stream() {
         assert!(node.sockets.borrow().gone(peer.socket), "{}: the socket is still open", code.label());
         seen.insert(*code);
     }
-    let expected = CloseCode::ALL.iter().copied().filter(|code| !OTHER_CODES.contains(code));
+    let expected = CloseCode::ALL
+        .iter()
+        .copied()
+        .filter(|code| !OTHER_CODES.contains(code) && !TRANSPORT_CODES.contains(code));
     assert!(seen.into_iter().eq(expected));
 }
 

@@ -15,3 +15,4 @@ mod out_of_reach;
 mod partitions;
 mod scripts;
 mod support;
+mod transports;

@@ -1,6 +1,6 @@
 //! Random scripts: guarantees hold, all rare states are reached, and mutations are detected.
 
-use multibeam_proto::mutations::{Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION, activate};
+use multibeam_proto::mutations::{Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_TRANSPORTS, activate};
 use multibeam_proto::{Stat, StatKind};
 use multibeam_testkit::script::{self, Outcome};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,8 +17,9 @@ fn failure(script: &[u8]) -> Option<String> {
     }
 }
 
-/// States that need other classes and budgets than those of scripts. The simulator reaches them.
-const SIMULATOR_ONLY_STATS: [Stat; 3] = [Stat::EvictedByAge, Stat::EvictedByBudget, Stat::TooSlow];
+/// States that need TLS, or other classes and budgets than those of scripts. The simulator reaches them.
+const SIMULATOR_ONLY_STATS: [Stat; 4] =
+    [Stat::EvictedByAge, Stat::EvictedByBudget, Stat::TooSlow, Stat::TlsResumed];
 
 #[test]
 fn random_scripts_keep_guarantees_and_reach_rare_states() {
@@ -100,7 +101,7 @@ fn one_percent_of_scripts_detect_each_mutation() {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
-    let elsewhere = [SIMULATOR_ONLY, OF_MOVES, OF_REPLICATION, OF_PROXIES].concat();
+    let elsewhere = [SIMULATOR_ONLY, OF_MOVES, OF_REPLICATION, OF_PROXIES, OF_TRANSPORTS].concat();
     let here = |mutation: &&Mutation| !elsewhere.contains(mutation);
     for mutation in Mutation::ALL.iter().filter(here) {
         activate(Some(*mutation));

@@ -79,6 +79,12 @@ close_codes! {
     BadCompactHeader = 104 "BAD_COMPACT_HEADER" Malformed,
     /// The connection comes from a load balancer and does not begin with a valid PROXY header.
     BadProxyHeader = 105 "BAD_PROXY_HEADER" Malformed,
+    /// The TLS handshake failed, or a record is invalid.
+    BadTls = 106 "BAD_TLS" Malformed,
+    /// The HTTP request is not one for WebSocket with the subprotocol mb.v1.
+    BadUpgrade = 107 "BAD_UPGRADE" Malformed,
+    /// A WebSocket frame is invalid or not binary.
+    BadWebSocket = 108 "BAD_WEBSOCKET" Malformed,
     /// The protocol version is not spoken here.
     BadVersion = 200 "BAD_VERSION" Incompatible,
     /// The window unit is outside 16 B to 32 KiB.
@@ -87,6 +93,12 @@ close_codes! {
     WrongCluster = 202 "WRONG_CLUSTER" Incompatible,
     /// The link's other end lacks a feature that this cluster uses.
     FeatureMissing = 203 "FEATURE_MISSING" Incompatible,
+    /// The node accepts only connections with TLS.
+    TlsRequired = 204 "TLS_REQUIRED" Incompatible,
+    /// The node has no certificate for TLS.
+    TlsUnavailable = 205 "TLS_UNAVAILABLE" Incompatible,
+    /// Web pages of this origin may not connect.
+    OriginRefused = 206 "ORIGIN_REFUSED" Incompatible,
     /// A frame came before HELLO.
     HelloExpected = 300 "HELLO_EXPECTED" Misbehaved,
     /// HELLO did not come in time.

@@ -3,6 +3,7 @@
 //! Each [`Stat`] is a family with one series per shard, `multibeam_<metric>{shard="0"}`. The metrics of the
 //! cluster follow as `multibeam_cluster_<metric>`.
 
+use crate::client_tls::ClientTls;
 use crate::close::CloseReason;
 use crate::cluster::{ClusterMetric, ClusterReadings};
 use crate::metrics::ShardMetrics;
@@ -37,6 +38,15 @@ impl Exposition {
         Self(registry)
     }
 
+    /// Adds the days until the certificate for clients expires, if there is one.
+    #[must_use]
+    pub fn with_certificate(mut self, tls: Option<ClientTls>) -> Self {
+        if let Some(tls) = tls {
+            self.0.register_collector(Box::new(tls));
+        }
+        self
+    }
+
     /// The current values. Without `cluster`, those of the cluster are left out.
     #[must_use]
     pub fn text(&self, cluster: Option<ClusterReadings>) -> String {
@@ -65,6 +75,14 @@ fn encode_number(kind: StatKind, number: u64, series: MetricEncoder<'_>) -> Resu
     match kind {
         StatKind::Gauge => ConstGauge::new(number).encode(series),
         StatKind::Count | StatKind::Rare => ConstCounter::new(number).encode(series),
+    }
+}
+
+impl Collector for ClientTls {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let help = "Days until the certificate for clients expires";
+        let family = encoder.encode_descriptor("tls_certificate_days_left", help, None, MetricType::Gauge)?;
+        ConstGauge::new(self.days_left()).encode(family)
     }
 }
 

@@ -182,6 +182,7 @@ mod tests {
             let (data_links, _new_links) = data_links();
             let (control, _requests, _proposals) = crate::runtime::control();
             let threads = OtherThreads {
+                client_tls: None,
                 lease: LeaseCell::none(),
                 data_links,
                 control,

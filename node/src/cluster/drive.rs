@@ -65,6 +65,7 @@ async fn tick<P: Platform>(cluster: &Cluster<P>) -> io::Result<Infallible> {
             consensus_at = now.next_multiple(cluster.inner.settings.times.heartbeat);
             // The age of the last quorum acknowledgement changes without a notification.
             cluster.update_consensus();
+            cluster.rotate_ticket_key();
         }
         cluster.inner.agent.borrow_mut().tick(now);
         cluster.process_outputs();
@@ -129,6 +130,7 @@ impl<P: Platform> Cluster<P> {
             let agent = self.inner.agent.borrow();
             let offline = self.partition_counts().offline;
             self.inner.events.borrow_mut().metadata(agent.metadata(), offline);
+            self.update_ticket_keys(agent.metadata());
         }
         let version = (epoch, self.inner.agent.borrow().linked());
         if epoch != before || version != self.inner.links.borrow().targets_version() {

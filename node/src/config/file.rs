@@ -3,6 +3,7 @@
 use super::classes::{ClassTable, class_set};
 use super::cluster::ClusterFile;
 use super::limits::LimitsFile;
+use super::transports::{TlsFile, WebSocketFile};
 use super::{ConfigError, NodeConfig, SHARDS, TRUSTED_PROXIES_MAX};
 use crate::event_loop::Network;
 use serde::{Deserialize, Deserializer};
@@ -23,6 +24,8 @@ pub(super) struct ConfigFile {
     #[serde(deserialize_with = "networks")]
     trusted_proxies: Vec<Network>,
     limits: LimitsFile,
+    tls: Option<TlsFile>,
+    websocket: WebSocketFile,
     cluster: ClusterFile,
     /// Topic classes, which take precedence over the built-in ones.
     class: Vec<ClassTable>,
@@ -115,6 +118,8 @@ impl ConfigFile {
         }
         config.data_dir = self.data_dir.unwrap_or_else(|| config.data_dir.clone());
         config.limits.trusted_proxies = self.trusted_proxies;
+        config.tls = self.tls.map(|tls| tls.settings(source.path)).transpose()?;
+        config.origins = self.websocket.origins;
         if !self.class.is_empty() {
             config.shard.classes = Arc::new(class_set(&self.class, source)?);
         }

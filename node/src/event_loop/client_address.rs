@@ -1,6 +1,7 @@
 //! Addresses of clients, as far as they tell clients apart, and networks of load balancers.
 
-use std::net::IpAddr;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU64;
 use std::str::FromStr;
 
@@ -24,6 +25,17 @@ impl From<IpAddr> for ClientAddress {
         };
         // Only the network of the loopback address is 0.
         Self(NonZeroU64::new(bits).unwrap_or(NonZeroU64::MIN))
+    }
+}
+
+impl fmt::Display for ClientAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.get() {
+            u64::MAX => f.write_str("unknown"),
+            1 => Ipv6Addr::LOCALHOST.fmt(f),
+            bits if bits >> 32 == V4 >> 32 => Ipv4Addr::from(bits as u32).fmt(f),
+            bits => write!(f, "{}/64", Ipv6Addr::from(u128::from(bits) << 64)),
+        }
     }
 }
 
@@ -102,6 +114,8 @@ mod tests {
         for (at, address) in different.iter().enumerate() {
             assert!(!different[..at].contains(address), "{address:?}");
         }
+        let shown = different.map(|address| address.to_string());
+        assert_eq!(shown[1..], ["192.0.2.8", "2001:db8:1:2::/64", "2001:db8:1:3::/64", "::1"]);
     }
 
     #[test]

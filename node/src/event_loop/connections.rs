@@ -4,6 +4,8 @@ use super::client_address::ClientAddress;
 use super::parked::{ENTRY_BYTES, ParkedId};
 use crate::kernel::Token;
 use multibeam_proto::{Column, ConnectionId, Table, Time};
+use multibeam_transport::Transport;
+use std::net::IpAddr;
 
 /// State flags of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,6 +31,10 @@ impl Flags {
     pub(super) const PROXY_HEADER: Self = Self(1 << 8);
     /// A send has failed. The slot is in `due`, and the connection is closed with the timers, which are limited.
     pub(super) const BROKEN: Self = Self(1 << 9);
+    /// The first bytes, which tell the transport, have not arrived.
+    pub(super) const OPENING: Self = Self(1 << 10);
+    /// The connection has TLS or WebSocket.
+    pub(super) const TRANSPORT: Self = Self(1 << 11);
 
     pub(super) const fn has(self, flag: Self) -> bool {
         self.0 & flag.0 != 0
@@ -59,7 +65,7 @@ pub(super) struct Closing {
     pub(super) discarded: usize,
 }
 
-/// The unsent rest of a half-written frame: `bytes` from `at` on.
+/// The unsent rest of a half-written frame, or of what a transport has encoded: `bytes` from `at` on.
 #[derive(Debug)]
 struct Tail {
     bytes: Box<[u8]>,
@@ -99,6 +105,8 @@ pub struct Footprint {
     pub parked: usize,
     /// The address of a client behind a load balancer.
     pub proxied: usize,
+    /// Its WebSocket and TLS, without the state of rustls.
+    pub transport: usize,
     /// A close in progress, or a send to be repeated.
     pub rare: usize,
     /// Its entries in the queues for reading, for sending, and of changed sessions.
@@ -113,6 +121,7 @@ pub const fn footprint() -> Footprint {
         tail: size_of::<Tail>(),
         parked: ENTRY_BYTES,
         proxied: size_of::<Option<ClientAddress>>(),
+        transport: size_of::<Option<Transport>>(),
         rare: size_of::<Rare>(),
         lists: 2 * size_of::<u32>() + size_of::<ConnectionId>(),
     }
@@ -138,6 +147,13 @@ impl Connection {
     pub(super) fn keep_tail(&mut self, bytes: Vec<u8>) {
         assert!(self.tail.is_none(), "two half-written frames");
         self.tail = Some(Box::new(Tail { bytes: bytes.into_boxed_slice(), at: 0 }));
+    }
+
+    /// Appends bytes that a transport has encoded.
+    pub(super) fn extend_tail(&mut self, bytes: &[u8]) {
+        if !bytes.is_empty() {
+            self.tail = Some(Box::new(Tail { bytes: [self.tail(), bytes].concat().into(), at: 0 }));
+        }
     }
 
     pub(super) fn parked(&self) -> Option<ParkedId> {
@@ -186,11 +202,17 @@ pub(super) struct Connections<S> {
     socks: Column<S>,
     /// Addresses from PROXY headers.
     proxied: Column<ClientAddress>,
+    transports: Column<Transport>,
 }
 
 impl<S> Connections<S> {
     pub(super) fn new() -> Self {
-        Self { table: Table::default(), socks: Column::default(), proxied: Column::default() }
+        Self {
+            table: Table::default(),
+            socks: Column::default(),
+            proxied: Column::default(),
+            transports: Column::default(),
+        }
     }
 
     /// Number of open connections.
@@ -220,12 +242,27 @@ impl<S> Connections<S> {
     pub(super) fn vacate(&mut self, slot: u32) -> Option<S> {
         self.table.remove(slot)?;
         self.proxied.take(slot);
+        self.transports.take(slot);
         self.socks.take(slot)
     }
 
-    /// Stores the address of a client that a load balancer has sent.
-    pub(super) fn set_proxied(&mut self, slot: u32, address: ClientAddress) {
-        self.proxied.put(slot, address);
+    /// A load balancer has sent its header, maybe with the address of the client.
+    pub(super) fn read_proxy_header(&mut self, slot: u32, client: Option<IpAddr>) {
+        let Some(connection) = self.table.at_mut(slot) else { return };
+        connection.flags.clear(Flags::PROXY_HEADER);
+        if let Some(client) = client {
+            self.proxied.put(slot, client.into());
+        }
+    }
+
+    pub(super) fn set_transport(&mut self, slot: u32, transport: Transport) {
+        let Some(connection) = self.table.at_mut(slot) else { return };
+        connection.flags.set(Flags::TRANSPORT);
+        self.transports.put(slot, transport);
+    }
+
+    pub(super) fn transport(&mut self, slot: u32) -> Option<&mut Transport> {
+        self.transports.at_mut(slot)
     }
 
     /// The address of a client behind a load balancer.

@@ -35,8 +35,16 @@ struct Input {
     slot: u32,
     address: ClientAddress,
     bytes: Vec<u8>,
-    /// Length at which the session can make progress; 0 if it was stalled.
-    needed: usize,
+    progress: Progress,
+}
+
+/// What parked bytes consist of, and wait for.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Progress {
+    /// Bytes at the end that the transport has not decoded. Those before them are for the session.
+    pub(super) held: u32,
+    /// Length of the session's bytes at which it can make progress; 0 if it was stalled.
+    pub(super) needed: u32,
 }
 
 impl Input {
@@ -82,15 +90,14 @@ impl ParkedInput {
         &self.inputs[&id].bytes
     }
 
-    /// Length at which the session can make progress; 0 if it was stalled.
-    pub(super) fn needed(&self, id: ParkedId) -> usize {
-        self.inputs[&id].needed
+    pub(super) fn progress(&self, id: ParkedId) -> Progress {
+        self.inputs[&id].progress
     }
 
     /// Whether the session can make progress.
     pub(super) fn is_ready(&self, id: ParkedId) -> bool {
         let input = &self.inputs[&id];
-        input.bytes.len() >= input.needed
+        input.bytes.len() >= (input.progress.held + input.progress.needed) as usize
     }
 
     /// Parks the first bytes of a frame. Afterwards the budget may be exceeded; see [`ParkedInput::excess`].
@@ -99,21 +106,24 @@ impl ParkedInput {
         slot: u32,
         address: ClientAddress,
         bytes: &[u8],
-        needed: usize,
+        progress: Progress,
     ) -> ParkedId {
         let id = self.next;
         self.next = ParkedId(id.0.saturating_add(1));
-        let input = Input { slot, address, bytes: bytes.to_vec(), needed };
+        let input = Input { slot, address, bytes: bytes.to_vec(), progress };
         self.charge(address, 0, input.reserved());
         self.by_address.insert((address, id));
         self.inputs.insert(id, input);
         id
     }
 
-    /// Parks more bytes of the same frame. Afterwards the budget may be exceeded; see [`ParkedInput::excess`].
-    pub(super) fn append(&mut self, id: ParkedId, more: &[u8], needed: usize) {
+    /// Parks more bytes of the same frame, in place of the held ones. Afterwards the budget may be exceeded; see [`ParkedInput::excess`].
+    pub(super) fn append(&mut self, id: ParkedId, more: &[u8], progress: Progress) {
         let Some(input) = self.inputs.get_mut(&id) else { unreachable!("{id:?} is not parked") };
-        input.needed = needed;
+        input.bytes.truncate(input.bytes.len() - input.progress.held as usize);
+        input.progress = progress;
+        // The length of what a transport holds is not known in advance.
+        let needed = if progress.held > 0 { usize::MAX } else { progress.needed as usize };
         let (before, address) = (input.reserved(), input.address);
         let length = input.bytes.len() + more.len();
         if length > input.bytes.capacity() {
@@ -192,6 +202,10 @@ mod tests {
     use multibeam_random::Random;
     use std::net::{IpAddr, Ipv4Addr};
 
+    const fn needing(needed: u32) -> Progress {
+        Progress { held: 0, needed }
+    }
+
     fn address(number: u8) -> ClientAddress {
         IpAddr::from(Ipv4Addr::new(10, 0, 0, number)).into()
     }
@@ -214,16 +228,16 @@ mod tests {
         let mut ids = BTreeMap::new();
         // Two clients with one input each, and one with six, which is above its share of two.
         for (slot, from) in [(0, 1), (1, 2), (2, 3), (3, 3), (4, 3), (5, 3), (6, 3), (7, 3)] {
-            ids.insert(slot, parked.insert(slot, address(from), &[0; 744], 1000));
+            ids.insert(slot, parked.insert(slot, address(from), &[0; 744], needing(1000)));
         }
         assert!(displaced(&mut parked, &mut ids).is_empty());
         for (slot, from) in [(8, 4), (9, 4), (10, 5), (11, 5)] {
-            ids.insert(slot, parked.insert(slot, address(from), &[0; 744], 1000));
+            ids.insert(slot, parked.insert(slot, address(from), &[0; 744], needing(1000)));
         }
         assert_eq!(displaced(&mut parked, &mut ids), [2, 3, 4, 5]);
         // Now no address is above its share.
         for (slot, from) in [(12, 6), (13, 7)] {
-            ids.insert(slot, parked.insert(slot, address(from), &[0; 744], 1000));
+            ids.insert(slot, parked.insert(slot, address(from), &[0; 744], needing(1000)));
         }
         assert_eq!(displaced(&mut parked, &mut ids), [0, 1]);
     }
@@ -231,17 +245,17 @@ mod tests {
     #[test]
     fn frame_that_arrives_byte_by_byte_reserves_at_most_twice_its_bytes() {
         let mut parked = ParkedInput::new(1 << 20);
-        let id = parked.insert(0, address(1), b"x", 1000);
+        let id = parked.insert(0, address(1), b"x", needing(1000));
         let mut capacities = BTreeSet::new();
         for length in 2..1000 {
-            parked.append(id, b"x", 1000);
+            parked.append(id, b"x", needing(1000));
             let buffer = parked.reserved() - ENTRY_BYTES;
             assert!((length..=2 * length).contains(&buffer) && buffer <= 1000, "{buffer} for {length} bytes");
             capacities.insert(buffer);
         }
         assert!(capacities.len() <= 11, "copied {} times", capacities.len());
         assert!(parked.bytes(id) == [b'x'; 999] && !parked.is_ready(id));
-        parked.append(id, b"x", 1000);
+        parked.append(id, b"x", needing(1000));
         assert!(parked.is_ready(id));
     }
 
@@ -259,8 +273,15 @@ mod tests {
                         parked.remove(id);
                     }
                 }
-                1 if !ids.is_empty() => parked.append(*ids.values().last().expect("one"), &bytes, 900),
-                _ => _ = ids.insert(slot, parked.insert(slot, address(random.below(6) as u8), &bytes, 900)),
+                1 if !ids.is_empty() => {
+                    parked.append(*ids.values().last().expect("one"), &bytes, needing(900))
+                }
+                _ => {
+                    _ = ids.insert(
+                        slot,
+                        parked.insert(slot, address(random.below(6) as u8), &bytes, needing(900)),
+                    )
+                }
             }
             displaced_inputs += displaced(&mut parked, &mut ids).len();
             assert!(parked.reserved() <= 10_000);

@@ -3,13 +3,14 @@
 use super::Loop;
 use super::client_address::ClientAddress;
 use super::connections::{Connection, Flags};
+use super::parked::{ParkedId, Progress};
+use super::transporting;
 use crate::close::CloseReason;
 use crate::kernel::{Errno, Kernel, Read};
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Received, Stat, Time};
-use multibeam_wire::{CloseCode, Rejection, Step, proxy_header};
-use std::net::IpAddr;
-use std::ops::Range;
+use multibeam_wire::CloseCode;
+use std::ops::{ControlFlow, Range};
 
 /// Whether to go on reading from a connection in this turn.
 enum Visit {
@@ -23,7 +24,7 @@ impl<K: Kernel> Loop<K> {
     pub(super) fn read(&mut self, now: Time) {
         for _ in 0..self.readers.len() {
             if self.shard.is_turn_full() {
-                break;
+                return;
             }
             let Some(slot) = self.readers.pop_front() else { break };
             // Without the flag the entry belongs to an earlier connection in this slot.
@@ -31,10 +32,14 @@ impl<K: Kernel> Loop<K> {
                 self.read_one(slot, now);
             }
         }
+        self.has_handshaken = false;
     }
 
     fn read_one(&mut self, slot: u32, now: Time) {
         let mut budget = self.limits.read_budget;
+        if self.connections.flags(slot).has(Flags::TRANSPORT) {
+            budget = budget.min(transporting::READ_BYTES_MAX);
+        }
         loop {
             if self.shard.stalled(self.connections.id(slot)).is_some() {
                 break;
@@ -72,7 +77,7 @@ impl<K: Kernel> Loop<K> {
         let parked = self.connections.parked(slot).map_or(0, |id| self.parked.bytes(id).len());
         let chunk = self.limits.read_chunk.min(*budget);
         let Some(sock) = self.connections.sock(slot) else { return Visit::Over };
-        // It fits: parked bytes are always less than a frame.
+        // It fits: parked bytes are always less than a frame and what a transport holds.
         let result = self.kernel.read(sock, &mut self.scratch[parked..parked + chunk]);
         let Some(connection) = self.connections.at_mut(slot) else { return Visit::Over };
         let flags = &mut connection.flags;
@@ -120,31 +125,84 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Passes the parked bytes, followed by `count` new ones, to the session, and parks what it leaves.
-    fn hand_over(&mut self, slot: u32, count: usize, now: Time) {
+    /// Handles the parked bytes and `count` new ones, which are behind their place in the scratch buffer.
+    fn hand_over(&mut self, slot: u32, mut count: usize, now: Time) {
         let Some(connection) = self.connections.at_mut(slot) else { return };
         if connection.closing().is_some()
             && let Some(closing) = connection.closing_mut()
         {
             closing.discarded += count;
         }
-        let parked = connection.parked();
-        let start = parked.map_or(0, |id| self.parked.bytes(id).len());
-        let end = start + count;
-        let received = match parked {
-            Some(id) if end < self.parked.needed(id) => Received { used: 0, needed: self.parked.needed(id) },
-            Some(_) | None => {
-                if let Some(id) = parked {
-                    self.scratch[..start].copy_from_slice(self.parked.bytes(id));
+        let (mut parked, flags) = (connection.parked(), connection.flags);
+        if self.shard.closing(self.connections.id(slot)).is_some() {
+            return self.unpark(slot);
+        }
+        if flags.has(Flags::OPENING) {
+            let start = parked.map_or(&[][..], |id| self.parked.bytes(id));
+            self.scratch[..start.len()].copy_from_slice(start);
+            let (start, end) = (start.len(), start.len() + count);
+            match self.choose_transport(slot, end, now) {
+                ControlFlow::Break(received) => return self.keep(slot, parked, start..end, 0, received),
+                ControlFlow::Continue(header) => {
+                    self.unpark(slot);
+                    self.scratch.copy_within(header..end, 0);
+                    (parked, count) = (None, end - header);
                 }
-                self.receive(slot, end, now)
             }
+        }
+        self.receive(slot, parked, count, now);
+    }
+
+    /// Passes input through the transport, if there is one, and to the session.
+    fn receive(&mut self, slot: u32, parked: Option<ParkedId>, count: usize, now: Time) {
+        let Progress { held, needed } = parked.map_or_else(Progress::default, |id| self.parked.progress(id));
+        let (mut held, needed) = (held as usize, needed as usize);
+        let start = parked.map_or(0, |id| self.parked.bytes(id).len()) - held;
+        let mut end = start + count;
+        let has_transport = self.connections.flags(slot).has(Flags::TRANSPORT);
+        if has_transport {
+            if let Some(id) = parked {
+                self.scratch[start..start + held].copy_from_slice(&self.parked.bytes(id)[start..]);
+            }
+            if count > 0 {
+                let decoded = self.decode(slot, start..end + held, now);
+                (end, held) = (start + decoded.frames, decoded.held);
+            }
+        }
+        let received = if end < needed {
+            Received { used: 0, needed }
+        } else {
+            if let Some(id) = parked {
+                self.scratch[..start].copy_from_slice(&self.parked.bytes(id)[..start]);
+            }
+            self.shard.received(self.connections.id(slot), &self.scratch[..end], now)
         };
+        if received.used < end && mutations::on(Mutation::HeldInputDropped) {
+            held = 0;
+        }
+        self.keep(slot, parked, start..end, held, received);
+        if has_transport {
+            self.close_if_ended(slot);
+        }
+    }
+
+    /// Parks what was not used of the scratch buffer up to the end of the `new` bytes, and the `held` ones behind them.
+    fn keep(
+        &mut self,
+        slot: u32,
+        parked: Option<ParkedId>,
+        new: Range<usize>,
+        held: usize,
+        received: Received,
+    ) {
+        // Held bytes alone are nothing that the session could handle.
+        let needed = received.needed.max((received.used == new.end).into());
+        let (end, progress) = (new.end + held, Progress { held: held as u32, needed: needed as u32 });
         match parked {
-            Some(id) if received.used == 0 => {
-                self.parked.append(id, &self.scratch[start..end], received.needed)
+            Some(id) if received.used == 0 && end > 0 => {
+                self.parked.append(id, &self.scratch[new.start..end], progress)
             }
-            Some(_) | None => self.park(slot, received.used..end, received.needed),
+            Some(_) | None => self.park(slot, received.used..end, progress),
         }
         // Displaces the oldest input.
         while let Some(slot) = self.parked.excess() {
@@ -153,46 +211,15 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Passes the first `end` bytes of the scratch buffer to the session. At the start of a connection from a load
-    /// balancer, they begin with a PROXY header.
-    fn receive(&mut self, slot: u32, end: usize, now: Time) -> Received {
-        let id = self.connections.id(slot);
-        let mut header = 0;
-        if self.connections.flags(slot).has(Flags::PROXY_HEADER) && self.shard.closing(id).is_none() {
-            match proxy_header(&self.scratch[..end]) {
-                Ok(Step::Partial(needed)) => return Received { used: 0, needed },
-                Ok(Step::Frame(client, length)) => {
-                    header = length;
-                    self.read_proxy_header(slot, client);
-                }
-                Err(error) => {
-                    self.shard.close(id, Rejection::from(error).close_code());
-                    return Received { used: end, needed: 0 };
-                }
-            }
-        }
-        let received = self.shard.received(id, &self.scratch[header..end], now);
-        Received { used: header + received.used, ..received }
-    }
-
-    fn read_proxy_header(&mut self, slot: u32, client: Option<IpAddr>) {
-        if let Some(connection) = self.connections.at_mut(slot) {
-            connection.flags.clear(Flags::PROXY_HEADER);
-            if let Some(client) = client {
-                self.connections.set_proxied(slot, client.into());
-            }
-        }
-    }
-
     /// Parks a range of the scratch buffer in place of the connection's parked bytes.
-    fn park(&mut self, slot: u32, rest: Range<usize>, needed: usize) {
+    fn park(&mut self, slot: u32, rest: Range<usize>, progress: Progress) {
         self.unpark(slot);
         // An idle connection owns no buffer.
         if rest.is_empty() {
             return;
         }
         let address = self.client_address(slot);
-        let id = self.parked.insert(slot, address, &self.scratch[rest], needed);
+        let id = self.parked.insert(slot, address, &self.scratch[rest], progress);
         if let Some(connection) = self.connections.at_mut(slot) {
             connection.set_parked(id);
         }
@@ -207,7 +234,7 @@ impl<K: Kernel> Loop<K> {
 
     /// The address whose share of the memory the connection uses. Asked for only when it uses some, so that
     /// connections without parked bytes do not pay for it.
-    fn client_address(&self, slot: u32) -> ClientAddress {
+    pub(super) fn client_address(&self, slot: u32) -> ClientAddress {
         if let Some(address) = self.connections.proxied(slot) {
             return address;
         }

@@ -26,6 +26,10 @@ impl<K: Kernel> Loop<K> {
                 continue;
             }
             let tail = connection.tail().len();
+            if connection.flags.has(Flags::TRANSPORT) {
+                self.stage_encoded(slot, tail, now);
+                continue;
+            }
             let (bytes, frames) = (self.staged_bytes.len(), self.staged_frames.len());
             let mut range = None;
             if tail < self.limits.send_bytes {
@@ -74,6 +78,9 @@ impl<K: Kernel> Loop<K> {
                 self.sent(send, done, now);
             }
         }
+        while let Some(slot) = self.unsent.pop() {
+            self.refresh(slot, now);
+        }
         self.sends = sends;
         self.sends.clear();
         self.staged_bytes.clear();
@@ -83,6 +90,7 @@ impl<K: Kernel> Loop<K> {
     fn sent(&mut self, send: &StagedSend, done: Result<usize, Errno>, now: Time) {
         let slot = send.slot;
         let Some(connection) = self.connections.at_mut(slot) else { return };
+        let has_transport = connection.flags.has(Flags::TRANSPORT);
         match done {
             Ok(count) => {
                 let range = send.range.map_or(0, |range| range.bytes);
@@ -90,7 +98,11 @@ impl<K: Kernel> Loop<K> {
                 assert!(0 < count && count <= total, "the kernel sent {count} of {total} bytes");
                 self.shard.stats().add(Stat::BytesOut, count as u64);
                 let count = if mutations::on(Mutation::ShortWriteWhole) { total } else { count };
-                self.advance(send, count, now);
+                if has_transport {
+                    self.advance_encoded(send, count);
+                } else {
+                    self.advance(send, count, now);
+                }
             }
             Err(Errno::Again) => connection.flags.clear(Flags::WRITABLE),
             // `refresh` queues it again.
@@ -114,6 +126,9 @@ impl<K: Kernel> Loop<K> {
                 self.due.push(slot);
                 return;
             }
+        }
+        if has_transport && done.is_err() {
+            self.advance_encoded(send, 0);
         }
         self.refresh(slot, now);
     }

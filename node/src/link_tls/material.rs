@@ -15,14 +15,15 @@ use std::sync::Arc;
 const PEM_BYTES_MAX: u64 = 64 * 1024;
 
 pub(super) fn read(file: LinkTlsFile, path: &Path) -> Result<Vec<u8>, LinkTlsError> {
+    read_pem(path).map_err(|error| LinkTlsError::Unreadable { file, path: path.to_owned(), error })
+}
+
+pub(crate) fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(PEM_BYTES_MAX + 1).read_to_end(&mut content));
-    let read = read.and_then(|bytes| match bytes as u64 {
-        0..=PEM_BYTES_MAX => Ok(()),
+    match File::open(path)?.take(PEM_BYTES_MAX + 1).read_to_end(&mut content)? as u64 {
+        0..=PEM_BYTES_MAX => Ok(content),
         _ => Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {PEM_BYTES_MAX} bytes"))),
-    });
-    read.map_err(|error| LinkTlsError::Unreadable { file, path: path.to_owned(), error })?;
-    Ok(content)
+    }
 }
 
 pub(super) struct Material {

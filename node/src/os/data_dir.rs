@@ -5,7 +5,7 @@ use multibeam_consensus::{Disk, DiskJob};
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -62,7 +62,8 @@ impl DataDir {
             open.read(true).write(true);
             let file = match open.open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    open.create(true).truncate(true).open(fresh_name(&path))?
+                    // Only for the owner, since the cluster metadata has keys.
+                    open.create(true).truncate(true).mode(0o600).open(fresh_name(&path))?
                 }
                 found => found?,
             };

@@ -3,7 +3,7 @@
 use super::sweep_with;
 use crate::plan::Plan;
 use crate::run::Options;
-use multibeam_testkit::core::mutations::{Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION};
+use multibeam_testkit::core::mutations::{Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_TRANSPORTS};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -13,6 +13,10 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
     (
         Mutation::LevelIgnored,
         "all simulated nodes have one build; detected by the tests of crates/proto/src/cluster/assignment.rs",
+    ),
+    (
+        Mutation::CloseOvertakesFrames,
+        "clients that close expect no results; detected by crates/testkit/tests/transports.rs",
     ),
     (Mutation::LeaseFromAnswer, AGENTS),
     (Mutation::GrantWithOldMetadata, AGENTS),
@@ -113,7 +117,10 @@ const CLUSTER_MUTATIONS: &[Mutation] = &[
 pub fn seeds_for(mutation: Mutation, seeds: &Range<u64>) -> impl Iterator<Item = u64> + Send + 'static {
     let groups = [CLUSTER_MUTATIONS, OF_MOVES, OF_PROXIES];
     let clusters = groups.iter().any(|group| group.contains(&mutation));
-    seeds.clone().filter(move |seed| Plan::is_cluster(*seed) == clusters)
+    let transports = OF_TRANSPORTS.contains(&mutation);
+    seeds.clone().filter(move |seed| {
+        Plan::is_cluster(*seed) == clusters && (!transports || Plan::has_transports(*seed))
+    })
 }
 
 /// Returns whether each mutation was caught by enough seeds.

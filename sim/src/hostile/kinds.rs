@@ -4,6 +4,7 @@ use super::raw::{Raw, Received};
 use super::{churn, flood, silent, window};
 use crate::plan::HostileKind;
 use crate::random::Random;
+use multibeam_transport::client::REQUEST;
 use multibeam_wire::{CloseCode, HEADER_BYTES, Payload, Publish, Seq, Start, Subscribe, SubscriptionId};
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ pub(super) async fn act(raw: &mut Raw, kind: HostileKind, random: &mut Random) {
             garbage(raw, &bytes).await;
         }
         HostileKind::Truncated => truncated(raw, random).await,
-        HostileKind::WrongMagic => garbage(raw, b"GET / HTTP/1.1\r\nHost: node\r\n\r\n").await,
+        HostileKind::WrongMagic => garbage(raw, b"PUT / HTTP/1.1\r\nHost: node\r\n\r\n").await,
         HostileKind::FutureVersion => {
             let mut hello = raw.hello(random.number(), WIDE);
             hello[2] = random.pick(&[0, 2, 255]);
@@ -39,6 +40,7 @@ pub(super) async fn act(raw: &mut Raw, kind: HostileKind, random: &mut Random) {
         HostileKind::Churn => churn::act(raw, random).await,
         HostileKind::FrameFlood => flood::frames(raw, random).await,
         HostileKind::FilterFlood => flood::filters(raw, random).await,
+        HostileKind::BrokenTransport => broken_transport(raw, random).await,
         HostileKind::Crowd(_) => {}
     }
 }
@@ -48,6 +50,18 @@ async fn garbage(raw: &mut Raw, bytes: &[u8]) {
     raw.sent_invalid = true;
     raw.send(bytes).await;
     raw.listen(END_MAX, |_| {}).await;
+}
+
+/// Sends the start of a connection with TLS or WebSocket, cut short or followed by garbage. The answer is not made of
+/// frames, so only its end is checked.
+async fn broken_transport(raw: &mut Raw, random: &mut Random) {
+    let mut bytes = if random.chance(50) { REQUEST.as_bytes().to_vec() } else { vec![0x16, 3, 1] };
+    bytes.truncate(random.pick(&[3, 4, 50, REQUEST.len(), REQUEST.len()]));
+    let mut more = vec![0; random.pick(&[0, 2, 30, 700])];
+    random.fill(&mut more);
+    bytes.extend(more);
+    raw.end.is_unframed = true;
+    garbage(raw, &bytes).await;
 }
 
 async fn truncated(raw: &mut Raw, random: &mut Random) {

@@ -2,7 +2,8 @@
 
 use crate::client_monitor::MonitoredConnection;
 use crate::history::HostileEnd;
-use crate::plan::CLIENT_PORT;
+use crate::plan::{CLIENT_PORT, TransportKind};
+use crate::transport::{TransportStream, Transports};
 use crate::world::World;
 use multibeam_wire::{
     ChannelId, Direction, Encoder, Features, Frame, Hello, Inbound, Payload, ProducerId, Seq, Start,
@@ -33,7 +34,7 @@ pub(super) enum Received {
 
 pub(super) struct Raw {
     pub(super) world: Rc<World>,
-    stream: TcpStream,
+    stream: TransportStream<TcpStream>,
     connection: MonitoredConnection,
     inbound: Inbound,
     encoder: Encoder,
@@ -57,12 +58,21 @@ pub(super) struct Raw {
 impl Raw {
     /// Returns `None` if the connection fails.
     pub(super) async fn connect(world: &Rc<World>, node: usize, who: String) -> Option<Self> {
+        Self::connect_by(world, node, who, TransportKind::Plain).await
+    }
+
+    pub(super) async fn connect_by(
+        world: &Rc<World>,
+        node: usize,
+        who: String,
+        transport: TransportKind,
+    ) -> Option<Self> {
         let deadline = Instant::now() + CONNECT_MAX;
         let stream =
             timeout_at(deadline, TcpStream::connect((world.name(node), CLIENT_PORT))).await.ok()?.ok()?;
         Some(Self {
             world: Rc::clone(world),
-            stream,
+            stream: Transports::new(transport).open(stream, world.time_us()),
             connection: world.monitor.open(format!("hostile {who}"), None),
             inbound: Inbound::new(Direction::ToClient),
             encoder: Encoder::new(),
@@ -77,7 +87,8 @@ impl Raw {
         })
     }
 
-    pub(super) fn into_end(self) -> HostileEnd {
+    pub(super) fn into_end(mut self) -> HostileEnd {
+        self.end.is_unframed |= !self.stream.is_open();
         self.end
     }
 
@@ -140,7 +151,12 @@ impl Raw {
         while !self.end.closed {
             match timeout_at(deadline, self.stream.read(&mut buffer)).await {
                 Err(_) => return false,
+                Ok(Err(error)) if error.kind() == std::io::ErrorKind::InvalidData => {
+                    self.broken(error.to_string());
+                    self.end.closed = true;
+                }
                 Ok(Ok(0) | Err(_)) => self.end.closed = true,
+                Ok(Ok(_)) if self.end.is_unframed => {}
                 Ok(Ok(count)) => {
                     if !self.sent_invalid {
                         self.connection.client_received(&buffer[..count]);

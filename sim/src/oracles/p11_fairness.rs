@@ -17,6 +17,9 @@ const FRAME_WORK_MAX: u64 = 1_200;
 /// Most work of a part of a partition's state, which a replica applies at once: 64 KiB of messages, and their filters.
 const STATE_WORK_MAX: u64 = 10_000;
 
+/// Most work of one read of a connection with TLS or WebSocket: a handshake, or a socket buffer of the shortest frames.
+const TRANSPORT_WORK_MAX: u64 = 11_000;
+
 /// Turns between two calls of [`check_copies`]. A copy stays for much longer.
 pub(crate) const COPIES_EACH_TURNS: u64 = 64;
 
@@ -31,7 +34,8 @@ pub fn check_copies(world: &World, node: &Node, shard: &Shard) {
 pub fn check_work(world: &World, node: &Node) {
     let Some(incarnation) = node.incarnation() else { return };
     let state = if world.plan.cluster.nodes > 1 { STATE_WORK_MAX } else { 0 };
-    let limit = world.plan.node.turn_work_max + FRAME_WORK_MAX + state;
+    let transport = if world.plan.node.tls.is_some() { TRANSPORT_WORK_MAX } else { 0 };
+    let limit = world.plan.node.turn_work_max + FRAME_WORK_MAX + state + transport;
     for (shard, stats) in incarnation.stats.borrow().iter().enumerate() {
         let work = stats.get(Stat::TurnWorkMax as usize).copied().unwrap_or_default();
         if work > limit {

@@ -6,7 +6,7 @@ use crate::history::{Entry, Failure, HostileEnd, What};
 use crate::plan::Plan;
 use multibeam_wire::CloseCode;
 
-const ORACLE: &str = "P9";
+pub(crate) const ORACLE: &str = "P9";
 
 #[must_use]
 pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
@@ -60,7 +60,7 @@ fn check_end(end: &HostileEnd, allowed: Allowed) -> Result<(), &'static str> {
     if !end.closed && end.byes.is_empty() {
         return Err("was not closed in time");
     }
-    if allowed.cut_off && end.closed {
+    if (allowed.cut_off || end.is_unframed) && end.closed {
         return Ok(());
     }
     if end.rest > 0 {

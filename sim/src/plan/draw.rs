@@ -37,6 +37,9 @@ impl Plan {
         if plan.cluster.nodes > 1 {
             plan.adapt_to_cluster(&mut Random::new(seed, "several nodes"));
         }
+        if Self::has_transports(seed) {
+            plan.add_transports(&mut Random::new(seed, "transports"));
+        }
         plan
     }
 
@@ -177,6 +180,7 @@ fn node(random: &mut Random, clients: usize, slow: bool) -> NodeKnobs {
         linger_bytes_max: random.pick(&[16, 65_536, 65_536]),
         // At least a frame of each publisher.
         parked_bytes_max: random.pick(&[5_000, 10_000, 1 << 28]),
+        tls: None,
     };
     spare_slow_clients(&mut knobs);
     knobs

@@ -1,5 +1,6 @@
 //! Node settings of a plan, and their conversion to a [`NodeConfig`].
 
+use super::TlsKnobs;
 use super::classes::{ClassPlan, OverflowPlan, class_set};
 use multibeam_node::config::NodeConfig;
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,8 @@ pub struct NodeKnobs {
     pub refusals_max: usize,
     pub linger_bytes_max: usize,
     pub parked_bytes_max: usize,
+    /// Set if clients use TLS and WebSocket.
+    pub tls: Option<TlsKnobs>,
 }
 
 /// More than any run publishes.
@@ -72,6 +75,7 @@ impl NodeKnobs {
         config.listen = at_port(CLIENT_PORT);
         config.admin = at_port(ADMIN_PORT);
         config.shards = self.shards;
+        config.tls = self.tls.as_ref().map(TlsKnobs::settings);
         config.ring_commands = self.ring_commands;
         let shard = &mut config.shard;
         shard.ring_replies = self.ring_replies;

@@ -17,7 +17,7 @@ use turmoil::net::{TcpListener, TcpStream};
 
 /// Simulated wall clock, for checking certificates.
 #[derive(Debug)]
-pub(super) struct WallClock;
+pub(crate) struct WallClock;
 
 impl TimeProvider for WallClock {
     fn current_time(&self) -> Option<UnixTime> {

@@ -8,7 +8,7 @@ use crate::history::What;
 use crate::random::Random;
 use crate::world::World;
 use multibeam_testkit::sockets::{SocketId, Sockets};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
@@ -49,6 +49,7 @@ impl Acceptor {
                 wake.0.notify_one();
                 wake.1.notify_one();
             });
+            let has_transport = Rc::default();
             let relay = |purpose: &str, change, random: &mut Random| Relay {
                 world: Rc::clone(&self.world),
                 node: self.node as u64,
@@ -56,6 +57,7 @@ impl Acceptor {
                 sockets: Rc::clone(&sockets),
                 id,
                 number,
+                has_transport: Rc::clone(&has_transport),
                 change,
                 random: Random::new(random.number(), purpose),
             };
@@ -100,6 +102,8 @@ struct Relay {
     id: SocketId,
     /// Number of the connection in the trace.
     number: u64,
+    /// Whether the connection begins like TLS or WebSocket; `None` before its first byte.
+    has_transport: Rc<Cell<Option<bool>>>,
     change: Rc<Notify>,
     random: Random,
 }
@@ -149,6 +153,7 @@ impl Relay {
                     return;
                 }
                 Ok(count) => {
+                    self.note_first_byte(buffer[0]);
                     self.record("in", &buffer[..count]);
                     self.incarnation.monitor.borrow_mut().node_received(
                         self.number,
@@ -234,7 +239,21 @@ impl Relay {
         self.sockets.borrow_mut().release(self.id);
     }
 
+    /// The monitor of the node can't read frames inside of a transport; that of the client does.
+    fn note_first_byte(&self, byte: u8) {
+        if self.has_transport.get().is_none() {
+            let has_transport = self.world.plan.node.tls.is_some() && matches!(byte, 0x16 | b'G');
+            self.has_transport.set(Some(has_transport));
+            if has_transport {
+                self.incarnation.monitor.borrow_mut().close(self.number);
+            }
+        }
+    }
+
     fn record(&self, what: &str, bytes: &[u8]) {
+        // The keys of TLS come from the system and differ between runs; its lengths do not.
+        let length = bytes.len().to_be_bytes();
+        let bytes = if self.has_transport.get() == Some(true) { &length } else { bytes };
         let numbers = [self.node, self.number, self.id.0];
         self.world.trace.borrow_mut().record(self.world.time_us(), what, &numbers, bytes);
     }

@@ -2,8 +2,9 @@
 //! faults.
 
 use crate::client_monitor::{ClientMonitor, MonitoredConnection};
-use crate::plan::{CLIENT_PORT, Plan};
+use crate::plan::{CLIENT_PORT, Plan, TransportKind};
 use crate::random::Random;
+use crate::transport::{TransportStream, Transports};
 use multibeam_client::Connector;
 use std::collections::BTreeMap;
 use std::io;
@@ -123,6 +124,7 @@ pub struct SimConnector {
     streams: Streams,
     monitor_config: MonitorConfig,
     permits: Arc<Semaphore>,
+    transports: Transports,
     random: Mutex<Random>,
     refusal: Duration,
     short_percent: u64,
@@ -133,6 +135,7 @@ impl SimConnector {
     #[must_use]
     pub fn new(
         plan: &Plan,
+        transport: TransportKind,
         faults: ConnectionFaults,
         streams: Streams,
         monitor_config: MonitorConfig,
@@ -144,6 +147,7 @@ impl SimConnector {
             streams,
             monitor_config,
             permits,
+            transports: Transports::new(transport),
             random: Mutex::new(random),
             refusal: Duration::from_millis(plan.network.refusal_ms),
             short_percent: plan.workload.short_percent,
@@ -153,29 +157,30 @@ impl SimConnector {
 }
 
 impl Connector for SimConnector {
-    type Stream = SimStream;
+    type Stream = Monitored;
 
-    async fn connect(&self, server: &str) -> io::Result<SimStream> {
+    async fn connect(&self, server: &str) -> io::Result<Monitored> {
         let _permit = self.permits.acquire().await.map_err(io::Error::other)?;
         match TcpStream::connect((host_of(server), CLIENT_PORT)).await {
             Ok(stream) => {
-                let random = Random::new(lock(&self.random).number(), "stream");
+                let seed = lock(&self.random).number();
                 let mut state = lock(&self.faults.0);
                 state.live += 1;
                 let (faults, resets) = (self.faults.clone(), state.resets);
                 let (number, stream) = self.streams.keep(stream);
                 let MonitorConfig { monitor, name, handshake_ms } = &self.monitor_config;
-                Ok(SimStream {
-                    connection: monitor.open(name.clone(), Some(*handshake_ms)),
+                let stream = SimStream {
                     number,
                     stream,
                     streams: self.streams.clone(),
                     faults,
                     resets,
-                    random,
+                    random: Random::new(seed, "stream"),
                     short_percent: self.short_percent,
                     write_bytes: self.write_bytes,
-                })
+                };
+                let connection = monitor.open(name.clone(), Some(*handshake_ms));
+                Ok(Monitored { connection, stream: self.transports.open(stream, seed) })
             }
             // Turmoil refuses at once where a real network would time out.
             Err(error) => {
@@ -186,9 +191,55 @@ impl Connector for SimConnector {
     }
 }
 
+/// Reports the frames inside of the transport to the monitor.
 #[derive(Debug)]
-pub struct SimStream {
+pub struct Monitored {
     connection: MonitoredConnection,
+    stream: TransportStream<SimStream>,
+}
+
+impl AsyncRead for Monitored {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(context, buf);
+        self.connection.client_received(&buf.filled()[before..]);
+        if let Poll::Ready(Err(error)) = &read
+            && error.kind() == io::ErrorKind::InvalidData
+        {
+            self.connection.transport_failed(error);
+        }
+        read
+    }
+}
+
+impl AsyncWrite for Monitored {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(context, buf);
+        if let Poll::Ready(Ok(count)) = written {
+            self.connection.client_sent(&buf[..count]);
+        }
+        written
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[derive(Debug)]
+struct SimStream {
     number: u64,
     stream: Arc<Mutex<Option<TcpStream>>>,
     streams: Streams,
@@ -240,17 +291,13 @@ impl AsyncRead for SimStream {
             return Poll::Pending;
         }
         let percent = self.short_percent;
-        let before = buf.filled().len();
         if !self.random.chance(percent) {
-            let read = self.with(|stream| stream.poll_read(context, buf));
-            self.connection.client_received(&buf.filled()[before..]);
-            return read;
+            return self.with(|stream| stream.poll_read(context, buf));
         }
         let mut bytes = [0; SHORT_MAX];
         let most = self.random.length(1..=SHORT_MAX).min(buf.remaining());
         let mut short = ReadBuf::new(&mut bytes[..most]);
         let read = self.with(|stream| stream.poll_read(context, &mut short));
-        self.connection.client_received(short.filled());
         buf.put_slice(short.filled());
         read
     }
@@ -267,11 +314,7 @@ impl AsyncWrite for SimStream {
         let most =
             if self.random.chance(percent) { self.random.length(1..=SHORT_MAX) } else { self.write_bytes };
         let most = most.min(buf.len());
-        let written = self.with(|stream| stream.poll_write(context, &buf[..most]));
-        if let Poll::Ready(Ok(count)) = written {
-            self.connection.client_sent(&buf[..count]);
-        }
-        written
+        self.with(|stream| stream.poll_write(context, &buf[..most]))
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

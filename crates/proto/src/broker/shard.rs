@@ -345,6 +345,11 @@ impl Shard {
         self.work
     }
 
+    /// Counts what a transport did in this turn: TLS records and WebSocket frames, and a TLS handshake.
+    pub fn add_transport_work(&mut self, pieces: u32, handshake: bool) {
+        self.work += u64::from(pieces) * work::PIECE + u64::from(handshake) * work::HANDSHAKE;
+    }
+
     fn is_work_done(&self) -> bool {
         self.work >= self.config.turn_work_max && !mutations::on(Mutation::WorkUnlimited)
     }

@@ -65,6 +65,12 @@ stats! {
     ParkedBytes "parked_bytes" Gauge,
     /// Connections accepted.
     Accepted "accepted" Count,
+    /// Connections upgraded to WebSocket.
+    WebSockets "websockets" Count,
+    /// TLS handshakes with clients that were answered.
+    TlsHandshakes "tls_handshakes" Count,
+    /// Those of them that resumed a session.
+    TlsResumed "tls_resumed" Rare,
     /// Connections closed, for any reason.
     Closed "closed" Count,
     /// Iterations of the event loop.

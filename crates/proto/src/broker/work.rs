@@ -24,6 +24,12 @@ pub(crate) const MATCH: u64 = 4;
 /// A message sent to a follower on another shard.
 pub(crate) const FOLLOWER: u64 = 8;
 
+/// A TLS record or a WebSocket frame.
+pub(crate) const PIECE: u64 = 16;
+
+/// Key exchange and signature of a TLS handshake.
+pub(crate) const HANDSHAKE: u64 = 7_500;
+
 /// Notifying the members of a topic log.
 pub(crate) const fn of_members(members: usize) -> u64 {
     members as u64 / 4

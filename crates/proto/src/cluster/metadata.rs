@@ -15,10 +15,12 @@ mod changes;
 mod codec;
 #[cfg(test)]
 mod tests;
+mod tickets;
 
 pub use apply::{Batch, Op, Outcome, Refusal, RenewReason};
 pub use changes::RecentChanges;
 pub use codec::{BATCH_BYTES_MAX, Undecodable};
+pub use tickets::TicketKey;
 
 use crate::class::{ClassSet, PartitionId, stable_hash};
 use crate::ids::Replica;
@@ -63,7 +65,7 @@ pub struct Member {
 
 /// Formats and rules that this build supports: of messages between nodes, of the metadata, and of what applying a batch
 /// does. A change needs the next level, and is only used once the cluster has that level.
-pub const FEATURE_LEVEL: u16 = QUIET_LINKS;
+pub const FEATURE_LEVEL: u16 = TICKET_KEYS;
 
 /// From this level on, members without a vote send each other no heartbeats.
 pub const HEARTBEATS_OF_VOTERS: u16 = 2;
@@ -78,6 +80,9 @@ pub const ASSIGNMENT: u16 = 4;
 /// Nodes that both support this level exchange less while nothing happens: voters send members without a vote no
 /// heartbeats, and data connections have fewer keep-alives.
 pub const QUIET_LINKS: u16 = 5;
+
+/// From this level on, the metadata may have keys for TLS session tickets.
+pub const TICKET_KEYS: u16 = 6;
 
 /// The agreed facts of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -133,6 +138,9 @@ pub struct ClusterMetadata {
     departed: BTreeMap<NodeId, Departed>,
     /// Disks that will not return, the newest last.
     lost: Vec<DiskId>,
+    /// Encoded behind the other fields, in version 4.
+    #[serde(skip)]
+    ticket_keys: Vec<TicketKey>,
 }
 
 impl ClusterMetadata {

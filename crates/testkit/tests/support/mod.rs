@@ -59,6 +59,10 @@ impl Node {
         Self { shard, sockets, runtime, lease, now: Time(1_000_000), done: false, between_halves: None }
     }
 
+    pub(crate) fn with_transports(self, settings: multibeam_transport::Settings) -> Self {
+        Self { shard: self.shard.with_transports(settings), ..self }
+    }
+
     pub(crate) fn turn(&mut self) {
         self.shard.turn(self.now);
         self.shard.release(self.now);

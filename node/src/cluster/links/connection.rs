@@ -542,6 +542,7 @@ fn may_propose(op: &Op, node: NodeId) -> bool {
         | Op::Remove { .. }
         | Op::DeclareLost { .. }
         | Op::RaiseFeatureLevel { .. }
+        | Op::AddTicketKey(_)
         | Op::Create { .. }
         | Op::Elect { .. }
         | Op::Renew { .. } => false,

@@ -3,7 +3,7 @@
 use super::codec::EPOCH_MAX;
 use super::{
     ADDRESS_BYTES_MAX, ClusterMetadata, DEPARTED_MAX, Departed, LOST_MAX, Member, MemberState,
-    PartitionRecord, Replica,
+    PartitionRecord, Replica, TicketKey,
 };
 use crate::class::{Class, ClassSet, PartitionId};
 use crate::cluster::placement::{MEMBERS_MAX, WEIGHT_MAX};
@@ -79,6 +79,8 @@ pub enum Op {
     },
     /// All nodes use the formats and rules of that level from now on. Refused unless all members support it.
     RaiseFeatureLevel { to: u16 },
+    /// Adds the next key for session tickets, and drops the oldest.
+    AddTicketKey(TicketKey),
 }
 
 /// Why the history of a partition is given up (R3).
@@ -162,6 +164,8 @@ pub enum Refusal {
     /// The earlier process may still run, and is not fenced.
     #[error("node {:016x} is a member with another disk; that one has to be removed first", .0.0)]
     OtherDisk(NodeId),
+    #[error("the operation needs feature level {0}; upgrade all nodes")]
+    LevelNeeded(u16),
 }
 
 impl ClusterMetadata {
@@ -210,6 +214,7 @@ impl ClusterMetadata {
             }
             Op::SetClasses { classes } => self.set_classes(classes),
             Op::RaiseFeatureLevel { to } => self.raise_feature_level(*to),
+            Op::AddTicketKey(key) => self.add_ticket_key(key),
             Op::Create { partition, leader, in_sync } => {
                 if self.records.contains_key(partition) {
                     return Err(Refusal::AlreadyCreated);

@@ -3,11 +3,15 @@
 //! A version byte, then the fields as `postcard` writes them: in order, integers as varints. A new field
 //! needs the next version, and this one must still be read. New operations go to the end of [`super::Op`].
 
+use super::tickets::KEYS_MAX;
 use super::{Batch, ClusterMetadata};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 const VERSION: u8 = 3;
+
+/// Version of metadata that has ticket keys.
+const WITH_TICKET_KEYS: u8 = 4;
 
 /// Most bytes of an encoded batch, far below the limit of a Raft message. 4,096 records with three replicas
 /// each have 37 KB.
@@ -19,20 +23,30 @@ pub(super) const EPOCH_MAX: u64 = 1 << 53;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Undecodable {
-    #[error("cluster metadata has version {0}, this build supports version {VERSION}; upgrade it")]
+    #[error(
+        "cluster metadata has version {0}, this build supports versions {VERSION} and {WITH_TICKET_KEYS}; upgrade it"
+    )]
     Version(u8),
     #[error("cluster metadata is damaged")]
     Damaged,
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
-    let fields = postcard::to_extend(value, vec![VERSION]);
+    encode_as(VERSION, value)
+}
+
+fn encode_as(version: u8, value: &impl Serialize) -> Vec<u8> {
+    let fields = postcard::to_extend(value, vec![version]);
     fields.expect("postcard fails only for sequences of unknown length, and ours have one")
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Undecodable> {
+    decode_as(VERSION, bytes)
+}
+
+fn decode_as<T: DeserializeOwned>(expected: u8, bytes: &[u8]) -> Result<T, Undecodable> {
     let (&version, fields) = bytes.split_first().ok_or(Undecodable::Damaged)?;
-    if version != VERSION {
+    if version != expected {
         return Err(Undecodable::Version(version));
     }
     match postcard::take_from_bytes(fields) {
@@ -57,20 +71,28 @@ impl Batch {
 impl ClusterMetadata {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        encode(self)
+        if self.ticket_keys.is_empty() {
+            encode(self)
+        } else {
+            encode_as(WITH_TICKET_KEYS, &(self, &self.ticket_keys))
+        }
     }
 
     /// # Errors
     /// The bytes are damaged or of another version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Undecodable> {
-        let metadata: Self = decode(bytes)?;
+        let (mut metadata, ticket_keys): (Self, Vec<_>) = match bytes.first() {
+            Some(&WITH_TICKET_KEYS) => decode_as(WITH_TICKET_KEYS, bytes)?,
+            Some(_) | None => (decode(bytes)?, Vec::new()),
+        };
+        metadata.ticket_keys = ticket_keys;
         let joined = metadata.members.values().all(|member| member.joined <= metadata.epoch);
         let records = metadata.records.values().all(|record| {
             record.generation.0 <= EPOCH_MAX
                 && record.partition_epoch <= EPOCH_MAX
                 && record.leader_epoch <= record.partition_epoch
         });
-        if metadata.epoch <= EPOCH_MAX && joined && records {
+        if metadata.epoch <= EPOCH_MAX && joined && records && metadata.ticket_keys.len() <= KEYS_MAX {
             Ok(metadata)
         } else {
             Err(Undecodable::Damaged)

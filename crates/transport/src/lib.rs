@@ -1,0 +1,74 @@
+//! Transports of the client port: TLS 1.3 and WebSocket around the frames of the protocol, without I/O.
+//!
+//! ```text
+//!  socket ─► sniff ─┬─────────────────────────────────► frames
+//!                   ├───────────────────► WebSocket ──► frames
+//!                   └─► TLS ─► sniff ─┬───────────────► frames
+//!                                     └─► WebSocket ──► frames
+//! ```
+//!
+//! The event loop calls [`sniff`] with the first bytes of a connection, and keeps a [`Transport`] unless they are plain
+//! frames. A transport owns no buffer: it decodes in place, and the loop keeps input that is incomplete.
+
+#![forbid(unsafe_code)]
+
+#[cfg(feature = "client")]
+pub mod client;
+pub mod tls;
+mod transport;
+pub mod websocket;
+
+pub use transport::{Decoded, End, HELD_BYTES_MAX, Output, Transport};
+
+use std::sync::Arc;
+
+/// What the client port accepts.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// See [`tls::server_config`]; `None` if the node has no certificate.
+    pub tls: Option<Arc<rustls::ServerConfig>>,
+    /// Connections without TLS are refused.
+    pub requires_tls: bool,
+    /// Web pages that may connect.
+    pub origins: websocket::Origins,
+}
+
+/// What a stream begins with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Frames of the protocol, or bytes that its decoder will reject.
+    Frames,
+    Http,
+    Tls,
+}
+
+/// Tells the kinds apart by the first bytes of a stream; `None` if it needs more of them.
+#[must_use]
+pub fn sniff(first: &[u8]) -> Option<Kind> {
+    // A handshake record, and the major version of all of TLS.
+    for (start, kind) in [(&b"GET "[..], Kind::Http), (&[0x16, 0x03][..], Kind::Tls)] {
+        if first.starts_with(start) {
+            return Some(kind);
+        }
+        if start.starts_with(first) {
+            return None;
+        }
+    }
+    Some(Kind::Frames)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kind_is_known_as_soon_as_the_bytes_allow() {
+        for partial in [&b""[..], b"G", b"GET", b"\x16"] {
+            assert_eq!(sniff(partial), None, "{partial:?}");
+        }
+        for frames in [&b"M"[..], b"MB\x01", b"GEX", b"POST /", b"\x16\x04"] {
+            assert_eq!(sniff(frames), Some(Kind::Frames), "{frames:?}");
+        }
+        assert_eq!((sniff(b"GET "), sniff(b"\x16\x03\x01")), (Some(Kind::Http), Some(Kind::Tls)));
+    }
+}

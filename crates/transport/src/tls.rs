@@ -1,0 +1,65 @@
+//! TLS 1.3 on the side of a server, by the unbuffered interface of rustls: settings, certificate, tickets and records.
+
+mod certificate;
+mod records;
+mod tickets;
+
+pub use certificate::{Certificate, CertificateError, CurrentCertificate};
+pub(crate) use records::{HELD_BYTES_MAX, Records};
+pub use tickets::Tickets;
+
+use rustls::ServerConfig;
+use rustls::server::{NoServerSessionStorage, ServerSessionMemoryCache};
+use rustls::time_provider::TimeProvider;
+use std::sync::Arc;
+
+/// Protocols for ALPN, which clients may leave out: plain frames, and the request for WebSocket.
+const ALPN: [&[u8]; 2] = [crate::websocket::SUBPROTOCOL.as_bytes(), b"http/1.1"];
+
+/// What the protocol lets a client send before WELCOME.
+pub(crate) const EARLY_BYTES_MAX: usize = 4096;
+
+/// Sessions that a node remembers for early data, the oldest dropped first; each takes about 250 bytes.
+const SESSIONS_MAX: usize = 256 * 1024;
+
+/// How clients resume sessions. rustls allows early data only with sessions that the server remembers.
+#[derive(Clone, Debug)]
+pub enum Resumption {
+    /// At any node that has the keys.
+    Tickets(Arc<Tickets>),
+    /// Once, at the same node, with early data.
+    EarlyData,
+}
+
+/// Settings of rustls for the client port. `clock` tells the age of sessions.
+///
+/// # Panics
+/// If rustls was built without cipher suites for TLS 1.3.
+#[must_use]
+pub fn server_config(
+    certificate: Arc<CurrentCertificate>,
+    resumption: Resumption,
+    clock: Arc<dyn TimeProvider>,
+) -> Arc<ServerConfig> {
+    let mut config =
+        ServerConfig::builder_with_details(Arc::new(rustls::crypto::ring::default_provider()), clock)
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .expect("ring has cipher suites for TLS 1.3")
+            .with_no_client_auth()
+            .with_cert_resolver(certificate);
+    config.alpn_protocols = ALPN.map(<[u8]>::to_vec).into();
+    // A client has one connection, and gets a new ticket with each handshake.
+    config.send_tls13_tickets = 1;
+    match resumption {
+        Resumption::Tickets(tickets) => {
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.ticketer = tickets;
+        }
+        Resumption::EarlyData => {
+            config.session_storage = ServerSessionMemoryCache::new(SESSIONS_MAX);
+            config.max_early_data_size = EARLY_BYTES_MAX as u32;
+            config.send_half_rtt_data = true;
+        }
+    }
+    Arc::new(config)
+}

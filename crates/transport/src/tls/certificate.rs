@@ -1,0 +1,105 @@
+//! Certificate of the client port, which can be replaced while the node serves.
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use std::sync::{Arc, PoisonError, RwLock};
+use yasna::tags::TAG_UTCTIME;
+use yasna::{ASN1Result, Tag};
+
+/// A chain of certificates with its private key.
+#[derive(Clone, Debug)]
+pub struct Certificate {
+    key: Arc<CertifiedKey>,
+    expires_at: i64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CertificateError {
+    #[error("the certificate is not X.509 in PEM form (-----BEGIN CERTIFICATE-----); is it another file?")]
+    Certificate,
+    #[error(
+        "the key is not an RSA, ECDSA or Ed25519 key in PEM form without a password; is it another file?"
+    )]
+    Key,
+    #[error(
+        "the key does not belong to the first certificate; use a pair, with intermediate certificates last"
+    )]
+    Pair,
+}
+
+impl Certificate {
+    /// `chain`: the certificate of the node, followed by any intermediate ones.
+    ///
+    /// # Errors
+    /// See [`CertificateError`].
+    pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, CertificateError> {
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
+        let chain = chain.map_err(|_| CertificateError::Certificate)?;
+        let expires_at =
+            chain.first().and_then(|own| not_after(own).ok()).ok_or(CertificateError::Certificate)?;
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| CertificateError::Key)?;
+        let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| CertificateError::Key)?;
+        let key = CertifiedKey::new(chain, key);
+        match key.keys_match() {
+            Ok(()) => Ok(Self { key: Arc::new(key), expires_at }),
+            Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError::Pair),
+            Err(_) => Err(CertificateError::Certificate),
+        }
+    }
+
+    /// End of its validity, in seconds since 1970.
+    #[must_use]
+    pub const fn expires_at(&self) -> i64 {
+        self.expires_at
+    }
+}
+
+/// Reads the end of the validity (RFC 5280, section 4.1), which rustls does not tell.
+fn not_after(certificate: &[u8]) -> ASN1Result<i64> {
+    let fields = |sequence: &[u8]| {
+        yasna::parse_der(sequence, |reader| reader.collect_sequence_of(|field| field.read_der()))
+    };
+    let field = |sequence: &[u8], index: usize| {
+        // The version is optional, and does not count.
+        let is_counted = |field: &Vec<u8>| {
+            yasna::parse_der(field, |reader| reader.read_tagged_der())
+                .is_ok_and(|field| field.tag() != Tag::context(0))
+        };
+        let found = fields(sequence)?.into_iter().filter(is_counted).nth(index);
+        found.ok_or_else(|| yasna::ASN1Error::new(yasna::ASN1ErrorKind::Eof))
+    };
+    // After serial number, algorithm and issuer.
+    let validity = field(&field(certificate, 0)?, 3)?;
+    yasna::parse_der(&field(&validity, 1)?, |reader| match reader.lookahead_tag()? {
+        TAG_UTCTIME => Ok(reader.read_utctime()?.datetime().unix_timestamp()),
+        _ => Ok(reader.read_generalized_time()?.datetime().unix_timestamp()),
+    })
+}
+
+/// The certificate that new handshakes use. All shards share it, and lock it once for each handshake.
+#[derive(Debug)]
+pub struct CurrentCertificate(RwLock<Certificate>);
+
+impl CurrentCertificate {
+    #[must_use]
+    pub const fn new(certificate: Certificate) -> Self {
+        Self(RwLock::new(certificate))
+    }
+
+    #[must_use]
+    pub fn load(&self) -> Certificate {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub fn replace(&self, certificate: Certificate) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = certificate;
+    }
+}
+
+impl ResolvesServerCert for CurrentCertificate {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.load().key)
+    }
+}

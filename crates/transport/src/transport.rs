@@ -1,0 +1,323 @@
+//! Transport of one connection: TLS, WebSocket or both.
+//!
+//! ```text
+//!  before decode  │ held plain text │ held records │ new bytes                    │
+//!  after decode   │ frames          │ held plain text │ held records │
+//! ```
+
+use crate::tls::{self, EARLY_BYTES_MAX, Records};
+use crate::websocket::{
+    self, Decoder, Opcode, Piece, REQUEST_BYTES_MAX, SUBPROTOCOL, Upgrade, Violation, status,
+};
+use crate::{Kind, Settings, sniff};
+use multibeam_wire::{CloseCode, FrameType, HEADER_BYTES, MAGIC};
+use rustls::AlertDescription::{BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA};
+use rustls::{Error, HandshakeKind};
+use std::sync::Arc;
+
+/// Most input that a transport can't decode yet.
+pub const HELD_BYTES_MAX: usize = REQUEST_BYTES_MAX + tls::HELD_BYTES_MAX;
+
+const _: () = assert!(EARLY_BYTES_MAX <= REQUEST_BYTES_MAX && REQUEST_BYTES_MAX <= u16::MAX as usize);
+
+/// Pongs that may wait for the socket. A client that sends more pings does not read.
+const PONGS_MAX: u8 = 32;
+
+/// Characters of an origin in answers and logs.
+const ORIGIN_SHOWN_MAX: usize = 100;
+
+/// The alert handshake_failure, which tells a client that it gets no TLS here.
+const NO_TLS: [u8; 7] = [0x15, 0x03, 0x03, 0, 2, 2, 40];
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub struct Transport {
+    tls: Option<Box<Records>>,
+    framing: Framing,
+    /// Bytes of held plain text.
+    held: u16,
+    /// Pongs since the output was last empty.
+    pongs: u8,
+    /// Why no more input is decoded.
+    end: Option<CloseCode>,
+}
+
+// There may be a million of these in a shard.
+const _: () = assert!(size_of::<Option<Transport>>() <= 48);
+
+/// What the plain text consists of.
+#[derive(Clone, Copy, Debug)]
+enum Framing {
+    /// Its first bytes have not arrived.
+    Unknown,
+    Frames,
+    /// The request for WebSocket is incomplete.
+    Upgrading,
+    WebSocket(Decoder),
+    /// A frame of the client was invalid; the close frame will have this status.
+    Violated(u16),
+    /// Nothing more is sent.
+    Closed,
+}
+
+/// Where a transport writes.
+#[derive(Debug)]
+pub struct Output<'a> {
+    /// Bytes for the socket are appended here. All of them have to be sent, in order.
+    pub bytes: &'a mut Vec<u8>,
+    /// Holds plain text during a call.
+    pub scratch: &'a mut Vec<u8>,
+}
+
+/// Result of [`Transport::decode`].
+#[derive(Clone, Debug, Default)]
+pub struct Decoded {
+    /// Bytes of the protocol at the start of the input.
+    pub frames: usize,
+    /// Bytes behind them that have to begin the next input; at most [`HELD_BYTES_MAX`].
+    pub held: usize,
+    /// TLS records and WebSocket frames that were handled.
+    pub pieces: u32,
+    /// A ClientHello was answered.
+    pub handshake: Option<HandshakeKind>,
+    /// WebSocket was accepted.
+    pub is_upgraded: bool,
+    /// The input ends behind the frames.
+    pub end: Option<End>,
+}
+
+/// Why a transport decodes no more input.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct End {
+    /// [`CloseCode::Normal`] if the client has closed its side.
+    pub code: CloseCode,
+    pub detail: String,
+}
+
+impl End {
+    fn new(code: CloseCode, detail: impl ToString) -> Self {
+        Self { code, detail: detail.to_string() }
+    }
+}
+
+impl Transport {
+    /// The transport of a connection that begins with [`Kind::Tls`] or [`Kind::Http`].
+    #[must_use]
+    pub fn new(kind: Kind, settings: &Settings) -> Self {
+        let config = settings.tls.as_ref().filter(|_| kind == Kind::Tls);
+        // It fails only for settings that `tls::server_config` does not make.
+        let tls = config.and_then(|config| Records::new(Arc::clone(config)).ok()).map(Box::new);
+        Self { tls, framing: Framing::Unknown, held: 0, pongs: 0, end: None }
+    }
+
+    /// Set once the input has ended. The session has to be closed with it after it has handled the frames before.
+    #[must_use]
+    pub const fn end(&self) -> Option<CloseCode> {
+        self.end
+    }
+
+    /// Decodes `input` in place. It begins with the held bytes of the last call.
+    pub fn decode(&mut self, input: &mut [u8], settings: &Settings, out: &mut Output<'_>) -> Decoded {
+        let mut done = Decoded::default();
+        if self.end.is_some() {
+            return done;
+        }
+        // Plain text is followed by held records.
+        let (mut plain, mut records, mut tls_end) = (input.len(), 0, None);
+        if let Some(tls) = &mut self.tls {
+            let held = usize::from(self.held);
+            let decrypted = tls.decrypt(&mut input[held..], out.scratch, out.bytes);
+            (plain, records) = (held + decrypted.plain, decrypted.held);
+            (done.pieces, done.handshake, tls_end) = (decrypted.records, decrypted.handshake, decrypted.end);
+        }
+        out.scratch.clear();
+        let used = self.unframe(&mut input[..plain], settings, &mut done, out.scratch);
+        self.send_scratch(out);
+        let tls_end = tls_end.map(|end| match end {
+            Ok(()) => End::new(CloseCode::Normal, "close_notify"),
+            Err(Error::AlertReceived(
+                alert @ (BadCertificate | CertificateExpired | CertificateUnknown | UnknownCA),
+            )) => End::new(
+                CloseCode::BadTls,
+                format!("the client rejected the certificate of this node ({alert:?})"),
+            ),
+            Err(error) => End::new(CloseCode::BadTls, error),
+        });
+        match (used, tls_end) {
+            (Err(end), _) | (Ok(_), Some(end)) => (self.end, done.end) = (Some(end.code), Some(end)),
+            (Ok(used), None) => {
+                input.copy_within(used..plain + records, done.frames);
+                (self.held, done.held) = ((plain - used) as u16, plain - used + records);
+            }
+        }
+        done
+    }
+
+    /// Moves the frames in `plain` to its start, and returns how much of it was used.
+    fn unframe(
+        &mut self,
+        plain: &mut [u8],
+        settings: &Settings,
+        done: &mut Decoded,
+        answers: &mut Vec<u8>,
+    ) -> Result<usize, End> {
+        let is_early = self.tls.as_ref().is_some_and(|tls| tls.is_handshaking());
+        let mut used = 0;
+        loop {
+            match &mut self.framing {
+                Framing::Unknown => match sniff(plain) {
+                    None => return Ok(0),
+                    Some(Kind::Http) => self.framing = Framing::Upgrading,
+                    Some(Kind::Tls) if self.tls.is_none() => {
+                        answers.extend_from_slice(&NO_TLS);
+                        self.framing = Framing::Closed;
+                        return Err(End::new(CloseCode::TlsUnavailable, "the node has no section [tls]"));
+                    }
+                    Some(Kind::Frames | Kind::Tls) => self.framing = Framing::Frames,
+                },
+                Framing::Frames => {
+                    done.frames = if is_early { repeatable_frames(plain) } else { plain.len() };
+                    return Ok(done.frames);
+                }
+                Framing::Upgrading if is_early => return Ok(0),
+                Framing::Upgrading => match self.upgrade(plain, settings, answers) {
+                    Ok(None) => return Ok(0),
+                    Ok(Some(bytes)) => {
+                        (used, done.is_upgraded) = (bytes, true);
+                        self.framing = Framing::WebSocket(Decoder::default());
+                    }
+                    Err(end) => {
+                        websocket::refuse(end.code, &end.detail, answers);
+                        self.framing = Framing::Closed;
+                        return Err(end);
+                    }
+                },
+                Framing::WebSocket(decoder) => {
+                    let Some(piece) = decoder.step(&mut plain[used..]).transpose() else { return Ok(used) };
+                    let Piece { opcode, payload, .. } =
+                        piece.map_err(|violation| self.violated(violation))?;
+                    let payload = used + payload.start..used + payload.end;
+                    (used, done.pieces) = (payload.end, done.pieces + 1);
+                    if opcode == Opcode::Binary {
+                        plain.copy_within(payload.clone(), done.frames);
+                        done.frames += payload.len();
+                    } else {
+                        self.answer(opcode, &plain[payload], answers)?;
+                    }
+                }
+                Framing::Violated(_) | Framing::Closed => return Ok(plain.len()),
+            }
+        }
+    }
+
+    /// Accepts the request for WebSocket, and returns its length; `None` if it is incomplete.
+    fn upgrade(
+        &self,
+        plain: &[u8],
+        settings: &Settings,
+        answers: &mut Vec<u8>,
+    ) -> Result<Option<usize>, End> {
+        if settings.requires_tls && self.tls.is_none() {
+            return Err(End::new(CloseCode::TlsRequired, "this node needs TLS; connect with wss://"));
+        }
+        let upgrade = Upgrade::decode(plain).map_err(|error| End::new(CloseCode::BadUpgrade, error))?;
+        let Some(upgrade) = upgrade else { return Ok(None) };
+        if let Some(origin) = upgrade.origin.filter(|origin| !settings.origins.allow(origin)) {
+            let origin = origin[..origin.len().min(ORIGIN_SHOWN_MAX)].escape_ascii();
+            let detail = format!(
+                "pages of {origin} may not connect; an operator can add it to origins in [websocket]"
+            );
+            return Err(End::new(CloseCode::OriginRefused, detail));
+        }
+        if !upgrade.offers(SUBPROTOCOL) {
+            return Err(End::new(
+                CloseCode::BadUpgrade,
+                format!("the request must offer the subprotocol {SUBPROTOCOL}"),
+            ));
+        }
+        upgrade.accept(Some(SUBPROTOCOL), answers);
+        Ok(Some(upgrade.bytes))
+    }
+
+    /// Handles a WebSocket frame that carries no frames of the protocol.
+    fn answer(&mut self, opcode: Opcode, payload: &[u8], answers: &mut Vec<u8>) -> Result<(), End> {
+        let (status, detail) = match opcode {
+            Opcode::Binary | Opcode::Pong => return Ok(()),
+            Opcode::Close => return Err(End::new(CloseCode::Normal, "close frame")),
+            Opcode::Ping if self.pongs < PONGS_MAX => {
+                self.pongs += 1;
+                websocket::encode(Opcode::Pong, &[payload], answers);
+                return Ok(());
+            }
+            Opcode::Ping => (status::POLICY_VIOLATION, "the client sends pings faster than it reads pongs"),
+            Opcode::Text => (status::UNSUPPORTED_DATA, "a message is text; send binary messages"),
+        };
+        Err(self.violated(Violation { status, detail }))
+    }
+
+    fn violated(&mut self, violation: Violation) -> End {
+        self.framing = Framing::Violated(violation.status);
+        End::new(CloseCode::BadWebSocket, violation)
+    }
+
+    /// All output so far was sent.
+    pub const fn handle_flushed(&mut self) {
+        self.pongs = 0;
+    }
+
+    /// Encodes frames of the protocol, which `parts` hold one after the other. They are dropped if the handshake of the
+    /// transport is not done: a session sends only BYE then.
+    pub fn encode(&mut self, parts: [&[u8]; 2], out: &mut Output<'_>) {
+        out.scratch.clear();
+        let plain = if self.tls.is_some() { &mut *out.scratch } else { &mut *out.bytes };
+        match self.framing {
+            Framing::Unknown | Framing::Frames => parts.iter().for_each(|part| plain.extend_from_slice(part)),
+            Framing::WebSocket(_) | Framing::Violated(_) => websocket::encode(Opcode::Binary, &parts, plain),
+            Framing::Upgrading | Framing::Closed => {}
+        }
+        self.send_scratch(out);
+    }
+
+    /// Encodes what follows the BYE with `code`.
+    pub fn close(&mut self, code: CloseCode, out: &mut Output<'_>) {
+        out.scratch.clear();
+        match std::mem::replace(&mut self.framing, Framing::Closed) {
+            Framing::Upgrading => websocket::refuse(code, code.sentence(), out.scratch),
+            Framing::WebSocket(_) => {
+                let status =
+                    if code == CloseCode::Normal { status::NORMAL } else { status::PRIVATE + code as u16 };
+                websocket::encode_close(status, code.label(), out.scratch);
+            }
+            Framing::Violated(status) => websocket::encode_close(status, code.label(), out.scratch),
+            Framing::Unknown | Framing::Frames | Framing::Closed => {}
+        }
+        self.send_scratch(out);
+        if let Some(tls) = &mut self.tls {
+            tls.close(out.bytes);
+        }
+    }
+
+    fn send_scratch(&mut self, out: &mut Output<'_>) {
+        match &mut self.tls {
+            Some(tls) => tls.encrypt(out.scratch, out.bytes),
+            None => out.bytes.extend_from_slice(out.scratch),
+        }
+    }
+}
+
+/// Length of the frames at the start of early data that do no harm if an attacker has repeated them: HELLO and
+/// SUBSCRIBE. All others wait for the end of the handshake.
+fn repeatable_frames(early: &[u8]) -> usize {
+    let mut end = 0;
+    while let Some([magic_0, magic_1, _, frame_type, .., high, low]) =
+        early[end..].first_chunk::<HEADER_BYTES>()
+    {
+        let next = end + HEADER_BYTES + usize::from(u16::from_be_bytes([*high, *low]));
+        let is_repeatable = [FrameType::Hello as u8, FrameType::Subscribe as u8].contains(frame_type);
+        if u16::from_be_bytes([*magic_0, *magic_1]) != MAGIC || !is_repeatable || next > early.len() {
+            break;
+        }
+        end = next;
+    }
+    end
+}

@@ -1,0 +1,92 @@
+//! Origins of the web pages that may connect. A browser lets any page open a WebSocket to any address, also within a
+//! private network, and names the page in the header `Origin`.
+
+use std::net::IpAddr;
+
+/// Each request is compared with all of them.
+const ORIGINS_MAX: usize = 64;
+
+/// The allowed origins. Pages from a loopback address, such as that of the admin server, are always allowed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Origins(Vec<String>);
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OriginError {
+    #[error(
+        "{0:?} is not an origin; expected \"*\", or scheme and host without a path, such as https://app.example.org"
+    )]
+    Malformed(String),
+    #[error("{0} origins; the limit is {ORIGINS_MAX}")]
+    TooMany(usize),
+}
+
+impl Origins {
+    /// `origins`: as browsers write them, or `*` for all.
+    ///
+    /// # Errors
+    /// See [`OriginError`].
+    pub fn new(origins: Vec<String>) -> Result<Self, OriginError> {
+        if origins.len() > ORIGINS_MAX {
+            return Err(OriginError::TooMany(origins.len()));
+        }
+        match origins.iter().find(|origin| *origin != "*" && host(origin).is_none()) {
+            Some(origin) => Err(OriginError::Malformed(origin.clone())),
+            None => Ok(Self(origins)),
+        }
+    }
+
+    #[must_use]
+    pub fn allow(&self, origin: &[u8]) -> bool {
+        let is_loopback =
+            |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        self.0.iter().any(|allowed| allowed == "*" || allowed.as_bytes().eq_ignore_ascii_case(origin))
+            || str::from_utf8(origin).ok().and_then(host).is_some_and(is_loopback)
+    }
+}
+
+/// The host of `scheme://host[:port]`, an IPv6 address without its brackets.
+fn host(origin: &str) -> Option<&str> {
+    let (scheme, authority) = origin.split_once("://")?;
+    let host = match authority.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() => host,
+        Some(_) | None => authority,
+    };
+    let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let is_name = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+    address.or(is_name.then_some(host)).filter(|_| !scheme.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_listed_and_local_pages_are_allowed() {
+        let origins = Origins::new(vec!["https://app.example.org".to_owned()]).unwrap();
+        for origin in
+            ["https://APP.example.org", "http://localhost:5173", "http://127.0.0.1", "http://[::1]:7480"]
+        {
+            assert!(origins.allow(origin.as_bytes()), "{origin}");
+        }
+        for origin in [
+            "http://app.example.org",
+            "https://app.example.org:444",
+            "https://app.example.org.evil.example",
+            "http://localhost.evil.example",
+            "http://localhost:1@evil.example",
+            "http://0.0.0.0",
+            "null",
+            "",
+        ] {
+            assert!(!origins.allow(origin.as_bytes()), "{origin}");
+        }
+        assert!(Origins::new(vec!["*".to_owned()]).unwrap().allow(b"null"));
+    }
+
+    #[test]
+    fn origin_that_no_browser_sends_is_an_error() {
+        for origin in ["app.example.org", "https://app.example.org/", "https://*.example.org", "://a"] {
+            assert_eq!(Origins::new(vec![origin.to_owned()]), Err(OriginError::Malformed(origin.to_owned())));
+        }
+    }
+}

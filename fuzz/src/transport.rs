@@ -1,0 +1,152 @@
+//! Fuzz targets of the transports.
+
+use multibeam_transport::client::{self, Client, REQUEST};
+use multibeam_transport::tls::{Resumption, Tickets, server_config};
+use multibeam_transport::{HELD_BYTES_MAX, Kind, Output, Settings, Transport};
+use multibeam_wire::CloseCode;
+use rustls::time_provider::DefaultTimeProvider;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A transport with what the event loop keeps for it.
+struct Server {
+    settings: Settings,
+    transport: Transport,
+    held: Vec<u8>,
+    frames: Vec<u8>,
+    output: Vec<u8>,
+}
+
+impl Server {
+    fn new(kind: Kind, settings: Settings) -> Self {
+        let transport = Transport::new(kind, &settings);
+        Self { settings, transport, held: Vec::new(), frames: Vec::new(), output: Vec::new() }
+    }
+
+    fn receive(&mut self, bytes: &[u8]) {
+        let mut input = [&self.held, bytes].concat();
+        let mut output = Output { bytes: &mut self.output, scratch: &mut Vec::new() };
+        let decoded = self.transport.decode(&mut input, &self.settings, &mut output);
+        assert!(decoded.held <= HELD_BYTES_MAX, "{decoded:?}");
+        self.frames.extend_from_slice(&input[..decoded.frames]);
+        self.held = input[decoded.frames..][..decoded.held].to_vec();
+    }
+
+    fn send(&mut self, frames: &[u8]) {
+        self.transport
+            .encode([frames, &[]], &mut Output { bytes: &mut self.output, scratch: &mut Vec::new() });
+    }
+
+    fn close(&mut self) {
+        let code = self.transport.end().unwrap_or(CloseCode::Shutdown);
+        self.transport.close(code, &mut Output { bytes: &mut self.output, scratch: &mut Vec::new() });
+    }
+}
+
+/// The first byte chooses the length of reads, and whether a valid request precedes the stream.
+///
+/// # Panics
+/// If the result depends on how the stream is cut, or the node's answer is not valid.
+pub fn websocket(bytes: &[u8]) {
+    let Some((first, rest)) = bytes.split_first() else { return };
+    let stream = [if first & 1 == 0 { REQUEST.as_bytes() } else { b"GET " }, rest].concat();
+    let [whole, cut] = [stream.len(), 1 + usize::from(first >> 1)].map(|piece| {
+        let mut server = Server::new(Kind::Http, Settings::default());
+        stream.chunks(piece).for_each(|bytes| server.receive(bytes));
+        server.close();
+        (server.frames, server.transport.end(), server.output)
+    });
+    assert_eq!(whole, cut);
+    let mut client = Client::new(None, true);
+    match client.receive(&whole.2, &mut Vec::new()) {
+        Ok(()) => assert!(client.close_status.is_some(), "no close frame"),
+        Err(response) => assert!(first & 1 == 1 && response.starts_with("HTTP/1.1 "), "{response}"),
+    }
+}
+
+/// A script for a TLS client, the node, and an attacker between them. The first byte chooses WebSocket, early data and
+/// short records; each further pair of bytes is a step.
+///
+/// # Panics
+/// If one side gets bytes that the other has not sent, or without an attack not all of them.
+pub fn tls_records(bytes: &[u8]) {
+    let Some((first, mut script)) = bytes.split_first() else { return };
+    let (mut client, mut server) = connect(*first);
+    let (mut sent, mut answered, mut received) = (b"MB".to_vec(), Vec::new(), Vec::new());
+    let mut is_attacked = false;
+    client.send(&sent, 0);
+    while let [step, size, rest @ ..] = script {
+        let (amount, text) =
+            (usize::from(*size) << (step >> 5), |from: usize| (from..).map(|at| (at % 251) as u8));
+        script = rest;
+        match step % 8 {
+            0 => {
+                let more: Vec<u8> = text(sent.len()).take(amount).collect();
+                client.send(&more, u32::from(*size).wrapping_mul(0x0101_0105));
+                sent.extend(more);
+            }
+            1 if !server.frames.is_empty() => {
+                let more: Vec<u8> = text(answered.len()).take(amount).collect();
+                server.send(&more);
+                answered.extend(more);
+            }
+            1 | 2 => server.receive(client.output.drain(..amount.min(client.output.len())).as_slice()),
+            3 => {
+                let result = client.receive(server.output.drain(..).as_slice(), &mut received);
+                assert!(is_attacked || result.is_ok(), "{result:?}");
+            }
+            4 => {
+                let _ = client.tls.as_mut().map(|tls| tls.refresh_traffic_keys());
+                client.send_plain(&[]);
+            }
+            5 => {
+                if let Some(byte) = client.output.get_mut(amount) {
+                    (*byte, is_attacked) = (*byte ^ (1 << (size % 8)), true);
+                }
+            }
+            _ => {
+                let injected;
+                (injected, script) = rest.split_at(amount.min(rest.len()));
+                is_attacked |= !injected.is_empty();
+                server.receive(injected);
+            }
+        }
+    }
+    finish(&mut client, &mut server, &mut received);
+    assert!(sent.starts_with(&server.frames) && answered.starts_with(&received), "bytes were changed");
+    // rustls limits key updates in a row.
+    if !is_attacked && server.transport.end().is_none() {
+        assert_eq!((server.frames.len(), received.len()), (sent.len(), answered.len()));
+    }
+    server.close();
+}
+
+/// Connects a client that has had a session with the node.
+fn connect(choices: u8) -> (Client, Server) {
+    let tickets = Tickets::new(Duration::from_secs(60));
+    tickets.set_keys([(1, &[7; 32])].into_iter());
+    let resumption =
+        if choices & 2 == 0 { Resumption::Tickets(Arc::new(tickets)) } else { Resumption::EarlyData };
+    let tls = Some(server_config(client::certificate(), resumption, Arc::new(DefaultTimeProvider)));
+    let mut config = client::config(Arc::new(DefaultTimeProvider));
+    config.max_fragment_size = (choices & 4 != 0).then_some(100);
+    let (config, settings) = (Arc::new(config), Settings { tls, ..Settings::default() });
+    let pair = || {
+        (Client::new(Some(Arc::clone(&config)), choices & 1 != 0), Server::new(Kind::Tls, settings.clone()))
+    };
+    if choices & 8 != 0 {
+        let (mut client, mut server) = pair();
+        finish(&mut client, &mut server, &mut Vec::new());
+    }
+    pair()
+}
+
+/// Moves all bytes.
+fn finish(client: &mut Client, server: &mut Server, received: &mut Vec<u8>) {
+    while !client.output.is_empty() || !server.output.is_empty() {
+        server.receive(client.output.drain(..).as_slice());
+        if client.receive(server.output.drain(..).as_slice(), received).is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Self-signed certificate for trying out TLS.
+
+use super::CertificateSource;
+use multibeam_transport::tls::Certificate;
+use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair};
+use std::error::Error;
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::net::IpAddr;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use time::{Duration, OffsetDateTime};
+
+/// Browsers accept at most 398 days.
+const VALIDITY: Duration = Duration::days(365);
+
+/// A certificate with less time left is replaced at the next start.
+const RENEWED_WITHIN: Duration = Duration::days(30);
+
+/// Returns the files `tls.pem` and `tls.key` of `folder`. They are made for this machine and `address`, unless they are
+/// there and valid, so that a client that was told to trust them once goes on to do so.
+///
+/// # Errors
+/// Names the folder that can't be written.
+pub fn self_signed(folder: &Path, address: IpAddr) -> Result<CertificateSource, String> {
+    let (certificate, key) = (folder.join("tls.pem"), folder.join("tls.key"));
+    let source = CertificateSource::Files { certificate: certificate.clone(), key: key.clone() };
+    let now = OffsetDateTime::now_utc();
+    let lasts = |found: Certificate| found.expires_at() > (now + RENEWED_WITHIN).unix_timestamp();
+    if source.read().and_then(|pem| source.parse(&pem)).is_ok_and(lasts) {
+        return Ok(source);
+    }
+    let create = || -> Result<(), Box<dyn Error>> {
+        let mut names = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
+        names.extend(
+            Some(address.to_string()).filter(|name| !address.is_unspecified() && !names.contains(name)),
+        );
+        let mut params = CertificateParams::new(names)?;
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, "localhost");
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        (params.not_before, params.not_after) = (now - Duration::DAY, now + VALIDITY);
+        // ECDSA, since browsers do not accept Ed25519.
+        let pair = KeyPair::generate()?;
+        fs::create_dir_all(folder)?;
+        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&key)?;
+        file.write_all(pair.serialize_pem().as_bytes())?;
+        Ok(fs::write(&certificate, params.self_signed(&pair)?.pem())?)
+    };
+    create().map_err(|error| format!("can't write a certificate to {}: {error}", folder.display()))?;
+    Ok(source)
+}
