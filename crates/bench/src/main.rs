@@ -30,6 +30,7 @@ mod replication;
 mod report;
 mod rolling;
 mod statistics;
+mod transports;
 
 use cases::{Case, Setting};
 use clap::{Args, Parser, Subcommand};
@@ -71,6 +72,8 @@ enum Bench {
     Replication(replication::ReplicationArgs),
     /// Messages that cross a cluster of three nodes, beside a single node: CPU time.
     Proxies(proxies::ProxiesArgs),
+    /// TLS and WebSocket beside plain connections: CPU time of deliveries and handshakes, and memory.
+    Transports(transports::TransportsArgs),
     #[command(flatten)]
     Child(Child),
 }
@@ -81,6 +84,9 @@ enum Child {
     /// The bare loop beside which nodes are measured.
     #[command(hide = true)]
     Floor(floor::FloorArgs),
+    /// The bare loop beside which TLS handshakes are measured.
+    #[command(hide = true)]
+    BareTls(transports::BareTlsArgs),
     /// Load generator that takes orders on the standard input.
     #[command(hide = true)]
     Generate,
@@ -163,6 +169,8 @@ fn bench(bench: Bench) -> Result<(), String> {
         Bench::Replication(args) => replication::replication(&args),
         Bench::Proxies(args) => proxies::proxies(&args),
         Bench::Child(Child::Floor(args)) => floor::floor(&args),
+        Bench::Transports(args) => transports::transports(&args),
+        Bench::Child(Child::BareTls(args)) => transports::bare_tls(&args).map_err(|error| error.to_string()),
         Bench::Child(Child::Generate) => generator::generate(),
         Bench::Fanout(args) => run(&args.options, &args.fanout(), args.rounds, &[1]),
         Bench::Unicast(args) => run(&args.options, &args.unicast(), args.rounds, &[1]),

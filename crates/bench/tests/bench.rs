@@ -158,6 +158,20 @@ fn members_measures_idle_nodes_and_a_takeover() {
 }
 
 #[test]
+fn transports_measures_deliveries_handshakes_and_memory() {
+    let Output { status, stdout, stderr } =
+        bench(&["transports", "--subscribers", "3", "--pairs", "2", "--rounds", "1", "--json"]);
+    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
+    let report: Value = serde_json::from_slice(&stdout).unwrap();
+    let rates = report["rates"].as_array().unwrap();
+    assert_eq!((rates.len(), report["memory"].as_array().unwrap().len()), (7, 4));
+    assert!(
+        rates.iter().all(|rate| rate["ratio"]["count"] == 2 && rate["baseline_ns"].as_f64() > Some(0.0)),
+        "{report}"
+    );
+}
+
+#[test]
 fn replication_measures_publishes_of_three_nodes() {
     let base = ports::free_base().to_string();
     let sizes = ["--pairs", "1", "--publishes", "300", "--rate", "100", "--outstanding", "4"];
