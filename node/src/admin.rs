@@ -1,20 +1,20 @@
-//! Admin server: health, metrics, cluster status and commands of operators over HTTP.
+//! Admin server: health, metrics, cluster status, commands of operators and a page for browsers, over HTTP.
 //!
-//! It has no authentication. So [`crate::config`] accepts only loopback addresses for it, and requests of web
-//! pages are rejected (see `origin`).
+//! It has no authentication. So [`crate::config`] accepts only loopback addresses for it, and requests of other
+//! web pages are rejected (see `origin`).
 
 mod change;
 mod exposition;
 mod http_server;
 mod notice;
 mod origin;
+mod page;
 
 pub use exposition::Exposition;
 
 use crate::client_tls::ClientTls;
 use crate::cluster::{ClusterControl, ControlError, LeaseStatus};
 use crate::runtime::{Control, Health, PROBE_TIMEOUT};
-use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::State;
 use axum::http::{StatusCode, header};
@@ -31,6 +31,8 @@ use tokio::sync::oneshot;
 
 const INDEX: &str = "Multibeam node
 
+/                   in a browser: a page to publish, to follow topics and to see the nodes
+/multibeam.min.js   the JavaScript SDK, as a module that any page may import
 /healthz            200 if all shards respond, otherwise 503; JSON lists the shards that do not
 /readyz             200 if the node accepts clients, otherwise 503; JSON gives the reason
 /metrics            metrics for Prometheus
@@ -58,6 +60,8 @@ pub struct Admin {
     pub exposition: Arc<Exposition>,
     /// Its files are watched here, where a slow disk delays no heartbeat.
     pub client_tls: Option<ClientTls>,
+    /// Advertised address of the client port, to which the page connects.
+    pub clients: String,
     /// Number of shards over which partitions are spread.
     pub shards: u16,
 }
@@ -68,8 +72,7 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, st
         tokio::task::spawn_local(tls.clone().watch());
     }
     let check_command = middleware::from_fn(origin::check_command);
-    let router = Router::new()
-        .route("/", get(|| async { INDEX }))
+    let router = page::routes()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))

@@ -127,6 +127,7 @@ pub async fn run<P: Platform>(
             Exposition::new(metrics, platform.wall_ms()).with_certificate(client_tls.clone()),
         ),
         client_tls,
+        clients: cluster.own().clients.to_string(),
         shards: shard_count(&config),
     };
     let admin_server = spawn_admin(&platform, admin_listener, admin_state).map_err(RunError::Admin)?;

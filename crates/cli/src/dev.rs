@@ -115,6 +115,7 @@ fn announcement(layout: &Layout, nodes: &Nodes<'_>, cluster: &str) -> String {
          {}\
          \n\
          configurations, data and logs: {folder}\n\
+         in a browser: http://{first}/\n\
          in another terminal:\n  \
            {command} cluster status{admin}\n  \
            kill -9 {last}\n  \

@@ -104,7 +104,7 @@ fn announcement(ready: &Ready, config: &NodeConfig) -> String {
            admin    http://{admin} (/healthz, /readyz, /metrics)\n\
          {links}  \
            data     {}\n\
-         try it, each in a terminal of its own:\n  \
+         try it on the page http://{admin}/ in a browser, or each in a terminal of its own:\n  \
            {command} sub alarm.fire{server}{ca}\n  \
            {command} pub alarm.fire hello{server}{ca}\n",
         env!("CARGO_PKG_VERSION"),

@@ -1,0 +1,73 @@
+//! The page at `/`: publishes and follows topics, and shows the state of node and cluster.
+//!
+//! Its files are part of the binary. `multibeam.min.js` is the bundle of `clients/js`, whose tests check that the copy
+//! is current. The page only reads from the admin server; for messages it is a client like any other.
+
+use super::{Admin, INDEX, json};
+use axum::Router;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+
+const HTML: &str = "text/html";
+const SCRIPT: &str = "text/javascript";
+
+/// Path, content type and content of the files that the page loads.
+const FILES: [(&str, &str, &str); 6] = [
+    ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
+    ("/page/style.css", "text/css", include_str!("page/style.css")),
+    ("/page/main.js", SCRIPT, include_str!("page/main.js")),
+    ("/page/dom.js", SCRIPT, include_str!("page/dom.js")),
+    ("/page/messages.js", SCRIPT, include_str!("page/messages.js")),
+    ("/page/status.js", SCRIPT, include_str!("page/status.js")),
+];
+
+/// A WebSocket may go to any host, because the client moves to nodes that join later. Trusted Types without a policy
+/// make the browser refuse any string as HTML.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self' ws: wss:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'; trusted-types 'none'";
+
+pub(super) fn routes() -> Router<Admin> {
+    let router = Router::new()
+        .route("/", get(index))
+        .route("/multibeam.min.js", get(sdk))
+        .route("/page/settings.json", get(settings));
+    FILES.into_iter().fold(router, |router, (path, content_type, content)| {
+        router.route(path, get(move || async move { file(content_type, content) }))
+    })
+}
+
+/// The page for browsers, and the list of endpoints for other clients.
+async fn index(headers: HeaderMap) -> impl IntoResponse {
+    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let response = if accept.contains(HTML) {
+        file(HTML, include_str!("page/index.html"))
+    } else {
+        file("text/plain", INDEX)
+    };
+    ([(header::VARY, "accept")], response)
+}
+
+/// Pages of any origin may import the SDK. No other response allows that.
+async fn sdk() -> impl IntoResponse {
+    ([(header::ACCESS_CONTROL_ALLOW_ORIGIN, "*")], file(SCRIPT, include_str!("page/multibeam.min.js")))
+}
+
+async fn settings(State(admin): State<Admin>) -> Response {
+    // Optional TLS is not used: browsers reject a self-signed certificate without asking.
+    let requires_tls = admin.client_tls.is_some_and(|tls| tls.settings.is_required);
+    let scheme = if requires_tls { "wss" } else { "ws" };
+    json(StatusCode::OK, &serde_json::json!({ "url": format!("{scheme}://{}", admin.clients) }))
+}
+
+fn file(content_type: &str, content: &'static str) -> Response {
+    let headers = [
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        // An upgrade of the node changes the files, but not their paths.
+        (header::CACHE_CONTROL, "no-cache"),
+    ];
+    ([(header::CONTENT_TYPE, format!("{content_type}; charset=utf-8"))], headers, content).into_response()
+}

@@ -1,0 +1,149 @@
+// The forms to follow and to publish, and the list of messages and gaps.
+
+import { byId, counted, element, show } from "./dom.js";
+
+/** Rows of the list. Older ones are removed. */
+const ROWS_MAX = 200;
+
+/** Bytes of a message that its row shows. */
+const BODY_BYTES_MAX = 1000;
+
+/** Matches the topic in the form to publish, so that the first message appears without another step. */
+const FIRST_FILTER = "alarm.*";
+
+const GAP_REASONS = {
+  overflow: "they were evicted before this page got them",
+  generation: "the partition lost its history",
+  uncertain: "the history of the topic was forgotten, so there may have been none",
+  conflated: "a later message replaced them",
+  expired: "their time to live expired",
+};
+
+const followed = new Set();
+
+/** Events that wait for the next frame, oldest first. A hidden tab gets no frames. */
+const pending = [];
+
+export function startMessages(client) {
+  onSubmit("follow-form", ({ filter, from }) => {
+    if (follow(client, filter.value.trim(), from.value)) filter.value = "";
+  });
+  onSubmit("publish-form", ({ topic, text }) => publish(client, topic.value.trim(), text.value));
+  byId("clear").addEventListener("click", () => show("events"));
+  show("messages-note", `newest first, up to ${ROWS_MAX}`);
+  follow(client, FIRST_FILTER, "new");
+  showNotices(client);
+}
+
+function onSubmit(id, handle) {
+  byId(id).addEventListener("submit", (event) => {
+    event.preventDefault();
+    handle(event.target.elements);
+  });
+}
+
+async function publish(client, topic, text) {
+  const report = (tone, result) => {
+    byId("publish-result").className = `note ${tone}`;
+    show("publish-result", result);
+  };
+  report("", "Publishing…");
+  try {
+    const receipt = await client.publish(topic, text);
+    const where = receipt ? ` at ${receipt.position} on ${counted(receipt.replicas, "node")}` : "";
+    report("good", `Stored${where}`);
+  } catch (error) {
+    report("bad", `${error.outcome === "unknown" ? "Outcome unknown" : "Not stored"}: ${error.message}`);
+  }
+}
+
+/** Returns whether the subscription was created. */
+function follow(client, filter, from) {
+  show("follow-result");
+  try {
+    if (followed.has(filter)) throw new Error(`This page already follows ${filter}`);
+    read(client.subscribe(filter, { from }), filter);
+    return true;
+  } catch (error) {
+    show("follow-result", error.message);
+    return false;
+  }
+}
+
+/** Lists the subscription and its events until it ends. */
+async function read(subscription, filter) {
+  const [state, stop] = [element("span", "note", "subscribing"), element("button", "quiet", "Stop")];
+  const item = element("li", "", element("code", "", filter), state, stop);
+  stop.ariaLabel = `Stop following ${filter}`;
+  stop.addEventListener("click", () => {
+    subscription.close();
+    byId("follow-form").elements.filter.focus();
+  });
+  followed.add(filter);
+  byId("followed").append(item);
+  let [messages, gaps] = [0, 0];
+  try {
+    for await (const event of subscription) {
+      if (event.type === "message") messages++;
+      if (event.type === "gap") gaps++;
+      if (event.type !== "subscribed") add(event, filter);
+      // The count remains when the row of a gap has left the list.
+      state.textContent = counted(messages, "message") + (gaps ? `, ${counted(gaps, "gap")}` : "");
+    }
+  } catch (error) {
+    show("follow-result", error.message);
+  }
+  followed.delete(filter);
+  item.remove();
+}
+
+async function showNotices(client) {
+  for await (const event of client.subscribeSystem()) if (event.type !== "subscribed") add(event, "sys.>");
+}
+
+function add(event, filter) {
+  if (!pending.length) requestAnimationFrame(showPending);
+  if (pending.push({ event, filter, time: new Date() }) > ROWS_MAX) pending.shift();
+}
+
+function showPending() {
+  const list = byId("events");
+  list.prepend(...pending.splice(0).reverse().map(row));
+  while (list.childElementCount > ROWS_MAX) list.lastElementChild.remove();
+}
+
+function row({ event, filter, time }) {
+  const [position, text] = describe(event);
+  return element(
+    "li",
+    event.type,
+    element("time", "note", time.toLocaleTimeString("en-GB")),
+    element("code", "topic", event.topic ?? filter),
+    element("code", "note position", position),
+    element("p", "body", text),
+  );
+}
+
+/** Position and text of a row. */
+function describe(event) {
+  if (event.type === "message") return [String(event.position), bodyText(event.body)];
+  if (event.type === "unreachable") {
+    const partitions = counted(event.partitions.length, "partition");
+    return ["", `The node can't reach ${partitions}; their messages are delayed.`];
+  }
+  const reason = GAP_REASONS[event.reason] ?? "the node did not report that, which is a bug";
+  return [String(event.to), `Gap: messages after ${event.from} are missing; ${reason}.`];
+}
+
+function bodyText(body) {
+  const size = counted(body.length, "byte");
+  const isCut = body.length > BODY_BYTES_MAX;
+  try {
+    // With `stream`, a character that is cut in two is no error.
+    const decoder = new TextDecoder("utf-8", { fatal: true });
+    const text = decoder.decode(body.subarray(0, BODY_BYTES_MAX), { stream: isCut });
+    return isCut ? `${text}… (${size})` : text;
+  } catch {
+    return `(${size}, not UTF-8)`;
+  }
+}
