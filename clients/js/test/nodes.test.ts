@@ -3,6 +3,8 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { webcrypto } from "node:crypto";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
 import { test, type TestContext } from "node:test";
 import { promisify } from "node:util";
 import {
@@ -14,7 +16,6 @@ import {
   type Subscription,
 } from "multibeam";
 import { WebSocket } from "ws";
-import { bridge } from "./support/bridge.js";
 import { pathOf, read } from "./support/files.js";
 import { BINARY, cluster, OPTIONS, serve } from "./support/processes.js";
 
@@ -30,6 +31,27 @@ function open(t: TestContext, urls: string, options?: ClientOptions): Client {
   const client = connect(urls, { ...PATIENT, ...options });
   t.after(() => client.close());
   return client;
+}
+
+/** A WebSocket class that trusts `ca`. After `cut`, the next message of the node is lost with its connection. */
+function webSocketClass(ca: Buffer) {
+  let isCutDue = false;
+  class Breakable extends WebSocket {
+    #isCut = false;
+
+    constructor(url: string, protocol: string) {
+      super(url, protocol, { ca });
+    }
+
+    override emit(name: string | symbol, ...args: unknown[]): boolean {
+      if (name === "message" && isCutDue) {
+        [isCutDue, this.#isCut] = [false, true];
+        this.terminate();
+      }
+      return !(name === "message" && this.#isCut) && super.emit(name, ...args);
+    }
+  }
+  return { WebSocket: Breakable, cut: () => (isCutDue = true) };
 }
 
 async function next(subscription: Subscription) {
@@ -88,7 +110,8 @@ async function checkNothingIsLostOrRepeated(
 }
 
 test("single node", OPTIONS, async (t) => {
-  const node = await serve(t);
+  const node = await serve(t, "--tls-self-signed");
+  const ca = readFileSync(join(node.dataDir, "tls.pem"));
 
   await t.test("message arrives with the position of its receipt", async (t) => {
     const client = open(t, node.clients);
@@ -171,22 +194,31 @@ test("single node", OPTIONS, async (t) => {
     assert.equal(stdout, "alarm.fire third floor\n");
   });
 
-  await t.test("bundle for browsers loses and repeats nothing when its WebSocket breaks", async (t) => {
-    // Node.js 18 has no global `crypto`.
-    if (!globalThis.crypto) Object.assign(globalThis, { crypto: webcrypto });
-    const bundle: { connect: typeof connect } = await import(pathOf("clients/js/dist/multibeam.min.js"));
-    const { url, cut } = await bridge(t, node.clients);
-    const client = bundle.connect(url, { ...LAGGING, WebSocket });
-    t.after(() => client.close());
-    await checkNothingIsLostOrRepeated(t, client, cut);
-  });
+  for (const scheme of ["ws", "wss"]) {
+    const url = `${scheme}://${node.clients}`;
 
-  await t.test("longest messages pass a WebSocket", async (t) => {
-    const client = open(t, (await bridge(t, node.clients)).url, { WebSocket });
-    const files = await subscribed(client, "long.topic");
-    const body = Uint8Array.from({ length: 65_024 }, (_, at) => at % 251);
-    await Promise.all([client.publish("long.topic", body), client.publish("long.topic", body)]);
-    assert.deepEqual([(await nextMessage(files)).body, (await nextMessage(files)).body], [body, body]);
+    await t.test(`bundle for browsers loses and repeats nothing when ${scheme}: breaks`, async (t) => {
+      // Node.js 18 has no global `crypto`.
+      if (!globalThis.crypto) Object.assign(globalThis, { crypto: webcrypto });
+      const bundle: { connect: typeof connect } = await import(pathOf("clients/js/dist/multibeam.min.js"));
+      const { WebSocket, cut } = webSocketClass(ca);
+      const client = bundle.connect(url, { ...LAGGING, WebSocket });
+      t.after(() => client.close());
+      await checkNothingIsLostOrRepeated(t, client, cut);
+    });
+
+    await t.test(`longest messages pass ${scheme}:`, async (t) => {
+      const client = open(t, url, { WebSocket: webSocketClass(ca).WebSocket });
+      const files = await subscribed(client, "long.topic");
+      const body = Uint8Array.from({ length: 65_024 }, (_, at) => at % 251);
+      await Promise.all([client.publish("long.topic", body), client.publish("long.topic", body)]);
+      assert.deepEqual([(await nextMessage(files)).body, (await nextMessage(files)).body], [body, body]);
+    });
+  }
+
+  await t.test("certificate that is not trusted is named in the error", async (t) => {
+    const client = open(t, `wss://${node.clients}`, { WebSocket });
+    await assert.rejects(client.waitConnected(), { code: "unreachable", message: /self.signed certificate/ });
   });
 });
 

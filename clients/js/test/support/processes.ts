@@ -21,16 +21,23 @@ export interface Node {
   admin: string;
 }
 
+export interface SingleNode extends Node {
+  dataDir: string;
+  /** Resolves with the first line of the log, past or future, that contains `text`. */
+  logged(text: string): Promise<string>;
+}
+
 /** Starts a single node, until the end of the test. */
-export async function serve(t: TestContext): Promise<Node> {
-  const args = ["serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--log-level", "error"];
-  const output = await start(t, args, /^\s*admin /);
-  return { clients: /^\s*clients +(\S+)/m.exec(output)![1]!, admin: /http:\/\/([\d.:]+)/.exec(output)![1]! };
+export async function serve(t: TestContext, ...options: string[]): Promise<SingleNode> {
+  const args = ["serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--log-level", "warn"];
+  const { output, ...rest } = await start(t, [...args, ...options], /^\s*admin /);
+  const clients = /^\s*clients +(\S+)/m.exec(output)![1]!;
+  return { clients, admin: /http:\/\/([\d.:]+)/.exec(output)![1]!, ...rest };
 }
 
 /** Starts a cluster of three nodes, until the end of the test. */
 export async function cluster(t: TestContext): Promise<(Node & { pid: number })[]> {
-  const output = await start(
+  const { output } = await start(
     t,
     ["dev", "--nodes", "3", "--base-port", String(await freeBasePort())],
     /^Ctrl-C/,
@@ -39,15 +46,24 @@ export async function cluster(t: TestContext): Promise<(Node & { pid: number })[
   return rows.map(([, clients, admin, pid]) => ({ clients: clients!, admin: admin!, pid: Number(pid) }));
 }
 
-/** Returns the output up to the line that matches `ready`. */
-async function start(t: TestContext, args: string[], ready: RegExp): Promise<string> {
-  const folder = mkdtempSync(join(tmpdir(), "multibeam-js-"));
-  const child = spawn(BINARY, [...args, "--data-dir", folder], { stdio: ["ignore", "pipe", "inherit"] });
+/** The result has the output up to the line that matches `ready`. */
+async function start(t: TestContext, args: string[], ready: RegExp) {
+  const dataDir = mkdtempSync(join(tmpdir(), "multibeam-js-"));
+  const child = spawn(BINARY, [...args, "--data-dir", dataDir], { stdio: ["ignore", "pipe", "pipe"] });
+  const [log, lines] = [createInterface(child.stderr), new Array<string>()];
+  log.on("line", (line) => {
+    lines.push(line);
+    console.error(line);
+  });
+  const logged = async (text: string) => {
+    while (!lines.some((line) => line.includes(text))) await once(log, "line");
+    return lines.find((line) => line.includes(text))!;
+  };
   const exited = new Promise((resolve) => child.on("close", resolve));
   t.after(async () => {
     child.kill();
     await exited;
-    rmSync(folder, { recursive: true });
+    rmSync(dataDir, { recursive: true });
   });
   await once(child, "spawn").catch((cause) => {
     throw new Error(`${BINARY} did not start; run \`cargo build\`, or set MULTIBEAM`, { cause });
@@ -57,7 +73,7 @@ async function start(t: TestContext, args: string[], ready: RegExp): Promise<str
     output += `${line}\n`;
     if (!ready.test(line)) continue;
     child.stdout.resume();
-    return output;
+    return { output, dataDir, logged };
   }
   throw new Error(`multibeam ${args[0]} exited before it was ready:\n${output}`);
 }
