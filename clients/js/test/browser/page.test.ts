@@ -1,0 +1,250 @@
+// The page of the admin server and the SDK in a real Chromium, against real nodes.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { test, type TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { type Client, connect } from "multibeam";
+import type { Browser, BrowserContextOptions, Page } from "playwright-core";
+import { launch } from "../support/chromium.js";
+import { read } from "../support/files.js";
+import { network } from "../support/network.js";
+import { cluster, type Node, OPTIONS, serve } from "../support/processes.js";
+
+const TOPIC = "user.42.msg";
+const OFFLINE_MS = 30_000;
+
+/** Only ends a wait that hangs; before the test does, so that the error names what was awaited. */
+const WAIT_MS_MAX = OPTIONS.timeout / 2;
+
+const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<void>> = {
+  async "page that was offline for 30 s gets the replay, then live messages"(t, browser) {
+    const [node, { proxy, cut, restore }] = [await serve(t), await network(t)];
+    const page = await follow(await openPage(t, browser, node, { proxy }), TOPIC);
+    const publisher = open(t, node);
+    await publishNumbers(publisher, 0, 10);
+    await expectNumbers(page, 10);
+    cut();
+    await page.getByText("This page can't connect").waitFor();
+    await publishNumbers(publisher, 10, 60);
+    await sleep(OFFLINE_MS);
+    await expectNumbers(page, 10);
+    restore();
+    await expectNumbers(page, 60);
+    await publishNumbers(publisher, 60, 70);
+    await expectNumbers(page, 70);
+  },
+
+  async "page loses and repeats nothing when its node is killed"(t, browser) {
+    const [node, other] = await cluster(t);
+    const page = await follow(await openPage(t, browser, node!), TOPIC);
+    await page.locator("#nodes tr").nth(2).waitFor();
+    await page.locator("#nodes").getByText("controller").waitFor();
+    await page.getByText(`Connected to ws://${node!.clients}`).waitFor();
+    const publisher = open(t, other!);
+    await publishNumbers(publisher, 0, 50);
+    // Frozen, the node passes on nothing, so the page certainly lacks messages when it comes to the next one.
+    process.kill(node!.pid, "SIGSTOP");
+    const failed = new Set<number>();
+    const publish = (n: number) => publisher.publish(TOPIC, String(n)).catch(() => failed.add(n));
+    const published = numbers(50, 150).map(publish);
+    await sleep(100);
+    process.kill(node!.pid, "SIGKILL");
+    await Promise.all(published);
+    let count = 150;
+    do await publish(count);
+    while (failed.has(count++));
+    t.diagnostic(`${count - failed.size} of ${count} stored`);
+    await expectNumbers(page, count, failed);
+    await page.locator("#connection.good", { hasNotText: node!.clients }).waitFor();
+    await page.getByText("gives no status").waitFor();
+  },
+
+  async "page publishes and follows by keyboard, and shows markup as text"(t, browser) {
+    const page = await openPage(t, browser, await serve(t));
+    const type = async (...keys: (string | [string])[]) => {
+      for (const key of keys)
+        await (Array.isArray(key) ? page.keyboard.type(key[0]) : page.keyboard.press(key));
+    };
+    await type("Tab", ["chat.*"], "Enter");
+    await followed(page, "chat.*");
+    const markup = "<b>bold</b>";
+    // Past the start, the button and two buttons to stop. Tab selects the text of a field.
+    await type("Tab", "Tab", "Tab", "Tab", "Tab", ["chat.7"], "Tab", [markup], "Enter");
+    await page.getByText("Stored at").waitFor();
+    assert.equal(await page.locator("#events .body").textContent(), markup);
+    await type("Shift+Tab", "Shift+Tab", "Enter");
+    await page.getByLabel("Stop following chat.*").waitFor({ state: "detached" });
+    await page.locator("#connections", { hasText: /^1$/ }).waitFor();
+    await page.getByText("This node is ready").waitFor();
+  },
+
+  async "page shows evicted messages as a gap, and keeps 200 rows"(t, browser) {
+    const [node, { proxy, cut, restore }] = [await serve(t), await network(t)];
+    const page = await follow(await openPage(t, browser, node, { proxy }), TOPIC);
+    const publisher = open(t, node);
+    cut();
+    // The class retains 4 MiB, so the gap and the remaining messages fit into the list.
+    for (let n = 0; n < 80; n++) await publisher.publish(TOPIC, "x".repeat(60_000));
+    restore();
+    await page.locator("#events .gap", { hasText: "evicted" }).waitFor();
+    await publishNumbers(publisher, 0, 200);
+    await expectNumbers(page, 200);
+    await page
+      .locator("#followed")
+      .getByText(/, \d gap/)
+      .waitFor();
+  },
+
+  async "page uses wss: if the node requires TLS"(t, browser) {
+    const { dataDir } = await serve(t, "--tls-self-signed");
+    const file = (name: string) => JSON.stringify(join(dataDir, name));
+    const node = await serve(
+      t,
+      "--config",
+      config(t, `[tls]\ncertificate = ${file("tls.pem")}\nkey = ${file("tls.key")}`),
+    );
+    const page = await openPage(t, browser, node, { ignoreHTTPSErrors: true });
+    await page.getByText(`Connected to wss://${node.clients}`).waitFor();
+  },
+
+  async "page of a wrong origin is refused, and the log names client and reason"(t, browser) {
+    const port = await serveHtml(t, "");
+    const node = await serve(
+      t,
+      "--config",
+      config(t, `[websocket]\norigins = ["http://app.example:${port}"]`),
+    );
+    const page = await newPage(t, browser, { proxy: (await network(t)).proxy });
+    const stateAt = async (host: string) => {
+      await page.goto(`http://${host}:${port}/`);
+      return page.evaluate(
+        async ({ admin, clients }) => {
+          const sdk: { connect: typeof connect } = await import(`http://${admin}/multibeam.min.js`);
+          const client = sdk.connect(`ws://${clients}`, {
+            connectTimeoutMs: 60_000,
+            handshakeTimeoutMs: 60_000,
+          });
+          return client.waitConnected().then(
+            () => "connected",
+            (error) => error.code,
+          );
+        },
+        { admin: node.admin, clients: node.clients },
+      );
+    };
+    assert.equal(await stateAt("app.example"), "connected");
+    assert.equal(await stateAt("evil.example"), "unreachable");
+    const line = await node.logged("client refused");
+    assert.match(line, /client=127\.0\.0\.1 code=206 reason="ORIGIN_REFUSED".*evil\.example/);
+  },
+
+  async "example of the README prints its message"(t, browser) {
+    const node = await serve(t);
+    const example = /```html\n([^]*?)```/.exec(read("README.md"))![1]!;
+    const html = example.replace("127.0.0.1:7480", node.admin).replace("127.0.0.1:7400", node.clients);
+    const page = await newPage(t, browser);
+    await page.goto(`http://localhost:${await serveHtml(t, html)}/`);
+    await page.getByText("alarm.fire: third floor").waitFor();
+  },
+
+  async "only browsers get the page, and other origins can read only the SDK"(t) {
+    const { admin } = await serve(t);
+    const get = (path: string, accept = "*/*") => fetch(`http://${admin}${path}`, { headers: { accept } });
+    assert.match(await (await get("/")).text(), /^Multibeam node\n/);
+    const policy = (await get("/", "text/html")).headers.get("content-security-policy");
+    assert.match(policy!, /^default-src 'none';.* frame-ancestors 'none';/);
+    for (const path of ["/", "/page/settings.json", "/cluster", "/metrics", "/multibeam.min.js"]) {
+      const isShared = (await get(path)).headers.has("access-control-allow-origin");
+      assert.equal(isShared, path === "/multibeam.min.js", path);
+    }
+  },
+};
+
+// The first scenario mostly sleeps, and the others run meanwhile.
+test("Chromium", { concurrency: 3 }, async (t) => {
+  const browser = await launch();
+  t.after(() => browser.close());
+  const scenarios = Object.entries(SCENARIOS);
+  await Promise.all(scenarios.map(([name, run]) => t.test(name, OPTIONS, (t) => run(t, browser))));
+});
+
+async function newPage(t: TestContext, browser: Browser, options?: BrowserContextOptions): Promise<Page> {
+  const page = await browser.newPage(options);
+  t.after(() => page.close());
+  page.setDefaultTimeout(WAIT_MS_MAX);
+  return page;
+}
+
+async function openPage(
+  t: TestContext,
+  browser: Browser,
+  node: Node,
+  options?: BrowserContextOptions,
+): Promise<Page> {
+  const page = await newPage(t, browser, options);
+  await page.goto(`http://${node.admin}/`);
+  await followed(page, "alarm.*");
+  return page;
+}
+
+async function follow(page: Page, filter: string): Promise<Page> {
+  await page.getByLabel("Topic or filter").fill(filter);
+  await page.keyboard.press("Enter");
+  await followed(page, filter);
+  return page;
+}
+
+function followed(page: Page, filter: string): Promise<void> {
+  return page.locator("#followed li", { hasText: filter }).getByText("0 messages").waitFor();
+}
+
+function open(t: TestContext, node: Node): Client {
+  const client = connect(node.clients, { publishDeadlineMs: Infinity });
+  t.after(() => client.close());
+  return client;
+}
+
+function numbers(from: number, to: number): number[] {
+  return Array.from({ length: to - from }, (_, n) => from + n);
+}
+
+async function publishNumbers(client: Client, from: number, to: number): Promise<void> {
+  await Promise.all(numbers(from, to).map((n) => client.publish(TOPIC, String(n))));
+}
+
+/**
+ * Waits for the last number. The list must then have the numbers below `count`, each once and in order, and no gap.
+ * Only numbers whose publish has failed may be missing.
+ */
+async function expectNumbers(page: Page, count: number, failed = new Set<number>()): Promise<void> {
+  const rows = page.locator("#events .body");
+  await rows
+    .getByText(String(count - 1), { exact: true })
+    .first()
+    .waitFor();
+  const shown = (await rows.allTextContents()).reverse();
+  const due = numbers(0, count).filter((n) => !failed.has(n) || shown.includes(String(n)));
+  assert.deepEqual(shown, due.map(String));
+}
+
+/** The path of a configuration file that lasts until the end of the test. */
+function config(t: TestContext, text: string): string {
+  const folder = mkdtempSync(join(tmpdir(), "multibeam-js-"));
+  t.after(() => rmSync(folder, { recursive: true }));
+  writeFileSync(join(folder, "node.toml"), text);
+  return join(folder, "node.toml");
+}
+
+/** Serves one page until the end of the test, and returns the port. */
+async function serveHtml(t: TestContext, html: string): Promise<number> {
+  const server = createServer((_, response) => response.setHeader("content-type", "text/html").end(html));
+  t.after(() => server.close().closeAllConnections());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  return (server.address() as AddressInfo).port;
+}
