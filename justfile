@@ -17,6 +17,21 @@ test-js:
     cargo build
     cd clients/js && npm ci && npm run lint && npm test
 
+# Test the page and the JavaScript SDK in a browser, against real nodes; needs Chromium
+test-browser:
+    cargo build
+    cd clients/js && npm ci && npm run test:browser
+
+# Run the Autobahn cases against the WebSocket layer; needs Python with venv
+autobahn:
+    cargo build --workspace --example echo
+    .ci/scan websocket
+
+# Scan the TLS of a node with sslyze; needs Python with venv
+scan-tls:
+    cargo build
+    .ci/scan tls
+
 # Start a cluster of three nodes on this machine, until Ctrl-C
 cluster:
     cargo run --release -- dev --nodes 3
