@@ -190,15 +190,14 @@ async fn connected(client: &Client) -> Result<(), String> {
 }
 
 const fn advice(error: &ConnectionError) -> &'static str {
-    match error {
-        // The kind of all errors of TLS.
-        ConnectionError::Unreachable { kind: std::io::ErrorKind::InvalidData, .. } => {
-            "does the node have a certificate for this host, and does --tls-ca name it or its CA?"
-        }
-        ConnectionError::Bye { number, .. } if *number == CloseCode::TlsRequired as u16 => {
-            "--tls-ca FILE connects with TLS"
-        }
-        _ => "is a node running there? (--server HOST:PORT chooses another)",
+    // `InvalidData` is the kind of all errors of TLS.
+    if matches!(error, ConnectionError::Unreachable { kind: std::io::ErrorKind::InvalidData, .. }) {
+        "does the node have a certificate for this host, and does --tls-ca name it or its CA?"
+    } else if matches!(error, ConnectionError::Bye { number, .. } if *number == CloseCode::TlsRequired as u16)
+    {
+        "--tls-ca FILE connects with TLS"
+    } else {
+        "is a node running there? (--server HOST:PORT chooses another)"
     }
 }
 
