@@ -94,6 +94,10 @@ pub fn tls_records(bytes: &[u8]) {
             3 => {
                 let result = client.receive(server.output.drain(..).as_slice(), &mut received);
                 assert!(is_attacked || result.is_ok(), "{result:?}");
+                // A client can't send after an alert.
+                if result.is_err() {
+                    break;
+                }
             }
             4 => {
                 let _ = client.tls.as_mut().map(|tls| tls.refresh_traffic_keys());
