@@ -121,7 +121,7 @@ pub enum What {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostileEnd {
     /// Index and kind of the client.
-    pub who: String,
+    pub label: String,
     /// Complete frames received, including BYE.
     pub frames: u64,
     /// Close codes received.

@@ -46,8 +46,8 @@ async fn attack(world: Rc<World>, index: usize, plan: HostilePlan) {
     let is_plain = world.plan.node.tls.is_none()
         || matches!(plan.kind, HostileKind::BrokenTransport | HostileKind::HalfClose);
     let transport = if is_plain { TransportKind::Plain } else { random.pick(TransportKind::ALL) };
-    let who = format!("{index} {transport:?} {:?}", plan.kind);
-    let Some(mut raw) = Raw::connect_by(&world, node, who, transport).await else { return };
+    let label = format!("{index} {transport:?} {:?}", plan.kind);
+    let Some(mut raw) = Raw::connect_by(&world, node, label, transport).await else { return };
     kinds::act(&mut raw, plan.kind, &mut random).await;
     let mut end = raw.into_end();
     end.disturbed |= disturbed_before || disturbances != world.disturbances.get();

@@ -57,14 +57,14 @@ pub(super) struct Raw {
 
 impl Raw {
     /// Returns `None` if the connection fails.
-    pub(super) async fn connect(world: &Rc<World>, node: usize, who: String) -> Option<Self> {
-        Self::connect_by(world, node, who, TransportKind::Plain).await
+    pub(super) async fn connect(world: &Rc<World>, node: usize, label: String) -> Option<Self> {
+        Self::connect_by(world, node, label, TransportKind::Plain).await
     }
 
     pub(super) async fn connect_by(
         world: &Rc<World>,
         node: usize,
-        who: String,
+        label: String,
         transport: TransportKind,
     ) -> Option<Self> {
         let deadline = Instant::now() + CONNECT_MAX;
@@ -73,7 +73,7 @@ impl Raw {
         Some(Self {
             world: Rc::clone(world),
             stream: Transports::new(transport).open(stream, world.time_us()),
-            connection: world.monitor.open(format!("hostile {who}"), None),
+            connection: world.monitor.open(format!("hostile {label}"), None),
             inbound: Inbound::new(Direction::ToClient),
             encoder: Encoder::new(),
             channels: BTreeMap::new(),
@@ -83,7 +83,7 @@ impl Raw {
             acked: Seq(0),
             topics: BTreeMap::new(),
             sent_invalid: false,
-            end: HostileEnd { who, ..HostileEnd::default() },
+            end: HostileEnd { label, ..HostileEnd::default() },
         })
     }
 

@@ -19,7 +19,7 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
         let What::HostileEnd(end) = &entry.what else { continue };
         if let Err(detail) = check_end(end, allowed) {
             let detail =
-                format!("hostile client {}, closed at {} us, {detail}: {end:?}", end.who, entry.time_us);
+                format!("hostile client {}, closed at {} us, {detail}: {end:?}", end.label, entry.time_us);
             return vec![Failure::new(ORACLE, detail)];
         }
     }
@@ -66,7 +66,7 @@ fn check_end(end: &HostileEnd, allowed: Allowed) -> Result<(), &'static str> {
     if end.rest > 0 {
         return Err("received an incomplete frame");
     }
-    let half_close = end.who.ends_with("HalfClose");
+    let half_close = end.label.ends_with("HalfClose");
     if end.byes.is_empty() && !half_close {
         return Err("was closed without BYE");
     }
@@ -82,7 +82,7 @@ mod tests {
 
     fn good() -> HostileEnd {
         HostileEnd {
-            who: "0 Silence".to_owned(),
+            label: "0 Silence".to_owned(),
             frames: 1,
             byes: vec![301],
             closed: true,
