@@ -117,7 +117,8 @@ impl ParkedInput {
         id
     }
 
-    /// Parks more bytes of the same frame, in place of the held ones. Afterwards the budget may be exceeded; see [`ParkedInput::excess`].
+    /// Parks more bytes of the same frame, in place of the held ones. Afterwards the budget may be exceeded; see
+    /// [`ParkedInput::excess`].
     pub(super) fn append(&mut self, id: ParkedId, more: &[u8], progress: Progress) {
         let Some(input) = self.inputs.get_mut(&id) else { unreachable!("{id:?} is not parked") };
         input.bytes.truncate(input.bytes.len() - input.progress.held as usize);
