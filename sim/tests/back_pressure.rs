@@ -53,6 +53,7 @@ async fn dead_reader() -> std::io::Result<TcpStream> {
         producer: ProducerId(1),
         agent: "dead",
         system: SystemStart::None,
+        token: "",
     };
     Payload::Hello(hello).encode(Seq(0), Seq(0), u16::MAX, &mut bytes);
     let subscribe = Subscribe { subscription: SubscriptionId(1), topic: TOPIC, start: Start::New };

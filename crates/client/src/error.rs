@@ -60,7 +60,8 @@ impl RefusalError {
                 | ErrorCode::FilterTooWide
                 | ErrorCode::KeysInvalid
                 | ErrorCode::CursorMismatch
-                | ErrorCode::TopicReserved,
+                | ErrorCode::TopicReserved
+                | ErrorCode::Forbidden,
             )
             | None => false,
         }

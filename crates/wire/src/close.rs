@@ -15,6 +15,8 @@ pub enum CloseClass {
     Overloaded,
     /// The node closes for a reason of its own.
     Node,
+    /// The client needs another token.
+    Token,
 }
 
 macro_rules! close_codes {
@@ -129,4 +131,14 @@ close_codes! {
     Shutdown = 500 "SHUTDOWN" Node,
     /// Subscribed topics have moved to other partitions; resume the subscriptions.
     TopicsMoved = 501 "TOPICS_MOVED" Node,
+    /// The new token does not allow all subscriptions; resume the others.
+    RightsReduced = 502 "RIGHTS_REDUCED" Node,
+    /// The node accepts only clients with a token.
+    TokenMissing = 600 "TOKEN_MISSING" Token,
+    /// The token is malformed, or not signed by a key of the node.
+    TokenInvalid = 601 "TOKEN_INVALID" Token,
+    /// The token has expired.
+    TokenExpired = 602 "TOKEN_EXPIRED" Token,
+    /// The token or its key was revoked.
+    TokenRevoked = 603 "TOKEN_REVOKED" Token,
 }

@@ -100,7 +100,9 @@ fn travels(frame_type: FrameType, direction: Direction) -> Result<(), Rejection>
         | FrameType::Ack
         | FrameType::WindowUpdate
         | FrameType::Bye => true,
-        FrameType::Hello | FrameType::Subscribe | FrameType::Unsubscribe => direction == Direction::ToNode,
+        FrameType::Hello | FrameType::Subscribe | FrameType::Unsubscribe | FrameType::Token => {
+            direction == Direction::ToNode
+        }
         FrameType::Welcome
         | FrameType::Subscribed
         | FrameType::Gap
@@ -108,7 +110,8 @@ fn travels(frame_type: FrameType, direction: Direction) -> Result<(), Rejection>
         | FrameType::GoAway
         | FrameType::Reject
         | FrameType::Results
-        | FrameType::Receipts => direction == Direction::ToClient,
+        | FrameType::Receipts
+        | FrameType::Authorized => direction == Direction::ToClient,
     };
     if travels { Ok(()) } else { Err(Misbehaved::WrongDirection(frame_type.label()).into()) }
 }

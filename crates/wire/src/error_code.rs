@@ -77,4 +77,6 @@ error_codes! {
     TopicReserved = 17 "TOPIC_RESERVED",
     /// No node can store messages of this partition now; try again later.
     Offline = 18 "OFFLINE",
+    /// The rights of the client do not include this topic or filter.
+    Forbidden = 19 "FORBIDDEN",
 }

@@ -5,12 +5,14 @@
 //! rejected. Each submodule has one group of payloads.
 
 mod answer;
+mod authorization;
 mod disconnect;
 mod handshake;
 mod message;
 mod subscription;
 
 pub use answer::{KeyResult, Receipt, Receipts, Refusal, Results};
+pub use authorization::{Authorized, Topics};
 pub use disconnect::{Addresses, Bye, GoAway, GoAwayReason, Reject};
 pub use handshake::{Hello, SystemStart, Welcome};
 pub use message::{Delivery, Keys, Publish};
@@ -20,6 +22,7 @@ use crate::close::CloseCode;
 use crate::codec::{Reader, Sink, Unreadable};
 use crate::header::{FrameType, Header};
 use crate::ids::{Generation, Offset, Position, SubscriptionId};
+use crate::limits::TOKEN_BYTES_MAX;
 use crate::rejection::InvalidPayload;
 
 /// Direction in which a frame is sent. DATA is a publish towards the node and a delivery towards the client.
@@ -60,6 +63,8 @@ pub enum Payload<'a> {
     Bye(Bye<'a>),
     Results(Results<'a>),
     Receipts(Receipts<'a>),
+    Token(&'a str),
+    Authorized(Authorized<'a>),
 }
 
 impl<'a> Payload<'a> {
@@ -88,6 +93,8 @@ impl<'a> Payload<'a> {
             Self::Bye(_) => FrameType::Bye,
             Self::Results(_) => FrameType::Results,
             Self::Receipts(_) => FrameType::Receipts,
+            Self::Token(_) => FrameType::Token,
+            Self::Authorized(_) => FrameType::Authorized,
         }
     }
 
@@ -110,6 +117,8 @@ impl<'a> Payload<'a> {
             Self::Bye(bye) => bye.put(sink),
             Self::Results(results) => results.put(sink),
             Self::Receipts(receipts) => receipts.put(sink),
+            Self::Token(token) => sink.str(token, TOKEN_BYTES_MAX),
+            Self::Authorized(authorized) => authorized.put(sink),
         }
     }
 
@@ -133,7 +142,9 @@ impl<'a> Payload<'a> {
             | Self::Reject(_)
             | Self::Bye(_)
             | Self::Results(_)
-            | Self::Receipts(_) => &[],
+            | Self::Receipts(_)
+            | Self::Token(_)
+            | Self::Authorized(_) => &[],
         }
     }
 
@@ -176,6 +187,8 @@ impl<'a> Payload<'a> {
             FrameType::Bye => Self::Bye(Bye::decode(reader)?),
             FrameType::Results => Self::Results(Results::decode(reader)?),
             FrameType::Receipts => Self::Receipts(Receipts::decode(reader)?),
+            FrameType::Token => Self::Token(reader.str("token", TOKEN_BYTES_MAX)?),
+            FrameType::Authorized => Self::Authorized(Authorized::decode(reader)?),
         })
     }
 }

@@ -38,8 +38,8 @@ macro_rules! frame_types {
                 match self { $(Self::$name => $sequenced,)* }
             }
 
-            /// Whether frames of this type may have a compact header. Frames of the handshake and BYE always
-            /// have a fixed one.
+            /// Whether frames of this type may have a compact header. Frames of the handshake, those about tokens,
+            /// and BYE always have a fixed one.
             #[must_use]
             pub const fn has_compact_form(self) -> bool {
                 match self { $(Self::$name => $compact,)* }
@@ -90,6 +90,10 @@ frame_types! {
     Results = 14 "RESULTS" false true,
     /// Where publishes were stored.
     Receipts = 15 "RECEIPTS" false true,
+    /// Replaces the token of a client.
+    Token = 16 "TOKEN" false false,
+    /// Answer to a token: it is accepted.
+    Authorized = 17 "AUTHORIZED" false false,
 }
 
 /// A set of frame types: [`FrameType`], or that of the links between nodes.

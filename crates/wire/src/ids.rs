@@ -66,10 +66,16 @@ impl Features {
     pub const COMPACT: Self = Self(2);
     /// WELCOME names other nodes.
     pub const NODES: Self = Self(4);
+    /// HELLO contains a token. In WELCOME: the node has verified it.
+    pub const TOKEN: Self = Self(8);
 
     /// All known features, with their names in documents and logs.
-    pub const ALL: &[(Self, &str)] =
-        &[(Self::RECEIPTS, "receipts"), (Self::COMPACT, "compact"), (Self::NODES, "nodes")];
+    pub const ALL: &[(Self, &str)] = &[
+        (Self::RECEIPTS, "receipts"),
+        (Self::COMPACT, "compact"),
+        (Self::NODES, "nodes"),
+        (Self::TOKEN, "token"),
+    ];
 
     /// Whether all features of `other` are set.
     #[must_use]

@@ -39,9 +39,9 @@ pub use decoder::{Decoder, Inbound, Step};
 pub use encoder::Encoder;
 pub use error_code::{ErrorCode, Outcome};
 pub use frame::{
-    Addresses, Bye, Cursor, Cursors, Delivery, Direction, Frame, Gap, GapReason, GoAway, GoAwayReason, Hello,
-    KeyResult, Keys, Part, Parts, Payload, Publish, Receipt, Receipts, Refusal, Reject, Results, Start,
-    Subscribe, Subscribed, SystemStart, Welcome,
+    Addresses, Authorized, Bye, Cursor, Cursors, Delivery, Direction, Frame, Gap, GapReason, GoAway,
+    GoAwayReason, Hello, KeyResult, Keys, Part, Parts, Payload, Publish, Receipt, Receipts, Refusal, Reject,
+    Results, Start, Subscribe, Subscribed, SystemStart, Topics, Welcome,
 };
 pub use header::{FrameType, HEADER_BYTES, Header, MAGIC, VERSION};
 pub use ids::{

@@ -28,9 +28,18 @@ pub const AGENT_BYTES_MAX: usize = 64;
 /// Detail text of ERROR, REJECT and BYE, in bytes: one or two lines on a screen.
 pub const DETAIL_BYTES_MAX: usize = 200;
 
+/// Token in bytes. Leaves 2 KiB for claims beside a signature by the largest RSA key.
+pub const TOKEN_BYTES_MAX: usize = 4096;
+
+/// Topics that a token subscribes its client to. Each client with such a token has a copy of them.
+pub const TOKEN_TOPICS_MAX: usize = 16;
+
+/// One of these topics, in bytes.
+pub const TOKEN_TOPIC_BYTES_MAX: usize = LISTED_TEXT_BYTES_MAX;
+
 /// Payload in bytes before HELLO. Bounds what a node buffers for a peer that is not yet accepted. The longest
 /// HELLO and BYE fit.
-pub const HELLO_BYTES_MAX: usize = 512;
+pub const HELLO_BYTES_MAX: usize = 512 + TOKEN_BYTES_MAX;
 
 /// Requests that a client sends before WELCOME, in bytes with their headers. Enough for the
 /// subscriptions of most clients, and less than a node reads at once.
@@ -100,8 +109,8 @@ const _: () = assert!(5 + 2 + PARTS_MAX * PART_BYTES_MAX <= PAYLOAD_BYTES_MAX);
 const SUBSCRIBE_MAX: usize = 5 + 2 + TOPIC_BYTES_MAX + 1 + 2 + PARTS_MAX * (5 + 20);
 const _: () = assert!(SUBSCRIBE_MAX <= PAYLOAD_BYTES_MAX);
 
-/// Longest HELLO: features, unit, producer, agent with its length, system, position.
-const HELLO_MAX: usize = 10 + 10 + 16 + 1 + AGENT_BYTES_MAX + 1 + 20;
+/// Longest HELLO: features, unit, producer, agent with its length, system, position, token with its length.
+const HELLO_MAX: usize = 10 + 10 + 16 + 1 + AGENT_BYTES_MAX + 1 + 20 + 2 + TOKEN_BYTES_MAX;
 const _: () = assert!(HELLO_MAX <= HELLO_BYTES_MAX);
 
 /// Longest WELCOME: features, unit, interval, generation, session, requests, flags, addresses.

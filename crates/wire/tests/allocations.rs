@@ -68,7 +68,9 @@ fn touch(payload: &Payload<'_>) -> u64 {
         | Payload::Unsubscribe(_)
         | Payload::Gap(_)
         | Payload::Error(_)
-        | Payload::Bye(_) => 0,
+        | Payload::Bye(_)
+        | Payload::Token(_) => 0,
+        Payload::Authorized(authorized) => authorized.topics.iter().map(|topic| topic.len() as u64).sum(),
     }
 }
 

@@ -99,6 +99,7 @@ fn close_codes_match() {
         CloseClass::Misbehaved => "misbehaved",
         CloseClass::Overloaded => "overloaded",
         CloseClass::Node => "node",
+        CloseClass::Token => "token",
     };
     let row = |code: &CloseCode| {
         let (label, sentence) = (code.label().to_owned(), code.sentence().to_owned());
@@ -170,6 +171,9 @@ fn limits_match() {
         ("keys in a publish (count)", limits::KEYS_MAX),
         ("cursors in a SUBSCRIBE, parts in a SUBSCRIBED (count)", limits::PARTS_MAX),
         ("payload of HELLO", limits::HELLO_BYTES_MAX),
+        ("token", limits::TOKEN_BYTES_MAX),
+        ("topics in an AUTHORIZED (count)", limits::TOKEN_TOPICS_MAX),
+        ("topic in an AUTHORIZED", limits::TOKEN_TOPIC_BYTES_MAX),
         ("agent", limits::AGENT_BYTES_MAX),
         ("detail", limits::DETAIL_BYTES_MAX),
         ("address", limits::ADDRESS_BYTES_MAX),

@@ -2,7 +2,8 @@
 
 use multibeam_wire::limits::{
     ADDRESS_BYTES_MAX, ADDRESSES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX, HELLO_BYTES_MAX,
-    KEY_BYTES_MAX, KEYS_MAX, PARTS_MAX, PAYLOAD_BYTES_MAX, RECEIPT_RANGES_MAX, TOPIC_BYTES_MAX,
+    KEY_BYTES_MAX, KEYS_MAX, PARTS_MAX, PAYLOAD_BYTES_MAX, RECEIPT_RANGES_MAX, TOKEN_BYTES_MAX,
+    TOPIC_BYTES_MAX,
 };
 use multibeam_wire::{
     Addresses, Bye, ChannelId, CloseCode, Cursor, Cursors, Delivery, ErrorCode, Features, Gap, GapReason,
@@ -136,6 +137,8 @@ fn other_strings_and_lists_are_limited() {
     let text = "x".repeat(DETAIL_BYTES_MAX + 1);
     let bye = |bytes| Payload::Bye(Bye { code: 0, detail: &text[..bytes] });
     assert!(encodes(bye(DETAIL_BYTES_MAX)) && !encodes(bye(DETAIL_BYTES_MAX + 1)));
+    let token = "x".repeat(TOKEN_BYTES_MAX);
+    assert!(encodes(Payload::Token(&token)) && !encodes(Payload::Token(&format!("{token}x"))));
     let hello = |bytes| {
         Payload::Hello(Hello {
             features: Features(u64::MAX),
@@ -143,6 +146,7 @@ fn other_strings_and_lists_are_limited() {
             producer: ProducerId(u128::MAX),
             agent: &text[..bytes],
             system: SystemStart::After(Position::new(u64::MAX, u64::MAX)),
+            token: &token,
         })
     };
     assert!(payload_bytes(&hello(AGENT_BYTES_MAX)) <= HELLO_BYTES_MAX);

@@ -189,7 +189,7 @@ fn every_rejection_has_a_golden() {
     let expected = CloseCode::ALL.iter().filter(|code| {
         let by_peer = match code.class() {
             CloseClass::Malformed | CloseClass::Incompatible | CloseClass::Misbehaved => true,
-            CloseClass::Normal | CloseClass::Overloaded | CloseClass::Node => false,
+            CloseClass::Normal | CloseClass::Overloaded | CloseClass::Node | CloseClass::Token => false,
         };
         by_peer && !of_no_frame.contains(code)
     });

@@ -145,14 +145,14 @@ fn step(bytes: &[u8], is_compact: bool) -> Result<Step<Frame<'_>>, Rejection> {
 
 #[test]
 fn errors_in_fixed_headers_are_reported_early() {
-    let too_long = Malformed::TooLong { frame: "HELLO", len: 65_535, len_max: 512 };
+    let too_long = Malformed::TooLong { frame: "HELLO", len: 65_535, len_max: 4608 };
     let empty = InvalidPayload { frame: "HELLO", field: "features", at: 0, fault: Fault::Incomplete };
     let empty = Malformed::from(empty).into();
     for (bytes, rejection) in [
         (&b"G"[..], Malformed::Magic.into()),
         (b"MX", Malformed::Magic.into()),
         (b"MB\x02", Incompatible::Version(2).into()),
-        (b"MB\x01\x10", Malformed::UnknownType(16).into()),
+        (b"MB\x01\x12", Malformed::UnknownType(18).into()),
         (b"MB\x01\x40", Malformed::UnknownType(64).into()),
         (b"MB\x01\x05\0\0\0\0\0\0\0\0\0\0\0\0", Misbehaved::WrongDirection("WELCOME").into()),
         (b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\xff\xff", too_long.into()),
@@ -199,7 +199,7 @@ fn errors_in_compact_headers_are_reported_early() {
             header("seq", "is an invalid varint"),
         ),
         ("a length of 17 bits", b"\x00\x80\x80\x04", too_long(65_536, PAYLOAD_BYTES_MAX)),
-        ("a length before WELCOME", b"\x00\x81\x04", too_long(513, 512)),
+        ("a length before WELCOME", b"\x00\x81\x24", too_long(4609, 4608)),
     ] {
         assert_eq!(step(bytes, true), Err(rejection), "{what}");
         if bytes.len() > 1 {
@@ -529,13 +529,16 @@ fn lists_of_maximum_length_are_accepted() {
 
 /// The limit only applies towards the node.
 #[test]
-fn payload_before_welcome_is_limited_to_512_bytes() {
-    let hello = b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\x02\x00";
-    let longer = b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\x02\x01";
+fn payload_before_welcome_is_limited_to_the_longest_hello() {
+    let hello = b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\x12\x00";
+    let longer = b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\x12\x01";
     let early = Decoder::new(Direction::ToNode);
-    assert_eq!(early.step(hello), Ok(Step::Partial(528)));
-    assert_eq!(early.step(longer), Err(Malformed::TooLong { frame: "HELLO", len: 513, len_max: 512 }.into()));
-    assert_eq!(decoder(Direction::ToNode, false).step(longer), Ok(Step::Partial(529)));
+    assert_eq!(early.step(hello), Ok(Step::Partial(4624)));
+    assert_eq!(
+        early.step(longer),
+        Err(Malformed::TooLong { frame: "HELLO", len: 4609, len_max: 4608 }.into())
+    );
+    assert_eq!(decoder(Direction::ToNode, false).step(longer), Ok(Step::Partial(4625)));
     let longest = b"MB\x01\x00\0\0\0\0\0\0\0\0\0\0\xff\xff";
     assert_eq!(decoder(Direction::ToNode, false).step(longest), Ok(Step::Partial(16 + 65_535)));
     assert_eq!(Decoder::new(Direction::ToClient).step(longest), Ok(Step::Partial(16 + 65_535)));

@@ -1,13 +1,14 @@
 //! Generates well-formed frames with arbitrary numbers, texts and bodies from the fuzzer's bytes.
 
 use multibeam_wire::limits::{
-    ADDRESS_BYTES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX, KEY_BYTES_MAX, TOPIC_BYTES_MAX,
+    ADDRESS_BYTES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX, KEY_BYTES_MAX, TOKEN_BYTES_MAX,
+    TOKEN_TOPIC_BYTES_MAX, TOPIC_BYTES_MAX,
 };
 use multibeam_wire::{
-    Addresses, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap, GapReason,
-    Generation, GoAway, Header, Hello, KeyResult, Keys, Offset, Outcome, Part, Parts, Payload, Position,
-    ProducerId, Publish, Receipt, Receipts, Refusal, Reject, Results, Seq, Start, Subscribe, Subscribed,
-    SubscriptionId, SystemStart, Welcome, WindowUnit,
+    Addresses, Authorized, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap,
+    GapReason, Generation, GoAway, Header, Hello, KeyResult, Keys, Offset, Outcome, Part, Parts, Payload,
+    Position, ProducerId, Publish, Receipt, Receipts, Refusal, Reject, Results, Seq, Start, Subscribe,
+    Subscribed, SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
 };
 use std::iter;
 
@@ -136,6 +137,12 @@ impl<'a> Bytes<'a> {
                 let receipts: Vec<_> = iter::once(first).chain(self.list(Self::receipt)).collect();
                 return each(&Payload::Receipts(Receipts::new(&receipts)));
             }
+            FrameType::Token if to_node => Payload::Token(self.text(TOKEN_BYTES_MAX)),
+            FrameType::Authorized if !to_node => {
+                let (valid_ms, topics) =
+                    (self.number_u32(), self.list(|bytes| bytes.text(TOKEN_TOPIC_BYTES_MAX)));
+                return each(&Payload::Authorized(Authorized { valid_ms, topics: Topics::new(&topics) }));
+            }
             FrameType::Bye => {
                 Payload::Bye(Bye { code: self.number() as u16, detail: self.text(DETAIL_BYTES_MAX) })
             }
@@ -149,7 +156,9 @@ impl<'a> Bytes<'a> {
             | FrameType::GoAway
             | FrameType::Reject
             | FrameType::Results
-            | FrameType::Receipts => return,
+            | FrameType::Receipts
+            | FrameType::Token
+            | FrameType::Authorized => return,
         };
         each(&payload);
     }
@@ -201,8 +210,9 @@ impl<'a> Bytes<'a> {
     }
 
     fn hello(&mut self) -> Hello<'a> {
+        let features = Features(self.number());
         Hello {
-            features: Features(self.number()),
+            features,
             window_unit_log2: self.number(),
             producer: ProducerId(u128::from(self.number()) << 64 | u128::from(self.number())),
             agent: self.text(AGENT_BYTES_MAX),
@@ -211,6 +221,7 @@ impl<'a> Bytes<'a> {
                 1 => SystemStart::New,
                 _ => SystemStart::After(self.position()),
             },
+            token: if features.has(Features::TOKEN) { self.text(TOKEN_BYTES_MAX) } else { "" },
         }
     }
 

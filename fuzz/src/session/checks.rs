@@ -212,6 +212,8 @@ impl Received {
             | Payload::Subscribe(_)
             | Payload::Unsubscribe(_)
             | Payload::Reject(_)
+            | Payload::Token(_)
+            | Payload::Authorized(_)
             | Payload::Bye(_) => return Err(format!("{:?} from a shard", header.frame_type)),
         }
         self.acknowledged(header)

@@ -120,6 +120,7 @@ impl Client {
             producer: ProducerId(self.producer as u128),
             agent: "fuzz",
             system,
+            token: "",
         };
         self.send(&Payload::Hello(hello), Seq(0));
     }
@@ -294,6 +295,7 @@ impl Client {
                 producer: ProducerId(0),
                 agent: "",
                 system: SystemStart::None,
+                token: "",
             })),
         }
         self.received.unchecked = true;

@@ -221,6 +221,7 @@ impl Node {
             producer: ProducerId(u128::from(wire) << 8 | shard as u128 | 1 << 64),
             agent: "test",
             system: SystemStart::New,
+            token: "",
         };
         client.send(self, &Payload::Hello(hello));
         self.run();
@@ -318,7 +319,9 @@ impl Client {
                 | Payload::GoAway(_)
                 | Payload::Reject(_)
                 | Payload::Results(_)
-                | Payload::Receipts(_) => {}
+                | Payload::Receipts(_)
+                | Payload::Token(_)
+                | Payload::Authorized(_) => {}
             }
         }
     }

@@ -128,6 +128,7 @@ impl Raw {
             producer: ProducerId(u128::from(producer)),
             agent: "hostile",
             system: SystemStart::New,
+            token: "",
         })
     }
 
@@ -242,6 +243,8 @@ fn reduce(frame: &Frame<'_>) -> Received {
         | Payload::Reject(_)
         | Payload::Results(_)
         | Payload::Receipts(_)
+        | Payload::Token(_)
+        | Payload::Authorized(_)
         | Payload::Unsubscribe(_) => Received::Other,
     }
 }

@@ -51,6 +51,6 @@ fn is_protocol_error(error: &ConnectionError) -> bool {
     !timeouts.iter().any(|code| *code as u16 == *number)
         && match error.close_class() {
             None | Some(CloseClass::Malformed | CloseClass::Incompatible | CloseClass::Misbehaved) => true,
-            Some(CloseClass::Normal | CloseClass::Overloaded | CloseClass::Node) => false,
+            Some(CloseClass::Normal | CloseClass::Overloaded | CloseClass::Node | CloseClass::Token) => false,
         }
 }

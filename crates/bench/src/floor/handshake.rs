@@ -85,7 +85,9 @@ impl Handshake {
                 | Payload::Reject(_)
                 | Payload::Bye(_)
                 | Payload::Results(_)
-                | Payload::Receipts(_) => {
+                | Payload::Receipts(_)
+                | Payload::Token(_)
+                | Payload::Authorized(_) => {
                     return Err(io::Error::other("a floor accepts only HELLO and SUBSCRIBE"));
                 }
             }

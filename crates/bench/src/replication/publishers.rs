@@ -211,6 +211,7 @@ impl Protocol for MultibeamProtocol {
             producer: self.producer,
             agent: "multibeam-bench",
             system: SystemStart::None,
+            token: "",
         };
         self.encoder.encode(&Payload::Hello(hello), Seq(0), Seq(0), WINDOW, out);
     }

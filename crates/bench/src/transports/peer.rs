@@ -85,6 +85,7 @@ impl Peer {
             producer: ProducerId(fresh_seed().into()),
             agent: "multibeam-bench",
             system: SystemStart::None,
+            token: "",
         };
         let subscribe = Subscribe { subscription: SubscriptionId(1), topic, start: Start::New };
         peer.request([Payload::Hello(hello), Payload::Subscribe(subscribe)]).map(|()| peer)

@@ -184,6 +184,7 @@ impl Client {
             producer: self.producer,
             agent,
             system: SystemStart::None,
+            token: "",
         };
         self.put(&Payload::Hello(hello), context);
         if let Some(topic) = self.topic {
@@ -363,12 +364,15 @@ impl Client {
                 Err(format!("the server rejected the connection: {}: {}", reject.code, reject.detail))
             }
             Payload::Error(error) => Err(format!("the server refused a request: {}", error.detail)),
+            Payload::Authorized(_) => Ok(()),
             Payload::Results(_) | Payload::Receipts(_) => {
                 Err("the server sent results of publishes that do not ask for results".to_owned())
             }
-            Payload::Publish(_) | Payload::Hello(_) | Payload::Subscribe(_) | Payload::Unsubscribe(_) => {
-                Err("the server sent a frame that only clients send".to_owned())
-            }
+            Payload::Publish(_)
+            | Payload::Hello(_)
+            | Payload::Subscribe(_)
+            | Payload::Unsubscribe(_)
+            | Payload::Token(_) => Err("the server sent a frame that only clients send".to_owned()),
         }
     }
 

@@ -12,6 +12,7 @@ pub(crate) fn hello(window: u16, producer: u128, out: &mut Vec<u8>) {
         producer: ProducerId(producer),
         agent: "example",
         system: SystemStart::None,
+        token: "",
     };
     Payload::Hello(hello).encode(Seq(0), Seq(0), window, out);
 }

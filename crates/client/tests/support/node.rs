@@ -242,7 +242,9 @@ fn owned(payload: &Payload<'_>) -> ClientFrame {
         | Payload::GoAway(_)
         | Payload::Reject(_)
         | Payload::Results(_)
-        | Payload::Receipts(_) => panic!("{payload:?} from a client"),
+        | Payload::Receipts(_)
+        | Payload::Token(_)
+        | Payload::Authorized(_) => panic!("{payload:?} from a client"),
     }
 }
 

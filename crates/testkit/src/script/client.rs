@@ -97,6 +97,7 @@ impl Client {
             producer: ProducerId(u128::from(self.id)),
             agent: "script",
             system: if self.id % 4 < 2 { SystemStart::New } else { SystemStart::None },
+            token: "",
         };
         self.send(&Payload::Hello(hello));
         let mut again: Vec<_> = self
@@ -336,7 +337,9 @@ impl Client {
             | Payload::Reject(_)
             | Payload::Bye(_)
             | Payload::Results(_)
-            | Payload::Receipts(_) => return Err(format!("{:?} from a node", frame.header.frame_type)),
+            | Payload::Receipts(_)
+            | Payload::Token(_)
+            | Payload::Authorized(_) => return Err(format!("{:?} from a node", frame.header.frame_type)),
         }
         self.acknowledged(frame.header.ack_seq, UNIT.bytes(frame.header.window))
     }

@@ -254,6 +254,7 @@ pub(crate) fn hello() -> Payload<'static> {
         producer: ProducerId(9),
         agent: "test",
         system: SystemStart::New,
+        token: "",
     })
 }
 

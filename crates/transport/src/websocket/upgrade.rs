@@ -100,6 +100,7 @@ pub fn refuse(code: CloseCode, detail: &str, out: &mut Vec<u8>) {
         CloseClass::Normal | CloseClass::Malformed | CloseClass::Misbehaved => "400 Bad Request",
         CloseClass::Incompatible => "403 Forbidden",
         CloseClass::Overloaded | CloseClass::Node => "503 Service Unavailable",
+        CloseClass::Token => "401 Unauthorized",
     };
     let body = format!("{} {}: {detail}\n", code as u16, code.label());
     let response = format!(

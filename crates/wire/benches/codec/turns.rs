@@ -126,6 +126,8 @@ fn checksum(payload: &Payload<'_>) -> u64 {
         | Payload::GoAway(_)
         | Payload::Reject(_)
         | Payload::Bye(_)
-        | Payload::Results(_) => 0,
+        | Payload::Results(_)
+        | Payload::Token(_)
+        | Payload::Authorized(_) => 0,
     }
 }

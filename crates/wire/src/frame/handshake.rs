@@ -4,7 +4,7 @@ use super::disconnect::Addresses;
 use super::{position, put_position};
 use crate::codec::{Reader, Sink, Unreadable};
 use crate::ids::{Features, Generation, Position, ProducerId, WindowUnit};
-use crate::limits::AGENT_BYTES_MAX;
+use crate::limits::{AGENT_BYTES_MAX, TOKEN_BYTES_MAX};
 
 const SYSTEM_NONE: u64 = 0;
 const SYSTEM_NEW: u64 = 1;
@@ -34,6 +34,8 @@ pub struct Hello<'a> {
     /// Name and version of the client, for logs.
     pub agent: &'a str,
     pub system: SystemStart,
+    /// Only with [`Features::TOKEN`].
+    pub token: &'a str,
 }
 
 impl<'a> Hello<'a> {
@@ -50,11 +52,15 @@ impl<'a> Hello<'a> {
                 put_position(sink, position);
             }
         }
+        if self.features.has(Features::TOKEN) {
+            sink.str(self.token, TOKEN_BYTES_MAX);
+        }
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
+        let features = Features(reader.varint("features")?);
         Ok(Self {
-            features: Features(reader.varint("features")?),
+            features,
             window_unit_log2: reader.varint("window unit")?,
             producer: ProducerId(u128::from_be_bytes(reader.array("producer")?)),
             agent: reader.str("agent", AGENT_BYTES_MAX)?,
@@ -63,6 +69,7 @@ impl<'a> Hello<'a> {
                 SYSTEM_NEW => SystemStart::New,
                 _ => SystemStart::After(position(reader, "position")?),
             },
+            token: if features.has(Features::TOKEN) { reader.str("token", TOKEN_BYTES_MAX)? } else { "" },
         })
     }
 }

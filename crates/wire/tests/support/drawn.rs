@@ -3,13 +3,14 @@
 use crate::values::{ascending, body, count, number, number_u16, number_u32, text};
 use multibeam_wire::limits::{
     ADDRESS_BYTES_MAX, ADDRESSES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX, KEY_BYTES_MAX,
-    KEYS_MAX, PARTS_MAX, PAYLOAD_BYTES_MAX, RECEIPT_RANGES_MAX, TOPIC_BYTES_MAX,
+    KEYS_MAX, PARTS_MAX, PAYLOAD_BYTES_MAX, RECEIPT_RANGES_MAX, TOKEN_BYTES_MAX, TOKEN_TOPIC_BYTES_MAX,
+    TOKEN_TOPICS_MAX, TOPIC_BYTES_MAX,
 };
 use multibeam_wire::{
-    Addresses, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap, GapReason,
-    Generation, GoAway, Hello, KeyResult, Keys, Offset, Outcome, Part, Parts, Payload, Position, ProducerId,
-    Publish, Receipt, Receipts, Refusal, Reject, Results, Seq, Start, Subscribe, Subscribed, SubscriptionId,
-    SystemStart, Welcome, WindowUnit,
+    Addresses, Authorized, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap,
+    GapReason, Generation, GoAway, Hello, KeyResult, Keys, Offset, Outcome, Part, Parts, Payload, Position,
+    ProducerId, Publish, Receipt, Receipts, Refusal, Reject, Results, Seq, Start, Subscribe, Subscribed,
+    SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -26,6 +27,7 @@ pub(crate) const TO_NODE: &[FrameType] = &[
     FrameType::Subscribe,
     FrameType::Unsubscribe,
     FrameType::Bye,
+    FrameType::Token,
 ];
 
 /// Frame types that a node sends.
@@ -43,6 +45,7 @@ pub(crate) const TO_CLIENT: &[FrameType] = &[
     FrameType::Bye,
     FrameType::Results,
     FrameType::Receipts,
+    FrameType::Authorized,
 ];
 
 /// Frame types of a direction.
@@ -64,7 +67,7 @@ pub(crate) struct Drawn {
     results: Vec<KeyResult>,
     cursors: Vec<Cursor>,
     parts: Vec<Part>,
-    /// Keys or addresses.
+    /// Keys, addresses, topics, or the token of a HELLO.
     texts: Vec<String>,
 }
 
@@ -80,7 +83,13 @@ impl Drawn {
             Payload::Delivery(delivery) => {
                 Payload::Delivery(Delivery { topic: delivery.topic.map(|_| text), body, ..delivery })
             }
-            Payload::Hello(hello) => Payload::Hello(Hello { agent: text, ..hello }),
+            Payload::Hello(hello) => {
+                Payload::Hello(Hello { agent: text, token: texts.first().unwrap_or(&""), ..hello })
+            }
+            Payload::Token(_) => Payload::Token(text),
+            Payload::Authorized(authorized) => {
+                Payload::Authorized(Authorized { topics: Topics::new(&texts), ..authorized })
+            }
             Payload::Subscribe(subscribe) => {
                 let start = match subscribe.start {
                     Start::AfterEach(_) => Start::AfterEach(Cursors::new(&self.cursors)),
@@ -194,6 +203,15 @@ pub(crate) fn payload_of(frame_type: FrameType, direction: Direction) -> BoxedSt
             .boxed(),
         FrameType::Results => results(),
         FrameType::Receipts => receipts(),
+        FrameType::Token => {
+            text(TOKEN_BYTES_MAX).prop_map(|text| Drawn { text, ..Payload::Token("").into() }).boxed()
+        }
+        FrameType::Authorized => (number_u32(), vec(text(TOKEN_TOPIC_BYTES_MAX), 0..=TOKEN_TOPICS_MAX))
+            .prop_map(|(valid_ms, texts)| {
+                let authorized = Authorized { valid_ms, topics: Topics::new(&[]) };
+                Drawn { texts, ..Payload::Authorized(authorized).into() }
+            })
+            .boxed(),
     }
 }
 
@@ -265,11 +283,12 @@ fn results() -> BoxedStrategy<Drawn> {
 fn hello() -> BoxedStrategy<Drawn> {
     let system =
         prop_oneof![Just(SystemStart::None), Just(SystemStart::New), position().prop_map(SystemStart::After)];
-    (number(), number(), any::<u128>(), text(AGENT_BYTES_MAX), system)
-        .prop_map(|(features, window_unit_log2, producer, text, system)| {
+    (number(), number(), any::<u128>(), text(AGENT_BYTES_MAX), system, text(TOKEN_BYTES_MAX))
+        .prop_map(|(features, window_unit_log2, producer, text, system, token)| {
             let (features, producer) = (Features(features), ProducerId(producer));
-            let hello = Hello { features, window_unit_log2, producer, agent: "", system };
-            Drawn { text, ..Payload::Hello(hello).into() }
+            let hello = Hello { features, window_unit_log2, producer, agent: "", system, token: "" };
+            let texts = if features.has(Features::TOKEN) { vec![token] } else { Vec::new() };
+            Drawn { text, texts, ..Payload::Hello(hello).into() }
         })
         .boxed()
 }

@@ -57,6 +57,16 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
                 SystemStart::New => line.plain("system", "new"),
                 SystemStart::After(position) => line.plain("system", format_args!("after {position}")),
             }
+            if hello.features.has(wire::Features::TOKEN) {
+                line.text("token", hello.token);
+            }
+        }
+        Payload::Token(token) => line.text("token", token),
+        Payload::Authorized(authorized) => {
+            line.plain("valid_ms", authorized.valid_ms);
+            for topic in authorized.topics.iter() {
+                line.text("topic", topic);
+            }
         }
         Payload::Welcome(welcome) => {
             line.plain("features", welcome.features.0);

@@ -196,8 +196,13 @@ impl Exchange {
             | Payload::Ack
             | Payload::WindowUpdate
             | Payload::Results(_)
-            | Payload::Receipts(_) => return Ok(()),
-            Payload::Publish(_) | Payload::Hello(_) | Payload::Subscribe(_) | Payload::Unsubscribe(_) => {
+            | Payload::Receipts(_)
+            | Payload::Authorized(_) => return Ok(()),
+            Payload::Publish(_)
+            | Payload::Hello(_)
+            | Payload::Subscribe(_)
+            | Payload::Unsubscribe(_)
+            | Payload::Token(_) => {
                 return Err(self.violation(CloseCode::WrongDirection));
             }
         };
@@ -336,6 +341,7 @@ impl Exchange {
                     None => SystemStart::New,
                     Some(position) => SystemStart::After(position),
                 },
+                token: "",
             };
             self.begins_system = hello.system == SystemStart::New;
             self.put(&Payload::Hello(hello), now_ms, out, &mut state.random);

@@ -125,7 +125,9 @@ impl Shard {
                 | Payload::GoAway(_)
                 | Payload::Reject(_)
                 | Payload::Results(_)
-                | Payload::Receipts(_) => Handled::BeforeHello(frame.header.frame_type),
+                | Payload::Receipts(_)
+                | Payload::Token(_)
+                | Payload::Authorized(_) => Handled::BeforeHello(frame.header.frame_type),
             };
         }
         // A filter waits for a search for its history. One client may only have half of the searches that a shard requests
@@ -164,7 +166,9 @@ impl Shard {
             | Payload::GoAway(_)
             | Payload::Reject(_)
             | Payload::Results(_)
-            | Payload::Receipts(_) => Handled::Close(CloseCode::WrongDirection),
+            | Payload::Receipts(_)
+            | Payload::Token(_)
+            | Payload::Authorized(_) => Handled::Close(CloseCode::WrongDirection),
         }
     }
 
