@@ -13,6 +13,7 @@ use crate::status::{ClientStats, State, Status};
 use crate::store::{CursorStore, SavedCursor};
 use crate::stored_subscription::StoredSubscription;
 use crate::subscription::Subscription;
+use crate::token_subscriptions::TokenSubscriptions;
 use std::sync::Arc;
 
 /// A client of a Multibeam cluster.
@@ -43,8 +44,9 @@ impl Client {
     /// If called outside a tokio runtime with timers enabled.
     #[must_use]
     pub fn connect(config: Config, connector: impl Connector) -> Self {
+        let token = config.token.clone();
         let shared = Arc::new(Shared::new(Session::new(config)));
-        tokio::spawn(driver::run(Arc::clone(&shared), connector));
+        tokio::spawn(driver::run(Arc::clone(&shared), connector, token));
         Self { handle: Arc::new(Handle { shared }) }
     }
 
@@ -137,6 +139,16 @@ impl Client {
         let shared = &self.handle.shared;
         let id = shared.with(|locked, _| locked.session.subscribe_system())?;
         Ok(Subscription::new(Arc::clone(shared), id, ""))
+    }
+
+    /// Subscribes to the new messages of each topic or filter that the token lists, and returns a handle that
+    /// receives these subscriptions. Without a handle none are made. Of several handles, one gets each.
+    ///
+    /// A subscription continues over reconnects and renewals, and ends after its queued events when a later token
+    /// does not list its topic. One that was dropped or refused is made again when a node next accepts a token.
+    #[must_use]
+    pub fn token_subscriptions(&self) -> TokenSubscriptions {
+        TokenSubscriptions::new(Arc::clone(&self.handle.shared))
     }
 
     /// Waits until the client is connected, even if only to a node that can't serve it now

@@ -1,5 +1,6 @@
 //! Settings of a client. All have defaults except the server and the seed.
 
+use crate::token::TokenSource;
 use multibeam_wire::limits::{AGENT_BYTES_MAX, DEDUP_WINDOW, PAYLOAD_BYTES_MAX};
 use multibeam_wire::{Features, ProducerId, WindowUnit};
 use std::time::Duration;
@@ -10,6 +11,10 @@ pub struct Config {
     /// Addresses to try in turn, as `host:port`. The client learns those of other nodes when it connects, and tries them
     /// after these.
     pub servers: Vec<String>,
+    /// The token, for a cluster that asks for one. A node without keys ignores it.
+    pub token: Option<TokenSource>,
+    /// Time limit for one call of the function of [`TokenSource::from_fn`]. Default 10 s.
+    pub token_timeout: Duration,
     /// Name and version of the client for the log of the node; truncated to 64 bytes.
     pub agent: String,
     /// Receive window: payload bytes that the node may send before the application has acknowledged them. It
@@ -65,6 +70,8 @@ impl Config {
     pub fn new(server: impl Into<String>, seed: u64) -> Self {
         Self {
             servers: vec![server.into()],
+            token: None,
+            token_timeout: Duration::from_secs(10),
             agent: concat!("multibeam-client/", env!("CARGO_PKG_VERSION")).to_owned(),
             window_bytes: 256 * 1024,
             window_unit: WindowUnit::DEFAULT,
@@ -90,7 +97,8 @@ impl Config {
     pub(crate) const fn features(&self) -> Features {
         let compact = if self.compact { Features::COMPACT } else { Features::NONE };
         let receipts = if self.receipts { Features::RECEIPTS } else { Features::NONE };
-        compact.with(receipts).with(Features::NODES)
+        let token = if self.token.is_some() { Features::TOKEN } else { Features::NONE };
+        compact.with(receipts).with(Features::NODES).with(token)
     }
 
     /// Moves every value outside its range to the nearest limit.

@@ -6,6 +6,7 @@
 use crate::connector::Connector;
 use crate::session::{Dial, Flow, Replacement};
 use crate::shared::Shared;
+use crate::token::{Source, TokenSource};
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -28,18 +29,48 @@ const DISCARDED_BYTES_MAX: usize = 64 * 1024;
 const IDLE_MAX: Duration = Duration::from_secs(3600);
 
 /// Runs a client until it is closed.
-pub(crate) async fn run(shared: Arc<Shared>, connector: impl Connector) {
+pub(crate) async fn run(shared: Arc<Shared>, connector: impl Connector, token: Option<TokenSource>) {
     let _finish = FinishOnDrop(Arc::clone(&shared));
+    tokio::select! {
+        biased;
+        () = fetch_tokens(&shared, token) => {}
+        () = run_connections(&shared, connector) => {}
+    }
+}
+
+/// Calls the token function whenever the session asks for it. Never returns.
+async fn fetch_tokens(shared: &Shared, token: Option<TokenSource>) {
+    let Some(TokenSource(Source::Function(function))) = token else { return std::future::pending().await };
+    loop {
+        while !shared.with(|locked, now_ms| locked.session.poll_token_fetch(now_ms)) {
+            shared.token_fetch.notified().await;
+        }
+        let mut call = function();
+        while shared.with(|locked, _| locked.session.is_fetching_token()) {
+            tokio::select! {
+                biased;
+                fetched = &mut call => {
+                    shared.with(|locked, now_ms| locked.session.handle_token(fetched, now_ms));
+                    break;
+                }
+                () = shared.token_fetch.notified() => {}
+            }
+        }
+    }
+}
+
+/// Opens and serves one connection after the other, until the client is closed.
+async fn run_connections(shared: &Shared, connector: impl Connector) {
     loop {
         match shared.with(|locked, now_ms| locked.session.poll_dial(now_ms)) {
             Dial::Never => return,
-            Dial::Wait => wait_for_work(&shared).await,
+            Dial::Wait => wait_for_work(shared).await,
             Dial::Now(server) => {
-                let Some(opened) = dial(&shared, &connector, &server).await else { continue };
+                let Some(opened) = dial(shared, &connector, &server).await else { continue };
                 let error = match opened {
                     Ok(stream) => {
                         shared.with(|locked, now_ms| locked.session.handle_connected(now_ms));
-                        serve(&shared, &connector, stream).await.err()
+                        serve(shared, &connector, stream).await.err()
                     }
                     Err(error) => Some(error),
                 };

@@ -42,6 +42,32 @@
 //! - An application that saves [`Subscription::cursor`] in the same transaction as its own data gets
 //!   exactly-once processing.
 //!
+//! # Tokens
+//!
+//! A cluster with keys needs a token in [`Config::token`]. With [`TokenSource::from_fn`] the client renews the
+//! token on the open connection before it expires, and gets a new one if a node refuses it. With
+//! [`TokenSource::fixed`], or without a token, a refusal closes the client; [`Status::last_error`] has the
+//! reason. A request that the token does not allow fails with [`ErrorCode::Forbidden`].
+//!
+//! ```no_run
+//! use multibeam_client::{Client, Config, TcpConnector, TokenSource};
+//!
+//! # async fn ask_backend() -> std::io::Result<String> { Ok(String::new()) }
+//! # async fn example() {
+//! let token = Some(TokenSource::from_fn(ask_backend));
+//! let client = Client::connect(Config { token, ..Config::new("127.0.0.1:7400", 42) }, TcpConnector);
+//! // One subscription for each entry of the token's claim `topics`.
+//! let mut subscriptions = client.token_subscriptions();
+//! while let Some(mut subscription) = subscriptions.next().await {
+//!     tokio::spawn(async move {
+//!         while let Some(event) = subscription.next().await {
+//!             println!("{event:?}");
+//!         }
+//!     });
+//! }
+//! # }
+//! ```
+//!
 //! # Structure
 //!
 //! ```text
@@ -77,6 +103,8 @@ mod stored_subscription;
 mod subscription;
 #[cfg(feature = "tls")]
 mod tls;
+mod token;
+mod token_subscriptions;
 
 pub use client::Client;
 pub use config::Config;
@@ -101,3 +129,5 @@ pub use stored_subscription::StoredSubscription;
 pub use subscription::Subscription;
 #[cfg(feature = "tls")]
 pub use tls::TlsConnector;
+pub use token::TokenSource;
+pub use token_subscriptions::TokenSubscriptions;

@@ -8,13 +8,16 @@
 //! 2. passes received bytes to [`Session::handle_bytes`], and calls [`Session::handle_timeout`] at
 //!    [`Session::next_deadline_ms`];
 //! 3. calls [`Session::poll_replacement`] before each wait, for the second connection that a redirect needs;
-//! 4. drains [`Session::poll_output`] and [`Session::poll_notice`] after each call.
+//! 4. drains [`Session::poll_output`] and [`Session::poll_notice`] after each call;
+//! 5. with a token function, asks [`Session::poll_token_fetch`] at the start and after each
+//!    [`Notice::TokenFetch`], and reports the result of the call with [`Session::handle_token`].
 //!
 //! Times are milliseconds on a monotonic clock.
 
 mod application;
 mod backoff;
 mod connection;
+mod credentials;
 mod deliveries;
 mod outputs;
 mod publishes;
@@ -26,6 +29,8 @@ mod selector;
 mod state;
 mod subscription;
 mod subscriptions;
+mod token_topics;
+mod tokens;
 mod unacked;
 
 pub use crate::ids::{AckId, PublishId};
@@ -36,6 +41,7 @@ use crate::error::ConnectionError;
 use crate::status::{ClientStats, State, Status};
 use backoff::Backoff;
 use connection::{Connection, ReconnectHint};
+use credentials::Credentials;
 use multibeam_random::Random;
 use multibeam_wire::ProducerId;
 use publishes::Publishes;
@@ -43,6 +49,7 @@ use redirect::{ClosingConnection, Redirect};
 use state::SessionState;
 use std::collections::VecDeque;
 use subscriptions::Subscriptions;
+use token_topics::TokenTopics;
 
 /// Upper limit for the time after which a connection counts as stable and resets the backoff.
 const STABLE_MS_MAX: u64 = 10_000;
@@ -90,11 +97,13 @@ impl Session {
         let config = config.in_range();
         let mut random = Random::new(config.seed);
         let drawn = ProducerId(u128::from(random.next_u64()) << 64 | u128::from(random.next_u64()));
-        Self {
+        let mut session = Self {
             producer: config.producer.unwrap_or(drawn),
             state: SessionState {
                 publishes: Publishes::new(&config),
                 subscriptions: Subscriptions::new(),
+                credentials: Credentials::new(&config),
+                token_topics: TokenTopics::default(),
                 stats: ClientStats::default(),
                 notices: VecDeque::new(),
                 random,
@@ -114,13 +123,18 @@ impl Session {
             closing: None,
             wake: false,
             config,
+        };
+        if let Err(error) = credentials::check_length(session.state.credentials.token()) {
+            session.close_with(error);
         }
+        session
     }
 
     /// Returns whether to open a connection.
     pub fn poll_dial(&mut self, now_ms: u64) -> Dial {
+        self.state.credentials.expire(now_ms);
         match self.link {
-            Link::Waiting { retry_at_ms } if retry_at_ms <= now_ms => {}
+            Link::Waiting { retry_at_ms } if retry_at_ms <= now_ms && self.state.credentials.is_usable() => {}
             Link::Closed => return Dial::Never,
             Link::Waiting { .. } | Link::Dialing { .. } | Link::Open(_) => return Dial::Wait,
         }
@@ -209,12 +223,14 @@ impl Session {
             (self.others_at_ms, self.followed_reject) = (0, false);
         }
         self.check_node_state(now_ms);
-        self.invariants();
+        // AUTHORIZED may have removed a subscription with queued events.
+        self.forward_acks(now_ms);
     }
 
     /// Handles all deadlines that have passed.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         self.state.publishes.expire(now_ms, &mut self.state.notices);
+        self.handle_token_timeout(now_ms);
         match &mut self.link {
             Link::Dialing { server, until_ms } if *until_ms <= now_ms => {
                 let timeout_ms = millis(self.config.connect_timeout);
@@ -241,16 +257,18 @@ impl Session {
     /// The latest time for the next call of [`Self::handle_timeout`] and [`Self::poll_output`].
     #[must_use]
     pub fn next_deadline_ms(&self) -> Option<u64> {
+        let may_dial = self.state.credentials.is_usable();
         let link = match &self.link {
-            Link::Waiting { retry_at_ms } => Some(*retry_at_ms),
+            Link::Waiting { retry_at_ms } => may_dial.then_some(*retry_at_ms),
             Link::Dialing { until_ms, .. } => Some(*until_ms),
             Link::Open(connection) => Some(connection.next_deadline_ms()),
             Link::Closed => None,
         };
         let publish = self.state.publishes.next_deadline_ms();
-        let redirect = self.redirect.as_ref().and_then(Redirect::next_deadline_ms);
+        let redirect = self.redirect.as_ref().and_then(|redirect| redirect.next_deadline_ms(may_dial));
         let answer = if self.redirect.is_none() { self.late_at_ms() } else { None };
-        link.into_iter().chain(publish).chain(redirect).chain(answer).min()
+        let token = self.state.credentials.next_deadline_ms();
+        link.into_iter().chain(publish).chain(redirect).chain(answer).chain(token).min()
     }
 
     /// The next notice for the application.
@@ -296,6 +314,9 @@ impl Session {
         if !matches!(self.status.state, State::Connected | State::Stale) {
             self.status.failures_in_row += 1;
         }
+        if error.is_token_refusal() && !self.state.credentials.is_renewable() {
+            return self.close_with(error);
+        }
         self.status.last_error = Some(error);
         let mut pause_ms = self.backoff.next_ms(&mut self.state.random);
         if let Some(hint) = hint {
@@ -313,6 +334,12 @@ impl Session {
         self.set_state(State::Waiting);
     }
 
+    /// Closes the session because of an error that no further attempt can remove.
+    fn close_with(&mut self, error: ConnectionError) {
+        self.status.last_error = Some(error);
+        self.close();
+    }
+
     fn set_state(&mut self, state: State) {
         self.status.state = state;
         self.status.version += 1;
@@ -322,6 +349,7 @@ impl Session {
     fn invariants(&self) {
         if cfg!(debug_assertions) {
             self.state.publishes.invariants();
+            self.state.credentials.invariants();
             assert!(self.closed || !matches!(self.link, Link::Closed));
             assert!(self.redirect.is_none() || matches!(self.link, Link::Open(_)));
         }

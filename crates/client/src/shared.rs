@@ -42,6 +42,10 @@ pub(crate) struct Shared {
     pub(crate) work: Notify,
     /// Notifies tasks that wait for a change of the status.
     pub(crate) status: Notify,
+    /// Notifies the part of the driver that calls the token function.
+    pub(crate) token_fetch: Notify,
+    /// Notifies tasks that wait for a subscription to a topic of the token.
+    pub(crate) token_topics: Notify,
 }
 
 impl Shared {
@@ -53,6 +57,8 @@ impl Shared {
             started: Instant::now(),
             work: Notify::new(),
             status: Notify::new(),
+            token_fetch: Notify::new(),
+            token_topics: Notify::new(),
         }
     }
 
@@ -60,12 +66,14 @@ impl Shared {
     pub(crate) fn with<R>(&self, call: impl FnOnce(&mut Locked, u64) -> R) -> R {
         let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX / 4);
         let mut wakers = Vec::new();
-        let mut status_changed = false;
+        let (mut status_changed, mut fetch_changed, mut topics_changed) = (false, false, false);
         let (returned, wake_driver) = {
             let mut locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
             let returned = call(&mut locked, now_ms);
             while let Some(notice) = locked.session.poll_notice() {
                 status_changed |= notice == Notice::Status;
+                fetch_changed |= notice == Notice::TokenFetch;
+                topics_changed |= notice == Notice::TokenTopics;
                 wakers.extend(locked.handle_notice(notice));
             }
             (returned, locked.session.take_wake())
@@ -73,6 +81,12 @@ impl Shared {
         wakers.into_iter().for_each(Waker::wake);
         if status_changed {
             self.status.notify_waiters();
+        }
+        if fetch_changed {
+            self.token_fetch.notify_one();
+        }
+        if topics_changed {
+            self.token_topics.notify_waiters();
         }
         if wake_driver {
             self.work.notify_one();
@@ -120,7 +134,7 @@ impl Locked {
                 waiter.waker.take()
             }
             Notice::Readable(id) => self.readers.remove(&id),
-            Notice::Status => None,
+            Notice::Status | Notice::TokenFetch | Notice::TokenTopics => None,
         }
     }
 }

@@ -41,8 +41,8 @@ impl Subscription {
         self
     }
 
-    /// Waits for the next event. Returns `None` after [`Event::Ended`], or when the client is closed and no
-    /// events are queued. Cancel-safe.
+    /// Waits for the next event. Returns `None` after [`Event::Ended`], or when no events are queued and the
+    /// client is closed or the [token](crate::Client::token_subscriptions) no longer lists the topic. Cancel-safe.
     pub async fn next(&mut self) -> Option<Event> {
         std::future::poll_fn(|context| self.poll_event(context)).await
     }

@@ -7,7 +7,7 @@ mod outcomes;
 
 use line::Line;
 use multibeam_client::session::{AckId, NextEvent, Notice, PublishId};
-use multibeam_client::{Config, Event, Publish, Session, Start};
+use multibeam_client::{Config, Event, Publish, Session, Start, TokenSource};
 use multibeam_wire::SubscriptionId;
 use network::Network;
 use std::collections::{BTreeMap, VecDeque};
@@ -53,8 +53,9 @@ struct Runner {
     /// By subscription and position.
     ack_ids: BTreeMap<(String, String), AckId>,
     publishes: BTreeMap<PublishId, String>,
-    /// Results of publishes that the script has not yet expected.
+    /// Results of publishes and calls of the token function that the script has not yet expected.
     results: VecDeque<Line>,
+    is_fetching: bool,
 }
 
 impl Runner {
@@ -68,6 +69,7 @@ impl Runner {
             publish_queue_messages_max: line.number_or("queue_messages", defaults.publish_queue_messages_max),
             publish_queue_bytes_max: line.number_or("queue_bytes", defaults.publish_queue_bytes_max),
             system_messages: line.flag_or("system", true),
+            token: token_source(line),
             backoff_max: Duration::from_millis(100),
             ..defaults
         };
@@ -77,6 +79,7 @@ impl Runner {
             ack_ids: BTreeMap::new(),
             publishes: BTreeMap::new(),
             results: VecDeque::new(),
+            is_fetching: false,
         };
         runner.poll();
         runner
@@ -99,9 +102,13 @@ impl Runner {
                 self.step(&format!("{name} < WELCOME {fields}"), false);
             }
             ["dial", name, server] => self.network.expect_dial(name, server),
+            ["fetch"] | ["fetch", "cancelled"] | ["result", ..] => {
+                line.assert_matches(
+                    &self.results.pop_front().expect("a result or a call of the token function"),
+                );
+            }
             ["closed", name] => self.network.expect_closed(name),
             [name, ">", _] => line.skip(2).assert_matches(&self.network.take_frame(name)),
-            ["result", ..] => line.skip(1).assert_matches(&self.results.pop_front().expect("a result")),
             ["status"] => line.assert_matches(&outcomes::status(&self.network.session)),
             [kind @ ("cursor" | "acked"), name, expected] => {
                 let (session, id) = (&self.network.session, self.subscriptions[name]);
@@ -132,6 +139,23 @@ impl Runner {
             ["ack", name, position] => session.ack(self.subscriptions[name], ack_id(name, position), *now_ms),
             ["nack", name, position] => session.nack(self.subscriptions[name], ack_id(name, position)),
             ["unsubscribe", name] => session.unsubscribe(self.subscriptions[name], *now_ms),
+            ["token"] => {
+                let token =
+                    line.field("value").map_or_else(|| "x".repeat(line.number_or("size", 0)), str::to_owned);
+                session.handle_token(
+                    line.field("error").map_or(Ok(token), |error| Err(error.to_owned())),
+                    *now_ms,
+                );
+                self.is_fetching = false;
+            }
+            ["listen"] => session.add_token_listener(*now_ms),
+            ["unlisten"] => session.remove_token_listener(*now_ms),
+            ["take", "none"] => assert_eq!(session.take_token_subscription(), None),
+            ["take", name] => {
+                let (id, topic) = session.take_token_subscription().expect("a subscription");
+                assert_eq!(line.field("topic"), Some(topic.as_str()));
+                self.subscriptions.insert(name.to_owned(), id);
+            }
             ["close"] => session.close(),
             _ => panic!("unknown step"),
         }
@@ -207,6 +231,14 @@ impl Runner {
                 self.results.push_back(outcomes::result(&self.publishes[&id], &result));
             }
         }
+        let Network { session, now_ms, .. } = &mut self.network;
+        if self.is_fetching && !session.is_fetching_token() {
+            self.results.push_back(Line::parse("fetch cancelled"));
+        }
+        if session.poll_token_fetch(*now_ms) {
+            self.results.push_back(Line::parse("fetch"));
+        }
+        self.is_fetching = session.is_fetching_token();
     }
 
     /// The outputs that the script has not yet expected.
@@ -217,6 +249,14 @@ impl Runner {
     fn assert_no_output(&self) {
         assert_eq!(self.outputs(), [""; 0], "unexpected outputs");
     }
+}
+
+fn token_source(line: &Line) -> Option<TokenSource> {
+    // The session never calls the function; the script supplies its results.
+    let function = || TokenSource::from_fn(std::future::pending::<Result<String, String>>);
+    line.field("token")
+        .map(TokenSource::fixed)
+        .or_else(|| line.flag_or("token_function", false).then(function))
 }
 
 /// Parses `N..M`, or `N` for `N..N`.

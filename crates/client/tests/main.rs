@@ -16,3 +16,4 @@ mod redirect;
 mod stored;
 mod support;
 mod system;
+mod tokens;

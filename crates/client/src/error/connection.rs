@@ -1,5 +1,6 @@
 //! Errors of connections.
 
+use multibeam_wire::limits::TOKEN_BYTES_MAX;
 use multibeam_wire::{CloseClass, CloseCode, GoAwayReason};
 use std::io;
 
@@ -103,6 +104,18 @@ pub enum ConnectionError {
         /// What was wrong.
         detail: String,
     },
+    /// The token function returned an error, or took longer than [`crate::Config::token_timeout`].
+    #[error("the token function failed: {detail}")]
+    TokenUnavailable {
+        /// Text of the error.
+        detail: String,
+    },
+    /// The token is too long and was not sent.
+    #[error("token of {len} bytes; at most {TOKEN_BYTES_MAX} are allowed")]
+    TokenTooLong {
+        /// Length of the token in bytes.
+        len: usize,
+    },
     /// The application closed the client.
     #[error("the client is closed")]
     Closed,
@@ -126,16 +139,27 @@ impl ConnectionError {
             | Self::NoLease { .. }
             | Self::MissesSystem { .. }
             | Self::Protocol { .. }
+            | Self::TokenUnavailable { .. }
+            | Self::TokenTooLong { .. }
             | Self::Closed => None,
         }
     }
 
-    /// Whether another attempt may succeed. False if the configuration, or the version of client or node, has
-    /// to change first. The client continues to connect in either case, until it is closed.
+    /// Whether the node closed the connection because the token is missing, invalid, expired or revoked. Includes
+    /// codes of that class that this client does not know.
+    #[must_use]
+    pub const fn is_token_refusal(&self) -> bool {
+        matches!(self, Self::Bye { number: 600..=699, .. })
+    }
+
+    /// Whether another attempt may succeed. False if the configuration, the token, or the version of client or
+    /// node has to change first. The client continues to connect in either case, unless it needs another token
+    /// and has no function for that.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::NoServer | Self::Closed | Self::Protocol { .. } => false,
+            Self::NoServer | Self::Closed | Self::Protocol { .. } | Self::TokenTooLong { .. } => false,
+            Self::Bye { .. } if self.is_token_refusal() => false,
             Self::Bye { .. } => {
                 !matches!(self.close_class(), Some(CloseClass::Malformed | CloseClass::Incompatible))
             }
@@ -147,7 +171,8 @@ impl ConnectionError {
             | Self::Redirected { .. }
             | Self::Unanswered { .. }
             | Self::NoLease { .. }
-            | Self::MissesSystem { .. } => true,
+            | Self::MissesSystem { .. }
+            | Self::TokenUnavailable { .. } => true,
         }
     }
 

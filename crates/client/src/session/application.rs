@@ -1,6 +1,6 @@
 //! Methods of a session that the application calls through its handles.
 
-use super::outputs::NextEvent;
+use super::outputs::{NextEvent, Notice};
 use super::selector::Selector;
 use super::{Link, Session};
 use crate::cursor::{Cursor, Start};
@@ -12,7 +12,7 @@ use multibeam_wire::{CloseCode, SubscriptionId};
 use std::time::Duration;
 
 impl Session {
-    /// Queues a message. [`Notice::PublishEnded`](super::Notice::PublishEnded) reports the result.
+    /// Queues a message. [`Notice::PublishEnded`] reports the result.
     ///
     /// # Errors
     /// If topic, keys or length are invalid; nothing is queued.
@@ -123,6 +123,8 @@ impl Session {
         }
         self.state.publishes.close(&mut self.state.notices);
         self.state.subscriptions.close(&mut self.state.notices);
+        self.state.credentials.close(&mut self.state.notices);
+        self.state.notices.push_back(Notice::TokenTopics);
         match &mut self.link {
             Link::Open(connection) => connection.end(Some(CloseCode::Normal), ConnectionError::Closed),
             Link::Waiting { .. } | Link::Dialing { .. } | Link::Closed => self.link = Link::Closed,
@@ -131,7 +133,7 @@ impl Session {
         self.invariants();
     }
 
-    /// Whether [`Self::close`] was called.
+    /// Whether [`Self::close`] was called, or a token that can't be renewed was refused.
     #[must_use]
     pub const fn is_closed(&self) -> bool {
         self.closed

@@ -65,6 +65,12 @@ pub enum Notice {
     Readable(SubscriptionId),
     /// The [`Status`](crate::Status) changed.
     Status,
+    /// For the driver: a call of the token function is to be started or cancelled; see
+    /// [`Session::poll_token_fetch`](super::Session::poll_token_fetch).
+    TokenFetch,
+    /// [`Session::take_token_subscription`](super::Session::take_token_subscription) has a subscription, or the
+    /// client is closed.
+    TokenTopics,
 }
 
 /// Result of asking a subscription for its next event.

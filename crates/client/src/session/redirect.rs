@@ -73,9 +73,10 @@ impl Redirect {
         ReconnectHint { retry_after_ms, addresses: self.addresses, others_after_ms: None }
     }
 
-    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+    /// Without `may_dial`, the next attempt waits for a token.
+    pub(super) fn next_deadline_ms(&self, may_dial: bool) -> Option<u64> {
         let attempt = match &self.attempt {
-            Attempt::Waiting { .. } if self.servers.is_empty() => None,
+            Attempt::Waiting { .. } if self.servers.is_empty() || !may_dial => None,
             Attempt::Waiting { until_ms } | Attempt::Dialing { until_ms, .. } => Some(*until_ms),
             Attempt::Handshake(connection) => Some(connection.next_deadline_ms()),
         };

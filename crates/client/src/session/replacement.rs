@@ -27,7 +27,7 @@ impl Session {
         }
         let Self { redirect: Some(redirect), state, config, .. } = self else { return Replacement::None };
         match &mut redirect.attempt {
-            Attempt::Waiting { until_ms } if *until_ms <= now_ms => {
+            Attempt::Waiting { until_ms } if *until_ms <= now_ms && state.credentials.is_usable() => {
                 let Some(server) = redirect.next_server() else { return Replacement::None };
                 let until_ms = now_ms + millis(config.connect_timeout);
                 redirect.attempt = Attempt::Dialing { server: server.clone(), until_ms };

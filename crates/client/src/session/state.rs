@@ -1,8 +1,10 @@
 //! State of a session that outlives its connections.
 
+use super::credentials::Credentials;
 use super::outputs::Notice;
 use super::publishes::Publishes;
 use super::subscriptions::Subscriptions;
+use super::token_topics::TokenTopics;
 use crate::status::ClientStats;
 use multibeam_random::Random;
 use std::collections::VecDeque;
@@ -12,6 +14,8 @@ use std::collections::VecDeque;
 pub(super) struct SessionState {
     pub(super) publishes: Publishes,
     pub(super) subscriptions: Subscriptions,
+    pub(super) credentials: Credentials,
+    pub(super) token_topics: TokenTopics,
     pub(super) stats: ClientStats,
     /// Drained after each call into the session.
     pub(super) notices: VecDeque<Notice>,

@@ -115,6 +115,23 @@ impl Subscriptions {
         self.invariants();
     }
 
+    /// Ends a subscription without an error. Its queued events can still be read.
+    pub(super) fn end(&mut self, id: SubscriptionId, notices: &mut VecDeque<Notice>) {
+        let Some(subscription) = self.subscriptions.get_mut(&id).filter(|it| !it.ended) else { return };
+        subscription.ended = true;
+        self.to_subscribe.remove(&id);
+        if subscription.requested.is_some() {
+            self.to_unsubscribe.insert(id);
+        }
+        notices.push_back(Notice::Readable(id));
+        self.invariants();
+    }
+
+    /// Whether the subscription exists and has not ended.
+    pub(super) fn is_active(&self, id: SubscriptionId) -> bool {
+        self.subscriptions.get(&id).is_some_and(|subscription| !subscription.ended)
+    }
+
     /// Resets the state of the previous connection; all subscriptions have to be requested again.
     pub(super) fn handle_connected(&mut self, connection: u64) {
         assert!(self.connection < connection && self.acked_frames.is_empty());
@@ -350,7 +367,7 @@ impl Subscriptions {
     /// For calls that add or remove subscriptions or channels. A subscription checks itself when its cursors move.
     fn invariants(&self) {
         debug_assert!(self.to_subscribe.iter().all(|id| self.subscriptions.contains_key(id)));
-        debug_assert!(self.to_unsubscribe.iter().all(|id| !self.subscriptions.contains_key(id)));
+        debug_assert!(self.to_unsubscribe.iter().all(|id| !self.is_active(*id)));
         debug_assert!(self.channels.iter().all(|(channel, (id, _))| {
             self.subscriptions.get(id).is_some_and(|subscription| subscription.channels.contains(channel))
         }));

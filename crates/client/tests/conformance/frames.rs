@@ -2,9 +2,10 @@
 
 use super::line::Line;
 use multibeam_wire::{
-    Addresses, Bye, ChannelId, Delivery, Direction, Encoder, Features, Frame, Gap, GapReason, Generation,
-    GoAway, Inbound, KeyResult, Offset, Outcome, Part, Parts, Payload, Position, Receipt, Receipts, Refusal,
-    Reject, Results, Seq, Start, Subscribed, SubscriptionId, SystemStart, Welcome, WindowUnit,
+    Addresses, Authorized, Bye, ChannelId, Delivery, Direction, Encoder, Features, Frame, Gap, GapReason,
+    Generation, GoAway, Inbound, KeyResult, Offset, Outcome, Part, Parts, Payload, Position, Receipt,
+    Receipts, Refusal, Reject, Results, Seq, Start, Subscribed, SubscriptionId, SystemStart, Topics, Welcome,
+    WindowUnit,
 };
 
 pub(super) struct NodeEnd {
@@ -61,6 +62,7 @@ impl NodeEnd {
 struct Lists<'a> {
     body: Vec<u8>,
     addresses: Vec<&'a str>,
+    topics: Vec<&'a str>,
     parts: Vec<Part>,
     receipts: Vec<Receipt>,
     results: Vec<KeyResult>,
@@ -71,6 +73,7 @@ impl<'a> Lists<'a> {
         Self {
             body: line.body(),
             addresses: line.all("try"),
+            topics: line.all("topic"),
             parts: line.groups("channel").map(|group| part(&group)).collect(),
             receipts: line.all("receipt").into_iter().map(receipt).collect(),
             results: line.fields.iter().filter_map(|(name, value)| key_result(name, value)).collect(),
@@ -113,6 +116,10 @@ fn payload<'a>(line: &'a Line, lists: &'a Lists<'a>) -> Payload<'a> {
             Payload::GoAway(GoAway { reason, deadline_ms, retry_after_ms, addresses })
         }
         "REJECT" => Payload::Reject(Reject { code: line.number("code"), retry_after_ms, addresses, detail }),
+        "AUTHORIZED" => Payload::Authorized(Authorized {
+            valid_ms: line.number("valid_ms"),
+            topics: Topics::new(&lists.topics),
+        }),
         "BYE" => Payload::Bye(Bye { code: line.number("code"), detail }),
         "RESULTS" => Payload::Results(Results::new(Seq(line.number("ref_seq")), &lists.results)),
         "RECEIPTS" => Payload::Receipts(Receipts::new(&lists.receipts)),
@@ -204,6 +211,7 @@ fn describe(Frame { header, payload }: &Frame<'_>) -> Line {
             line.with("features", hello.features.0)
                 .with("unit", hello.window_unit_log2)
                 .with("system", system)
+                .with_each("token", hello.features.has(Features::TOKEN).then_some(hello.token))
         }
         Payload::Publish(publish) => line
             .with("number", publish.number)
@@ -226,6 +234,7 @@ fn describe(Frame { header, payload }: &Frame<'_>) -> Line {
             }
         }
         Payload::Unsubscribe(id) => line.with("subscription", id.0),
+        Payload::Token(token) => line.with("token", token),
         Payload::Bye(bye) => line.with("code", bye.code),
         _ => line,
     }

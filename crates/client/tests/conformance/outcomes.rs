@@ -2,7 +2,7 @@
 
 use super::line::Line;
 use multibeam_client::session::NextEvent;
-use multibeam_client::{Event, PublishError, Published, QueueFull, Receipt, Session};
+use multibeam_client::{ConnectionError, Event, PublishError, Published, QueueFull, Receipt, Session};
 
 pub(super) fn event(next: &NextEvent) -> Line {
     let event = match next {
@@ -43,7 +43,7 @@ pub(super) fn result(name: &str, result: &Result<Published, PublishError>) -> Li
             let receipts = published.receipts.iter().map(|Receipt { partition, position, replicas }| {
                 format!("partition {partition} at {position} replicas {replicas}")
             });
-            return Line::parse(&format!("{name} stored")).with_each("receipt", receipts);
+            return Line::parse(&format!("result {name} stored")).with_each("receipt", receipts);
         }
         Err(error) => error,
     };
@@ -64,7 +64,7 @@ pub(super) fn queue_full(name: &str, full: &QueueFull) -> Line {
 }
 
 fn failed(name: &str, error: &str, is_definite: bool, is_retryable: bool) -> Line {
-    Line::parse(&format!("{name} failed"))
+    Line::parse(&format!("result {name} failed"))
         .with("error", error)
         .with("outcome", if is_definite { "definite" } else { "unknown" })
         .with_flag("retryable", is_retryable)
@@ -72,7 +72,13 @@ fn failed(name: &str, error: &str, is_definite: bool, is_retryable: bool) -> Lin
 
 pub(super) fn status(session: &Session) -> Line {
     let (status, stats) = (session.status(), session.stats());
+    let error = status.last_error.as_ref().map(|error| match error {
+        ConnectionError::Bye { number, detail, .. } => format!("bye {number} {detail}").trim_end().to_owned(),
+        ConnectionError::TokenUnavailable { .. } | ConnectionError::TokenTooLong { .. } => "token".to_owned(),
+        _ => "other".to_owned(),
+    });
     Line::parse("status")
+        .with_each("error", error)
         .with("state", format!("{:?}", status.state).to_lowercase())
         .with_each("server", &status.server)
         .with("failures", status.failures_in_row)

@@ -142,6 +142,7 @@ impl Link {
                 self.requests.push(Request::Subscription);
                 self.subscribe(id, &topic, &start, log);
             }
+            ClientFrame::Token(_) => panic!("the model has no token"),
             ClientFrame::Unsubscribe(id) => {
                 self.requests.push(Request::Subscription);
                 self.subscribers.retain(|subscriber| subscriber.id != id);

@@ -29,6 +29,7 @@ pub enum ClientFrame {
         start: Start,
     },
     Unsubscribe(SubscriptionId),
+    Token(String),
     Heartbeat,
     Ack,
     WindowUpdate,
@@ -41,6 +42,8 @@ pub struct Node {
     offered: Features,
     /// Supported features.
     pub features: Features,
+    /// The token of HELLO.
+    pub token: String,
     pub last_sent: Seq,
     pub last_received: Seq,
     pub acked_by_client: Seq,
@@ -62,7 +65,8 @@ impl Node {
             inbound: Inbound::new(Direction::ToNode),
             encoder: Encoder::new(),
             offered: Features::NONE,
-            features: Features::COMPACT.with(Features::RECEIPTS).with(Features::NODES),
+            features: Features::COMPACT.with(Features::RECEIPTS).with(Features::NODES).with(Features::TOKEN),
+            token: String::new(),
             last_sent: Seq(0),
             last_received: Seq(0),
             acked_by_client: Seq(0),
@@ -90,6 +94,7 @@ impl Node {
             assert!(header.ack_seq.distance(self.last_sent) >= 0, "nothing unsent is acknowledged");
             if let Payload::Hello(hello) = &frame.payload {
                 self.offered = hello.features;
+                hello.token.clone_into(&mut self.token);
             }
             self.acked_by_client = header.ack_seq;
             self.client_window = header.window;
@@ -234,7 +239,9 @@ fn owned(payload: &Payload<'_>) -> ClientFrame {
         Payload::Ack => ClientFrame::Ack,
         Payload::WindowUpdate => ClientFrame::WindowUpdate,
         Payload::Bye(bye) => ClientFrame::Bye(bye.code),
+        Payload::Token(token) => ClientFrame::Token((*token).to_owned()),
         Payload::Delivery(_)
+        | Payload::Authorized(_)
         | Payload::Welcome(_)
         | Payload::Subscribed(_)
         | Payload::Gap(_)
@@ -242,9 +249,7 @@ fn owned(payload: &Payload<'_>) -> ClientFrame {
         | Payload::GoAway(_)
         | Payload::Reject(_)
         | Payload::Results(_)
-        | Payload::Receipts(_)
-        | Payload::Token(_)
-        | Payload::Authorized(_) => panic!("{payload:?} from a client"),
+        | Payload::Receipts(_) => panic!("{payload:?} from a client"),
     }
 }
 

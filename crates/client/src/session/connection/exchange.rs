@@ -6,6 +6,7 @@ use crate::config::Config;
 use crate::error::{ConnectionError, PublishError, RefusalError};
 use crate::ids::PublishId;
 use crate::receipt::Receipt;
+use crate::session::credentials::TokenNumber;
 use crate::session::deliveries::Deliveries;
 use crate::session::queued_event::{FrameId, ReceivedFrame};
 use crate::session::requests::{Request, Requests};
@@ -14,9 +15,9 @@ use crate::session::subscriptions::Subscriptions;
 use multibeam_random::Random;
 use multibeam_wire::limits::{EARLY_CREDIT_BYTES, REQUESTS_IN_FLIGHT_MAX};
 use multibeam_wire::{
-    self as wire, Bye, CloseCode, Encoder, Features, Frame, GoAwayReason, Header, Hello, KeyResult, Offset,
-    Payload, Position, ProducerId, Receipts, Refusal, Reject, Rejection, Results, Seq, Subscribe,
-    SystemStart, Welcome, flow,
+    self as wire, Authorized, Bye, CloseCode, Encoder, Features, Frame, GoAwayReason, Header, Hello,
+    KeyResult, Offset, Payload, Position, ProducerId, Receipts, Refusal, Reject, Rejection, Results, Seq,
+    Subscribe, SystemStart, Welcome, flow,
 };
 
 /// Size of the unwritten output above which no more requests are added.
@@ -33,6 +34,8 @@ pub(super) struct Exchange {
     encoder: Encoder,
     offered: Features,
     hello_sent: bool,
+    /// The token in HELLO or in the last TOKEN.
+    token_sent: TokenNumber,
     /// HELLO asked for new system messages only.
     begins_system: bool,
     /// Requests that were sent before WELCOME, with their headers.
@@ -60,6 +63,7 @@ impl Exchange {
             encoder: Encoder::new(),
             offered: config.features(),
             hello_sent: false,
+            token_sent: TokenNumber::default(),
             begins_system: false,
             early_bytes: 0,
             active: false,
@@ -122,6 +126,9 @@ impl Exchange {
         if let Payload::Bye(Bye { code, detail }) = frame.payload {
             let error =
                 ConnectionError::Bye { server: self.server.clone(), number: code, detail: detail.to_owned() };
+            if error.is_token_refusal() {
+                state.credentials.handle_refused(self.token_sent, &mut state.notices);
+            }
             return Err(Ending::new(None, error));
         }
         match (&frame.payload, self.established.is_some()) {
@@ -188,6 +195,7 @@ impl Exchange {
                 self.redirect_signal = Some(RedirectSignal::new(go_away, &self.server));
                 return Ok(());
             }
+            Payload::Authorized(authorized) => return self.handle_authorized(authorized, now_ms, state),
             Payload::Reject(_) => return Err(self.violation(CloseCode::HelloTwice)),
             Payload::Welcome(_)
             | Payload::Error(_)
@@ -196,8 +204,7 @@ impl Exchange {
             | Payload::Ack
             | Payload::WindowUpdate
             | Payload::Results(_)
-            | Payload::Receipts(_)
-            | Payload::Authorized(_) => return Ok(()),
+            | Payload::Receipts(_) => return Ok(()),
             Payload::Publish(_)
             | Payload::Hello(_)
             | Payload::Subscribe(_)
@@ -240,6 +247,27 @@ impl Exchange {
             features: welcome.features,
             generation: welcome.generation,
         });
+        Ok(())
+    }
+
+    fn handle_authorized(
+        &self,
+        authorized: &Authorized<'_>,
+        now_ms: u64,
+        state: &mut SessionState,
+    ) -> Result<(), Ending> {
+        if !self.has(Features::TOKEN) {
+            return Err(
+                self.protocol_error(CloseCode::FeatureMissing, "AUTHORIZED without the feature token")
+            );
+        }
+        let SessionState { credentials, token_topics, subscriptions, notices, random, .. } = state;
+        credentials.handle_authorized(self.token_sent, authorized.valid_ms.into(), now_ms, random);
+        token_topics.handle_authorized(
+            authorized.topics.iter().map(str::to_owned).collect(),
+            subscriptions,
+            notices,
+        );
         Ok(())
     }
 
@@ -336,18 +364,23 @@ impl Exchange {
                 window_unit_log2: config.window_unit.log2().into(),
                 producer,
                 agent: &config.agent,
+                token: state.credentials.token(),
                 system: match state.subscriptions.system_after() {
                     _ if !config.system_messages => SystemStart::None,
                     None => SystemStart::New,
                     Some(position) => SystemStart::After(position),
                 },
-                token: "",
             };
+            self.token_sent = state.credentials.number();
             self.begins_system = hello.system == SystemStart::New;
             self.put(&Payload::Hello(hello), now_ms, out, &mut state.random);
         }
         if !self.active {
             return;
+        }
+        if self.has(Features::TOKEN) && self.token_sent != state.credentials.number() {
+            self.token_sent = state.credentials.number();
+            self.put(&Payload::Token(state.credentials.token()), now_ms, out, &mut state.random);
         }
         self.put_subscriptions(now_ms, out, state);
         self.put_publishes(now_ms, out, state);

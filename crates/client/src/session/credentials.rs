@@ -1,0 +1,213 @@
+//! Credentials of a session: the newest token, and when to ask the application for the next one.
+//!
+//! ```text
+//!   Idle ──renewal, refusal or retry──► Wanted ──driver──► Running ──token, error or time limit──► Idle
+//! ```
+//!
+//! The token is never parsed. Its lifetime is known only from AUTHORIZED.
+
+use super::backoff::Backoff;
+use super::outputs::Notice;
+use crate::config::{Config, millis};
+use crate::error::ConnectionError;
+use crate::token::Source;
+use multibeam_random::Random;
+use multibeam_wire::limits::TOKEN_BYTES_MAX;
+use std::collections::VecDeque;
+use std::fmt;
+
+/// Shortest time between AUTHORIZED and the renewal. A function that returns the same token again would
+/// otherwise be called ever faster towards the end of that token.
+const RENEWAL_MS_MIN: u64 = 1000;
+
+/// Counts the tokens of a session, so that a connection can tell whether it has sent the newest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct TokenNumber(u64);
+
+struct Secret(String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("..")
+    }
+}
+
+/// State of the call of the application's function.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fetch {
+    Idle { next_at_ms: Option<u64> },
+    Wanted,
+    Running { until_ms: u64 },
+}
+
+#[derive(Debug)]
+pub(super) struct Credentials {
+    /// Whether the application can supply another token.
+    is_renewable: bool,
+    token: Option<Secret>,
+    number: TokenNumber,
+    /// From this time on no connection is opened before there is another token.
+    usable_until_ms: u64,
+    is_usable: bool,
+    fetch: Fetch,
+    timeout_ms: u64,
+    backoff: Backoff,
+}
+
+impl Credentials {
+    pub(super) fn new(config: &Config) -> Self {
+        let (token, is_renewable) = match config.token.as_ref().map(|source| &source.0) {
+            None => (None, false),
+            Some(Source::Fixed(token)) => (Some(Secret(token.clone())), false),
+            Some(Source::Function(_)) => (None, true),
+        };
+        Self {
+            is_renewable,
+            token,
+            number: TokenNumber::default(),
+            usable_until_ms: u64::MAX,
+            is_usable: !is_renewable,
+            fetch: if is_renewable { Fetch::Wanted } else { Fetch::Idle { next_at_ms: None } },
+            timeout_ms: millis(config.token_timeout),
+            backoff: Backoff::new(millis(config.backoff_min), millis(config.backoff_max)),
+        }
+    }
+
+    pub(super) const fn is_renewable(&self) -> bool {
+        self.is_renewable
+    }
+
+    /// Whether a connection may be opened, as of the last [`Self::expire`].
+    pub(super) const fn is_usable(&self) -> bool {
+        self.is_usable
+    }
+
+    /// The newest token; empty if there is none.
+    pub(super) fn token(&self) -> &str {
+        self.token.as_ref().map_or("", |secret| &secret.0)
+    }
+
+    pub(super) const fn number(&self) -> TokenNumber {
+        self.number
+    }
+
+    pub(super) const fn is_fetching(&self) -> bool {
+        matches!(self.fetch, Fetch::Running { .. })
+    }
+
+    pub(super) const fn next_deadline_ms(&self) -> Option<u64> {
+        match self.fetch {
+            Fetch::Idle { next_at_ms } => next_at_ms,
+            Fetch::Wanted => None,
+            Fetch::Running { until_ms } => Some(until_ms),
+        }
+    }
+
+    /// Returns whether the driver has to call the function now.
+    pub(super) fn start_fetch(&mut self, now_ms: u64) -> bool {
+        let is_wanted = self.fetch == Fetch::Wanted;
+        if is_wanted {
+            self.fetch = Fetch::Running { until_ms: now_ms + self.timeout_ms };
+        }
+        is_wanted
+    }
+
+    /// Ends the running call. After an error the previous token stays in use.
+    pub(super) fn handle_fetched(
+        &mut self,
+        fetched: Result<String, ConnectionError>,
+        now_ms: u64,
+        random: &mut Random,
+    ) -> Result<(), ConnectionError> {
+        match fetched.and_then(|token| check_length(&token).map(|()| token)) {
+            Ok(token) => {
+                (self.token, self.number) = (Some(Secret(token)), TokenNumber(self.number.0 + 1));
+                (self.is_usable, self.usable_until_ms) = (true, u64::MAX);
+                self.fetch = Fetch::Idle { next_at_ms: None };
+                self.backoff.reset();
+                Ok(())
+            }
+            Err(error) => {
+                self.fetch = Fetch::Idle { next_at_ms: Some(now_ms + self.backoff.next_ms(random)) };
+                Err(error)
+            }
+        }
+    }
+
+    /// A node has accepted the token `number`. Schedules the renewal.
+    pub(super) fn handle_authorized(
+        &mut self,
+        number: TokenNumber,
+        valid_ms: u64,
+        now_ms: u64,
+        random: &mut Random,
+    ) {
+        if !self.is_renewable || number != self.number {
+            return;
+        }
+        self.usable_until_ms = now_ms + valid_ms;
+        // A token that another node has refused is replaced as already scheduled.
+        if let (Fetch::Idle { next_at_ms }, true) = (&mut self.fetch, self.is_usable) {
+            let renewal_ms = random.between(valid_ms * 6 / 10, valid_ms * 8 / 10);
+            *next_at_ms = Some(now_ms + renewal_ms.max(RENEWAL_MS_MIN));
+        }
+    }
+
+    /// A node has refused the token `number`.
+    pub(super) fn handle_refused(&mut self, number: TokenNumber, notices: &mut VecDeque<Notice>) {
+        if !self.is_renewable || number != self.number {
+            return;
+        }
+        self.is_usable = false;
+        if matches!(self.fetch, Fetch::Idle { .. }) {
+            self.fetch = Fetch::Wanted;
+            notices.push_back(Notice::TokenFetch);
+        }
+    }
+
+    pub(super) const fn expire(&mut self, now_ms: u64) {
+        self.is_usable &= now_ms < self.usable_until_ms;
+    }
+
+    /// Asks for a call that is due, or ends one that takes too long.
+    pub(super) fn handle_timeout(
+        &mut self,
+        now_ms: u64,
+        random: &mut Random,
+        notices: &mut VecDeque<Notice>,
+    ) -> Result<(), ConnectionError> {
+        self.expire(now_ms);
+        if self.next_deadline_ms().is_none_or(|at_ms| now_ms < at_ms) {
+            return Ok(());
+        }
+        notices.push_back(Notice::TokenFetch);
+        if self.is_fetching() {
+            let detail = format!("no result within {} ms", self.timeout_ms);
+            return self.handle_fetched(Err(ConnectionError::TokenUnavailable { detail }), now_ms, random);
+        }
+        self.fetch = Fetch::Wanted;
+        Ok(())
+    }
+
+    /// Ends the running call, and asks for no other.
+    pub(super) fn close(&mut self, notices: &mut VecDeque<Notice>) {
+        if self.is_fetching() {
+            notices.push_back(Notice::TokenFetch);
+        }
+        (self.is_renewable, self.fetch) = (false, Fetch::Idle { next_at_ms: None });
+    }
+
+    pub(super) fn invariants(&self) {
+        let is_unscheduled = self.fetch == Fetch::Idle { next_at_ms: None };
+        assert!(self.is_renewable || is_unscheduled);
+        assert!(!self.is_renewable || self.is_usable || !is_unscheduled, "waits for a token forever");
+    }
+}
+
+pub(super) const fn check_length(token: &str) -> Result<(), ConnectionError> {
+    if token.len() > TOKEN_BYTES_MAX {
+        Err(ConnectionError::TokenTooLong { len: token.len() })
+    } else {
+        Ok(())
+    }
+}

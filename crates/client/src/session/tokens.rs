@@ -1,0 +1,73 @@
+//! Methods of a session for tokens: calls of the application's function, and the topics of the token.
+
+use super::{Link, Session};
+use crate::error::ConnectionError;
+use crate::status::State;
+use multibeam_wire::SubscriptionId;
+
+impl Session {
+    /// Returns whether to call the token function now, once for each call. Report its result with
+    /// [`Self::handle_token`].
+    pub fn poll_token_fetch(&mut self, now_ms: u64) -> bool {
+        let starts = self.state.credentials.start_fetch(now_ms);
+        // The time limit of the call is a new deadline.
+        self.wake |= starts;
+        starts
+    }
+
+    /// Whether the session still wants the result of the running call. If not, cancel the call.
+    #[must_use]
+    pub const fn is_fetching_token(&self) -> bool {
+        self.state.credentials.is_fetching()
+    }
+
+    /// The token function has returned a token, or an error with this text. Ignored if the session no longer
+    /// wants the result.
+    pub fn handle_token(&mut self, fetched: Result<String, String>, now_ms: u64) {
+        if !self.is_fetching_token() {
+            return;
+        }
+        let fetched = fetched.map_err(|detail| ConnectionError::TokenUnavailable { detail });
+        if let Err(error) = self.state.credentials.handle_fetched(fetched, now_ms, &mut self.state.random) {
+            self.report_token_failure(error);
+        }
+        self.wake = true;
+        self.invariants();
+    }
+
+    /// Subscribes to the topics of the token from now on, until the last listener is removed.
+    /// [`Notice::TokenTopics`](super::Notice::TokenTopics) announces each subscription.
+    pub fn add_token_listener(&mut self, now_ms: u64) {
+        self.state.token_topics.add_listener(&mut self.state.subscriptions, &mut self.state.notices);
+        self.forward_acks(now_ms);
+        self.wake = true;
+    }
+
+    /// Reverts [`Self::add_token_listener`]. Subscriptions that were taken continue.
+    pub fn remove_token_listener(&mut self, now_ms: u64) {
+        self.state.token_topics.remove_listener(&mut self.state.subscriptions);
+        self.forward_acks(now_ms);
+        self.wake = true;
+    }
+
+    /// Takes a new subscription to a topic of the token, with that topic. The caller has to
+    /// [unsubscribe](Self::unsubscribe) it, also after it has ended.
+    pub fn take_token_subscription(&mut self) -> Option<(SubscriptionId, String)> {
+        self.state.token_topics.take()
+    }
+
+    pub(super) fn handle_token_timeout(&mut self, now_ms: u64) {
+        let state = &mut self.state;
+        if let Err(error) = state.credentials.handle_timeout(now_ms, &mut state.random, &mut state.notices) {
+            self.report_token_failure(error);
+        }
+    }
+
+    /// A failure counts as a failed attempt to connect if it keeps the client from connecting.
+    fn report_token_failure(&mut self, error: ConnectionError) {
+        let blocks = matches!(self.link, Link::Waiting { .. }) && !self.state.credentials.is_usable();
+        self.status.failures_in_row += u32::from(blocks);
+        self.status.last_error = Some(error);
+        self.set_state(if blocks { State::Waiting } else { self.status.state });
+    }
+}
