@@ -11,10 +11,12 @@ import { Driver, type Notice, nowMs } from "./driver.js";
 import { ConnectionError, PublishError } from "./errors.js";
 import type { Stats, Status } from "./events.js";
 import { Session } from "./session.js";
+import type { Stream } from "./session/stream.js";
 import { type Owner, type ReadOptions, Subscription } from "./subscription.js";
 import type { Transport } from "./transport.js";
 import type { WebSocketClass } from "./transport/websocket.js";
 import { utf8 } from "./wire/bytes.js";
+import { isTokenRefusal } from "./wire/codes.js";
 import type { Receipt } from "./wire/node-frames.js";
 
 export interface ClientOptions extends Partial<Settings> {
@@ -65,14 +67,14 @@ export class Client extends EventTarget {
   readonly #publishes = new Map<number, (result: Receipt[] | PublishError) => void>();
   /** Resumes the iteration of a subscription that waits for an event. */
   readonly #readers = new Map<number, () => void>();
-  /** Checks the conditions of the pending calls of `waitConnected` and `waitForRoom`. */
+  /** Checks the conditions of the pending calls of `waitConnected`, `waitForRoom` and `tokenSubscriptions`. */
   readonly #waiters = new Set<() => void>();
 
   /** Applications call `connect`. */
   constructor(config: Config, transport: Transport, producer: Uint8Array) {
     super();
     this.#session = new Session(config, producer, Math.random);
-    this.#driver = new Driver(this.#session, transport, (notice) => this.#handleNotice(notice));
+    this.#driver = new Driver(this.#session, transport, config.token, (notice) => this.#handleNotice(notice));
     this.#serverCount = config.servers.length;
     this.#owner = {
       session: this.#session,
@@ -114,8 +116,32 @@ export class Client extends EventTarget {
   }
 
   /**
+   * Yields a subscription to the new messages of each topic or filter that the token lists, until the client is
+   * closed. They are made only while a loop runs over this, so read each in a function that the loop does not await.
+   *
+   * A subscription ends after its queued events when a later token does not list its topic. One that was closed or
+   * refused is made again when a node next accepts a token. The options apply to each; the signal also ends the loop.
+   */
+  async *tokenSubscriptions(options: ReadOptions = {}): AsyncGenerator<Subscription, undefined> {
+    const { tokenTopics } = this.#session;
+    tokenTopics.addListener();
+    this.#driver.wake();
+    try {
+      for (;;) {
+        let stream: Stream | undefined;
+        await this.#until(() => !!(stream = tokenTopics.take()), options.signal);
+        if (!stream) return;
+        yield new Subscription(this.#owner, stream, options);
+      }
+    } finally {
+      tokenTopics.removeListener();
+      this.#driver.wake();
+    }
+  }
+
+  /**
    * Resolves when the client is connected, even if its state is stale. Rejects with the last error once an attempt
-   * for each server has failed; the client continues to connect.
+   * for each server has failed; the client continues to connect, unless a refused token has closed it.
    */
   async waitConnected({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
     const isConnected = ({ state }: Status) => state === "connected" || state === "stale";
@@ -123,7 +149,8 @@ export class Client extends EventTarget {
       (it) => isConnected(it) || it.failuresInRow >= this.#serverCount,
       signal,
     );
-    if (status.state === "closed") throw new ConnectionError("closed", "client is closed");
+    if (status.state === "closed" && !isTokenRefusal(status.lastError?.number))
+      throw new ConnectionError("closed", "client is closed");
     if (!isConnected(status)) throw status.lastError;
   }
 
@@ -201,7 +228,7 @@ export class Client extends EventTarget {
     if (notice.type === "readable") return this.#replaceReader(notice.subscription);
     if (notice.type === "status") {
       this.dispatchEvent(new StatusEvent(notice.status));
-    } else {
+    } else if (notice.type === "published") {
       this.#publishes.get(notice.publish)?.(notice.result);
       this.#publishes.delete(notice.publish);
     }

@@ -1,12 +1,24 @@
 // Settings of a client.
 
-import { truncate } from "./wire/bytes.js";
-import { AGENT_BYTES_MAX, DEDUP_WINDOW, PAYLOAD_BYTES_MAX } from "./wire/limits.js";
+import { truncate, utf8 } from "./wire/bytes.js";
+import { AGENT_BYTES_MAX, DEDUP_WINDOW, PAYLOAD_BYTES_MAX, TOKEN_BYTES_MAX } from "./wire/limits.js";
 
 /** The unit of the window that HELLO asks for is 1 KiB. */
 export const WINDOW_UNIT_LOG2 = 10;
 
+export const TOKEN_RULE = `token must be a string of at most ${TOKEN_BYTES_MAX} bytes`;
+
+/** Returns a new token. The signal ends a call that takes too long, or outlasts the client. */
+export type TokenFunction = (signal: AbortSignal) => string | Promise<string>;
+
 export interface Settings {
+  /**
+   * For a cluster that asks for a token. With a function the client renews the token before it expires, and gets a
+   * new one if a node refuses it. With a string, or without a token, a refusal closes the client.
+   */
+  token: string | TokenFunction | undefined;
+  /** Time limit for one call of the token function. Default 10 s. */
+  tokenTimeoutMs: number;
   /** Name and version of the application for the log of the node; truncated to 64 bytes. */
   agent: string;
   /** Whether to ask for the notices that `subscribeSystem` delivers. Default true. */
@@ -44,8 +56,12 @@ export function configure(servers: string[], settings: Partial<Settings>): Confi
     throw new RangeError(`option ${name} is ${value}; use a number from ${min} to ${max}`);
   };
   const backoffMsMin = number("backoffMsMin", 100, 1, 2 ** 32);
+  const { token } = settings;
+  if (token !== undefined && typeof token !== "function" && !isToken(token)) throw new RangeError(TOKEN_RULE);
   return {
     servers,
+    token,
+    tokenTimeoutMs: number("tokenTimeoutMs", 10_000),
     agent: truncate(settings.agent ?? "multibeam-js", AGENT_BYTES_MAX),
     systemMessages: settings.systemMessages ?? true,
     windowBytes: number("windowBytes", 256 << 10, 1 << WINDOW_UNIT_LOG2, 0xffff << WINDOW_UNIT_LOG2),
@@ -58,4 +74,8 @@ export function configure(servers: string[], settings: Partial<Settings>): Confi
     publishQueueMessagesMax: number("publishQueueMessagesMax", 16 * DEDUP_WINDOW),
     publishQueueBytesMax: number("publishQueueBytesMax", 4 << 20, PAYLOAD_BYTES_MAX),
   };
+}
+
+export function isToken(token: unknown): token is string {
+  return typeof token === "string" && utf8(token).length <= TOKEN_BYTES_MAX;
 }

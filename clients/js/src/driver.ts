@@ -1,5 +1,7 @@
-// Driver of a client: opens, writes and closes sockets and keeps one timer, as the session tells it.
+// Driver of a client: opens, writes and closes sockets, calls the token function and keeps one timer, as the
+// session tells it.
 
+import type { Settings, TokenFunction } from "./config.js";
 import type { Session } from "./session.js";
 import type { Output } from "./session/context.js";
 import type { Socket, Transport } from "./transport.js";
@@ -11,7 +13,7 @@ const CLOSING_MS_MAX = 1000;
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
 /** Outputs for the application. */
-export type Notice = Exclude<Output, { connection: number }>;
+export type Notice = Exclude<Output, { connection: number } | { type: "fetch" | "cancel" }>;
 
 type Timer = ReturnType<typeof setTimeout>;
 
@@ -24,17 +26,26 @@ export class Driver {
   readonly finished: Promise<void>;
   readonly #session: Session;
   readonly #transport: Transport;
+  readonly #token: Settings["token"];
   readonly #notify: (notice: Notice) => void;
   /** The current connection, a replacement, and those of the last second that are closing. */
   readonly #sockets = new Map<number, { socket: Socket; closing?: Timer }>();
+  /** Aborts the last call of the token function. */
+  #tokenCall: AbortController | undefined;
   #finish!: () => void;
   #isWoken = false;
   #timer: Timer | undefined;
   #timerAtMs = Infinity;
 
-  constructor(session: Session, transport: Transport, notify: (notice: Notice) => void) {
+  constructor(
+    session: Session,
+    transport: Transport,
+    token: Settings["token"],
+    notify: (notice: Notice) => void,
+  ) {
     this.#session = session;
     this.#transport = transport;
+    this.#token = token;
     this.#notify = notify;
     this.finished = new Promise((resolve) => (this.#finish = resolve));
     this.wake();
@@ -55,10 +66,24 @@ export class Driver {
       if (output.type === "dial") this.#dial(output.connection, output.server);
       else if (output.type === "send") this.#sockets.get(output.connection)?.socket.send(output.bytes);
       else if (output.type === "close") this.#close(output.connection);
+      else if (output.type === "fetch") void this.#fetchToken(this.#token as TokenFunction);
+      else if (output.type === "cancel") this.#tokenCall?.abort();
       else this.#notify(output);
     }
     this.#setTimer(this.#session.nextDeadlineMs);
     if (this.#session.isClosed && this.#sockets.size === 0) this.#finish();
+  }
+
+  async #fetchToken(fetchToken: TokenFunction): Promise<void> {
+    const { credentials } = this.#session;
+    const { signal } = (this.#tokenCall = new AbortController());
+    try {
+      const token = await fetchToken(signal);
+      if (!signal.aborted) credentials.handleToken(token, nowMs());
+    } catch (error) {
+      if (!signal.aborted) credentials.handleFailure(error, nowMs());
+    }
+    this.wake();
   }
 
   #dial(id: number, server: string): void {

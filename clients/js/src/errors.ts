@@ -60,7 +60,10 @@ export class SubscribeError extends MultibeamError<"invalid" | "limit" | "refuse
   override readonly name = "SubscribeError";
 }
 
-/** Why an attempt to connect failed, or a connection ended. The client tries again until it is closed. */
+/**
+ * Why an attempt to connect failed, a connection ended, or the token function failed (`token`). The client tries
+ * again, unless it needs another token and has no function for that.
+ */
 export class ConnectionError extends MultibeamError<
   | "unreachable"
   | "connect_timeout"
@@ -73,6 +76,7 @@ export class ConnectionError extends MultibeamError<
   | "no_lease"
   | "misses_system"
   | "protocol"
+  | "token"
   | "closed"
 > {
   override readonly name = "ConnectionError";

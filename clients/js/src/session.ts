@@ -9,16 +9,21 @@ import type { Stats, Status } from "./events.js";
 import { Backoff } from "./session/backoff.js";
 import { Connection, type Ending, type Hint } from "./session/connection.js";
 import { Context, type Output } from "./session/context.js";
+import { Credentials } from "./session/credentials.js";
 import { Publishes, type PublishRequest } from "./session/publishes.js";
 import { Redirect, type RedirectRequest } from "./session/redirect.js";
 import type { Stream } from "./session/stream.js";
 import { Subscriptions } from "./session/subscriptions.js";
-import { CloseCode, GoAwayReason, label } from "./wire/codes.js";
+import { TokenTopics } from "./session/token-topics.js";
+import { CloseCode, GoAwayReason, isTokenRefusal, label } from "./wire/codes.js";
 
 const CLOSED = "client is closed; create a new one";
 
 export class Session {
   status: Status = { state: "connecting", failuresInRow: 0 };
+  /** Takes the results of the token function. */
+  readonly credentials: Credentials;
+  readonly tokenTopics: TokenTopics;
   readonly #context: Context;
   readonly #publishes: Publishes;
   readonly #subscriptions: Subscriptions;
@@ -45,6 +50,8 @@ export class Session {
     this.#context = new Context(config, producer, random);
     this.#publishes = new Publishes(this.#context);
     this.#subscriptions = new Subscriptions(this.#context);
+    this.credentials = new Credentials(this.#context, (error) => this.#reportTokenFailure(error));
+    this.tokenTopics = new TokenTopics(this.#context, this.#subscriptions);
     this.#backoff = new Backoff(this.#context);
     this.#redirectBackoff = new Backoff(this.#context);
   }
@@ -64,9 +71,11 @@ export class Session {
 
   /** The latest time for the next `poll`; `Infinity` after `close`. */
   get nextDeadlineMs(): number {
+    const mayDial = this.credentials.isUsable;
     return Math.min(
-      this.#current?.nextDeadlineMs ?? this.#dialAtMs,
-      this.#redirect?.nextDeadlineMs ?? this.#current?.lateAtMs ?? Infinity,
+      this.credentials.nextDeadlineMs,
+      this.#current?.nextDeadlineMs ?? (mayDial ? this.#dialAtMs : Infinity),
+      this.#redirect?.nextDeadlineMs(mayDial) ?? this.#current?.lateAtMs ?? Infinity,
       this.#publishes.nextDeadlineMs,
     );
   }
@@ -102,6 +111,7 @@ export class Session {
     if (this.isClosed) return;
     this.#publishes.close();
     this.#subscriptions.close();
+    this.credentials.close();
     this.#cancelRedirect(nowMs);
     this.#current?.end(new ConnectionError("closed", "client is closed"), CloseCode.NORMAL);
     this.#current?.close(nowMs);
@@ -135,8 +145,9 @@ export class Session {
   /** Handles the deadlines that have passed, and returns what the driver has to do. */
   poll(nowMs: number): Output[] {
     this.#publishes.expire(nowMs);
+    this.credentials.poll(nowMs);
     if (this.#current) this.#pollCurrent(this.#current, nowMs);
-    if (!this.#current && nowMs >= this.#dialAtMs) {
+    if (!this.#current && nowMs >= this.#dialAtMs && this.credentials.isUsable) {
       this.#current = this.#dial(this.#nextServer(), nowMs);
       this.#setStatus({ state: "connecting", server: this.#current.server });
     }
@@ -178,7 +189,18 @@ export class Session {
     }
     this.#dialAtMs = Math.max(nowMs + pauseMs, this.#namedServers.length > 0 ? 0 : this.#othersAtMs);
     const failuresInRow = this.status.failuresInRow + (current.welcome ? 0 : 1);
-    this.#setStatus({ state: "waiting", failuresInRow, lastError: ending.error });
+    const change = { failuresInRow, lastError: ending.error };
+    if (this.credentials.isRenewable || !isTokenRefusal(ending.error.number)) {
+      return this.#setStatus({ state: "waiting", ...change });
+    }
+    this.status = { ...this.status, ...change };
+    this.close(nowMs);
+  }
+
+  /** A failure counts as a failed attempt to connect if it keeps the client from connecting. */
+  #reportTokenFailure(lastError: ConnectionError): void {
+    if (this.#current || this.credentials.isUsable) return this.#setStatus({ lastError });
+    this.#setStatus({ state: "waiting", failuresInRow: this.status.failuresInRow + 1, lastError });
   }
 
   /** The pause that a node has asked for, if any. */
@@ -239,7 +261,7 @@ export class Session {
       if (hint) redirect.tryFirst(hint.addresses);
       this.#setStatus({ lastError: error });
     }
-    if (!redirect.attempt && nowMs >= redirect.attemptAtMs) {
+    if (!redirect.attempt && nowMs >= redirect.attemptAtMs && this.credentials.isUsable) {
       redirect.attempt = this.#dial(redirect.nextServer(), nowMs);
     }
     redirect.attempt?.poll(nowMs);
@@ -274,7 +296,14 @@ export class Session {
   }
 
   #dial(server: string, nowMs: number): Connection {
-    const state = { context: this.#context, publishes: this.#publishes, subscriptions: this.#subscriptions };
+    const { credentials, tokenTopics } = this;
+    const state = {
+      context: this.#context,
+      publishes: this.#publishes,
+      subscriptions: this.#subscriptions,
+      credentials,
+      tokenTopics,
+    };
     return new Connection(++this.#lastConnectionId, server, state, nowMs);
   }
 

@@ -49,6 +49,11 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
     owner.driver.wake();
   }
 
+  /** The topic or filter; `sys` for the system topics. */
+  get topic(): string {
+    return this.#stream.topic;
+  }
+
   /**
    * The cursor after the last event that the application got. Save it together with the result of that event,
    * and pass it as `from` to continue there. With manual acks, use {@link ackedCursor}.
@@ -87,7 +92,7 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
         driver.wake();
         if (entry) yield this.#eventOf(entry);
         else if (this.#stream.error) throw this.#stream.error;
-        else if (!this.#isOpen || session.isClosed) return;
+        else if (!this.#isOpen || this.#stream.isEnded || session.isClosed) return;
         else await readable(this.#stream);
       }
     } finally {

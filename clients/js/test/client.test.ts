@@ -5,7 +5,7 @@ import { getEventListeners, once } from "node:events";
 import { type AddressInfo, createServer } from "node:net";
 import { test, type TestContext } from "node:test";
 import { gzipSync } from "node:zlib";
-import { connect } from "multibeam";
+import { type ClientOptions, connect } from "multibeam";
 import { Line } from "./support/line.js";
 import { read } from "./support/files.js";
 import { NodeEnd } from "./support/node-end.js";
@@ -14,7 +14,7 @@ import { OPTIONS } from "./support/processes.js";
 const BUNDLE_GZIPPED_BYTES_MAX = 15_000;
 
 /** A client whose WebSockets are in the hands of the test. */
-function scripted(t: TestContext, urls: string | string[] = "ws://node:1") {
+function scripted(t: TestContext, urls: string | string[] = "ws://node:1", options?: ClientOptions) {
   const sockets: Socket[] = [];
   class Socket {
     readonly node = new NodeEnd();
@@ -44,7 +44,7 @@ function scripted(t: TestContext, urls: string | string[] = "ws://node:1") {
       await settled();
     }
   }
-  const client = connect(urls, { WebSocket: Socket, backoffMsMin: 1, backoffMsMax: 1 });
+  const client = connect(urls, { WebSocket: Socket, backoffMsMin: 1, backoffMsMax: 1, ...options });
   t.after(() => client.close());
   const socket = async (index: number) => {
     while (!sockets[index]) await settled();
@@ -66,11 +66,47 @@ test("bundle for browsers is small and imports nothing", (t) => {
   assert.equal(JSON.parse(read("clients/js/package.json")).dependencies, undefined);
 });
 
+test("bundle renames no property of the public interface or of the runtime", () => {
+  const renamed = new Set(read("clients/js/internal-properties.txt").replace(/#.*/g, "").match(/\w+/g));
+  const files = ["client", "config", "errors", "events", "subscription", "wire/position"];
+  const declarations = files.map((file) => read(`clients/js/dist/${file}.d.ts`)).join("");
+  const visible = declarations.replace(/^export interface (Owner|Config) [^]*?^}/gm, "");
+  const members = [...visible.matchAll(/^ +(?:readonly |get )?(\w+)[?:(]/gm)].map(([, name]) => name!);
+  assert.ok(members.includes("ackedCursor"));
+  const classes = [
+    Object,
+    Array,
+    String,
+    Map,
+    Set,
+    Promise,
+    Error,
+    RegExp,
+    Uint8Array,
+    DataView,
+    TextEncoder,
+  ];
+  const webClasses = [URL, EventTarget, AbortController, AbortSignal];
+  const objects = [Math, JSON, ...[...classes, ...webClasses].flatMap((it) => [it, it.prototype])];
+  const builtIn = [...objects, Object.getPrototypeOf(Uint8Array.prototype)].flatMap(
+    Object.getOwnPropertyNames,
+  );
+  assert.deepEqual(
+    [...members, ...builtIn].filter((name) => renamed.has(name)),
+    [],
+  );
+});
+
 test("invalid servers and options throw", () => {
   for (const urls of [[], "http://node:1", ["ws://node:1", "node:2"], "node:port"]) {
     assert.throws(() => connect(urls), TypeError);
   }
-  for (const options of [{ windowBytes: 0 }, { connectTimeoutMs: NaN }, { backoffMsMax: 99 }]) {
+  for (const options of [
+    { windowBytes: 0 },
+    { connectTimeoutMs: NaN },
+    { backoffMsMax: 99 },
+    { token: "ö".repeat(2049) },
+  ]) {
     assert.throws(() => connect("node:1", options), RangeError);
   }
 });
@@ -165,6 +201,62 @@ test("close ends waiting subscriptions and calls", OPTIONS, async (t) => {
   await client.close();
   assert.equal((await pending).done, true);
   await waiting;
+});
+
+test(
+  "token function that throws, hangs or returns no string is aborted and called again",
+  OPTIONS,
+  async (t) => {
+    const signals: AbortSignal[] = [];
+    let finishLate!: (token: string) => void;
+    const calls = [
+      () => assert.fail("backend is down"),
+      () => new Promise<string>((resolve) => (finishLate = resolve)),
+      async () => {
+        finishLate("too late");
+        await null;
+        await null;
+        return undefined as never;
+      },
+      () => "good",
+    ];
+    const token = (signal: AbortSignal) => calls[signals.push(signal) - 1]!();
+    const { client, socket } = scripted(t, undefined, { token, tokenTimeoutMs: 5 });
+    const errors = new Set<string | undefined>();
+    client.addEventListener("status", ({ status }) => errors.add(status.lastError?.message));
+    await assert.rejects(client.waitConnected(), { code: "token", retryable: true });
+    await (await socket(0)).answer("WELCOME features=15");
+    assert.equal((await socket(0)).frames[0]!.field("token"), "good");
+    assert.deepEqual(
+      signals.map(({ aborted }) => aborted),
+      [false, true, false, false],
+    );
+    assert.deepEqual(
+      [...errors],
+      [
+        "token function failed: AssertionError [ERR_ASSERTION]: backend is down",
+        "token function failed: no result within 5 ms",
+        "token function failed: token must be a string of at most 4096 bytes",
+      ],
+    );
+  },
+);
+
+test("topics of the token are subscribed while a loop asks for them", OPTIONS, async (t) => {
+  const { client, socket } = scripted(t, undefined, { token: "one" });
+  const first = await socket(0);
+  const subscribed = () => first.frames.flatMap((frame) => frame.all("topic"));
+  await first.answer("WELCOME features=15");
+  await first.answer("AUTHORIZED valid_ms=60000 topic=a");
+  assert.deepEqual(subscribed(), []);
+  const subscriptions = client.tokenSubscriptions();
+  const ended = (await subscriptions.next()).value![Symbol.asyncIterator]().next();
+  const second = subscriptions.next();
+  await first.answer("AUTHORIZED valid_ms=60000 topic=b");
+  assert.deepEqual([(await ended).done, (await second).value?.topic], [true, "b"]);
+  await subscriptions.return(undefined);
+  await first.answer("AUTHORIZED valid_ms=60000 topic=b topic=c");
+  assert.deepEqual(subscribed(), ["a", "b"]);
 });
 
 test("waitConnected rejects when no server is reachable", OPTIONS, async (t) => {

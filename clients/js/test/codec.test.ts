@@ -153,6 +153,9 @@ test("numbers and limits match the tables of the protocol document", () => {
     address: limits.ADDRESS_BYTES_MAX,
     "addresses in a GOAWAY or REJECT (count)": limits.ADDRESSES_MAX,
     "receipts in a RECEIPTS (count)": limits.RECEIPTS_MAX,
+    token: limits.TOKEN_BYTES_MAX,
+    "topics in an AUTHORIZED (count)": limits.TOKEN_TOPICS_MAX,
+    "topic in an AUTHORIZED": limits.TOKEN_TOPIC_BYTES_MAX,
   };
   for (const [row, limit] of Object.entries(limitsByRow))
     assert.equal(documented.get(row), String(limit), row);

@@ -7,17 +7,19 @@ import { WINDOW_UNIT_LOG2 } from "../config.js";
 import { ConnectionError } from "../errors.js";
 import { concat, truncate } from "../wire/bytes.js";
 import { type ClientFrame, encodePayload } from "../wire/client-frames.js";
-import { CloseCode, Feature, GoAwayReason, Violation } from "../wire/codes.js";
+import { CloseCode, Feature, GoAwayReason, isTokenRefusal, Violation } from "../wire/codes.js";
 import { creditOf, Decoder, encodeFrame, type FrameType, type Header, nextSeq } from "../wire/framing.js";
 import { DETAIL_BYTES_MAX, EARLY_CREDIT_BYTES, REQUESTS_IN_FLIGHT_MAX } from "../wire/limits.js";
 import type { GoAway, NodeFrame, ReceiptRange, Reject, Welcome } from "../wire/node-frames.js";
 import { decodePayload } from "../wire/node-frames.js";
 import { Position } from "../wire/position.js";
 import type { Context } from "./context.js";
+import type { Credentials } from "./credentials.js";
 import { Deliveries } from "./deliveries.js";
 import type { Publish, Publishes } from "./publishes.js";
 import { Requests } from "./requests.js";
 import type { Subscriptions } from "./subscriptions.js";
+import type { TokenTopics } from "./token-topics.js";
 
 const FEATURES = Feature.receipts | Feature.compact | Feature.nodes;
 
@@ -50,6 +52,15 @@ export interface Ending {
   hint?: Hint;
 }
 
+/** The parts of a session that outlive its connections. */
+export interface SessionState {
+  context: Context;
+  publishes: Publishes;
+  subscriptions: Subscriptions;
+  credentials: Credentials;
+  tokenTopics: TokenTopics;
+}
+
 export class Connection {
   isOpen = false;
   welcome: Welcome | undefined;
@@ -61,6 +72,8 @@ export class Connection {
   readonly #context: Context;
   readonly #publishes: Publishes;
   readonly #subscriptions: Subscriptions;
+  readonly #credentials: Credentials;
+  readonly #tokenTopics: TokenTopics;
   readonly #decoder = new Decoder();
   readonly #requests = new Requests();
   readonly #deliveries: Deliveries;
@@ -68,6 +81,9 @@ export class Connection {
   readonly #output: Uint8Array[] = [];
   /** Whether this connection carries the subscriptions and publishes. */
   #isActive = false;
+  #offered = FEATURES;
+  /** Number of the token in HELLO or in the last TOKEN. */
+  #tokenSent = 0;
   /** HELLO asked for new system messages only. */
   #beginsSystem = false;
   /** Requests sent before WELCOME, with their headers. */
@@ -83,12 +99,14 @@ export class Connection {
   constructor(
     readonly id: number,
     readonly server: string,
-    state: { context: Context; publishes: Publishes; subscriptions: Subscriptions },
+    state: SessionState,
     nowMs: number,
   ) {
     this.#context = state.context;
     this.#publishes = state.publishes;
     this.#subscriptions = state.subscriptions;
+    this.#credentials = state.credentials;
+    this.#tokenTopics = state.tokenTopics;
     this.#deliveries = new Deliveries(state.context);
     this.#timeoutAtMs = nowMs + state.context.config.connectTimeoutMs;
     this.#context.outputs.push({ type: "dial", connection: id, server });
@@ -137,8 +155,11 @@ export class Connection {
     this.#beginsSystem = system === "new";
     this.#deliveries.update(nowMs);
     const { agent } = config;
+    const { token, tokenNumber } = this.#credentials;
+    if (token !== undefined) this.#offered |= Feature.token;
+    this.#tokenSent = tokenNumber;
     this.#put(
-      { type: "HELLO", features: FEATURES, unitLog2: WINDOW_UNIT_LOG2, producer, agent, system },
+      { type: "HELLO", features: this.#offered, unitLog2: WINDOW_UNIT_LOG2, producer, agent, system, token },
       nowMs,
     );
   }
@@ -182,6 +203,7 @@ export class Connection {
   poll(nowMs: number): void {
     if (this.#isActive) {
       this.#deliveries.update(nowMs);
+      this.#putToken(nowMs);
       this.#putSubscriptions(nowMs);
       if (this.welcome) {
         this.#putPublishes(this.welcome.generation, nowMs);
@@ -206,7 +228,10 @@ export class Connection {
 
   #handleFrame(header: Header, payload: Uint8Array, nowMs: number): void {
     const frame = decodePayload(header.type, payload);
-    if (frame.type === "BYE") return this.end(this.#closedByNode(frame));
+    if (frame.type === "BYE") {
+      if (isTokenRefusal(frame.code)) this.#credentials.handleRefused(this.#tokenSent);
+      return this.end(this.#closedByNode(frame));
+    }
     const isHandshake = frame.type === "WELCOME" || frame.type === "REJECT";
     if (isHandshake && this.welcome)
       throw new Violation(CloseCode.HELLO_TWICE, `${frame.type} after WELCOME`);
@@ -233,6 +258,11 @@ export class Connection {
       this.#subscriptions.handleFrame(frame, () => this.#deliveries.receive(credit));
     } else if (frame.type === "SUBSCRIBED") {
       this.#subscriptions.handleSubscribed(frame, generation);
+    } else if (frame.type === "AUTHORIZED") {
+      if (!this.#has(Feature.token))
+        throw new Violation(CloseCode.FEATURE_MISSING, "AUTHORIZED without a token");
+      this.#credentials.handleAuthorized(this.#tokenSent, frame.validMs, nowMs);
+      this.#tokenTopics.handleAuthorized(frame.topics);
     } else if (frame.type === "GOAWAY") {
       if (frame.reason === GoAwayReason.isolated) this.isIsolated = true;
       if (frame.reason === GoAwayReason.withdrawn) this.isIsolated = false;
@@ -241,17 +271,22 @@ export class Connection {
   }
 
   #handleWelcome(welcome: Welcome, nowMs: number): void {
-    if (welcome.features & ~FEATURES) {
+    if (welcome.features & ~this.#offered) {
       throw new Violation(CloseCode.FEATURE_MISSING, "WELCOME has features that HELLO did not offer");
     }
     this.welcome = welcome;
     this.#context.others = welcome.addresses;
     this.#requests.countMax = Math.min(Math.max(welcome.requestsMax, 1), REQUESTS_IN_FLIGHT_MAX);
     this.#deliveries.handleWelcome(1 << welcome.unitLog2);
-    this.#decoder.isCompact = !!(welcome.features & Feature.compact);
+    this.#decoder.isCompact = this.#has(Feature.compact);
     this.#intervalMs = Math.max(welcome.heartbeatMs, HEARTBEAT_INTERVAL_MS_MIN);
     this.#stableAtMs = nowMs + Math.min(2 * this.#intervalMs, STABLE_MS_MAX);
     this.#postponeHeartbeat(nowMs);
+  }
+
+  /** Whether the feature was negotiated. */
+  #has(feature: bigint): boolean {
+    return !!(this.welcome && this.welcome.features & feature);
   }
 
   #handleAnswer(frame: NodeFrame): void {
@@ -262,7 +297,7 @@ export class Connection {
     } else if (frame.type === "RESULTS") {
       const publish = this.#requests.publishOf(frame.refSeq);
       if (publish) this.#publishes.handleResults(publish, frame.results);
-    } else if (frame.type === "RECEIPTS" && this.welcome!.features & Feature.receipts) {
+    } else if (frame.type === "RECEIPTS" && this.#has(Feature.receipts)) {
       for (const range of frame.receipts) this.#handleReceipts(range);
     }
   }
@@ -278,12 +313,20 @@ export class Connection {
   }
 
   #closedByNode({ code, detail }: { code: number; detail: string }): ConnectionError {
-    // The classes malformed (1xx) and incompatible (2xx) need another client or another node version.
-    const retryable = code < 100 || code >= 300;
+    // The classes malformed (1xx) and incompatible (2xx) need another client or another node version,
+    // and the class token needs another token.
+    const retryable = (code < 100 || code >= 300) && !isTokenRefusal(code);
     return this.error("bye", `closed the connection with code ${code}: ${detail}`, {
       number: code,
       retryable,
     });
+  }
+
+  #putToken(nowMs: number): void {
+    const { token, tokenNumber } = this.#credentials;
+    if (tokenNumber === this.#tokenSent || !this.#has(Feature.token)) return;
+    this.#tokenSent = tokenNumber;
+    this.#put({ type: "TOKEN", token: token! }, nowMs);
   }
 
   #putSubscriptions(nowMs: number): void {

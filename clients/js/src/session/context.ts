@@ -11,6 +11,11 @@ export type Output =
   | { type: "send"; connection: number; bytes: Uint8Array }
   /** Close the connection after what was sent, or stop opening it. The session ignores it from now on. */
   | { type: "close"; connection: number }
+  /** Call the token function, and pass its result to the credentials of the session; or abort that call. */
+  | { type: "fetch" }
+  | { type: "cancel" }
+  /** There is a new subscription to a topic of the token. */
+  | { type: "subscription" }
   | { type: "published"; publish: number; result: Receipt[] | PublishError }
   /** The subscription has an event, or has ended. */
   | { type: "readable"; subscription: number }

@@ -58,8 +58,9 @@ export class Redirect {
     this.attemptAtMs = isAlone ? Infinity : nowMs + Math.max(slotMs, pauseMs);
   }
 
-  get nextDeadlineMs(): number {
-    return Math.min(this.attempt?.nextDeadlineMs ?? this.attemptAtMs, this.leaveAtMs);
+  /** Without `mayDial`, the next attempt waits for a token. */
+  nextDeadlineMs(mayDial: boolean): number {
+    return Math.min(this.attempt?.nextDeadlineMs ?? (mayDial ? this.attemptAtMs : Infinity), this.leaveAtMs);
   }
 
   /** Whether the node has asked the client to leave, and so knows when it comes back. */

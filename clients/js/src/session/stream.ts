@@ -22,7 +22,9 @@ export class Stream {
   /** Unset while nothing is subscribed to the system topics; their events are dropped then. */
   inbox: Inbox | undefined;
   received: Cursor | undefined;
-  /** Why the subscription has ended. */
+  /** No further events arrive. Never set for the system topics. */
+  isEnded = false;
+  /** Why the subscription has ended, if that was a failure. */
   error: SubscribeError | undefined;
   /** Number of the SUBSCRIBE frame on the current connection. */
   requestSeq: number | undefined;

@@ -78,7 +78,17 @@ export class Subscriptions {
   remove(stream: Stream): void {
     stream.inbox?.clear();
     stream.inbox = undefined;
-    this.#stop(stream, true);
+    this.stop(stream, true);
+  }
+
+  /** Stops the deliveries of a subscription. Those of the system topics can't be stopped. */
+  stop(stream: Stream, tellsNode: boolean): void {
+    stream.notify();
+    if (stream === this.system || !this.#streams.delete(stream.id)) return;
+    stream.isEnded = true;
+    this.#toSubscribe.delete(stream);
+    for (const channel of stream.channels) this.#channels.delete(channel);
+    if (tellsNode && stream.requestSeq !== undefined) this.#toUnsubscribe.add(stream.id);
   }
 
   /** All subscriptions have to be requested again. */
@@ -149,7 +159,7 @@ export class Subscriptions {
     for (const stream of this.#streams.values()) {
       if (stream.requestSeq !== seq) continue;
       stream.error = new SubscribeError(...refused(`subscription to "${stream.topic}"`, refusal));
-      return this.#stop(stream, false);
+      return this.stop(stream, false);
     }
   }
 
@@ -163,14 +173,5 @@ export class Subscriptions {
     const fact = `subscription to "${stream.topic}" has ${backlog} events after its acknowledged cursor`;
     stream.error = new SubscribeError("backlog", `${fact}; read all events and acknowledge each message`);
     this.remove(stream);
-  }
-
-  /** Stops the deliveries of a subscription. Those of the system topics can't be stopped. */
-  #stop(stream: Stream, tellsNode: boolean): void {
-    stream.notify();
-    if (stream === this.system || !this.#streams.delete(stream.id)) return;
-    this.#toSubscribe.delete(stream);
-    for (const channel of stream.channels) this.#channels.delete(channel);
-    if (tellsNode && stream.requestSeq !== undefined) this.#toUnsubscribe.add(stream.id);
   }
 }

@@ -18,6 +18,8 @@ export interface Hello {
   producer: Uint8Array;
   agent: string;
   system: keyof typeof SYSTEM_STARTS | Position;
+  /** Set exactly with the feature `token`. */
+  token?: string;
 }
 
 export interface PublishFrame {
@@ -36,6 +38,7 @@ export type ClientFrame =
   | PublishFrame
   | { type: "SUBSCRIBE"; subscription: number; topic: string; start: Start }
   | { type: "UNSUBSCRIBE"; subscription: number }
+  | { type: "TOKEN"; token: string }
   | { type: "BYE"; code: number; detail: string }
   | { type: "HEARTBEAT" | "ACK" | "WINDOW_UPDATE" };
 
@@ -49,7 +52,7 @@ function fieldsOf(frame: ClientFrame): Field[] {
     case "HELLO": {
       const { system } = frame;
       const start = system instanceof Position ? [AFTER, system] : [SYSTEM_STARTS[system]];
-      return [frame.features, frame.unitLog2, frame.producer, frame.agent, ...start];
+      return [frame.features, frame.unitLog2, frame.producer, frame.agent, ...start, frame.token];
     }
     case "DATA": {
       const { retryOf, ttlMs, keys } = frame;
@@ -63,6 +66,8 @@ function fieldsOf(frame: ClientFrame): Field[] {
     }
     case "UNSUBSCRIBE":
       return [frame.subscription];
+    case "TOKEN":
+      return [frame.token];
     case "BYE":
       return [frame.code, frame.detail];
     default:

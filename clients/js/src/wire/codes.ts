@@ -20,6 +20,7 @@ export const ErrorCode = {
   NUMBER_PASSED: 16,
   TOPIC_RESERVED: 17,
   OFFLINE: 18,
+  FORBIDDEN: 19,
 } as const;
 
 /** The close codes that a client sends. A bundler inlines an enum. */
@@ -41,9 +42,14 @@ export enum CloseCode {
   WRONG_DIRECTION = 308,
 }
 
+/** Whether a close code says that the token is missing, invalid, expired or revoked. */
+export function isTokenRefusal(code = 0): boolean {
+  return code >= 600 && code < 700;
+}
+
 export const GoAwayReason = { drain: 1, isolated: 2, balance: 3, withdrawn: 4 } as const;
 
-export const Feature = { receipts: 1n, compact: 2n, nodes: 4n } as const;
+export const Feature = { receipts: 1n, compact: 2n, nodes: 4n, token: 8n } as const;
 
 /** The name of a number in one of these tables, or the number itself if this client is older than it. */
 export function label(table: Record<string, number>, number: number): string {

@@ -22,13 +22,15 @@ export const FRAME_TYPES = [
   "BYE",
   "RESULTS",
   "RECEIPTS",
+  "TOKEN",
+  "AUTHORIZED",
 ] as const;
 
 export type FrameType = (typeof FRAME_TYPES)[number];
 
 const SEQUENCED: FrameType[] = ["DATA", "SUBSCRIBE", "UNSUBSCRIBE", "GAP"];
-export const FIXED_ONLY: FrameType[] = ["HELLO", "WELCOME", "REJECT", "BYE"];
-const CLIENT_ONLY: FrameType[] = ["HELLO", "SUBSCRIBE", "UNSUBSCRIBE"];
+export const FIXED_ONLY: FrameType[] = ["HELLO", "WELCOME", "REJECT", "BYE", "TOKEN", "AUTHORIZED"];
+const CLIENT_ONLY: FrameType[] = ["HELLO", "SUBSCRIBE", "UNSUBSCRIBE", "TOKEN"];
 
 const HEADER_BYTES = 16;
 /** "MB" and the version. */

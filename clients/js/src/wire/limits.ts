@@ -12,6 +12,9 @@ export const DETAIL_BYTES_MAX = 200;
 export const ADDRESS_BYTES_MAX = 128;
 export const ADDRESSES_MAX = 8;
 export const RECEIPTS_MAX = 256;
+export const TOKEN_BYTES_MAX = 4096;
+export const TOKEN_TOPICS_MAX = 16;
+export const TOKEN_TOPIC_BYTES_MAX = 128;
 
 /** Requests that a client sends before WELCOME, with their headers. */
 export const EARLY_CREDIT_BYTES = 4096;

@@ -107,6 +107,7 @@ export type NodeFrame =
   | ({ type: "ERROR"; refSeq: number } & Refusal)
   | { type: "RESULTS"; refSeq: number; results: (Receipt | Refusal)[] }
   | { type: "RECEIPTS"; receipts: ReceiptRange[] }
+  | { type: "AUTHORIZED"; validMs: number; topics: string[] }
   | { type: "BYE"; code: number; detail: string }
   | { type: "HEARTBEAT" | "ACK" | "WINDOW_UPDATE" };
 
@@ -145,6 +146,10 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
     case "REJECT": {
       const rejected = { type, code: code(), retryAfterMs: reader.number() };
       return { ...rejected, addresses: readAddresses(reader), detail: detail() };
+    }
+    case "AUTHORIZED": {
+      const topic = () => reader.string(limits.TOKEN_TOPIC_BYTES_MAX);
+      return { type, validMs: reader.number(), topics: reader.list(limits.TOKEN_TOPICS_MAX, 0, topic) };
     }
     case "BYE":
       return { type, code: code(), detail: detail() };

@@ -99,6 +99,8 @@ export function parseNodeFrame(line: Line): NodeFrame {
       };
     case "REJECT":
       return { type, code: number("code"), retryAfterMs, addresses, detail };
+    case "AUTHORIZED":
+      return { type, validMs: number("valid_ms"), topics: line.all("topic") };
     case "BYE":
       return { type, code: number("code"), detail };
     case "RESULTS":
@@ -173,6 +175,8 @@ function fieldsOf(frame: NodeFrame): Field[] {
       return [frame.reason, frame.deadlineMs, frame.retryAfterMs, addresses];
     case "REJECT":
       return [frame.code, frame.retryAfterMs, addresses, frame.detail];
+    case "AUTHORIZED":
+      return [frame.validMs, frame.topics.map((topic) => [topic])];
     case "BYE":
       return [frame.code, frame.detail];
     case "RESULTS":
@@ -207,8 +211,11 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
         string(),
       ];
       const system = (["none", "new"] as const)[reader.number(2)] ?? reader.position();
-      return { type, features, unitLog2, producer, agent, system };
+      const token = features & Feature.token ? reader.string(4096) : undefined;
+      return { type, features, unitLog2, producer, agent, system, token };
     }
+    case "TOKEN":
+      return { type, token: reader.string(4096) };
     case "DATA": {
       const flags = reader.number(7);
       return {
@@ -243,10 +250,12 @@ export function describe({ type, seq, ack, window }: Header, frame: ClientFrame)
   const after = (start: string | Position) => (start instanceof Position ? `after ${start}` : start);
   switch (frame.type) {
     case "HELLO": {
-      const { features, unitLog2: unit, agent, system } = frame;
+      const { features, unitLog2: unit, agent, system, token } = frame;
       const producer = Buffer.from(frame.producer).toString("hex");
-      return line({ features, unit, producer, agent, system: after(system) });
+      return line({ features, unit, producer, agent, system: after(system), token });
     }
+    case "TOKEN":
+      return line({ token: frame.token });
     case "DATA": {
       const { number, topic, retryOf, ttlMs, keys, body } = frame;
       return line({

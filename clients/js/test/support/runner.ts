@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { configure } from "../../dist/config.js";
-import { PublishError, SubscribeError } from "../../dist/errors.js";
+import { type ConnectionError, PublishError, SubscribeError } from "../../dist/errors.js";
 import { Session } from "../../dist/session.js";
 import type { Entry, Inbox, QueuedEvent } from "../../dist/session/inbox.js";
 import type { Stream } from "../../dist/session/stream.js";
@@ -39,7 +39,7 @@ export class Runner {
   readonly #connections: Connection[] = [];
   readonly #subscriptions = new Map<string, Reading>();
   readonly #publishes = new Map<number, string>();
-  /** Results of publishes that the script has not yet expected. */
+  /** Results of publishes and calls of the token function that the script has not yet expected. */
   readonly #results: Line[] = [];
 
   constructor(text: string, random: () => number, backoffMsMax = 100) {
@@ -50,6 +50,8 @@ export class Runner {
       publishQueueMessagesMax: line.number("queue_messages"),
       publishQueueBytesMax: line.number("queue_bytes"),
       systemMessages: line.flag("system", true),
+      // The session never calls the function; the script supplies its results.
+      token: line.flag("token_function") ? () => assert.fail() : line.field("token"),
       backoffMsMax,
     });
     this.#session = new Session(config, new Uint8Array(16), random);
@@ -90,8 +92,8 @@ export class Runner {
     } else if (verb === "closed") {
       assert.ok(this.#connection(name).hasClosed, "the connection is not closed");
       this.#connection(name).hasClosed = false;
-    } else if (verb === "result") {
-      line.skip(1).assertMatches(this.#results.shift());
+    } else if (verb === "result" || verb === "fetch") {
+      line.assertMatches(this.#results.shift());
     } else if (verb === "cursor" || verb === "acked") {
       const { inbox } = this.#reading(name);
       assert.equal(String((verb === "cursor" ? inbox.returned : inbox.acked) ?? "-"), third);
@@ -132,6 +134,18 @@ export class Runner {
         return this.#reading(name).inbox[verb](this.#reading(name).entries.get(third)!);
       case "unsubscribe":
         return session.unsubscribe(this.#reading(name).stream);
+      case "token":
+        if (line.field("error")) return session.credentials.handleFailure(line.field("error"), this.#nowMs);
+        return session.credentials.handleToken(
+          line.field("value") ?? "x".repeat(line.number("size")!),
+          this.#nowMs,
+        );
+      case "listen":
+        return session.tokenTopics.addListener();
+      case "unlisten":
+        return session.tokenTopics.removeListener();
+      case "take":
+        return this.#take(name, line);
       case "close":
         return session.close(this.#nowMs);
       default:
@@ -176,6 +190,12 @@ export class Runner {
     this.#subscriptions.set(name, { stream, inbox, entries: new Map() });
   }
 
+  #take(name: string, line: Line): void {
+    const stream = this.#session.tokenTopics.take();
+    assert.equal(stream?.topic, line.field("topic"));
+    if (stream) this.#subscriptions.set(name, { stream, inbox: stream.inbox!, entries: new Map() });
+  }
+
   #next(reading: Reading): Line {
     const { stream, inbox, entries } = reading;
     const entry = inbox.next();
@@ -185,7 +205,9 @@ export class Runner {
       reading.hasReportedError = true;
       return Line.of(stream.error.code, { code: stream.error.number });
     }
-    return Line.of(stream.error || stream.inbox !== inbox || this.#session.isClosed ? "end" : "none");
+    return Line.of(
+      stream.error || stream.isEnded || stream.inbox !== inbox || this.#session.isClosed ? "end" : "none",
+    );
   }
 
   #poll(): void {
@@ -197,6 +219,8 @@ export class Runner {
         const connection = this.#connections.find(({ id }) => id === output.connection)!;
         if (output.type === "send") connection.frames.push(...connection.node.decode(output.bytes));
         else connection.hasClosed = !connection.isDropped;
+      } else if (output.type === "fetch" || output.type === "cancel") {
+        this.#results.push(Line.parse(output.type === "fetch" ? "fetch" : "fetch cancelled"));
       } else if (output.type === "published") {
         this.#results.push(describeResult(this.#publishes.get(output.publish)!, output.result));
       }
@@ -210,7 +234,7 @@ export class Runner {
       ...frames.map((frame) => `${name} > ${frame}`),
       ...(hasClosed ? [`closed ${name}`] : []),
     ]);
-    return [...outputs, ...this.#results.map((result) => `result ${result}`)];
+    return [...outputs, ...this.#results.map(String)];
   }
 
   #connection(name: string): Connection {
@@ -244,14 +268,20 @@ function describeEvent(event: QueuedEvent): Line {
 function describeResult(name: string, result: Receipt[] | PublishError): Line {
   if (result instanceof PublishError) {
     const { code: error, outcome, retryable, number: code } = result;
-    return Line.of(`${name} failed`, { error, outcome, retryable, code });
+    return Line.of(`result ${name} failed`, { error, outcome, retryable, code });
   }
   const receipt = result.map((it) => `partition ${it.partition} at ${it.position} replicas ${it.replicas}`);
-  return Line.of(`${name} stored`, { receipt });
+  return Line.of(`result ${name} stored`, { receipt });
+}
+
+function describeError({ code, number, message }: ConnectionError): string {
+  if (code === "bye") return `bye ${number} ${message.split(`code ${number}: `)[1]}`.trimEnd();
+  return code === "token" ? code : "other";
 }
 
 function describeStatus({ status, stats }: Session): Line {
   return Line.of("status", {
+    error: status.lastError && describeError(status.lastError),
     state: status.state,
     server: status.server,
     failures: status.failuresInRow,
