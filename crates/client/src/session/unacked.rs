@@ -15,6 +15,10 @@ use crate::event::{Event, Message};
 use crate::ids::{AckId, PartitionId};
 use std::collections::{BTreeSet, VecDeque};
 
+/// Number of entries from which acked ones are compacted. The receive window does not limit them: after a
+/// reconnect, messages behind one that is never acked are acknowledged to the node and leave the window.
+const COMPACT_AT_ENTRIES_MIN: usize = 1024;
+
 #[derive(Debug, PartialEq, Eq)]
 enum State {
     /// Acked when the application asks for the next event.
@@ -28,6 +32,7 @@ enum State {
 
 #[derive(Debug)]
 struct Entry {
+    id: u64,
     state: State,
     frame: ReceivedFrame,
     cursor_update: CursorUpdate,
@@ -36,9 +41,10 @@ struct Entry {
 #[derive(Debug)]
 pub(super) struct Unacked {
     manual_acks: bool,
-    /// Id of the first entry; the others follow without holes.
-    first: u64,
+    next_id: u64,
+    /// Sorted by id.
     entries: VecDeque<Entry>,
+    compact_at_entries: usize,
     /// Ids of the entries in state `AutoAck`.
     auto_ack: Vec<u64>,
     /// Ids of the entries in state `Nacked`.
@@ -51,7 +57,8 @@ impl Unacked {
     pub(super) fn new(cursor: Option<Cursor>) -> Self {
         Self {
             manual_acks: false,
-            first: 0,
+            next_id: 0,
+            compact_at_entries: COMPACT_AT_ENTRIES_MIN,
             entries: VecDeque::new(),
             auto_ack: Vec::new(),
             nacked: BTreeSet::new(),
@@ -85,12 +92,16 @@ impl Unacked {
             | Event::Gap { .. }
             | Event::Ended(_) => State::AutoAck,
         };
-        let id = self.first + self.entries.len() as u64;
+        let id = self.next_id;
+        self.next_id += 1;
         let ack_id = matches!(state, State::ManualAck(_)).then_some(AckId(id));
         if ack_id.is_none() {
             self.auto_ack.push(id);
         }
-        self.entries.push_back(Entry { state, frame, cursor_update });
+        if self.entries.len() >= self.compact_at_entries {
+            self.compact();
+        }
+        self.entries.push_back(Entry { id, state, frame, cursor_update });
         self.invariants();
         (event, ack_id)
     }
@@ -109,9 +120,9 @@ impl Unacked {
 
     /// Acks all events that need no manual ack, and appends their frames to `acked_frames`.
     pub(super) fn auto_ack(&mut self, acked_frames: &mut Vec<ReceivedFrame>) {
-        let Self { first, entries, auto_ack, .. } = self;
+        let Self { entries, auto_ack, .. } = self;
         for id in auto_ack.drain(..) {
-            let entry = usize::try_from(id - *first).ok().and_then(|index| entries.get_mut(index));
+            let entry = index_of(entries, id).and_then(|index| entries.get_mut(index));
             let Some(entry) = entry else { continue };
             entry.state = State::Acked;
             acked_frames.push(entry.frame);
@@ -146,7 +157,6 @@ impl Unacked {
     /// Removes all entries. Later acks for them have no effect.
     pub(super) fn clear(&mut self, acked_frames: &mut Vec<ReceivedFrame>) {
         acked_frames.extend(self.frames());
-        self.first += self.entries.len() as u64;
         self.entries.clear();
         self.auto_ack.clear();
         self.nacked.clear();
@@ -177,7 +187,7 @@ impl Unacked {
     }
 
     fn get_mut(&mut self, id: AckId) -> Option<&mut Entry> {
-        let index = usize::try_from(id.0.checked_sub(self.first)?).ok()?;
+        let index = index_of(&self.entries, id.0)?;
         self.entries.get_mut(index)
     }
 
@@ -185,9 +195,29 @@ impl Unacked {
         while self.entries.front().is_some_and(|entry| entry.state == State::Acked) {
             let Some(entry) = self.entries.pop_front() else { break };
             entry.cursor_update.apply(&mut self.acked);
-            self.first += 1;
         }
         self.invariants();
+    }
+
+    /// Removes acked entries whose cursor update is overwritten by a later one, with no unacked entry in between.
+    /// The `acked` cursor never stops between the two.
+    fn compact(&mut self) {
+        let (mut advanced_later, mut begins_later) = (BTreeSet::new(), false);
+        for entry in std::mem::take(&mut self.entries).into_iter().rev() {
+            let is_needed = match entry.cursor_update {
+                _ if entry.state != State::Acked => {
+                    (advanced_later, begins_later) = (BTreeSet::new(), false);
+                    true
+                }
+                CursorUpdate::Keep => false,
+                CursorUpdate::Begin(_) => !std::mem::replace(&mut begins_later, true),
+                CursorUpdate::Advance(partition, _) => !begins_later && advanced_later.insert(partition),
+            };
+            if is_needed {
+                self.entries.push_front(entry);
+            }
+        }
+        self.compact_at_entries = COMPACT_AT_ENTRIES_MIN.max(2 * self.entries.len());
     }
 
     pub(super) fn invariants(&self) {
@@ -197,13 +227,66 @@ impl Unacked {
         );
         debug_assert!(self.entries.front().is_none_or(|entry| entry.state != State::Acked));
         debug_assert!(self.nacked.iter().all(|id| {
-            let index = usize::try_from(id.wrapping_sub(self.first)).unwrap_or(usize::MAX);
-            self.entries.get(index).is_some_and(|entry| matches!(entry.state, State::Nacked(_)))
+            index_of(&self.entries, *id)
+                .is_some_and(|index| matches!(self.entries[index].state, State::Nacked(_)))
         }));
         debug_assert!(match (&self.acked, &self.returned) {
             (Some(acked), Some(returned)) => acked.is_within(returned),
             (Some(_), None) => false,
             (None, _) => true,
         });
+    }
+}
+
+fn index_of(entries: &VecDeque<Entry>, id: u64) -> Option<usize> {
+    entries.binary_search_by_key(&id, |entry| entry.id).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use multibeam_wire::{Offset, Position, TopicName};
+
+    /// A message of a filter with three partitions, which take turns.
+    fn message(offset: u64) -> QueuedEvent {
+        let (partition, position) = (PartitionId((offset % 3) as u32), Position::new(1, offset));
+        let message = Message {
+            topic: TopicName::new("a.b").unwrap(),
+            partition,
+            position,
+            prev: Offset(0),
+            skipped: false,
+            attempt: 1,
+            body: [].into(),
+            ack: None,
+        };
+        let cursor_update = CursorUpdate::Advance(partition, position);
+        QueuedEvent { event: Event::Message(message), frame: ReceivedFrame::NONE, cursor_update }
+    }
+
+    #[test]
+    fn acked_events_behind_an_unacked_message_take_bounded_memory() {
+        let start = Cursor::of_filter((0..3).map(|it| (PartitionId(it), Position::default()))).unwrap();
+        let mut unacked = Unacked::new(Some(start));
+        unacked.set_manual_acks(true);
+        // Each with the cursor before it.
+        let mut held = Vec::new();
+        for offset in 1..=10_000 {
+            let before = unacked.returned().cloned();
+            let id = unacked.push(message(offset)).1.unwrap();
+            if offset % 3000 == 5 {
+                held.push((id, before));
+            } else {
+                unacked.ack(id, &mut Vec::new());
+            }
+            assert!(unacked.entries.len() <= COMPACT_AT_ENTRIES_MIN, "{} entries", unacked.entries.len());
+        }
+        assert!(unacked.nack(held[2].0));
+        assert_eq!(unacked.next_redelivery().unwrap().0.position, Position::new(1, 6005));
+        for (id, before) in held {
+            assert_eq!(unacked.acked(), before.as_ref());
+            unacked.ack(id, &mut Vec::new());
+        }
+        assert_eq!(unacked.acked(), unacked.returned());
     }
 }
