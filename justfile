@@ -32,6 +32,11 @@ scan-tls:
     cargo build
     .ci/scan tls
 
+# Fuzz the HTTP API of a node with schemathesis; needs Python with venv
+scan-api:
+    cargo build
+    .ci/scan api
+
 # Start a cluster of three nodes on this machine, until Ctrl-C
 cluster:
     cargo run --release -- dev --nodes 3

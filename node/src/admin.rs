@@ -1,20 +1,28 @@
-//! Admin server: health, metrics, cluster status, commands of operators and a page for browsers, over HTTP.
+//! Admin server: health, metrics, cluster status, commands of operators, a page for browsers, and the HTTP API.
 //!
-//! It has no authentication. So [`crate::config`] accepts only loopback addresses for it, and requests of other
-//! web pages are rejected (see `origin`).
+//! Health checks and the files of the page are open; all else needs a right (see `caller`). Without keys for tokens,
+//! anybody has all rights. Then [`crate::config`] accepts only loopback addresses for the server, and requests of other web
+//! pages are rejected (see `origin`).
 
+mod api;
+mod caller;
 mod change;
 mod exposition;
 mod http_server;
 mod notice;
 mod origin;
 mod page;
+mod problem;
 
+pub use api::Api;
 pub use exposition::Exposition;
 
+use crate::auth::Auth;
 use crate::client_tls::ClientTls;
 use crate::cluster::{ClusterControl, ControlError, LeaseStatus};
+use crate::refusal_log::RefusalLog;
 use crate::runtime::{Control, Health, PROBE_TIMEOUT};
+use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::State;
 use axum::http::{StatusCode, header};
@@ -23,9 +31,12 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::serve::Listener;
 use multibeam_proto::Class;
+use multibeam_token::Manage;
+use multibeam_transport::websocket::Origins;
+use rustls::time_provider::TimeProvider;
 use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -33,6 +44,7 @@ const INDEX: &str = "Multibeam node
 
 /                   in a browser: a page to publish, to follow topics and to see the nodes
 /multibeam.min.js   the JavaScript SDK, as a module that any page may import
+/v1/openapi.json    the HTTP API: publish, history, server-sent events, and the end of a client's connections
 /healthz            200 if all shards respond, otherwise 503; JSON lists the shards that do not
 /readyz             200 if the node accepts clients, otherwise 503; JSON gives the reason
 /metrics            metrics for Prometheus
@@ -64,6 +76,23 @@ pub struct Admin {
     pub clients: String,
     /// Number of shards over which partitions are spread.
     pub shards: u16,
+    pub api: Arc<Api>,
+    /// Its files are watched here, too.
+    pub auth: Arc<Auth>,
+    /// Web pages that may use the API.
+    pub origins: Arc<Origins>,
+    /// The server has a loopback address.
+    pub is_local: bool,
+    pub connections_max: usize,
+    /// For the expiry of tokens.
+    pub clock: Arc<dyn TimeProvider>,
+    pub(crate) refusals: Arc<Mutex<RefusalLog>>,
+}
+
+impl Admin {
+    fn wall_ms(&self) -> u64 {
+        self.clock.current_time().map_or(0, |now| now.as_secs() * 1000)
+    }
 }
 
 /// Serves until `stop` is sent or dropped, then finishes the responses in progress.
@@ -71,21 +100,40 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, st
     if let Some(tls) = &admin.client_tls {
         tokio::task::spawn_local(tls.clone().watch());
     }
-    let check_command = middleware::from_fn(origin::check_command);
+    if admin.auth.has_keys() {
+        tokio::task::spawn_local(Auth::clone(&admin.auth).watch(admin.control.clone()));
+    }
+    let require = |right| middleware::from_fn_with_state((admin.clone(), right), caller::require);
+    let readings = Router::new()
+        .route("/metrics", get(metrics))
+        .route("/cluster", get(status))
+        .route("/classes", get(classes))
+        .route_layer(require(Manage::Monitor));
+    let commands = Router::new()
+        .route("/cluster/bootstrap", post(change::bootstrap))
+        .route("/cluster/remove", post(change::remove))
+        .route("/cluster/drain", post(change::drain))
+        .route("/cluster/abandon", post(change::abandon))
+        .route("/classes", post(change::apply_classes))
+        .route("/publish", post(notice::publish))
+        .route_layer(middleware::from_fn(origin::check_command))
+        .route_layer(require(Manage::Admin));
+    let tls = admin.client_tls.as_ref().map(ClientTls::acceptor);
+    let limits = http_server::Limits { connections: admin.connections_max, ..http_server::LIMITS };
     let router = page::routes()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
-        .route("/metrics", get(metrics))
-        .route("/cluster", get(status))
-        .route("/cluster/bootstrap", post(change::bootstrap).route_layer(check_command.clone()))
-        .route("/cluster/remove", post(change::remove).route_layer(check_command.clone()))
-        .route("/cluster/drain", post(change::drain).route_layer(check_command.clone()))
-        .route("/cluster/abandon", post(change::abandon).route_layer(check_command.clone()))
-        .route("/classes", post(change::apply_classes).route_layer(check_command.clone()).get(classes))
-        .route("/publish", post(notice::publish).route_layer(check_command))
-        .layer(middleware::from_fn(origin::check_host))
+        .merge(readings)
+        .merge(commands)
+        .merge(api::routes(&admin))
+        .layer(middleware::from_fn_with_state(admin.clone(), origin::check_host))
         .with_state(admin);
-    http_server::serve(listener, router, http_server::LIMITS, stop).await;
+    http_server::serve(listener, router, tls, limits, stop).await;
+}
+
+/// Only the admin thread takes these locks; axum needs state that other threads could share.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn json(status: StatusCode, body: &impl serde::Serialize) -> Response {

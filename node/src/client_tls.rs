@@ -16,6 +16,7 @@ use rustls::time_provider::TimeProvider;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio_rustls::TlsAcceptor;
 
 /// Interval at which the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -102,6 +103,15 @@ impl ClientTls {
         let resumption = tickets.clone().map_or(Resumption::EarlyData, Resumption::Tickets);
         let config = server_config(Arc::clone(&certificate), resumption, clock);
         Ok(Self { settings: settings.clone(), config, tickets, certificate })
+    }
+
+    /// For HTTPS on the admin port.
+    pub(crate) fn acceptor(&self) -> TlsAcceptor {
+        let mut config = ServerConfig::clone(&self.config);
+        // An attacker could repeat a request in early data.
+        config.max_early_data_size = 0;
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        Arc::new(config).into()
     }
 
     /// Days until the certificate expires; negative afterwards.

@@ -20,6 +20,7 @@ mod identity;
 mod links;
 mod readings;
 mod requests;
+mod revocations;
 mod routes;
 mod status;
 mod tickets;
@@ -33,6 +34,7 @@ pub use control::{
 pub use drain::DrainError;
 pub use identity::{IdentityError, STORE_FILE, StoredIdentity};
 pub use readings::{ClusterMetric, ClusterReadings, LeaseStatus};
+pub use revocations::RevokeError;
 pub use status::{
     AbandonError, ClusterStatus, ControllerError, LinkStatus, MemberStatus, PartitionCounts, PartitionStatus,
     RemoveError, VoterStatus,

@@ -3,6 +3,7 @@
 //! Every setting has a default and a range, and its unit is part of its name. Zero never means "unlimited".
 //! Errors name the file, the line and the key.
 
+mod auth;
 mod classes;
 mod cluster;
 mod file;
@@ -13,10 +14,12 @@ pub use classes::{ClassSetting, class_settings, overflow_word, route_word};
 pub use cluster::{ClusterSetting, ClusterSettings, SEEDS_MAX, can_vote, cluster_settings};
 pub use limits::{Limit, LimitsFile};
 
+use crate::auth::Auth;
 use crate::client_tls::TlsSettings;
 use crate::event_loop::LoopLimits;
 use multibeam_proto::ShardConfig;
 use multibeam_rings::mpsc::CAPACITY_MAX;
+use multibeam_token::{Rights, RightsError};
 use multibeam_transport::websocket::Origins;
 use multibeam_wire::limits::BODY_BYTES_MAX;
 use std::ffi::OsString;
@@ -26,6 +29,8 @@ use std::path::{Path, PathBuf};
 
 pub const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7400);
 pub const ADMIN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
+/// Environment variable that overrides `anonymous` in `[auth]`.
+pub const ANONYMOUS_VARIABLE: &str = "MULTIBEAM_ANONYMOUS";
 /// Valid numbers of shards. Each shard has a ring to every other, so their memory grows with the square.
 pub const SHARDS: RangeInclusive<usize> = 1..=256;
 /// Networks of load balancers. Each accepted connection is compared with all of them.
@@ -44,7 +49,7 @@ const _: () = assert!(MESSAGES_BYTES_DEFAULT / *SHARDS.end() >= MESSAGES_BYTES_P
 pub struct NodeConfig {
     /// Client address. With port 0 the system chooses the port.
     pub listen: SocketAddr,
-    /// Address of the admin server; must be a loopback address.
+    /// Address of the admin server and the HTTP API; a loopback address unless there are keys for tokens.
     pub admin: SocketAddr,
     /// Number of shards, in [`SHARDS`].
     pub shards: usize,
@@ -57,6 +62,9 @@ pub struct NodeConfig {
     pub shard: ShardConfig,
     /// Limits of the event loops.
     pub limits: LoopLimits,
+    /// Connections of the admin server and the HTTP API.
+    pub http_connections_max: usize,
+    pub auth: Auth,
     /// TLS for clients.
     pub tls: Option<TlsSettings>,
     /// Web pages that may connect.
@@ -71,6 +79,9 @@ pub struct Overrides {
     pub admin: Option<SocketAddr>,
     pub shards: Option<usize>,
     pub data_dir: Option<PathBuf>,
+    /// If there are any, they replace the keys in `[auth]`.
+    pub key_files: Vec<PathBuf>,
+    pub anonymous: Option<Rights>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -97,10 +108,17 @@ pub enum ConfigError {
     #[error("{0}")]
     Cluster(String),
     #[error(
-        "the admin address {0} is not a loopback address, which is required because the admin server has no \
-         authentication; choose an address such as {ADMIN_DEFAULT} (--admin, or the key admin)"
+        "the admin address {0} is not a loopback address, and without keys for tokens the admin server is \
+         open to anybody; set keys in [auth], or choose an address such as {ADMIN_DEFAULT} (--admin, or the key admin)"
     )]
     AdminNotLoopback(SocketAddr),
+    #[error(
+        "clients of other machines can connect to {0}, and no rights are configured; set keys in [auth] \
+         (--token-key), or say what anybody may do, such as anonymous = \"all\" in [auth] (--anonymous)"
+    )]
+    NoRights(SocketAddr),
+    #[error("{ANONYMOUS_VARIABLE}: {0}")]
+    Anonymous(RightsError),
 }
 
 impl NodeConfig {
@@ -114,7 +132,8 @@ impl NodeConfig {
         overrides: Overrides,
         environment: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, ConfigError> {
-        let mut config = Self::with_data_dir(data_dir_default(environment));
+        let mut config = Self::with_data_dir(data_dir_default(&environment));
+        config.auth.policy.anonymous = None;
         if let Some(path) = path {
             file::apply(path, &mut config)?;
         }
@@ -122,6 +141,13 @@ impl NodeConfig {
         config.admin = overrides.admin.unwrap_or(config.admin);
         config.shards = overrides.shards.unwrap_or(config.shards);
         config.data_dir = overrides.data_dir.unwrap_or(config.data_dir);
+        if !overrides.key_files.is_empty() {
+            config.auth.key_files = overrides.key_files;
+        }
+        let variable = environment(ANONYMOUS_VARIABLE).map(|text| text.to_string_lossy().parse()).transpose();
+        let anonymous = overrides.anonymous.or(variable.map_err(ConfigError::Anonymous)?);
+        config.auth.policy.anonymous = anonymous.or(config.auth.policy.anonymous);
+        auth::complete(&mut config)?;
         config.check()?;
         config.shard.messages_bytes_max = config.messages_bytes_max / config.shards;
         Ok(config)
@@ -129,9 +155,6 @@ impl NodeConfig {
 
     /// Checks what depends on several settings, or on one that the command line may override.
     fn check(&self) -> Result<(), ConfigError> {
-        if !self.admin.ip().is_loopback() {
-            return Err(ConfigError::AdminNotLoopback(self.admin));
-        }
         let (shards, commands, replies) = (self.shards, self.ring_commands, self.shard.ring_replies);
         // Every thread, the runtime and the link thread included, has its quota in each ring.
         let slots = (shards + 2) * (commands + replies);
@@ -169,6 +192,8 @@ impl NodeConfig {
             messages_bytes_max: MESSAGES_BYTES_DEFAULT,
             shard: ShardConfig::default(),
             limits: LoopLimits::default(),
+            http_connections_max: 4096,
+            auth: Auth::default(),
             tls: None,
             origins: Origins::default(),
             cluster: ClusterSettings::default(),
@@ -216,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn admin_address_must_be_loopback() {
+    fn admin_address_must_be_loopback_without_keys() {
         for (admin, good) in
             [("127.0.0.2:1", true), ("[::1]:1", true), ("0.0.0.0:1", false), ("[::]:1", false)]
         {

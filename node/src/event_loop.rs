@@ -16,6 +16,7 @@ mod closing;
 mod connections;
 mod inspect;
 mod memory;
+mod newcomers;
 mod opening;
 mod parked;
 mod reading;
@@ -28,18 +29,20 @@ pub use connections::{Footprint, footprint};
 pub use inspect::{Asleep, Sleeper};
 
 use crate::close::CloseReason;
+use crate::gateway::GatewaySecret;
 use crate::kernel::{Event, Kernel};
 use crate::lease::LeaseCell;
 use crate::metrics::ShardMetrics;
+use crate::refusal_log::RefusalLog;
 use accepting::LimitLog;
+pub(crate) use client_address::ClientAddress;
 use connections::{Connections, Flags};
 use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
-use multibeam_proto::{Command, FrameRange, Redirect, Shard, ShardId, Staged, Stat, Time};
+use multibeam_proto::{Command, FrameRange, Redirect, Shard, ShardId, Staged, Stat, Time, TurnQueue};
 use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_wire::HEADER_BYTES;
 use multibeam_wire::limits::PAYLOAD_BYTES_MAX;
-use opening::RefusalLog;
 use parked::ParkedInput;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -68,6 +71,8 @@ pub struct LoopLimits {
     pub connections_max: usize,
     /// Connections beyond `connections_max` that are open only to receive BYE.
     pub refusals_max: usize,
+    /// New connections that wait for a TLS handshake or the check of a token.
+    pub newcomers_max: usize,
     /// Bytes reserved for half-received frames of all connections. Each counts with its buffer, which has at
     /// most twice the length of its content, and 256 bytes.
     pub parked_bytes_max: usize,
@@ -100,6 +105,8 @@ impl Default for LoopLimits {
             command_budget: 1024,
             connections_max: 1_000_000,
             refusals_max: 256,
+            // They take about a second, well within the time for a HELLO.
+            newcomers_max: 4096,
             parked_bytes_max: 256 * 1024 * 1024,
             trusted_proxies: Vec::new(),
             linger_bytes_max: 64 * 1024,
@@ -162,6 +169,8 @@ pub struct Loop<K: Kernel> {
     timers: Timers,
     /// Slots queued for reading.
     readers: VecDeque<u32>,
+    /// Those of them whose handshake is not done, instead of `readers`.
+    newcomers: TurnQueue<u32, Option<ClientAddress>>,
     /// Slots queued for sending.
     writers: VecDeque<u32>,
     /// The listener may have pending connections. Cleared only by `Again`.
@@ -184,8 +193,7 @@ pub struct Loop<K: Kernel> {
     buffers: TransportBuffers,
     /// Slots with a transport for which nothing was staged after all.
     unsent: Vec<u32>,
-    /// The last turn answered a TLS handshake, and had no time for all readers.
-    has_handshaken: bool,
+    gateway: Option<GatewaySecret>,
     refusals: RefusalLog,
     /// Closed connections, by [`CloseReason::index`].
     closed: Vec<u64>,
@@ -247,7 +255,8 @@ impl<K: Kernel> Loop<K> {
             transports: multibeam_transport::Settings::default(),
             buffers: TransportBuffers::default(),
             unsent: Vec::new(),
-            has_handshaken: false,
+            gateway: None,
+            newcomers: TurnQueue::default(),
             refusals: RefusalLog::default(),
             closed: vec![0; CloseReason::ALL.len()],
             turns_awake: 0,
@@ -267,6 +276,12 @@ impl<K: Kernel> Loop<K> {
         Self { transports, ..self }
     }
 
+    /// Accepts connections of the HTTP API that has this secret.
+    #[must_use]
+    pub fn with_gateway(self, secret: GatewaySecret) -> Self {
+        Self { gateway: Some(secret), ..self }
+    }
+
     pub fn kernel(&mut self) -> &mut K {
         &mut self.kernel
     }
@@ -284,8 +299,12 @@ impl<K: Kernel> Loop<K> {
         self.take_commands(now);
         self.accept(now);
         self.refresh_touched(now);
+        self.read_newcomers(1, now);
         self.read(now);
+        self.read_newcomers(self.newcomers.len(), now);
+        self.limit_newcomers(now);
         self.run_timers(now);
+        self.log_denials(now);
         self.peaks.record(self.connections.open().max(self.shard.topics()), self.parked.reserved());
     }
 
@@ -390,17 +409,24 @@ impl<K: Kernel> Loop<K> {
         let Some(connection) = self.connections.at_mut(slot) else { return };
         let has_parked_frame = connection.parked().is_some_and(|id| self.parked.is_ready(id));
         let readable = connection.flags.has(Flags::READABLE) && !connection.flags.has(Flags::ENDED);
+        let output = !connection.tail().is_empty() || self.shard.wants_to_send(id);
+        if output && connection.flags.has(Flags::WRITABLE) && !connection.flags.has(Flags::WRITE_QUEUED) {
+            connection.flags.set(Flags::WRITE_QUEUED);
+            self.writers.push_back(slot);
+        }
         if (readable || has_parked_frame)
             && !connection.flags.has(Flags::READ_QUEUED)
             && self.shard.stalled(id).is_none()
         {
             connection.flags.set(Flags::READ_QUEUED);
-            self.readers.push_back(slot);
-        }
-        let output = !connection.tail().is_empty() || self.shard.wants_to_send(id);
-        if output && connection.flags.has(Flags::WRITABLE) && !connection.flags.has(Flags::WRITE_QUEUED) {
-            connection.flags.set(Flags::WRITE_QUEUED);
-            self.writers.push_back(slot);
+            // Behind a load balancer, the address is known after the PROXY header.
+            let is_newcomer =
+                connection.flags.has(Flags::NEWCOMER) && !connection.flags.has(Flags::PROXY_HEADER);
+            if is_newcomer && self.shard.awaits_hello(id) {
+                self.queue_newcomer(slot);
+            } else {
+                self.readers.push_back(slot);
+            }
         }
     }
 
@@ -488,6 +514,7 @@ impl<K: Kernel> Loop<K> {
 
     fn has_work(&self, now: Time) -> bool {
         !self.readers.is_empty()
+            || !self.newcomers.is_empty()
             || !self.writers.is_empty()
             || !self.due.is_empty()
             || self.shard.wants_turn()

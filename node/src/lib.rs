@@ -8,12 +8,14 @@
 #![deny(unsafe_code)]
 
 pub mod admin;
+pub mod auth;
 pub mod client_tls;
 pub mod close;
 pub mod cluster;
 pub mod config;
 pub mod epoll;
 pub mod event_loop;
+pub mod gateway;
 pub mod kernel;
 pub mod lease;
 pub mod link_thread;
@@ -21,6 +23,7 @@ pub mod link_tls;
 pub mod metrics;
 pub mod os;
 pub mod platform;
+mod refusal_log;
 pub mod run;
 pub mod runtime;
 

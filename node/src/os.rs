@@ -22,6 +22,7 @@ use crate::epoll::{Clock, EpollKernel, Timer};
 use crate::event_loop::Loop;
 use crate::platform::{Platform, ShardsSetup, Started};
 use crate::{Ready, run};
+use multibeam_client::{Connector, TcpConnector};
 use multibeam_proto::Time;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use std::cell::{Cell, RefCell};
@@ -71,8 +72,10 @@ impl StopHandle {
 ///
 /// # Errors
 /// A sentence that says why the node could not start, or stopped.
-pub fn serve(config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(), String> {
-    let sockets_max = descriptors::sockets_per_shard(raise_descriptor_limit(), &config)?;
+pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(), String> {
+    let files_max = raise_descriptor_limit();
+    let sockets_max = descriptors::sockets_per_shard(files_max, &config)?;
+    config.http_connections_max = descriptors::http_connections(files_max, &config);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("can't start the runtime: {error}"))?;
     let tasks = LocalSet::new();
@@ -211,6 +214,10 @@ impl Platform for OsPlatform {
             };
             io::Error::new(error.kind(), format!("the admin server can't listen on {address}: {why}"))
         })
+    }
+
+    fn connector(&self) -> impl Connector + Clone + use<> {
+        TcpConnector
     }
 
     fn spawn_admin<F>(&self, listener: tokio::net::TcpListener, serve: F) -> io::Result<()>

@@ -6,6 +6,7 @@
 
 use crate::event_loop::Loop;
 use crate::kernel::{Kernel, Mailbox};
+use multibeam_client::Connector;
 use multibeam_consensus::Disk;
 use multibeam_proto::Time;
 use rustls::time_provider::TimeProvider;
@@ -82,8 +83,8 @@ pub trait Platform: Clone + 'static {
     /// The monotonic clock. It continues while the machine is suspended, so that leases expire then.
     fn now(&self) -> Time;
 
-    /// Milliseconds since 1970. Numbers incarnations, tells the age of ticket keys, and is displayed; no other decision
-    /// depends on it.
+    /// Milliseconds since 1970. Numbers incarnations, tells the age of ticket keys and tokens, and is displayed; no other
+    /// decision depends on it.
     fn wall_ms(&self) -> u64;
 
     /// Fills `out` with random bytes.
@@ -124,6 +125,9 @@ pub trait Platform: Clone + 'static {
     /// # Errors
     /// Names the address.
     fn bind_admin(&self, address: SocketAddr) -> impl Future<Output = io::Result<Self::AdminListener>>;
+
+    /// Connects the HTTP API to the client port of this node.
+    fn connector(&self) -> impl Connector + Clone + use<Self>;
 
     /// Runs the admin server, where its requests delay no heartbeat and no lease.
     ///

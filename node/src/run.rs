@@ -8,11 +8,12 @@
 //!
 //! All I/O goes through [`Platform`]. Nothing here handles clients, topics or messages.
 
-use crate::admin::{self, Admin, Exposition};
+use crate::admin::{self, Admin, Api, Exposition};
 use crate::client_tls::ClientTls;
 use crate::cluster::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
 use crate::config::NodeConfig;
 use crate::event_loop::Loop;
+use crate::gateway::GatewaySecret;
 use crate::lease::LeaseCell;
 use crate::link_thread::{self, DataLinks, LinkSetup};
 use crate::link_tls::LinkTls;
@@ -20,11 +21,11 @@ use crate::metrics::ShardMetrics;
 use crate::platform::{Platform, ShardsSetup, Started};
 use crate::runtime::{self, Control, Proposals};
 use axum::serve::Listener;
-use multibeam_proto::{Replica, Routes, Shard, ShardId, ShardSetup};
+use multibeam_proto::{Access, Replica, Routes, Shard, ShardId, ShardSetup};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
@@ -68,9 +69,9 @@ pub enum RunError {
     /// The admin address can't be bound.
     #[error("{0}")]
     Admin(io::Error),
-    /// The certificate for clients can't be used.
+    /// The certificate for clients or a key for tokens can't be used.
     #[error("{0}")]
-    Certificate(String),
+    Keys(String),
     /// A shard ended without a stop request. Its topics have no other home shard, so the node ends.
     #[error("{0}; the node stops because no other shard can take over its topics")]
     Shard(String),
@@ -87,13 +88,18 @@ pub enum RunError {
 /// See [`RunError`]. All client connections are closed.
 pub async fn run<P: Platform>(
     platform: P,
-    config: NodeConfig,
+    mut config: NodeConfig,
     ready: impl FnOnce(&Ready, &Cluster<P>),
 ) -> Result<(), RunError> {
     // Before anything else, so that no shutdown request is missed.
     let shutdown = platform.shutdown();
     let client_tls = config.tls.as_ref().map(|tls| ClientTls::load(tls, platform.certificate_clock()));
-    let client_tls = client_tls.transpose().map_err(RunError::Certificate)?;
+    let client_tls = client_tls.transpose().map_err(RunError::Keys)?;
+    let policy = config.auth.load().map_err(RunError::Keys)?;
+    config.shard.access = Access::new(policy, platform.wall_ms(), platform.now());
+    let mut secret = [0; 16];
+    platform.entropy(&mut secret);
+    let gateway = GatewaySecret(u128::from_le_bytes(secret));
     let admin_listener = platform.bind_admin(config.admin).await.map_err(RunError::Admin)?;
     let admin = admin_listener.local_addr().map_err(RunError::Admin)?;
     let links = match config.cluster.listen {
@@ -104,10 +110,10 @@ pub async fn run<P: Platform>(
     let metrics: Arc<[Arc<ShardMetrics>]> = (0..config.shards).map(|_| ShardMetrics::new()).collect();
     let lease = LeaseCell::none();
     let Started { listening, mailbox, links_mailbox, ended } =
-        start(&platform, &config, opened.replica(), &metrics, &lease, client_tls.as_ref()).await?;
+        start(&platform, &config, opened.replica(), &metrics, &lease, (client_tls.as_ref(), gateway)).await?;
     let data_links =
         spawn_links(&platform, &config, opened.node(), links_mailbox).map_err(RunError::Links)?;
-    let (control, requests, proposals) = runtime::control();
+    let (control, requests, proposals) = runtime::control(config.shard.access.clone());
     platform.spawn(runtime::serve_mailbox(platform.clone(), mailbox, config.shards, requests));
     let threads = OtherThreads {
         lease,
@@ -129,6 +135,18 @@ pub async fn run<P: Platform>(
         client_tls,
         clients: cluster.own().clients.to_string(),
         shards: shard_count(&config),
+        api: Arc::new(Api::new(
+            platform.connector(),
+            reachable(listening),
+            gateway,
+            config.http_connections_max,
+        )),
+        auth: Arc::new(config.auth.clone()),
+        origins: Arc::new(config.origins.clone()),
+        is_local: admin.ip().is_loopback(),
+        connections_max: config.http_connections_max,
+        clock: platform.certificate_clock(),
+        refusals: Arc::default(),
     };
     let admin_server = spawn_admin(&platform, admin_listener, admin_state).map_err(RunError::Admin)?;
     let own = cluster.own();
@@ -169,6 +187,18 @@ async fn drained<P: Platform>(cluster: &Cluster<P>, shutdown: impl Future<Output
     cluster.drain().await;
 }
 
+/// An address that a client on this machine can connect to.
+#[must_use]
+pub fn reachable(mut listening: SocketAddr) -> SocketAddr {
+    if listening.ip().is_unspecified() {
+        listening.set_ip(match listening {
+            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        });
+    }
+    listening
+}
+
 fn shard_count(config: &NodeConfig) -> u16 {
     let shards = u16::try_from(config.shards).unwrap_or(u16::MAX);
     assert_eq!(usize::from(shards), config.shards, "a shard's number has 16 bits");
@@ -181,7 +211,7 @@ async fn start<P: Platform>(
     own: Replica,
     metrics: &Arc<[Arc<ShardMetrics>]>,
     lease: &LeaseCell,
-    tls: Option<&ClientTls>,
+    (tls, gateway): (Option<&ClientTls>, GatewaySecret),
 ) -> Result<Started<P::RuntimeMailbox, P::Ended>, RunError> {
     let mut entropy = [0; 8];
     platform.entropy(&mut entropy);
@@ -209,6 +239,7 @@ async fn start<P: Platform>(
         let shard = Shard::new(shard_config.clone(), ShardSetup { id, shards, routes, seed });
         Loop::new(kernel, shard, limits.clone(), Arc::clone(&metrics[index]), lease.clone())
             .with_transports(transports.clone())
+            .with_gateway(gateway)
     };
     platform.start_shards(&setup, make).await.map_err(RunError::Listen)
 }

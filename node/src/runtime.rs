@@ -1,5 +1,5 @@
 //! Mailbox task of the runtime thread: probes the shards for `/healthz`, publishes for the admin server, passes on the
-//! cluster metadata, tells the shards to redirect clients, and tells them to stop.
+//! cluster metadata and the keys for tokens, tells the shards to redirect clients, and tells them to stop.
 //!
 //! One task owns the mailbox ([`serve_mailbox`]); the admin server, [`crate::run()`] and the cluster tasks
 //! call it through [`Control`]. A probe uses the same ring and doorbell as all commands, so an answer shows
@@ -10,8 +10,9 @@ use crate::platform::{Platform, RuntimeMailbox};
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::replication::Proposal;
 use multibeam_proto::{
-    ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Routes, ShardId, Stored,
+    Access, ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Routes, ShardId, Stored,
 };
+use multibeam_token::Policy;
 use multibeam_wire::ProducerId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// A shard that does not answer a probe within this time is reported as silent. A turn takes milliseconds;
 /// the rest is tolerance for a machine that stalls briefly.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Shards are told when the wall clock has moved by more than this against the monotonic clock.
+const CLOCK_STEP_MS: u64 = 50;
 
 /// Queued requests to the mailbox task.
 const REQUESTS_MAX: usize = 64;
@@ -75,6 +79,7 @@ pub struct Control {
     redirect: watch::Sender<Redirect>,
     balance: watch::Sender<Surplus>,
     routes: watch::Sender<Arc<Routes>>,
+    policy: watch::Sender<Arc<Policy>>,
     served: watch::Receiver<u64>,
     stop: mpsc::Sender<()>,
 }
@@ -93,19 +98,24 @@ pub struct Requests {
     redirect: watch::Receiver<Redirect>,
     balance: watch::Receiver<Surplus>,
     routes: watch::Receiver<Arc<Routes>>,
+    policy: watch::Receiver<Arc<Policy>>,
+    /// What the shards have.
+    access: Access,
     served: watch::Sender<u64>,
     proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
     stop: mpsc::Receiver<()>,
 }
 
+/// `access`: what the shards start with.
 #[must_use]
-pub fn control() -> (Control, Requests, Proposals) {
+pub fn control(access: Access) -> (Control, Requests, Proposals) {
     let (requests, requests_out) = mpsc::channel(REQUESTS_MAX);
     let (publishes, publishes_out) = mpsc::channel(PUBLISHES_MAX);
     let (stop, stop_out) = mpsc::channel(1);
     let (redirect, redirect_out) = watch::channel(Redirect::None);
     let (balance, balance_out) = watch::channel(Surplus::default());
     let (routes, routes_out) = watch::channel(Arc::default());
+    let (policy, policy_out) = watch::channel(Arc::clone(&access.policy));
     let (served, served_out) = watch::channel(0);
     let (proposals, proposals_out) = mpsc::channel(PROPOSALS_MAX);
     let requests_out = Requests {
@@ -114,11 +124,14 @@ pub fn control() -> (Control, Requests, Proposals) {
         redirect: redirect_out,
         balance: balance_out,
         routes: routes_out,
+        policy: policy_out,
+        access,
         served,
         proposals,
         stop: stop_out,
     };
-    let control = Control { requests, publishes, redirect, balance, routes, served: served_out, stop };
+    let control =
+        Control { requests, publishes, redirect, balance, routes, policy, served: served_out, stop };
     (control, requests_out, proposals_out)
 }
 
@@ -153,6 +166,16 @@ impl Control {
     /// Gives every shard the newest cluster metadata.
     pub fn set_routes(&self, routes: Arc<Routes>) {
         self.routes.send_replace(routes);
+    }
+
+    /// Gives every shard the keys for tokens, and the time of the wall clock.
+    pub fn set_policy(&self, policy: Arc<Policy>) {
+        self.policy.send_replace(policy);
+    }
+
+    #[must_use]
+    pub fn policy(&self) -> Arc<Policy> {
+        Arc::clone(&self.policy.borrow())
     }
 
     /// The topic classes of the cluster; `None` before this node knows them.
@@ -192,6 +215,8 @@ pub async fn serve_mailbox<P: Platform>(
         mut redirect,
         mut balance,
         mut routes,
+        mut policy,
+        access,
         served,
         proposals,
         mut stop,
@@ -200,6 +225,7 @@ pub async fn serve_mailbox<P: Platform>(
     platform.entropy(&mut producer);
     let producer = ProducerId(u128::from_le_bytes(producer));
     let mut task = MailboxTask::new(mailbox, shards, producer, served, proposals);
+    task.access = access;
     let mut timeout = None;
     loop {
         if !task.settle() {
@@ -234,6 +260,10 @@ pub async fn serve_mailbox<P: Platform>(
                 let routes = Arc::clone(&routes.borrow_and_update());
                 task.set_routes(routes);
             }
+            Ok(()) = policy.changed() => {
+                let policy = Arc::clone(&policy.borrow_and_update());
+                task.set_access(Access::new(policy, platform.wall_ms(), platform.now()));
+            }
             () = timed_out => task.end_round(),
             Some(publish) = publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
             request = requests.recv() => match request {
@@ -261,6 +291,7 @@ struct ShardState {
     answered: bool,
     redirect_pending: bool,
     balance_pending: bool,
+    access_pending: bool,
     routes_pending: bool,
     /// The shard acts by the metadata of this epoch.
     served: u64,
@@ -279,6 +310,7 @@ struct MailboxTask<M> {
     redirect: Redirect,
     /// Clients that each shard asks to use another node.
     surplus: Surplus,
+    access: Access,
     routes: Arc<Routes>,
     served: watch::Sender<u64>,
     proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
@@ -307,6 +339,7 @@ impl<M: Mailbox> MailboxTask<M> {
             publish: None,
             redirect: Redirect::None,
             surplus: Surplus::default(),
+            access: Access::default(),
             routes: Arc::default(),
             served,
             proposals,
@@ -370,8 +403,8 @@ impl<M: Mailbox> MailboxTask<M> {
             let publish =
                 may_ask && self.publish.as_ref().is_some_and(|it| it.home == to && it.request.is_some());
             let routes = may_ask && shard.routes_pending;
-            let redirects = shard.redirect_pending || shard.balance_pending;
-            if !(shard.stop_pending || redirects || routes || probe || publish) {
+            let values = shard.redirect_pending || shard.balance_pending || shard.access_pending;
+            if !(shard.stop_pending || values || routes || probe || publish) {
                 return;
             }
             if self.mailbox.room(to) == 0 {
@@ -392,6 +425,9 @@ impl<M: Mailbox> MailboxTask<M> {
                 shard.balance_pending = false;
                 let Surplus { clients, ref to_nodes } = self.surplus;
                 self.mailbox.push(to, Command::Balance { clients, to: Arc::clone(to_nodes) });
+            } else if shard.access_pending {
+                shard.access_pending = false;
+                self.mailbox.push(to, Command::Access(self.access.clone()));
             } else if routes {
                 shard.routes_pending = false;
                 shard.in_flight = Some(InFlight::Routes);
@@ -442,6 +478,14 @@ impl<M: Mailbox> MailboxTask<M> {
         let clients = surplus.clients.div_ceil(u32::try_from(self.shards.len()).unwrap_or(u32::MAX));
         self.surplus = Surplus { clients, ..surplus };
         self.shards.iter_mut().for_each(|shard| shard.balance_pending = clients > 0);
+    }
+
+    fn set_access(&mut self, access: Access) {
+        let is_stepped = access.wall_offset_ms.abs_diff(self.access.wall_offset_ms) > CLOCK_STEP_MS;
+        if is_stepped || access.policy != self.access.policy {
+            self.access = access;
+            self.shards.iter_mut().for_each(|shard| shard.access_pending = true);
+        }
     }
 
     fn set_routes(&mut self, routes: Arc<Routes>) {

@@ -31,7 +31,7 @@ fn direct(package: &str) -> BTreeSet<String> {
 }
 
 /// Packages that users run or link; the others are for tests and measurements.
-const SHIPPED: [&str; 9] = [
+const SHIPPED: [&str; 10] = [
     "multibeam",
     "multibeam-client",
     "multibeam-consensus",
@@ -39,6 +39,7 @@ const SHIPPED: [&str; 9] = [
     "multibeam-proto",
     "multibeam-random",
     "multibeam-rings",
+    "multibeam-token",
     "multibeam-transport",
     "multibeam-wire",
 ];
@@ -49,6 +50,7 @@ fn lower_layers_use_no_async_runtime_and_no_system_calls() {
         "multibeam-wire",
         "multibeam-proto",
         "multibeam-rings",
+        "multibeam-token",
         "multibeam-transport",
         "multibeam-loom-tests",
     ] {
@@ -66,6 +68,7 @@ fn proto_and_consensus_have_only_the_listed_dependencies() {
         "foldhash",
         "hashbrown",
         "multibeam-random",
+        "multibeam-token",
         "multibeam-wire",
         "postcard",
         "serde",
@@ -179,6 +182,7 @@ fn unsafe_code_is_only_in_the_listed_files() {
         "crates/consensus",
         "crates/random",
         "crates/testkit",
+        "crates/token",
         "crates/transport",
         "fuzz",
     ] {

@@ -15,6 +15,7 @@ pub mod kind {
     pub const REJECT: u8 = 12;
     pub const BYE: u8 = 13;
     pub const RECEIPTS: u8 = 15;
+    pub const AUTHORIZED: u8 = 17;
 }
 
 const MAGIC: [u8; 2] = [0x4d, 0x42];
@@ -118,7 +119,7 @@ impl FrameReader {
 fn next(bytes: &[u8], last: &Frame) -> Option<Result<(Frame, usize), ()>> {
     let (mut frame, start, len) =
         if *bytes.first()? == MAGIC[0] { fixed(bytes)? } else { compact(bytes, last)? };
-    if frame.kind > kind::RECEIPTS {
+    if frame.kind > kind::AUTHORIZED {
         return Some(Err(()));
     }
     let end = start + usize::try_from(len).ok().filter(|len| *len <= usize::from(u16::MAX))?;

@@ -7,6 +7,7 @@ mod flood;
 mod kinds;
 mod raw;
 mod silent;
+mod tokens;
 mod window;
 
 use crate::history::What;
@@ -48,6 +49,9 @@ async fn attack(world: Rc<World>, index: usize, plan: HostilePlan) {
     let transport = if is_plain { TransportKind::Plain } else { random.pick(TransportKind::ALL) };
     let label = format!("{index} {transport:?} {:?}", plan.kind);
     let Some(mut raw) = Raw::connect_by(&world, node, label, transport).await else { return };
+    if plan.kind == HostileKind::TokenAbuse {
+        return tokens::act(&mut raw, node, &mut random).await;
+    }
     kinds::act(&mut raw, plan.kind, &mut random).await;
     let mut end = raw.into_end();
     end.disturbed |= disturbed_before || disturbances != world.disturbances.get();

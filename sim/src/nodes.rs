@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 
 const LINK_PORT: u16 = 7500;
 
@@ -45,6 +45,8 @@ pub struct Node {
     up: Cell<bool>,
     /// Lets it move a topic to another partition; whether by a class more or fewer.
     class_change: Rc<(Notify, Cell<bool>)>,
+    /// Takes subjects whose tokens the running incarnation is to revoke.
+    revocations: RefCell<Option<mpsc::UnboundedSender<String>>>,
     /// Its cluster is bootstrapped.
     bootstrapped: Rc<Cell<bool>>,
     /// Index of the last exited incarnation that was reported.
@@ -68,6 +70,7 @@ impl Node {
                 cluster: RefCell::new(None),
                 up: Cell::new(true),
                 class_change: Rc::default(),
+                revocations: RefCell::default(),
                 bootstrapped: Rc::default(),
                 exited: Cell::new(None),
                 down_ms: Cell::new(RESTART_DELAY_MS),
@@ -153,6 +156,13 @@ impl Node {
         let Some(incarnation) = self.incarnation().filter(|_| self.is_up()) else { return false };
         incarnation.pause.stop(span);
         true
+    }
+
+    /// The revocation fails if the node is down.
+    pub(crate) fn revoke(&self, subject: &str) {
+        if let Some(revocations) = &*self.revocations.borrow() {
+            let _ = revocations.send(subject.to_owned());
+        }
     }
 
     pub(crate) fn change_classes(&self, split: bool) -> bool {
@@ -281,6 +291,16 @@ pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
         if let Some(topic) = shared.plan.moving_topic() {
             let change = Rc::clone(&shared.nodes[node].class_change);
             tokio::task::spawn_local(change_classes(cluster.clone(), topic.to_owned(), change));
+        }
+        if shared.plan.node.tokens.is_some() {
+            let ((sender, mut subjects), cluster) = (mpsc::unbounded_channel::<String>(), cluster.clone());
+            *shared.nodes[node].revocations.borrow_mut() = Some(sender);
+            tokio::task::spawn_local(async move {
+                while let Some(subject) = subjects.recv().await {
+                    // It may fail because of other faults.
+                    let _ = cluster.revoke(&subject).await;
+                }
+            });
         }
         if bootstraps {
             let cluster = cluster.clone();

@@ -5,6 +5,7 @@ mod classes;
 mod draw;
 mod faults;
 mod node;
+pub(crate) mod tokens;
 mod transports;
 
 use crate::cluster::plan::ClusterPlan;
@@ -16,6 +17,7 @@ pub use classes::{ClassPlan, OverflowPlan, class_of, matches};
 pub use faults::{ClientFault, FaultEvent, NodeFault};
 pub use node::NodeKnobs;
 pub(crate) use node::{ADMIN_PORT, CLIENT_PORT, at_port};
+pub use tokens::TokenKnobs;
 pub use transports::{TlsKnobs, TransportKind};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -272,6 +274,8 @@ pub enum HostileKind {
     Crowd(Crowd),
     /// Damaged handshakes or frames of TLS and WebSocket.
     BrokenTransport,
+    /// Uses a token beyond its rights, its expiry or its revocation.
+    TokenAbuse,
 }
 
 /// Attacks with many connections, or on another port than that of clients.

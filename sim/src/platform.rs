@@ -191,7 +191,7 @@ impl Platform for SimPlatform {
     }
 
     fn wall_ms(&self) -> u64 {
-        turmoil::since_epoch().map_or(0, |time| time.as_millis() as u64)
+        crate::plan::tokens::wall_ms()
     }
 
     fn entropy(&self, out: &mut [u8]) {
@@ -240,6 +240,10 @@ impl Platform for SimPlatform {
 
     async fn bind_admin(&self, address: SocketAddr) -> io::Result<SimAdminListener> {
         SimAdminListener::bind(address).await
+    }
+
+    fn connector(&self) -> impl multibeam_client::Connector + Clone + use<> {
+        admin::OwnNode
     }
 
     fn spawn_admin<F>(&self, listener: SimAdminListener, serve: F) -> io::Result<()>

@@ -8,12 +8,14 @@ mod subscriber;
 
 pub use publisher::{body, publish_of};
 
-use crate::plan::ClientKnobs;
+use crate::plan::tokens::token;
+use crate::plan::{ClientKnobs, TokenKnobs};
 use crate::random::Random;
 use crate::world::{Phase, World};
 use connector::{MonitorConfig, SimConnector, Streams};
-use multibeam_client::{Client, Config};
+use multibeam_client::{Client, Config, TokenSource};
 use multibeam_wire::WindowUnit;
+use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,6 +102,11 @@ fn connect(
     config.publish_in_flight_max = knobs.publish_in_flight_max;
     config.publish_queue_messages_max = knobs.publish_queue_messages_max;
     config.receipts = knobs.receipts;
+    config.token = world.plan.node.tokens.clone().map(|TokenKnobs { lifetime_s }| {
+        TokenSource::from_fn(move || async move {
+            Ok::<_, Infallible>(token(&format!("client-{index}"), lifetime_s).0)
+        })
+    });
     let Network { streams, permits } = network.clone();
     let watch = MonitorConfig {
         monitor: world.monitor.clone(),

@@ -7,34 +7,42 @@ use super::{Failure, values};
 use axum::body::{Body, to_bytes};
 use clap::Args;
 use hyper::client::conn::http1;
-use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use multibeam_client::{Connector, TcpConnector, TlsConnector};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Bytes of a response: the status of a cluster with the most partitions has about 4 MB.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// Options of all commands that use an admin server.
-#[derive(Clone, Copy, Debug, Args)]
+#[derive(Debug, Args)]
 pub(super) struct AdminArgs {
     /// Admin address of the node.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7480", value_parser = values::address)]
     admin: SocketAddr,
+    /// Use HTTPS, and trust the certificates in this file. That of the node must name its IP address.
+    #[arg(long, value_name = "FILE", value_parser = values::tls_roots)]
+    tls_ca: Option<TlsConnector<TcpConnector>>,
     /// Fail after this time, such as 0.5, 30s or 5m.
     #[arg(long, value_name = "TIME", default_value = "15s", value_parser = values::span)]
     timeout: Duration,
 }
 
 impl AdminArgs {
-    /// Address and time-out.
-    pub(super) const fn parts(self) -> (SocketAddr, Duration) {
-        (self.admin, self.timeout)
+    pub(super) const fn address(&self) -> SocketAddr {
+        self.admin
+    }
+
+    /// See [`request`].
+    pub(super) async fn request(&self, question: &Question) -> Result<Answer, String> {
+        request(self.admin, self.tls_ca.as_ref(), self.timeout, question).await
     }
 }
 
@@ -78,7 +86,12 @@ impl Answer {
         if self.is_good() {
             return Ok(self.body);
         }
-        let said = self.word("error");
+        let advice = if self.status == StatusCode::UNAUTHORIZED {
+            "; put a valid one into MULTIBEAM_TOKEN"
+        } else {
+            ""
+        };
+        let said = self.word("error").map(|said| said + advice);
         Err(said.unwrap_or_else(|| {
             format!("{node} answered {}; is that the admin server of a node of this version?", self.status)
         }))
@@ -86,10 +99,10 @@ impl Answer {
 }
 
 /// Sends one request and returns the body of a successful response.
-pub(super) fn ask(args: AdminArgs, question: &Question) -> Result<String, Failure> {
+pub(super) fn ask(args: &AdminArgs, question: &Question) -> Result<String, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
-    let answer = runtime.block_on(request(args.admin, args.timeout, question))?;
+    let answer = runtime.block_on(args.request(question))?;
     Ok(answer.good(args.admin)?)
 }
 
@@ -99,26 +112,34 @@ pub(super) fn ask(args: AdminArgs, question: &Question) -> Result<String, Failur
 /// Nothing listens there, the server is not an admin server, or `timeout` has passed.
 pub(super) async fn request(
     node: SocketAddr,
+    tls: Option<&TlsConnector<TcpConnector>>,
     timeout: Duration,
     question: &Question,
 ) -> Result<Answer, String> {
     let seconds = timeout.as_secs_f64();
-    tokio::time::timeout(timeout, exchange(node, question)).await.unwrap_or_else(|_| {
+    let exchange = async {
+        let mut asking = match tls {
+            Some(tls) => Asking::open_by(tls, node).await?,
+            None => Asking::open(node).await?,
+        };
+        asking.ask(question).await
+    };
+    tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
         Err(format!(
             "{node} did not answer within {seconds} s; is that the admin server of a node? (--admin)"
         ))
     })
 }
 
-async fn exchange(node: SocketAddr, question: &Question) -> Result<Answer, String> {
-    Asking::open(node).await?.ask(question).await
-}
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 /// A connection to an admin server, for several requests.
 pub struct Asking {
     node: SocketAddr,
     sender: http1::SendRequest<Body>,
-    connection: http1::Connection<TokioIo<TcpStream>, Body>,
+    connection: http1::Connection<TokioIo<Box<dyn Stream>>, Body>,
 }
 
 impl Asking {
@@ -126,7 +147,11 @@ impl Asking {
     /// # Errors
     /// Nothing listens there, or it is not an admin server.
     pub async fn open(node: SocketAddr) -> Result<Self, String> {
-        let stream = TcpStream::connect(node).await.map_err(|error| {
+        Self::open_by(&TcpConnector, node).await
+    }
+
+    async fn open_by(connector: &impl Connector, node: SocketAddr) -> Result<Self, String> {
+        let stream = connector.connect(&node.to_string()).await.map_err(|error| {
             let why = if error.kind() == ErrorKind::ConnectionRefused {
                 format!("nothing listens at {node}")
             } else {
@@ -134,7 +159,7 @@ impl Asking {
             };
             format!("{why}; is a node running there? (--admin IP:PORT chooses another)")
         })?;
-        let handshake = http1::handshake(TokioIo::new(stream)).await;
+        let handshake = http1::handshake(TokioIo::new(Box::new(stream) as Box<dyn Stream>)).await;
         let (sender, connection) = handshake.map_err(|error| strange(node, &error))?;
         Ok(Self { node, sender, connection })
     }
@@ -185,6 +210,11 @@ impl Question {
         // An address is made of digits and punctuation.
         if let Ok(host) = node.to_string().parse() {
             headers.insert(HOST, host);
+        }
+        if let Some(Ok(token)) =
+            super::token::from_environment().map(|token| format!("Bearer {token}").parse())
+        {
+            headers.insert(AUTHORIZATION, token);
         }
         request
     }

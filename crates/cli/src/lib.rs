@@ -20,11 +20,12 @@ mod serve;
 pub mod stop;
 mod subscribe;
 mod table;
+mod token;
 mod values;
 
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use multibeam_client::{Client, Config, ConnectionError, TcpConnector, TlsConnector};
+use multibeam_client::{Client, Config, ConnectionError, TcpConnector, TlsConnector, TokenSource};
 use multibeam_wire::CloseCode;
 use std::future::Future;
 use std::process::ExitCode;
@@ -38,7 +39,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Push server and its tools. Without a subcommand it runs a node.
 #[derive(Debug, Parser)]
-#[command(name = "multibeam", version, args_conflicts_with_subcommands = true)]
+#[command(
+    name = "multibeam",
+    version,
+    after_help = "All commands that use a node send the token in MULTIBEAM_TOKEN.",
+    args_conflicts_with_subcommands = true
+)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
@@ -58,6 +64,8 @@ enum Command {
     History(history::HistoryArgs),
     /// Send a message to all clients of a node.
     Notice(notice::NoticeArgs),
+    /// Sign a token, for trying out or for an operator.
+    Token(token::TokenArgs),
     /// Print topic classes, or the class and partition of a topic.
     Classes(classes::ClassesArgs),
     /// Bootstrap and inspect a cluster, remove nodes.
@@ -118,6 +126,7 @@ pub fn run() -> ExitCode {
         Some(Command::Sub(args)) => subscribe::subscribe(&args),
         Some(Command::History(args)) => history::history(&args),
         Some(Command::Notice(args)) => notice::notice(&args),
+        Some(Command::Token(args)) => token::token(args),
         Some(Command::Classes(args)) => classes::classes(&args),
         Some(Command::Cluster(args)) => cluster::cluster(&args),
         Some(Command::Dev(args)) => dev::dev(&args),
@@ -180,6 +189,7 @@ fn config(args: &ClientArgs) -> Config {
     let mut config = Config::new("", u64::from_le_bytes(seed));
     config.servers.clone_from(&args.server);
     config.agent = concat!("multibeam-cli/", env!("CARGO_PKG_VERSION")).to_owned();
+    config.token = token::from_environment().map(TokenSource::fixed);
     config.connect_timeout = CONNECT_TIMEOUT;
     config.handshake_timeout = CONNECT_TIMEOUT;
     config
@@ -196,6 +206,8 @@ const fn advice(error: &ConnectionError) -> &'static str {
     } else if matches!(error, ConnectionError::Bye { number, .. } if *number == CloseCode::TlsRequired as u16)
     {
         "--tls-ca FILE connects with TLS"
+    } else if error.is_token_refusal() {
+        "put a valid token into the variable MULTIBEAM_TOKEN"
     } else {
         "is a node running there? (--server HOST:PORT chooses another)"
     }

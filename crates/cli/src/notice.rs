@@ -28,7 +28,7 @@ pub(super) struct NoticeArgs {
 
 pub(super) fn notice(args: &NoticeArgs) -> Result<(), Failure> {
     let NoticeArgs { topic, text, admin, json } = args;
-    let answer = ask(*admin, &Question::Change("/publish", json!({ "topic": topic, "text": text })))?;
+    let answer = ask(admin, &Question::Change("/publish", json!({ "topic": topic, "text": text })))?;
     let text = if *json {
         answer
     } else {

@@ -7,9 +7,11 @@ use multibeam_node::Ready;
 use multibeam_node::client_tls::{CertificateSource, TlsSettings, self_signed};
 use multibeam_node::config::{LISTEN_DEFAULT, NodeConfig, Overrides, SHARDS};
 use multibeam_node::os::{self, is_shard};
+use multibeam_node::run::reachable;
+use multibeam_token::Rights;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::io::Write;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]
@@ -20,7 +22,8 @@ pub(super) struct ServeArgs {
     /// Where clients connect; port 0 lets the system choose [default: 127.0.0.1:7400].
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     pub(super) listen: Option<SocketAddr>,
-    /// Where the admin server listens; a loopback address [default: 127.0.0.1:7480].
+    /// Where the admin server and the HTTP API listen; a loopback address unless there are keys for
+    /// tokens [default: 127.0.0.1:7480].
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     pub(super) admin: Option<SocketAddr>,
     /// Event loops [default: one a core, at least 2].
@@ -33,6 +36,13 @@ pub(super) struct ServeArgs {
     /// Also accept TLS, with a self-signed certificate in the data directory; for trying out.
     #[arg(long)]
     tls_self_signed: bool,
+    /// Accept tokens that this key verifies: a public key (PEM), a key set (JWKS) or a secret. May be repeated.
+    #[arg(long, value_name = "FILE")]
+    token_key: Vec<PathBuf>,
+    /// What clients may do without a token, such as 'all' or 'subscribe news.>, publish chat.*' [default: all on a
+    /// loopback address without keys, else nothing].
+    #[arg(long, value_name = "RIGHTS")]
+    anonymous: Option<Rights>,
     /// Stops when the parent process ends.
     #[arg(long, hide = true)]
     with_parent: bool,
@@ -49,13 +59,24 @@ fn shards(text: &str) -> Result<usize, String> {
 }
 
 pub(super) fn serve(args: ServeArgs) -> Result<(), String> {
-    let ServeArgs { config, listen, admin, shards, data_dir, tls_self_signed, with_parent, log } = args;
+    let ServeArgs {
+        config,
+        listen,
+        admin,
+        shards,
+        data_dir,
+        tls_self_signed,
+        token_key,
+        anonymous,
+        with_parent,
+        log,
+    } = args;
     log.install()?;
     if with_parent {
         set_parent_process_death_signal(Some(Signal::TERM))
             .map_err(|error| format!("can't be told of the end of the parent: {error}"))?;
     }
-    let overrides = Overrides { listen, admin, shards, data_dir };
+    let overrides = Overrides { listen, admin, shards, data_dir, key_files: token_key, anonymous };
     let mut config = NodeConfig::load(config.as_deref(), overrides, |name| std::env::var_os(name))
         .map_err(|error| error.to_string())?;
     if tls_self_signed {
@@ -98,29 +119,24 @@ fn announcement(ready: &Ready, config: &NodeConfig) -> String {
     let server = reachable(*listening);
     let server = if server == LISTEN_DEFAULT { String::new() } else { format!(" --server {server}") };
     let command = command_name();
+    let (admin, needs_token) = (reachable(*admin), config.auth.policy.anonymous.is_none());
+    let token = if needs_token {
+        format!("clients need a token, in MULTIBEAM_TOKEN for these commands; see '{command} token --help'\n")
+    } else {
+        String::new()
+    };
     format!(
         "multibeam {} serves, {shards} shards\n  \
            clients  {listening} (TCP or WebSocket{transports})\n  \
-           admin    http://{admin} (/healthz, /readyz, /metrics)\n\
+           admin    http://{admin} (/healthz, /readyz, /metrics, /v1/openapi.json)\n\
          {links}  \
            data     {}\n\
          try it on the page http://{admin}/ in a browser, or each in a terminal of its own:\n  \
            {command} sub alarm.fire{server}{ca}\n  \
-           {command} pub alarm.fire hello{server}{ca}\n",
+           {command} pub alarm.fire hello{server}{ca}\n{token}",
         env!("CARGO_PKG_VERSION"),
         data_dir.display(),
     )
-}
-
-/// An address that a client on this machine can connect to.
-fn reachable(mut listening: SocketAddr) -> SocketAddr {
-    if listening.ip().is_unspecified() {
-        listening.set_ip(match listening {
-            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
-            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
-        });
-    }
-    listening
 }
 
 /// The program as the user called it, if a shell needs no quotes for that path.

@@ -70,7 +70,7 @@ fn node(network: &Network, index: usize, certificates: &Path) -> NodeProcess {
     let sections = format!(
         "advertise_clients = \"{}\"\n\
          [cluster.tls]\nca = \"{folder}/ca.pem\"\ncertificate = \"{folder}/{name}.pem\"\nkey = \"{folder}/{name}.key\"\n\
-         [limits]\ngoaway_spread_ms = 1\npublish_deadline_ms = 10000",
+         [auth]\nanonymous = \"all\"\n[limits]\ngoaway_spread_ms = 1\npublish_deadline_ms = 10000",
         address(CLIENTS, index, CLIENTS_PORT),
     );
     let config = config(voters[index], &voters, &sections);

@@ -17,6 +17,7 @@ mod documents;
 mod growing;
 mod history;
 mod hostile;
+mod http_api;
 mod links;
 #[path = "support/node_process.rs"]
 mod node_process;

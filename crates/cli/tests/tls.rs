@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// Writes `tls.pem` and `tls.key`, and returns the section that names them.
-fn issue(folder: &Path, days: i64) -> String {
+pub(crate) fn issue(folder: &Path, days: i64) -> String {
     let (mut params, key) =
         (CertificateParams::new(["127.0.0.1".to_owned()]).unwrap(), KeyPair::generate().unwrap());
     params.not_after =

@@ -28,9 +28,10 @@ pub use command::{
     Command, Message, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PublishRefusal,
     PublishRequest, Redirect, Stored, TopicLogName, TopicLogState,
 };
-pub use config::ShardConfig;
+pub use config::{Access, ShardConfig};
 pub use footprint::{Footprint, footprint};
 pub use routes::Routes;
 pub use session::{FrameRange, Output, Staged, Stall};
-pub use shard::{Received, Shard, ShardSetup};
+pub use shard::{Denial, Received, Shard, ShardSetup};
 pub use stats::{Stat, StatKind, Stats};
+pub use turn_queue::TurnQueue;

@@ -16,9 +16,10 @@ mod time;
 
 pub use broker::replication;
 pub use broker::{
-    Column, Command, Footprint, FrameRange, Message, Output, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES,
-    PeerMessages, PublishRefusal, PublishRequest, Received, Redirect, Routes, Shard, ShardConfig, ShardSetup,
-    Staged, Stall, Stat, StatKind, Stats, Stored, Table, TopicLogName, TopicLogState, footprint,
+    Access, Column, Command, Denial, Footprint, FrameRange, Message, Output, PEER_MESSAGE_BYTES_MAX,
+    PEER_PREFIX_BYTES, PeerMessages, PublishRefusal, PublishRequest, Received, Redirect, Routes, Shard,
+    ShardConfig, ShardSetup, Staged, Stall, Stat, StatKind, Stats, Stored, Table, TopicLogName,
+    TopicLogState, TurnQueue, footprint,
 };
 pub use class::{
     CLASSES_MAX, Class, ClassError, ClassId, ClassSet, Overflow, PARTITIONS_MAX, PartitionId, Pattern,

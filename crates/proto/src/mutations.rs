@@ -283,6 +283,16 @@ mutations! {
     HeldInputDropped "held-input-dropped",
     /// A close frame or close_notify closes the session while frames before it wait.
     CloseOvertakesFrames "close-overtakes-frames",
+    /// New connections are read in the order in which they came, whatever their addresses are.
+    HandshakesNotShared "handshakes-not-shared",
+    /// A session continues after its token has expired.
+    ExpiryIgnored "expiry-ignored",
+    /// A renewed token is confirmed, and the session keeps the old one.
+    RenewalIgnored "renewal-ignored",
+    /// A revocation refuses new connections, and leaves open ones alone.
+    RevokedSessionsKept "revoked-sessions-kept",
+    /// A client may publish and subscribe to all topics.
+    RightsIgnored "rights-ignored",
 }
 
 /// Mutations of replicated partitions and their records.
@@ -336,8 +346,20 @@ pub const OF_MOVES: &[Mutation] =
     &[Mutation::DrainingPlaced, Mutation::SurplusKept, Mutation::LeadershipKept, Mutation::LevelIgnored];
 
 /// Mutations of TLS and WebSocket.
-pub const OF_TRANSPORTS: &[Mutation] =
-    &[Mutation::UnsentRecordsDropped, Mutation::HeldInputDropped, Mutation::CloseOvertakesFrames];
+pub const OF_TRANSPORTS: &[Mutation] = &[
+    Mutation::UnsentRecordsDropped,
+    Mutation::HeldInputDropped,
+    Mutation::CloseOvertakesFrames,
+    Mutation::HandshakesNotShared,
+];
+
+/// Mutations of tokens.
+pub const OF_TOKENS: &[Mutation] = &[
+    Mutation::ExpiryIgnored,
+    Mutation::RenewalIgnored,
+    Mutation::RevokedSessionsKept,
+    Mutation::RightsIgnored,
+];
 
 /// Mutations of nodes without a replica.
 pub const OF_PROXIES: &[Mutation] = &[

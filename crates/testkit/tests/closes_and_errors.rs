@@ -2,8 +2,9 @@
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::event_loop::LoopLimits;
-use multibeam_proto::{ClassSet, Overflow, ShardConfig, Stat, Time, built_in};
+use multibeam_proto::{Access, ClassSet, Command, Overflow, ShardConfig, Stat, Time, built_in};
 use multibeam_testkit::sockets::Caps;
+use multibeam_token::Policy;
 use multibeam_wire::{
     CloseCode, Cursors, ErrorCode, Features, Generation, Hello, Keys, Payload, Position, ProducerId, Publish,
     Seq, Start, SubscriptionId, SystemStart, limits,
@@ -189,12 +190,11 @@ fn each_close_code_can_be_caused_and_ends_the_stream() {
         assert!(node.sockets.borrow().gone(peer.socket), "{}: the socket is still open", code.label());
         seen.insert(*code);
     }
-    let expected = CloseCode::ALL
-        .iter()
-        .copied()
-        .filter(|code| !OTHER_CODES.contains(code) && !TRANSPORT_CODES.contains(code))
-        // The node does not check tokens yet.
-        .filter(|code| !code.label().starts_with("TOKEN_") && *code != CloseCode::RightsReduced);
+    let expected = CloseCode::ALL.iter().copied().filter(|code| {
+        !OTHER_CODES.contains(code)
+            && !TRANSPORT_CODES.contains(code)
+            && !crate::tokens::TOKEN_CODES.contains(code)
+    });
     assert!(seen.into_iter().eq(expected));
 }
 
@@ -280,6 +280,11 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
         peer.send(node, &publish(1, "a", b""));
     }),
     (ErrorCode::TopicReserved, |node, peer| peer.send(node, &publish(1, "sys.news", b""))),
+    (ErrorCode::Forbidden, |node, peer| {
+        let policy = Policy { anonymous: "subscribe a".parse().ok(), ..Policy::default() };
+        node.command(Command::Access(Access { policy: Arc::new(policy), wall_offset_ms: 0 }));
+        peer.send(node, &publish(1, "a", b""));
+    }),
     (ErrorCode::Offline, |node, peer| {
         // Without a lease nothing is committed. When the tail is full, further publishes wait for a while.
         node.lease.set(Time(0));
@@ -314,8 +319,6 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     }
     // Needs a shard that never answers; see `publish_without_answer_times_out_with_unknown_outcome`.
     seen.insert(ErrorCode::Deadline);
-    // The node does not check rights yet.
-    seen.insert(ErrorCode::Forbidden);
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), ErrorCode::ALL);
 }
 

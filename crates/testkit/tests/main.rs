@@ -15,4 +15,5 @@ mod out_of_reach;
 mod partitions;
 mod scripts;
 mod support;
+mod tokens;
 mod transports;

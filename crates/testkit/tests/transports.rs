@@ -283,7 +283,7 @@ fn storm_of_handshakes_delays_a_publish_by_few_turns() {
         node.turn();
     }
     let waited_for = node.stat(Stat::TlsHandshakes) - before;
-    assert!(before < 200 && waited_for <= 150, "{before} handshakes, then {waited_for}");
+    assert!(before < 200 && waited_for <= 15, "{before} handshakes, then {waited_for}");
     node.run();
     assert_eq!(node.stat(Stat::TlsHandshakes), 600);
 }

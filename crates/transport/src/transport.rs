@@ -7,7 +7,7 @@
 
 use crate::tls::{self, EARLY_BYTES_MAX, Records};
 use crate::websocket::{
-    self, Decoder, Opcode, Piece, REQUEST_BYTES_MAX, SUBPROTOCOL, Upgrade, Violation, status,
+    self, Decoder, Opcode, Origins, Piece, REQUEST_BYTES_MAX, SUBPROTOCOL, Upgrade, Violation, status,
 };
 use crate::{Kind, Settings, sniff};
 use multibeam_wire::{CloseCode, FrameType, HEADER_BYTES, MAGIC};
@@ -22,9 +22,6 @@ const _: () = assert!(EARLY_BYTES_MAX <= REQUEST_BYTES_MAX && REQUEST_BYTES_MAX 
 
 /// Pongs that may wait for the socket. A client that sends more pings does not read.
 const PONGS_MAX: u8 = 32;
-
-/// Characters of an origin in answers and logs.
-const ORIGIN_SHOWN_MAX: usize = 100;
 
 /// The alert handshake_failure, which tells a client that it gets no TLS here.
 const NO_TLS: [u8; 7] = [0x15, 0x03, 0x03, 0, 2, 2, 40];
@@ -223,11 +220,7 @@ impl Transport {
         let upgrade = Upgrade::decode(plain).map_err(|error| End::new(CloseCode::BadUpgrade, error))?;
         let Some(upgrade) = upgrade else { return Ok(None) };
         if let Some(origin) = upgrade.origin.filter(|origin| !settings.origins.allow(origin)) {
-            let origin = origin[..origin.len().min(ORIGIN_SHOWN_MAX)].escape_ascii();
-            let detail = format!(
-                "pages of {origin} may not connect; an operator can add it to origins in [websocket]"
-            );
-            return Err(End::new(CloseCode::OriginRefused, detail));
+            return Err(End::new(CloseCode::OriginRefused, Origins::refusal(origin)));
         }
         if !upgrade.offers(SUBPROTOCOL) {
             return Err(End::new(
@@ -276,6 +269,17 @@ impl Transport {
             Framing::Upgrading | Framing::Closed => {}
         }
         self.send_scratch(out);
+    }
+
+    /// Encodes `first` so that the socket can take `following` more bytes of frames behind it as they are. Returns false, and
+    /// does nothing, if the transport has to see all bytes.
+    pub fn encode_start(&self, first: &[u8], following: usize, out: &mut Vec<u8>) -> bool {
+        let is_plain = self.tls.is_none() && matches!(self.framing, Framing::WebSocket(_));
+        if is_plain {
+            websocket::encode_header(Opcode::Binary, first.len() + following, out);
+            out.extend_from_slice(first);
+        }
+        is_plain
     }
 
     /// Encodes what follows the BYE with `code`.

@@ -193,7 +193,12 @@ fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
 
 /// Appends a frame of a server whose payload consists of `parts`.
 pub fn encode(opcode: Opcode, parts: &[&[u8]], out: &mut Vec<u8>) {
-    let length: usize = parts.iter().map(|part| part.len()).sum();
+    encode_header(opcode, parts.iter().map(|part| part.len()).sum(), out);
+    parts.iter().for_each(|part| out.extend_from_slice(part));
+}
+
+/// Appends the header of a frame of a server whose payload has that length.
+pub(crate) fn encode_header(opcode: Opcode, length: usize, out: &mut Vec<u8>) {
     out.push(FIN | opcode as u8);
     match u16::try_from(length) {
         Ok(short @ 0..=125) => out.push(short as u8),
@@ -206,7 +211,6 @@ pub fn encode(opcode: Opcode, parts: &[&[u8]], out: &mut Vec<u8>) {
             out.extend_from_slice(&(length as u64).to_be_bytes());
         }
     }
-    parts.iter().for_each(|part| out.extend_from_slice(part));
 }
 
 /// Appends a close frame, with as much of `reason` as fits.

@@ -127,6 +127,8 @@ close_codes! {
     ConnectionsMax = 400 "CONNECTIONS_MAX" Overloaded,
     /// The node needs the memory of this half-received frame for others.
     MemoryMax = 401 "MEMORY_MAX" Overloaded,
+    /// Too many new connections of this address wait for their handshakes.
+    HandshakesMax = 402 "HANDSHAKES_MAX" Overloaded,
     /// The node is shutting down.
     Shutdown = 500 "SHUTDOWN" Node,
     /// Subscribed topics have moved to other partitions; resume the subscriptions.

@@ -127,6 +127,7 @@ impl Peer {
             | Command::Probed { .. }
             | Command::Redirect(_)
             | Command::Balance { .. }
+            | Command::Access(_)
             | Command::Reachable { .. }
             | Command::Stop) => Err(format!("{command:?} to another shard")),
         }

@@ -61,6 +61,7 @@ pub(super) fn config(bytes: &mut Bytes<'_>) -> ShardConfig {
     let classes = ClassSet::new(classes).unwrap_or_else(|error| unreachable!("{error}"));
     let (seconds, long) = (Duration::from_secs, Duration::from_secs(100_000));
     ShardConfig {
+        access: multibeam_proto::Access::default(),
         classes: Arc::new(classes),
         messages_bytes_max: bytes.of(&[1 << 20, 20_000, 3_000]),
         heartbeat_interval: bytes.of(&[long, long, seconds(5)]),

@@ -9,26 +9,29 @@
 //! ```
 //!
 //! A new connection never waits for others: beyond `Limits::connections`, the one that has been waiting longest
-//! is closed to make room. So a health check is answered while other connections are stuck.
+//! is closed to make room. So a health check is answered while other connections are stuck. A [`Streaming`]
+//! response has no time limit while the client reads it. With a certificate, the first byte tells HTTPS from HTTP.
 
 use axum::Router;
 use axum::serve::Listener;
 use hyper::Request;
-use hyper::body::Incoming;
+use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
-use std::pin::pin;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_local, yield_now};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio_rustls::TlsAcceptor;
 
 /// Limits of the connections.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +45,7 @@ pub(super) struct Limits {
 }
 
 pub(super) const LIMITS: Limits = Limits {
-    // Monitoring uses one or two.
+    // The least; monitoring uses one or two.
     connections: 32,
     // More than the usual 15 s between two requests for metrics, so that monitoring can keep its connection.
     wait: Duration::from_secs(20),
@@ -50,12 +53,34 @@ pub(super) const LIMITS: Limits = Limits {
     answer: Duration::from_secs(15),
 };
 
+/// Time in which a stream has to produce more, and its client to read what came before.
+pub(super) const STREAM_SILENCE_MAX: Duration = Duration::from_secs(45);
+
+/// Request line and headers: room for a token, and for the cursor of the widest filter.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
+
+/// First byte of a TLS handshake.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// Extension of each request: where it comes from.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Peer {
+    pub(super) address: IpAddr,
+    pub(super) has_tls: bool,
+}
+
+/// Extension of a response whose body goes on for long.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Streaming;
+
 /// What a connection is doing, and since when. The least is closed first to make room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Activity {
     /// It waits for a request, or the client still reads the last response.
     Waiting(Instant),
     Answering(Instant),
+    /// Since the last part of the body.
+    Streaming(Instant),
 }
 
 impl Activity {
@@ -63,6 +88,7 @@ impl Activity {
         match self {
             Self::Waiting(since) => since + limits.wait,
             Self::Answering(since) => since + limits.answer,
+            Self::Streaming(since) => since + STREAM_SILENCE_MAX,
         }
     }
 }
@@ -74,9 +100,10 @@ struct Connection {
 }
 
 /// Serves until `stop` is sent or dropped, then finishes the responses in progress. Needs a `LocalSet`.
-pub(super) async fn serve<L: Listener>(
+pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
     mut listener: L,
     router: Router,
+    tls: Option<TlsAcceptor>,
     limits: Limits,
     mut stop: oneshot::Receiver<()>,
 ) {
@@ -84,7 +111,7 @@ pub(super) async fn serve<L: Listener>(
     let mut connections: Vec<Connection> = Vec::new();
     let mut was_full = false;
     loop {
-        let (io, _) = tokio::select! {
+        let (io, from) = tokio::select! {
             biased;
             _ = &mut stop => break,
             accepted = listener.accept() => accepted,
@@ -102,7 +129,10 @@ pub(super) async fn serve<L: Listener>(
             close_one(&mut connections);
         }
         let activity = Rc::new(Cell::new(Activity::Waiting(Instant::now())));
-        let task = serve_connection(io, router.clone(), limits, Rc::clone(&activity), stopped.clone());
+        let (router, stopped) = (router.clone(), stopped.clone());
+        let peer = Peer { address: from.ip().to_canonical(), has_tls: false };
+        let task =
+            Served { router, limits, activity: Rc::clone(&activity), stopped, peer }.open(io, tls.clone());
         connections.push(Connection { activity, task: spawn_local(task) });
         // The new connection reads its request before further ones are accepted, which could displace it.
         yield_now().await;
@@ -120,45 +150,103 @@ fn close_one(connections: &mut Vec<Connection>) {
     }
 }
 
-/// Serves one connection until it ends, exceeds a limit, or `stopped` is closed and the last response is sent.
-async fn serve_connection(
-    io: impl AsyncRead + AsyncWrite + Unpin + 'static,
+/// One connection.
+struct Served {
     router: Router,
     limits: Limits,
     activity: Rc<Cell<Activity>>,
-    mut stopped: watch::Receiver<()>,
-) {
-    let router = TowerToHyperService::new(router);
-    let answering = Rc::clone(&activity);
-    let answer = service_fn(move |request: Request<Incoming>| {
-        answering.set(Activity::Answering(Instant::now()));
-        let (response, activity) = (router.call(request), Rc::clone(&answering));
-        async move {
-            let response = response.await;
-            activity.set(Activity::Waiting(Instant::now()));
-            response
-        }
-    });
-    let mut connection = pin!(http1::Builder::new().serve_connection(TokioIo::new(io), answer));
-    let mut timeout = pin!(sleep_until(activity.get().deadline(limits)));
-    let mut is_stopping = false;
-    loop {
-        let ended = poll_fn(|cx| {
-            // An error is an act of the client, which is gone then.
-            if connection.as_mut().poll(cx).is_ready() {
-                return Poll::Ready(());
-            }
-            timeout.as_mut().reset(activity.get().deadline(limits));
-            timeout.as_mut().poll(cx)
-        });
-        tokio::select! {
+    stopped: watch::Receiver<()>,
+    peer: Peer,
+}
+
+impl Served {
+    async fn open(mut self, io: impl AsyncRead + AsyncWrite + Unpin + 'static, tls: Option<TlsAcceptor>) {
+        let Some(tls) = tls else { return self.serve(io).await };
+        let (mut io, deadline) = (BufReader::with_capacity(1, io), self.activity.get().deadline(self.limits));
+        self.peer.has_tls = tokio::select! {
             biased;
-            () = ended => return,
-            _ = stopped.changed(), if !is_stopping => {
-                is_stopping = true;
-                connection.as_mut().graceful_shutdown();
+            first = timeout_at(deadline, io.fill_buf()) => matches!(first, Ok(Ok([TLS_HANDSHAKE]))),
+            _ = self.stopped.changed() => return,
+        };
+        if !self.peer.has_tls {
+            self.serve(io).await;
+        } else if let Ok(Ok(io)) = timeout_at(deadline, tls.accept(io)).await {
+            self.serve(io).await;
+        }
+    }
+
+    /// Serves until the connection ends, exceeds a limit, or `stopped` is closed and the last response is sent.
+    async fn serve(self, io: impl AsyncRead + AsyncWrite + Unpin + 'static) {
+        let Self { router, limits, activity, mut stopped, peer } = self;
+        let router = TowerToHyperService::new(router);
+        let answering = Rc::clone(&activity);
+        let answer = service_fn(move |mut request: Request<Incoming>| {
+            answering.set(Activity::Answering(Instant::now()));
+            request.extensions_mut().insert(peer);
+            let (response, activity) = (router.call(request), Rc::clone(&answering));
+            async move {
+                let response = response.await;
+                activity.set(Activity::Waiting(Instant::now()));
+                response.map(|response| {
+                    let stream = response.extensions().get::<Streaming>().map(|_| activity);
+                    response.map(|body| Watched { body, stream })
+                })
+            }
+        });
+        let mut connection = pin!(
+            http1::Builder::new().max_buf_size(HEAD_BYTES_MAX).serve_connection(TokioIo::new(io), answer)
+        );
+        let mut timeout = pin!(sleep_until(activity.get().deadline(limits)));
+        let mut is_stopping = false;
+        loop {
+            let ended = poll_fn(|cx| {
+                // An error is an act of the client, which is gone then.
+                if connection.as_mut().poll(cx).is_ready() {
+                    return Poll::Ready(());
+                }
+                timeout.as_mut().reset(activity.get().deadline(limits));
+                timeout.as_mut().poll(cx)
+            });
+            tokio::select! {
+                biased;
+                () = ended => return,
+                _ = stopped.changed(), if !is_stopping => {
+                    is_stopping = true;
+                    connection.as_mut().graceful_shutdown();
+                }
             }
         }
+    }
+}
+
+/// Body of a response. That of a stream renews the activity of its connection; hyper asks for more only while it can write.
+struct Watched {
+    body: axum::body::Body,
+    stream: Option<Rc<Cell<Activity>>>,
+}
+
+impl Body for Watched {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(cx));
+        if let Some(activity) = &self.stream {
+            let state = if frame.is_some() { Activity::Streaming } else { Activity::Waiting };
+            activity.set(state(Instant::now()));
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
     }
 }
 
@@ -179,7 +267,7 @@ mod tests {
 
     /// A running server. `/slow` answers once `finish` is notified, and notifies `asked` before.
     struct Server {
-        address: std::net::SocketAddr,
+        address: SocketAddr,
         asked: Arc<Notify>,
         finish: Arc<Notify>,
         stop: oneshot::Sender<()>,
@@ -199,7 +287,7 @@ mod tests {
             };
             let router = Router::new().route("/", get("fine")).route("/slow", get(slow));
             let (stop, stopped) = oneshot::channel();
-            let task = spawn_local(serve(listener, router, limits, stopped));
+            let task = spawn_local(serve(listener, router, None, limits, stopped));
             Self { address, asked, finish, stop, task }
         }
 

@@ -1,7 +1,7 @@
 //! Rejects requests of web pages.
 //!
-//! The admin server has no authentication, and a browser on this machine reaches it. What a page can send is limited
-//! in two ways:
+//! A request to a loopback address may need no token, and a browser on this machine can send it. What a page can send is
+//! limited in two ways:
 //!
 //! * The name of a page's server may be changed to resolve to 127.0.0.1 (DNS rebinding). The page then counts as part
 //!   of this server, and could read its responses. But browsers name the page's server in `Host`, so a `Host` has to be
@@ -9,17 +9,19 @@
 //! * Requests of other pages carry `Origin`, and the content type `application/json` needs a CORS preflight, which this
 //!   server does not answer. So a command needs that content type and no `Origin` ([`check_command`]).
 
-use super::{JSON, failed};
-use axum::extract::Request;
+use super::caller::bearer;
+use super::{Admin, JSON, failed};
+use axum::extract::{Request, State};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use std::net::IpAddr;
 
-/// Middleware for all requests.
-pub(super) async fn check_host(request: Request, next: Next) -> Response {
-    if is_local(request.headers()) {
+/// Middleware for all requests. One with a token may have come through a reverse proxy, and is judged by that.
+pub(super) async fn check_host(State(admin): State<Admin>, request: Request, next: Next) -> Response {
+    let has_token = admin.auth.has_keys() && bearer(request.headers()).is_some();
+    if !admin.is_local || has_token || is_local(request.headers()) {
         return next.run(request).await;
     }
     failed(

@@ -180,7 +180,8 @@ mod tests {
             let opened = open(&platform, &settings).unwrap();
             let addresses = Addresses { links: address, clients: "127.0.0.1:7400".to_owned() };
             let (data_links, _new_links) = data_links();
-            let (control, _requests, _proposals) = crate::runtime::control();
+            let (control, _requests, _proposals) =
+                crate::runtime::control(multibeam_proto::Access::default());
             let threads = OtherThreads {
                 client_tls: None,
                 lease: LeaseCell::none(),

@@ -6,11 +6,11 @@
 //!        └────────── answers ──────────┘
 //! ```
 //!
-//! Reads are answered at once. Changes run one at a time, with a timeout.
+//! Reads are answered at once. Changes run one at a time, with a timeout; revocations run side by side.
 
 use super::{
     AbandonError, BootstrapError, ClassesError, Cluster, ClusterReadings, ClusterStatus, DrainError,
-    LeaseStatus, RemoveError,
+    LeaseStatus, RemoveError, RevokeError,
 };
 use crate::platform::Platform;
 use multibeam_proto::{Class, NodeId};
@@ -22,8 +22,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// Requests in the queue: more than the admin server has connections.
-const REQUESTS_MAX: usize = 64;
+/// Requests in the queue: more than the HTTP API has in progress, so that health checks find a place.
+const REQUESTS_MAX: usize = 512;
 
 /// Time after which a change is reported as not done yet. It takes some disk writes and two
 /// round trips between voters, far less than a second.
@@ -57,6 +57,8 @@ enum Request {
     Drain(String, oneshot::Sender<ChangeResult<NodeId, DrainError>>),
     AbandonOffline(oneshot::Sender<ChangeResult<usize, AbandonError>>),
     ApplyClasses(Vec<Class>, oneshot::Sender<ChangeResult<(), ClassesError>>),
+    Revoke(String, oneshot::Sender<Result<(), RevokeError>>),
+    ClusterId(oneshot::Sender<ClusterId>),
 }
 
 /// Sends requests to the cluster of this process, from any thread.
@@ -134,6 +136,22 @@ impl ClusterControl {
         self.request(|reply| Request::ApplyClasses(classes, reply)).await?
     }
 
+    /// See [`Cluster::revoke`].
+    ///
+    /// # Errors
+    /// [`ControlError::Overloaded`]; the inner error is that of the revocation.
+    pub async fn revoke(&self, subject: String) -> ChangeResult<(), RevokeError> {
+        self.request(|reply| Request::Revoke(subject, reply)).await
+    }
+
+    /// 0 while the node belongs to no cluster.
+    ///
+    /// # Errors
+    /// [`ControlError::Overloaded`].
+    pub async fn cluster_id(&self) -> Result<ClusterId, ControlError> {
+        self.request(Request::ClusterId).await
+    }
+
     async fn request<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> Request,
@@ -154,6 +172,18 @@ pub async fn serve_cluster<P: Platform>(cluster: Cluster<P>, requests: ClusterRe
             Request::LeaseStatus(reply) => drop(reply.send(cluster.lease_status())),
             Request::Status(reply) => drop(reply.send(cluster.status())),
             Request::Readings(reply) => drop(reply.send(cluster.readings())),
+            Request::ClusterId(reply) => drop(reply.send(cluster.own().cluster)),
+            Request::Revoke(subject, mut reply) => {
+                let own = cluster.clone();
+                // It ends with its request, so that there are no more tasks than requests.
+                cluster.inner.platform.spawn(async move {
+                    tokio::select! {
+                        biased;
+                        revoked = own.revoke(&subject) => drop(reply.send(revoked)),
+                        () = reply.closed() => {}
+                    }
+                });
+            }
             Request::Bootstrap(reply) => {
                 let cluster = cluster.clone();
                 changes.start(async move { cluster.bootstrap().await }, reply);

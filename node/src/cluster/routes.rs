@@ -88,7 +88,8 @@ impl<P: Platform> Cluster<P> {
             self.inner.catching_up.set(Some(partitions.values().filter(is_behind).count()));
         }
         let classes = metadata.classes().cloned();
-        let routes = Routes::new(own, metadata.epoch(), classes, partitions);
+        let mut routes = Routes::new(own, metadata.epoch(), classes, partitions);
+        routes.revoked = Arc::clone(metadata.revoked());
         let others = client_addresses(metadata.members(), own.node);
         self.inner.control.set_routes(Arc::new(routes.with_others(others)));
     }

@@ -1,5 +1,6 @@
 //! Reads the configuration file (TOML).
 
+use super::auth::AuthFile;
 use super::classes::{ClassTable, class_set};
 use super::cluster::ClusterFile;
 use super::limits::LimitsFile;
@@ -24,6 +25,7 @@ pub(super) struct ConfigFile {
     #[serde(deserialize_with = "networks")]
     trusted_proxies: Vec<Network>,
     limits: LimitsFile,
+    auth: AuthFile,
     tls: Option<TlsFile>,
     websocket: WebSocketFile,
     cluster: ClusterFile,
@@ -123,6 +125,7 @@ impl ConfigFile {
         if !self.class.is_empty() {
             config.shard.classes = Arc::new(class_set(&self.class, source)?);
         }
+        self.auth.apply(source.path, config)?;
         self.cluster.apply(source.path, &mut config.cluster)?;
         self.limits.apply(source.path, config)
     }

@@ -154,6 +154,12 @@ limits! {
     ring_replies: 1 to 65_536 => shard.ring_replies;
     /// Client connections per shard.
     connections_per_shard_max: 1 to 16_777_216 => limits.connections_max;
+    /// Connections of the admin server and the HTTP API; fewer if that is more than a 64th of the files that the process
+    /// may open. Half of them may be streams of server-sent events.
+    http_connections_max: 32 to 65_536 => http_connections_max;
+    /// New connections per shard that wait for a TLS handshake or the check of a token. At the limit, those of the address
+    /// with the most are refused.
+    handshakes_per_shard_max: 1 to 1_048_576 => limits.newcomers_max;
     /// Memory per shard for half-received frames. A frame takes up to twice its received length, and
     /// 256 bytes. While others need room, clients with the same address may use a quarter.
     parked_bytes_per_shard_max: 1_048_576 to 68_719_476_736 => limits.parked_bytes_max;

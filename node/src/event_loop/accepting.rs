@@ -33,11 +33,6 @@ impl LimitLog {
 
 impl<K: Kernel> Loop<K> {
     pub(super) fn accept(&mut self, now: Time) {
-        // A turn accepts more connections than it answers TLS handshakes. The rest waits in the backlog of the listener, and
-        // not in the queue of readers, where it would delay the clients that are connected.
-        if std::mem::take(&mut self.has_handshaken) {
-            return;
-        }
         if self.stop_at.is_some() || !self.acceptable || self.accept_at.is_some_and(|at| now < at) {
             return;
         }
@@ -102,9 +97,13 @@ impl<K: Kernel> Loop<K> {
         }
         let full = self.connections.open() >= self.limits.connections_max;
         let is_proxied = self.is_load_balancer(&sock);
+        let is_newcomer = self.has_costly_handshakes();
         self.connections.occupy(token, sock);
         if let Some(connection) = self.connections.at_mut(token.slot()) {
             connection.flags.set(Flags::OPENING);
+            if is_newcomer {
+                connection.flags.set(Flags::NEWCOMER);
+            }
             if is_proxied {
                 connection.flags.set(Flags::PROXY_HEADER);
             }

@@ -10,7 +10,7 @@ const V4: u64 = 0xffff_0000_0000;
 
 /// An IPv4 address, or the /64 network of an IPv6 address, in which a host chooses its addresses itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ClientAddress(NonZeroU64);
+pub(crate) struct ClientAddress(NonZeroU64);
 
 impl ClientAddress {
     /// For connections that broke before the node asked for their address.

@@ -18,7 +18,7 @@ impl Flags {
     pub(super) const WRITABLE: Self = Self(1 << 2);
     /// The end of the stream was read.
     pub(super) const ENDED: Self = Self(1 << 3);
-    /// The slot is in `readers`.
+    /// The slot is in `readers` or `newcomers`.
     pub(super) const READ_QUEUED: Self = Self(1 << 4);
     /// The slot is in `writers`.
     pub(super) const WRITE_QUEUED: Self = Self(1 << 5);
@@ -35,6 +35,8 @@ impl Flags {
     pub(super) const OPENING: Self = Self(1 << 10);
     /// The connection has TLS or WebSocket.
     pub(super) const TRANSPORT: Self = Self(1 << 11);
+    /// Until its TLS handshake is answered or its HELLO handled, it is read in the turns of its address.
+    pub(super) const NEWCOMER: Self = Self(1 << 12);
 
     pub(super) const fn has(self, flag: Self) -> bool {
         self.0 & flag.0 != 0

@@ -27,12 +27,15 @@ impl<K: Kernel> Loop<K> {
                 return;
             }
             let Some(slot) = self.readers.pop_front() else { break };
-            // Without the flag the entry belongs to an earlier connection in this slot.
-            if self.connections.at_mut(slot).is_some_and(|known| known.flags.take(Flags::READ_QUEUED)) {
-                self.read_one(slot, now);
-            }
+            self.read_queued(slot, now);
         }
-        self.has_handshaken = false;
+    }
+
+    pub(super) fn read_queued(&mut self, slot: u32, now: Time) {
+        // Without the flag the entry belongs to an earlier connection in this slot.
+        if self.connections.at_mut(slot).is_some_and(|known| known.flags.take(Flags::READ_QUEUED)) {
+            self.read_one(slot, now);
+        }
     }
 
     fn read_one(&mut self, slot: u32, now: Time) {
@@ -40,8 +43,11 @@ impl<K: Kernel> Loop<K> {
         if self.connections.flags(slot).has(Flags::TRANSPORT) {
             budget = budget.min(transporting::READ_BYTES_MAX);
         }
+        let flags = self.connections.flags(slot);
+        let is_out_of_turn = flags.has(Flags::NEWCOMER) && flags.has(Flags::PROXY_HEADER);
         loop {
-            if self.shard.stalled(self.connections.id(slot)).is_some() {
+            let knows_address = !self.connections.flags(slot).has(Flags::PROXY_HEADER);
+            if (is_out_of_turn && knows_address) || self.shard.stalled(self.connections.id(slot)).is_some() {
                 break;
             }
             if self.connections.parked(slot).is_some_and(|id| self.parked.is_ready(id)) {

@@ -38,15 +38,17 @@ impl<K: Kernel> Loop<K> {
         let decoded = transport.decode(&mut self.scratch[input], &self.transports, &mut output);
         if let Some(connection) = self.connections.at_mut(slot) {
             connection.extend_tail(answers);
+            if decoded.handshake.is_some() {
+                connection.flags.clear(Flags::NEWCOMER);
+            }
         }
         self.shard.add_transport_work(decoded.pieces, decoded.handshake.is_some());
-        self.has_handshaken |= decoded.handshake.is_some();
         let stats = self.shard.stats();
         stats.add(Stat::WebSockets, decoded.is_upgraded.into());
         stats.add(Stat::TlsHandshakes, decoded.handshake.is_some().into());
         stats.add(Stat::TlsResumed, (decoded.handshake == Some(HandshakeKind::Resumed)).into());
         if let Some(end) = decoded.end.as_ref().filter(|end| end.code != CloseCode::Normal) {
-            self.log_refusal(slot, end.code, &end.detail, now);
+            self.log_refusal(slot, (end.code as u16, end.code.label()), &end.detail, now);
         }
         decoded
     }
@@ -65,6 +67,7 @@ impl<K: Kernel> Loop<K> {
     pub(super) fn stage_encoded(&mut self, slot: u32, tail: usize, now: Time) {
         let (start, id) = (self.staged_bytes.len(), self.connections.id(slot));
         let room = self.limits.send_bytes.min(STAGED_BYTES_MAX).saturating_sub(tail);
+        let mut uncopied = None;
         if room > 0
             && self.shard.wants_to_send(id)
             && let Some(transport) = self.connections.transport(slot)
@@ -77,7 +80,12 @@ impl<K: Kernel> Loop<K> {
             let (bytes, mut output) =
                 (frames.len() + stored.len(), Output { bytes: &mut self.staged_bytes, scratch });
             if bytes > 0 {
-                transport.encode([frames, stored], &mut output);
+                // A send has two buffers, and a tail takes one.
+                uncopied =
+                    range.filter(|_| tail == 0 && transport.encode_start(frames, stored.len(), output.bytes));
+                if uncopied.is_none() {
+                    transport.encode([frames, stored], &mut output);
+                }
                 self.shard.commit(id, bytes, &self.staged_frames[first..], now);
             }
             if let Some(code) = self.shard.closing(id).filter(|_| self.shard.bye_sent(id)) {
@@ -88,7 +96,7 @@ impl<K: Kernel> Loop<K> {
             self.sends.push(StagedSend {
                 slot,
                 bytes: start..self.staged_bytes.len(),
-                range: None,
+                range: uncopied,
                 frames: 0..0,
             });
         } else {
@@ -104,7 +112,10 @@ impl<K: Kernel> Loop<K> {
         let of_tail = count.min(connection.tail().len());
         connection.tail_taken(of_tail);
         if count > 0 || !mutations::on(Mutation::UnsentRecordsDropped) {
-            connection.extend_tail(&self.staged_bytes[send.bytes.start + count - of_tail..send.bytes.end]);
+            let (encoded, taken) = (&self.staged_bytes[send.bytes.clone()], count - of_tail);
+            let range = send.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
+            connection.extend_tail(encoded.get(taken..).unwrap_or_default());
+            connection.extend_tail(&range[taken.saturating_sub(encoded.len())..]);
         }
         if connection.tail().is_empty()
             && let Some(transport) = self.connections.transport(send.slot)

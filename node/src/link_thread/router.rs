@@ -163,6 +163,7 @@ impl<M: Mailbox> Router<M> {
             | Command::Probed { .. }
             | Command::Redirect(_)
             | Command::Balance { .. }
+            | Command::Access(_)
             | Command::Stop) => debug_assert!(false, "{from:?} sent {command:?} to the link thread"),
         }
     }

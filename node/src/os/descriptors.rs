@@ -12,8 +12,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// moment.
 const FILES: usize = 64;
 
-/// Admin server: its listener and connections, of which it accepts 32 at a time.
-const ADMIN: usize = 64;
+/// Connections of the admin server that a node always has room for.
+const HTTP_MIN: usize = 32;
+
+/// Part of the descriptors that they may take beyond that. Each may cause a connection to the client port.
+const HTTP_PART: usize = 64;
 
 /// Links in a cluster of the greatest size: four accepted and two dialled connections for each member, and pending
 /// handshakes.
@@ -40,13 +43,18 @@ pub fn raise_descriptor_limit() -> usize {
     limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
 
+/// Connections of the admin server with this limit of open files.
+pub(super) fn http_connections(limit: usize, config: &NodeConfig) -> usize {
+    config.http_connections_max.min((limit / HTTP_PART).max(HTTP_MIN))
+}
+
 /// Sockets that each shard may use with this limit of open files. Logs how many clients fit.
 ///
 /// # Errors
 /// Too few for a node.
 pub(super) fn sockets_per_shard(limit: usize, config: &NodeConfig) -> Result<usize, String> {
     let links = if config.cluster.is_configured() { LINKS } else { 0 };
-    let reserved = FILES + ADMIN + links + SHARD * config.shards;
+    let reserved = FILES + 2 * http_connections(limit, config) + links + SHARD * config.shards;
     let sockets = limit.saturating_sub(reserved) / config.shards;
     if sockets < SOCKETS_MIN {
         let least = reserved + SOCKETS_MIN * config.shards;
@@ -84,7 +92,7 @@ mod tests {
     #[test]
     fn clients_get_what_the_reserve_leaves() {
         assert_eq!(sockets_per_shard(1024, &config(2)), Ok((1024 - 134) / 2));
-        assert_eq!(sockets_per_shard(usize::MAX, &config(1)), Ok(usize::MAX - 131));
+        assert_eq!(sockets_per_shard(usize::MAX, &config(1)), Ok(usize::MAX - 67 - 2 * 4096));
         let mut member = config(2);
         member.cluster.listen = Some("127.0.0.1:7401".parse().unwrap());
         assert_eq!(sockets_per_shard(1024, &member), Ok((1024 - 134 - 664) / 2));

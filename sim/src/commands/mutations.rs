@@ -3,7 +3,9 @@
 use super::sweep_with;
 use crate::plan::Plan;
 use crate::run::Options;
-use multibeam_testkit::core::mutations::{Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_TRANSPORTS};
+use multibeam_testkit::core::mutations::{
+    Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_TOKENS, OF_TRANSPORTS,
+};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -17,6 +19,10 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
     (
         Mutation::CloseOvertakesFrames,
         "clients that close expect no results; detected by crates/testkit/tests/transports.rs",
+    ),
+    (
+        Mutation::HandshakesNotShared,
+        "needs a thousand connections; detected by crates/testkit/tests/tokens.rs",
     ),
     (Mutation::LeaseFromAnswer, AGENTS),
     (Mutation::GrantWithOldMetadata, AGENTS),
@@ -117,9 +123,11 @@ const CLUSTER_MUTATIONS: &[Mutation] = &[
 pub fn seeds_for(mutation: Mutation, seeds: &Range<u64>) -> impl Iterator<Item = u64> + Send + 'static {
     let groups = [CLUSTER_MUTATIONS, OF_MOVES, OF_PROXIES];
     let clusters = groups.iter().any(|group| group.contains(&mutation));
-    let transports = OF_TRANSPORTS.contains(&mutation);
+    let (transports, tokens) = (OF_TRANSPORTS.contains(&mutation), OF_TOKENS.contains(&mutation));
     seeds.clone().filter(move |seed| {
-        Plan::is_cluster(*seed) == clusters && (!transports || Plan::has_transports(*seed))
+        Plan::is_cluster(*seed) == clusters
+            && (!transports || Plan::has_transports(*seed))
+            && (!tokens || Plan::has_tokens(*seed))
     })
 }
 

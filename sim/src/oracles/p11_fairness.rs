@@ -20,6 +20,9 @@ const STATE_WORK_MAX: u64 = 10_000;
 /// Most work of one read of a connection with TLS or WebSocket: a handshake, or a socket buffer of the shortest frames.
 const TRANSPORT_WORK_MAX: u64 = 11_000;
 
+/// Most work of one token.
+const TOKEN_WORK_MAX: u64 = 4_100;
+
 /// Turns between two calls of [`check_copies`]. A copy stays for much longer.
 pub(crate) const COPIES_EACH_TURNS: u64 = 64;
 
@@ -35,7 +38,8 @@ pub fn check_work(world: &World, node: &Node) {
     let Some(incarnation) = node.incarnation() else { return };
     let state = if world.plan.cluster.nodes > 1 { STATE_WORK_MAX } else { 0 };
     let transport = if world.plan.node.tls.is_some() { TRANSPORT_WORK_MAX } else { 0 };
-    let limit = world.plan.node.turn_work_max + FRAME_WORK_MAX + state + transport;
+    let token = if world.plan.node.tokens.is_some() { TOKEN_WORK_MAX } else { 0 };
+    let limit = world.plan.node.turn_work_max + FRAME_WORK_MAX + state + transport + token;
     for (shard, stats) in incarnation.stats.borrow().iter().enumerate() {
         let work = stats.get(Stat::TurnWorkMax as usize).copied().unwrap_or_default();
         if work > limit {

@@ -40,6 +40,9 @@ impl Plan {
         if Self::has_transports(seed) {
             plan.add_transports(&mut Random::new(seed, "transports"));
         }
+        if Self::has_tokens(seed) {
+            plan.add_tokens(&mut Random::new(seed, "tokens"));
+        }
         plan
     }
 
@@ -181,6 +184,7 @@ fn node(random: &mut Random, clients: usize, slow: bool) -> NodeKnobs {
         // At least a frame of each publisher.
         parked_bytes_max: random.pick(&[5_000, 10_000, 1 << 28]),
         tls: None,
+        tokens: None,
     };
     spare_slow_clients(&mut knobs);
     knobs

@@ -1,7 +1,7 @@
 //! Node settings of a plan, and their conversion to a [`NodeConfig`].
 
-use super::TlsKnobs;
 use super::classes::{ClassPlan, OverflowPlan, class_set};
+use super::{TlsKnobs, TokenKnobs, tokens};
 use multibeam_node::config::NodeConfig;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -49,6 +49,8 @@ pub struct NodeKnobs {
     pub parked_bytes_max: usize,
     /// Set if clients use TLS and WebSocket.
     pub tls: Option<TlsKnobs>,
+    /// Set if clients have tokens.
+    pub tokens: Option<TokenKnobs>,
 }
 
 /// More than any run publishes.
@@ -76,6 +78,11 @@ impl NodeKnobs {
         config.admin = at_port(ADMIN_PORT);
         config.shards = self.shards;
         config.tls = self.tls.as_ref().map(TlsKnobs::settings);
+        if self.tokens.is_some() {
+            config.auth.policy = tokens::policy();
+        }
+        // So that hostile clients reach the limit.
+        config.http_connections_max = 32;
         config.ring_commands = self.ring_commands;
         let shard = &mut config.shard;
         shard.ring_replies = self.ring_replies;

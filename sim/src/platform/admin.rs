@@ -33,3 +33,15 @@ impl axum::serve::Listener for SimAdminListener {
         Ok(self.address)
     }
 }
+
+/// Connects the HTTP API to its node.
+#[derive(Clone, Copy)]
+pub(super) struct OwnNode;
+
+impl multibeam_client::Connector for OwnNode {
+    type Stream = TcpStream;
+
+    async fn connect(&self, server: &str) -> io::Result<TcpStream> {
+        TcpStream::connect(server).await
+    }
+}

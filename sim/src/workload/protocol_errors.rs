@@ -45,12 +45,16 @@ fn is_protocol_error(error: &ConnectionError) -> bool {
         CloseCode::HelloTimeout,
         CloseCode::HeartbeatTimeout,
         CloseCode::AckTimeout,
+        CloseCode::TokenExpired,
         // Sent only for classes that disconnect slow subscribers, and plans have such classes.
         CloseCode::TooSlow,
     ];
     !timeouts.iter().any(|code| *code as u16 == *number)
         && match error.close_class() {
-            None | Some(CloseClass::Malformed | CloseClass::Incompatible | CloseClass::Misbehaved) => true,
-            Some(CloseClass::Normal | CloseClass::Overloaded | CloseClass::Node | CloseClass::Token) => false,
+            None
+            | Some(
+                CloseClass::Malformed | CloseClass::Incompatible | CloseClass::Misbehaved | CloseClass::Token,
+            ) => true,
+            Some(CloseClass::Normal | CloseClass::Overloaded | CloseClass::Node) => false,
         }
 }

@@ -30,7 +30,7 @@ pub(super) struct ApplyArgs {
 
 pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
     let wanted: Vec<Class> = load(Some(&args.file))?.iter().map(|(_, class)| class.clone()).collect();
-    let present = ask(args.admin, &Question::Look("/classes"))?;
+    let present = ask(&args.admin, &Question::Look("/classes"))?;
     let present: Vec<Class> = serde_json::from_str(&present).map_err(|error| {
         format!("the classes of the cluster are not readable ({error}); is it another version?")
     })?;
@@ -43,7 +43,7 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
         if !args.yes && !is_confirmed()? {
             return Err("nothing was changed".to_owned().into());
         }
-        ask(args.admin, &Question::Change("/classes", json!(wanted)))?;
+        ask(&args.admin, &Question::Change("/classes", json!(wanted)))?;
     }
     if args.json {
         let Difference { changes, restarted } = difference;

@@ -21,7 +21,7 @@ pub(super) struct AbandonArgs {
 }
 
 pub(super) fn abandon(args: &AbandonArgs) -> Result<(), Failure> {
-    let answer = ask(args.admin, &Question::Change("/cluster/abandon", json!({})))?;
+    let answer = ask(&args.admin, &Question::Change("/cluster/abandon", json!({})))?;
     let text = if args.json { answer } else { text_of(&answer) };
     // A closed output is no failure.
     let _ = std::io::stdout().write_all(text.as_bytes());

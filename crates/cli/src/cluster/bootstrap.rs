@@ -22,7 +22,7 @@ pub(super) struct BootstrapArgs {
 
 /// Idempotent for the same node.
 pub(super) fn bootstrap(args: &BootstrapArgs) -> Result<(), Failure> {
-    let answer = ask(args.admin, &Question::Change("/cluster/bootstrap", json!({})))?;
+    let answer = ask(&args.admin, &Question::Change("/cluster/bootstrap", json!({})))?;
     let text = if args.json {
         answer
     } else {

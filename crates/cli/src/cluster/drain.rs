@@ -1,6 +1,6 @@
 //! `multibeam cluster drain`: lets a node give its partitions and clients to others, and stop.
 
-use super::super::admin_client::{AdminArgs, Question, request};
+use super::super::admin_client::{AdminArgs, Question};
 use super::super::stop::Stopper;
 use super::super::{Failure, run_client, values};
 use clap::Args;
@@ -44,14 +44,14 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), Failure> {
 }
 
 async fn run(args: &DrainArgs) -> Result<(), Failure> {
-    let (admin, timeout) = args.admin.parts();
+    let admin = args.admin.address();
     let ask = Question::Change("/cluster/drain", json!({ "node": args.node }));
-    let answer = request(admin, timeout, &ask).await?.good(admin)?;
+    let answer = args.admin.request(&ask).await?.good(admin)?;
     let answer: serde_json::Value = serde_json::from_str(&answer).unwrap_or_default();
     let node = answer["draining"].as_str().unwrap_or_default().to_owned();
     let (mut last, mut is_asked) = (String::new(), false);
     loop {
-        let status: ClusterStatus = match request(admin, timeout, &Question::Look("/cluster")).await {
+        let status: ClusterStatus = match args.admin.request(&Question::Look("/cluster")).await {
             Ok(answer) => answer.json(admin)?,
             // The node that was asked has stopped itself.
             Err(_) if is_asked => break,

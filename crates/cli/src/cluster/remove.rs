@@ -23,7 +23,7 @@ pub(super) struct RemoveArgs {
 }
 
 pub(super) fn remove(args: &RemoveArgs) -> Result<(), Failure> {
-    let answer = ask(args.admin, &Question::Change("/cluster/remove", json!({ "node": args.node })))?;
+    let answer = ask(&args.admin, &Question::Change("/cluster/remove", json!({ "node": args.node })))?;
     let text = if args.json { answer } else { format!("gave up node {}\n", args.node) };
     // A closed output is no failure.
     let _ = std::io::stdout().write_all(text.as_bytes());

@@ -23,7 +23,7 @@ pub(super) struct StatusArgs {
 }
 
 pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
-    let answer = ask(args.admin, &Question::Look("/cluster"))?;
+    let answer = ask(&args.admin, &Question::Look("/cluster"))?;
     let text = if args.json {
         answer
     } else {

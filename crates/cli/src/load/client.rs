@@ -9,6 +9,7 @@ use super::timers::Timers;
 use super::traffic::Traffic;
 use super::verifier::{Body, Chain, Fault};
 use super::{Forwarder, Stopwatch};
+use multibeam_wire::limits::TOKEN_BYTES_MAX;
 use multibeam_wire::{
     Decoder, Delivery, Direction, Encoder, Features, Frame, Gap, GoAwayReason, Hello, Payload, ProducerId,
     Publish, Seq, Start, Step, Subscribe, Subscribed, SubscriptionId, SystemStart, Welcome, WindowUnit, flow,
@@ -178,13 +179,16 @@ impl Client {
 
     /// HELLO and SUBSCRIBE in one segment.
     fn begin_handshake(&mut self, agent: &str, context: &mut Context) {
+        let token = crate::token::from_environment()
+            .filter(|token| token.len() <= TOKEN_BYTES_MAX)
+            .unwrap_or_default();
         let hello = Hello {
-            features: Features::COMPACT,
+            features: Features::COMPACT.with(if token.is_empty() { Features::NONE } else { Features::TOKEN }),
             window_unit_log2: WindowUnit::DEFAULT.log2().into(),
             producer: self.producer,
             agent,
             system: SystemStart::None,
-            token: "",
+            token: &token,
         };
         self.put(&Payload::Hello(hello), context);
         if let Some(topic) = self.topic {

@@ -186,11 +186,13 @@ impl Layout {
     /// # Errors
     /// It does not answer.
     pub async fn ask(&self, place: &Place, question: &Question) -> Result<Answer, String> {
-        let Some(network) = &self.network else { return request(place.admin, ANSWER_MAX, question).await };
+        let Some(network) = &self.network else {
+            return request(place.admin, None, ANSWER_MAX, question).await;
+        };
         network.on(&place.name, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
-            runtime.block_on(request(place.admin, ANSWER_MAX, question))
+            runtime.block_on(request(place.admin, None, ANSWER_MAX, question))
         })
     }
 

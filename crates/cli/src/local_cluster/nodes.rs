@@ -211,6 +211,8 @@ fn start(layout: &Layout, place: &Place, program: &Path) -> Result<Child, String
         Some(_) => {
             let mut command = Command::new("nsenter");
             command.arg(format!("--net={}", network::path(&place.name))).arg(program);
+            // A variable, because an earlier build would reject the setting.
+            command.env(multibeam_node::config::ANONYMOUS_VARIABLE, "all");
             command
         }
     };

@@ -8,9 +8,10 @@
 //!   cursor in the home shard's log waits; if messages are evicted meanwhile, the `prev` of the next message
 //!   shows it.
 //! * *latest value*: [`Command::Unfollow`], [`Command::Reachable`], [`Command::PublishedLate`], [`Command::PeerLink`],
-//!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::Stop`]. Kept as state of the sender until the ring has space.
+//!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::Access`], [`Command::Stop`]. Kept as state of the sender until the ring has space.
 //!   [`Command::UseTurns`] needs no state: the next [`Command::Append`] shows that it is still due.
 
+use crate::broker::config::Access;
 use crate::broker::replication::Proposal;
 use crate::broker::routes::Routes;
 use crate::broker::topic_log::frames::Entry;
@@ -124,6 +125,8 @@ pub enum Command {
     Redirect(Redirect),
     /// Runtime → shard: ask so many clients to use one of these nodes, because this one has more than its share.
     Balance { clients: u32, to: Arc<[SmolStr]> },
+    /// Runtime → shard: the keys for tokens have changed, or the wall clock was set.
+    Access(Access),
     /// Runtime → shard: stop accepting clients, send BYE to all, then exit.
     Stop,
 }
@@ -171,6 +174,7 @@ impl Command {
             | Self::Probe { .. }
             | Self::Redirect(_)
             | Self::Balance { .. }
+            | Self::Access(_)
             | Self::Stop => false,
         }
     }

@@ -1,6 +1,8 @@
 //! Settings of a shard. All limits can be changed at run time; the simulator uses values down to 2.
 
 use crate::class::ClassSet;
+use crate::time::Time;
+use multibeam_token::Policy;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +11,8 @@ use std::time::Duration;
 pub struct ShardConfig {
     /// Topic classes, until [`crate::Routes`] has those of the cluster.
     pub classes: Arc<ClassSet>,
+    /// Until [`crate::Command::Access`] replaces it.
+    pub access: Access,
     /// Memory of this shard for stored messages and their indexes. At the limit, the oldest messages are
     /// evicted.
     pub messages_bytes_max: usize,
@@ -52,6 +56,7 @@ impl Default for ShardConfig {
     fn default() -> Self {
         Self {
             classes: Arc::default(),
+            access: Access::default(),
             messages_bytes_max: 1 << 30,
             heartbeat_interval: Duration::from_secs(20),
             hello_timeout: Duration::from_secs(4),
@@ -70,5 +75,30 @@ impl Default for ShardConfig {
             ring_replies: 256,
             command_batch: 16,
         }
+    }
+}
+
+/// What a shard needs to judge tokens.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Access {
+    pub policy: Arc<Policy>,
+    /// The wall clock minus the monotonic clock, in milliseconds.
+    pub wall_offset_ms: i64,
+}
+
+impl Access {
+    /// `wall_ms`: milliseconds since 1970 at `now`.
+    #[must_use]
+    pub const fn new(policy: Arc<Policy>, wall_ms: u64, now: Time) -> Self {
+        Self { policy, wall_offset_ms: wall_ms.cast_signed() - (now.0 / 1000).cast_signed() }
+    }
+
+    pub(crate) const fn wall_ms(&self, now: Time) -> u64 {
+        (now.0 / 1000).saturating_add_signed(self.wall_offset_ms)
+    }
+
+    /// When the wall clock will show `wall_ms`.
+    pub(crate) const fn time_of(&self, wall_ms: u64) -> Time {
+        Time(wall_ms.saturating_add_signed(-self.wall_offset_ms).saturating_mul(1000))
     }
 }

@@ -3,6 +3,7 @@
 use crate::broker::replication::PartitionFacts;
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::Replica;
+use multibeam_token::Revocations;
 use multibeam_wire::Generation;
 use multibeam_wire::limits::{ADDRESS_BYTES_MAX, ADDRESSES_MAX};
 use smallvec::SmallVec;
@@ -21,6 +22,7 @@ pub struct Routes {
     alone: Option<Generation>,
     /// `None` until the cluster has set them. Then the node's configuration applies.
     pub classes: Option<Arc<ClassSet>>,
+    pub revoked: Arc<Revocations>,
     partitions: BTreeMap<PartitionId, PartitionFacts>,
     /// Client addresses of other nodes.
     others: Vec<SmolStr>,
@@ -34,7 +36,7 @@ impl Routes {
         classes: Option<Arc<ClassSet>>,
         partitions: BTreeMap<PartitionId, PartitionFacts>,
     ) -> Self {
-        Self { own, epoch, alone: None, classes, partitions, others: Vec::new() }
+        Self { own, epoch, alone: None, classes, revoked: Arc::default(), partitions, others: Vec::new() }
     }
 
     /// Adds the client addresses of other nodes, in the order in which clients should try them.

@@ -25,6 +25,7 @@ use crate::broker::config::ShardConfig;
 use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_token::{Authorization, TokenError};
 use multibeam_wire::{CloseCode, Decoder, Direction, Header, ProducerId, Rejection, Seq, WindowUnit, flow};
 use std::time::Duration;
 
@@ -82,6 +83,8 @@ pub(crate) struct Session {
     pub(crate) welcomed: bool,
     pub(crate) compact: bool,
     pub(crate) receipts: bool,
+    /// A missing right was logged.
+    pub(crate) was_forbidden: bool,
     pub(crate) unit: WindowUnit,
     pub(crate) stalled: Option<Stall>,
     pub(crate) phase: Phase,
@@ -91,6 +94,8 @@ pub(crate) struct Session {
     pub(crate) credit: Credit,
     pub(crate) requests: Requests,
     pub(crate) subscriptions: Subscriptions,
+    /// `None` for a client without a token.
+    pub(crate) authorization: Option<Box<Authorization>>,
     /// An array, because a `u128` would raise the alignment of the whole session.
     producer: [u8; 16],
     /// When the next heartbeat is due; in [`Phase::Ending`], the deadline for answers.
@@ -115,6 +120,7 @@ impl Session {
             welcomed: false,
             compact: false,
             receipts: false,
+            was_forbidden: false,
             unit: WindowUnit::DEFAULT,
             stalled: None,
             phase: Phase::Hello,
@@ -123,6 +129,7 @@ impl Session {
             credit: Credit::new(now),
             requests: Requests::default(),
             subscriptions: Subscriptions::default(),
+            authorization: None,
             producer: [0; 16],
             heartbeat_at: now,
             last_in: now,
@@ -229,7 +236,13 @@ impl Session {
                 let heartbeat = if self.heartbeat_owed { silent } else { self.heartbeat_at };
                 let ack = self.credit.waits_since().map(|since| since + ack_timeout(config));
                 let request = self.requests.next_deadline();
-                Time::earliest(Time::earliest(ack, request), Some(silent.min(heartbeat)))
+                let expiry = self
+                    .expiring_authorization()
+                    .map(|authorization| config.access.time_of(authorization.expires_ms));
+                Time::earliest(
+                    Time::earliest(ack, request),
+                    Time::earliest(expiry, Some(silent.min(heartbeat))),
+                )
             }
             Phase::Ending => Time::earliest(Some(self.heartbeat_at), self.requests.next_deadline()),
             // The event loop has a linger deadline.
@@ -249,6 +262,19 @@ impl Session {
             }
             Phase::Hello | Phase::Open | Phase::Ending | Phase::Closing(_) => None,
         }
+    }
+
+    /// # Errors
+    /// The session is open, and its token has expired.
+    pub(crate) fn check_expiry(&self, config: &ShardConfig, now: Time) -> Result<(), TokenError> {
+        self.expiring_authorization()
+            .map_or(Ok(()), |authorization| authorization.check_expiry(config.access.wall_ms(now)))
+    }
+
+    fn expiring_authorization(&self) -> Option<&Authorization> {
+        self.authorization
+            .as_deref()
+            .filter(|_| self.phase == Phase::Open && !mutations::on(Mutation::ExpiryIgnored))
     }
 
     fn silent_at(&self, config: &ShardConfig) -> Time {

@@ -11,6 +11,7 @@
 //! A connection that closes with a code exists until [`Shard::closed`] is called. The event loop discards its
 //! further input.
 
+mod access;
 mod classes;
 mod commit;
 mod followers;
@@ -42,6 +43,8 @@ use crate::class::PartitionId;
 use crate::ids::{ConnectionId, ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use access::AccessChecks;
+pub use access::Denial;
 use multibeam_random::Random;
 use multibeam_wire::{CloseCode, Offset, Part, ProducerId, Rejection, SubscriptionId};
 use peers::{Peer, PeerInput};
@@ -144,6 +147,7 @@ pub struct Shard {
     stopping: bool,
     status: NodeStatus,
     redirects: Redirects,
+    checks: AccessChecks,
     /// Partitions with entries that are not committed, or publishes that are not acknowledged.
     uncommitted: VecDeque<PartitionId>,
     /// The last commit ended at the limit of work.
@@ -237,6 +241,7 @@ impl Shard {
             stopping: false,
             status: NodeStatus::default(),
             redirects: Redirects::default(),
+            checks: AccessChecks::default(),
             uncommitted: VecDeque::new(),
             commits_cut: false,
             timers: BTreeSet::new(),
@@ -322,6 +327,7 @@ impl Shard {
         self.stats.set(Stat::TurnWorkMax, self.stats.load(Stat::TurnWorkMax).max(self.work));
         self.work = 0;
         self.reading = None;
+        self.continue_revocation_check();
         for id in std::mem::take(&mut self.next_turn) {
             if let Some(session) = session_mut(&mut self.sessions, id)
                 && session.stalled == Some(Stall::Turn)
@@ -360,6 +366,7 @@ impl Shard {
         self.topics.is_searching()
             || !self.awaiting_search.is_empty()
             || !self.next_turn.is_empty()
+            || self.checks.has_backlog()
             || self.commits_cut
             || self.is_input_cut
             || self.deliveries_cut
@@ -455,6 +462,12 @@ impl Shard {
         self.session(id)?.stalled
     }
 
+    /// Whether the session has not handled a HELLO yet.
+    #[must_use]
+    pub fn awaits_hello(&self, id: ConnectionId) -> bool {
+        self.session(id).is_some_and(|session| session.phase == Phase::Hello)
+    }
+
     /// Whether [`Shard::stage`] would produce output.
     #[must_use]
     pub fn wants_to_send(&self, id: ConnectionId) -> bool {
@@ -484,6 +497,10 @@ impl Shard {
         }
         if session.phase == Phase::Open && now >= session.heartbeat_at {
             session.heartbeat_due();
+        }
+        if let Err(error) = session.check_expiry(&self.config, now) {
+            self.deny(id, &error);
+            return false;
         }
         if let Some(code) = session.overdue(now, &self.config) {
             self.close(id, code);

@@ -71,6 +71,10 @@ stats! {
     TlsHandshakes "tls_handshakes" Count,
     /// Those of them that resumed a session.
     TlsResumed "tls_resumed" Rare,
+    /// Tokens accepted, at the start of a session or to renew it.
+    Tokens "tokens" Count,
+    /// Requests refused because the client has no right for their topic.
+    Forbidden "forbidden" Count,
     /// Connections closed, for any reason.
     Closed "closed" Count,
     /// Iterations of the event loop.

@@ -1,18 +1,19 @@
 //! Queue in which clients have their turns one after the other, however much each of them has in it.
 //!
-//! For searches, of which each new filter takes one, and for places in a ring.
+//! For searches, of which each new filter takes one, for places in a ring, and for the handshakes of new connections.
 
 use std::collections::BTreeMap;
 
 /// [`TurnQueue::tidy`] leaves queues with fewer items alone.
 const TIDY_MIN: usize = 1024;
 
+/// `C` tells clients apart.
 #[derive(Debug)]
-pub(crate) struct TurnQueue<T> {
+pub struct TurnQueue<T, C = u32> {
     /// By turn, and within a turn in the order in which they came.
     items: BTreeMap<(u64, u64), T>,
     /// Turn of the last item of each client. Without those of earlier turns.
-    clients: BTreeMap<u32, u64>,
+    clients: BTreeMap<C, u64>,
     /// The present turn, in which each client has one item.
     turn: u64,
     next_number: u64,
@@ -20,27 +21,33 @@ pub(crate) struct TurnQueue<T> {
     tidy_at: usize,
 }
 
-impl<T> Default for TurnQueue<T> {
+impl<T, C> Default for TurnQueue<T, C> {
     fn default() -> Self {
         Self { items: BTreeMap::new(), clients: BTreeMap::new(), turn: 0, next_number: 0, tidy_at: TIDY_MIN }
     }
 }
 
-impl<T> TurnQueue<T> {
-    pub(crate) fn push(&mut self, client: u32, item: T) {
+impl<T, C: Ord> TurnQueue<T, C> {
+    pub fn push(&mut self, client: C, item: T) {
         let turn = self.clients.get(&client).map_or(self.turn, |last| last + 1);
         self.clients.insert(client, turn);
         self.items.insert((turn, self.next_number), item);
         self.next_number += 1;
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.items.len()
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
 
     /// Removes obsolete items once the queue is twice as long as after the last time. So a push takes constant time on
     /// average.
-    pub(crate) fn tidy(&mut self, is_needed: impl Fn(&T) -> bool) {
+    pub fn tidy(&mut self, is_needed: impl Fn(&T) -> bool) {
         if self.items.len() >= self.tidy_at {
             self.items.retain(|_, item| is_needed(item));
             self.tidy_at = TIDY_MIN.max(2 * self.items.len());
@@ -48,17 +55,17 @@ impl<T> TurnQueue<T> {
     }
 
     /// The next item.
-    pub(crate) fn first(&self) -> Option<&T> {
+    pub fn first(&self) -> Option<&T> {
         self.items.first_key_value().map(|(_, item)| item)
     }
 
     /// All items in their order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.items.values()
     }
 
     /// Removes the next item.
-    pub(crate) fn pop(&mut self) -> Option<T> {
+    pub fn pop(&mut self) -> Option<T> {
         let ((turn, _), item) = self.items.pop_first()?;
         if turn > self.turn {
             self.turn = turn;
@@ -70,8 +77,13 @@ impl<T> TurnQueue<T> {
         Some(item)
     }
 
+    /// Removes the item that would come last, which is one of the client with the most.
+    pub fn pop_last(&mut self) -> Option<T> {
+        self.items.pop_last().map(|(_, item)| item)
+    }
+
     /// A client has left. Another one may get its number.
-    pub(crate) fn forget(&mut self, client: u32) {
+    pub fn forget(&mut self, client: C) {
         self.clients.remove(&client);
     }
 }
@@ -82,7 +94,7 @@ mod tests {
 
     #[test]
     fn clients_take_turns() {
-        let mut queue = TurnQueue::default();
+        let mut queue: TurnQueue<u32> = TurnQueue::default();
         (10..14).for_each(|item| queue.push(1, item));
         queue.push(2, 20);
         assert_eq!([queue.pop(), queue.pop(), queue.pop()], [Some(10), Some(20), Some(11)]);
@@ -104,7 +116,7 @@ mod tests {
 
     #[test]
     fn obsolete_items_do_not_pile_up() {
-        let mut queue = TurnQueue::default();
+        let mut queue: TurnQueue<u32> = TurnQueue::default();
         for item in 0..100_000 {
             queue.push(1, item);
             queue.tidy(|item| item % 1000 == 0);

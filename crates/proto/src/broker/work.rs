@@ -30,6 +30,14 @@ pub(crate) const PIECE: u64 = 16;
 /// Key exchange and signature of a TLS handshake.
 pub(crate) const HANDSHAKE: u64 = 7_500;
 
+/// Verifying the signature of a token.
+pub(crate) const SIGNATURE: u64 = 4_000;
+
+/// Parsing a token, or comparing a topic with the filters of one.
+pub(crate) const fn of_parsed(bytes: usize) -> u64 {
+    bytes as u64 / 8
+}
+
 /// Notifying the members of a topic log.
 pub(crate) const fn of_members(members: usize) -> u64 {
     members as u64 / 4

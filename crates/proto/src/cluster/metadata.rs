@@ -13,6 +13,7 @@
 mod apply;
 mod changes;
 mod codec;
+mod revocations;
 #[cfg(test)]
 mod tests;
 mod tickets;
@@ -24,6 +25,7 @@ pub use tickets::TicketKey;
 
 use crate::class::{ClassSet, PartitionId, stable_hash};
 use crate::ids::Replica;
+use multibeam_token::Revocations;
 use multibeam_wire::Generation;
 use multibeam_wire::link::{DiskId, Incarnation, NodeId};
 use smol_str::SmolStr;
@@ -65,7 +67,7 @@ pub struct Member {
 
 /// Formats and rules that this build supports: of messages between nodes, of the metadata, and of what applying a batch
 /// does. A change needs the next level, and is only used once the cluster has that level.
-pub const FEATURE_LEVEL: u16 = TICKET_KEYS;
+pub const FEATURE_LEVEL: u16 = REVOCATIONS;
 
 /// From this level on, members without a vote send each other no heartbeats.
 pub const HEARTBEATS_OF_VOTERS: u16 = 2;
@@ -83,6 +85,9 @@ pub const QUIET_LINKS: u16 = 5;
 
 /// From this level on, the metadata may have keys for TLS session tickets.
 pub const TICKET_KEYS: u16 = 6;
+
+/// From this level on, the metadata may have revoked tokens.
+pub const REVOCATIONS: u16 = 7;
 
 /// The agreed facts of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -141,6 +146,9 @@ pub struct ClusterMetadata {
     /// Encoded behind the other fields, in version 4.
     #[serde(skip)]
     ticket_keys: Vec<TicketKey>,
+    /// Encoded behind the ticket keys, in version 5.
+    #[serde(skip)]
+    revoked: Arc<Revocations>,
 }
 
 impl ClusterMetadata {

@@ -55,6 +55,7 @@ impl World {
             descriptors: [64, 2, 3][pick(3)],
         };
         let config = ShardConfig {
+            access: multibeam_proto::Access::default(),
             heartbeat_interval: [Duration::from_secs(100_000), Duration::from_secs(5)][pick(2)],
             ack_timeout: Duration::from_secs(100_000),
             hello_timeout: Duration::from_secs(100_000),

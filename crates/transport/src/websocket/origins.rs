@@ -6,6 +6,9 @@ use std::net::IpAddr;
 /// Each request is compared with all of them.
 const ORIGINS_MAX: usize = 64;
 
+/// Characters of an origin in answers and logs.
+const SHOWN_MAX: usize = 100;
+
 /// The allowed origins. Pages from a loopback address, such as that of the admin server, are always allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origins(Vec<String>);
@@ -33,6 +36,19 @@ impl Origins {
             Some(origin) => Err(OriginError::Malformed(origin.clone())),
             None => Ok(Self(origins)),
         }
+    }
+
+    /// Whether `*` is among them.
+    #[must_use]
+    pub fn allow_all(&self) -> bool {
+        self.0.iter().any(|allowed| allowed == "*")
+    }
+
+    /// What a page of an origin that is not allowed is told.
+    #[must_use]
+    pub fn refusal(origin: &[u8]) -> String {
+        let origin = origin[..origin.len().min(SHOWN_MAX)].escape_ascii();
+        format!("pages of {origin} may not connect; an operator can add it to origins in [websocket]")
     }
 
     #[must_use]

@@ -537,7 +537,7 @@ async fn handle_request<P: Platform>(
 fn may_propose(op: &Op, node: NodeId) -> bool {
     match op {
         Op::Change { proposer, .. } => *proposer == node,
-        Op::SetClasses { .. } | Op::Drain { .. } => true,
+        Op::SetClasses { .. } | Op::Drain { .. } | Op::Revoke(_) => true,
         Op::Join { .. }
         | Op::Remove { .. }
         | Op::DeclareLost { .. }

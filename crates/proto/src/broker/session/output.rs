@@ -34,8 +34,8 @@ use crate::time::Time;
 use multibeam_random::mix;
 use multibeam_wire::limits::{ADDRESSES_MAX, RECEIPT_RANGES_MAX};
 use multibeam_wire::{
-    Addresses, Bye, Features, Gap, GapReason, Generation, GoAway, GoAwayReason, HEADER_BYTES, Part, Parts,
-    Payload, Position, Receipts, Refusal, Results, Subscribed, Welcome, flow,
+    Addresses, Authorized, Bye, Features, Gap, GapReason, Generation, GoAway, GoAwayReason, HEADER_BYTES,
+    Part, Parts, Payload, Position, Receipts, Refusal, Results, Subscribed, Welcome, flow,
 };
 use smallvec::SmallVec;
 use smol_str::SmolStr;
@@ -147,9 +147,12 @@ impl Session {
                 output.ack = self.requests.done_with(output.ack, request);
             }
             let routes = context.topics.routes();
-            let names_nodes = answer == Answer::Welcome { names_nodes: true };
-            let others = if names_nodes { routes.others() } else { SmallVec::new() };
-            output.frame(&self.payload_of(answer, &others, context), Effect::Answer);
+            let listed = match (answer, &self.authorization) {
+                (Answer::Welcome { names_nodes: true }, _) => routes.others(),
+                (Answer::Authorized, Some(authorization)) => authorization.topics.iter().collect(),
+                _ => SmallVec::new(),
+            };
+            output.frame(&self.payload_of(answer, &listed, context), Effect::Answer);
         }
         if self.redirect_owed(context.status) && !output.full() {
             self.stage_redirect(&mut output, context);
@@ -212,10 +215,11 @@ impl Session {
         output.frame(&Payload::GoAway(go_away), Effect::Redirect(context.status.redirect));
     }
 
+    /// `listed`: the addresses of a WELCOME, or the topics of an AUTHORIZED.
     fn payload_of<'a>(
         &'a self,
         answer: Answer,
-        others: &'a [&'a str],
+        listed: &'a [&'a str],
         context: &'a mut Context<'_>,
     ) -> Payload<'a> {
         match answer {
@@ -224,7 +228,8 @@ impl Session {
                 Payload::Welcome(Welcome {
                     features: flag(self.compact, Features::COMPACT)
                         .with(flag(self.receipts, Features::RECEIPTS))
-                        .with(flag(names_nodes, Features::NODES)),
+                        .with(flag(names_nodes, Features::NODES))
+                        .with(flag(self.authorization.is_some(), Features::TOKEN)),
                     window_unit: self.unit,
                     heartbeat_interval_ms: u32::try_from(context.config.heartbeat_interval.as_millis())
                         .unwrap_or(u32::MAX),
@@ -232,8 +237,15 @@ impl Session {
                     session: context.session,
                     requests_in_flight_max: context.config.requests_in_flight_max as u32,
                     has_lease: context.status.has_lease,
-                    addresses: Addresses::new(others),
+                    addresses: Addresses::new(listed),
                 })
+            }
+            Answer::Authorized => {
+                let expires_ms =
+                    self.authorization.as_ref().map_or(0, |authorization| authorization.expires_ms);
+                let valid_ms = expires_ms.saturating_sub(context.config.access.wall_ms(context.now));
+                let valid_ms = u32::try_from(valid_ms).unwrap_or(u32::MAX);
+                Payload::Authorized(Authorized { valid_ms, topics: multibeam_wire::Topics::new(listed) })
             }
             Answer::Subscribed { subscription, .. } => {
                 context.parts.clear();

@@ -19,6 +19,8 @@ pub(crate) enum Answer {
         /// With the addresses of other nodes.
         names_nodes: bool,
     },
+    /// The latest token was accepted.
+    Authorized,
     /// The subscription has started. `request` is `None` for the system subscription.
     Subscribed {
         request: Option<Seq>,
@@ -39,7 +41,7 @@ impl Answer {
     /// The request that it answers.
     fn request(self) -> Option<Seq> {
         match self {
-            Self::Welcome { .. } => None,
+            Self::Welcome { .. } | Self::Authorized => None,
             Self::Subscribed { request, .. } => request,
             Self::Refused { request, .. } | Self::Results { request } => Some(request),
         }
@@ -290,12 +292,21 @@ impl Requests {
         self.busy().answers.push_back(answer);
     }
 
+    /// Queues AUTHORIZED unless one waits: its content is made when it is sent.
+    pub(crate) fn answer_token(&mut self) {
+        if !self.busy().answers.contains(&Answer::Authorized) {
+            self.busy().answers.push_back(Answer::Authorized);
+        }
+    }
+
     /// More partitions of an answered subscription have begun.
     pub(crate) fn answer_again(&mut self, subscription: SubscriptionId) {
         let answer = Answer::Subscribed { request: None, subscription };
         let is_same = |queued: &Answer| match queued {
             Answer::Subscribed { subscription: queued, .. } => *queued == subscription,
-            Answer::Welcome { .. } | Answer::Refused { .. } | Answer::Results { .. } => false,
+            Answer::Welcome { .. } | Answer::Authorized | Answer::Refused { .. } | Answer::Results { .. } => {
+                false
+            }
         };
         // The content is made when it is sent.
         if !self.busy().answers.iter().any(is_same) {
@@ -308,7 +319,9 @@ impl Requests {
     pub(crate) fn withdraw(&mut self, ended: Option<SubscriptionId>) {
         let begun = |answer: &Answer| match answer {
             Answer::Subscribed { subscription, .. } => ended.is_none_or(|ended| ended == *subscription),
-            Answer::Welcome { .. } | Answer::Refused { .. } | Answer::Results { .. } => false,
+            Answer::Welcome { .. } | Answer::Authorized | Answer::Refused { .. } | Answer::Results { .. } => {
+                false
+            }
         };
         while let Some(busy) = &mut self.busy
             && let Some(at) = busy.answers.iter().position(begun)

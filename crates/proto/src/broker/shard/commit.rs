@@ -547,7 +547,7 @@ mod tests {
         let request = PublishRequest { number: 4, topic: topic.clone(), ..PublishRequest::default() };
         let answers = turn(Some((publisher, Command::Publish(Box::new(request)))), 2);
         mutations::activate(None);
-        assert_eq!(answers, [], "the mutation has no effect");
+        assert!(answers.is_empty(), "the mutation has no effect");
     }
 
     /// As when its replicas do not answer.

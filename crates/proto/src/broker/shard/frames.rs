@@ -8,6 +8,7 @@ use crate::broker::work;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_token::TokenError;
 use multibeam_wire::{
     CloseCode, ErrorCode, Features, Frame, FrameType, Hello, Incompatible, Outcome, Payload, Rejection, Seq,
     Step, TopicFilter, WindowUnit, flow,
@@ -20,6 +21,7 @@ pub(super) enum Handled {
     Close(CloseCode),
     Reject(Rejection),
     BeforeHello(FrameType),
+    Deny(Box<TokenError>),
 }
 
 /// Optional features that this node supports.
@@ -75,6 +77,7 @@ impl Shard {
                 Handled::Done => used += length,
                 Handled::Close(code) => self.close(id, code),
                 Handled::Reject(rejection) => self.reject(id, &rejection),
+                Handled::Deny(error) => self.deny(id, &error),
                 Handled::BeforeHello(frame_type) => {
                     self.close(id, CloseCode::HelloExpected);
                     self.rejections.insert(id.slot, format!("{} came before HELLO", frame_type.label()));
@@ -141,6 +144,12 @@ impl Shard {
         if waits || (frame.header.frame_type.sequenced() && session.requests.are_full(&self.config)) {
             return Handled::Stall(Stall::Requests);
         }
+        // Its timer may be late, as after a stop of the process.
+        if frame.header.frame_type.sequenced()
+            && let Err(error) = session.check_expiry(&self.config, now)
+        {
+            return Handled::Deny(Box::new(error));
+        }
         if let Err(rejection) = session.apply_header(&mut self.runs, &frame.header, now) {
             return rejection.into();
         }
@@ -156,6 +165,10 @@ impl Shard {
                 Handled::Done
             }
             Payload::Bye(_) => Handled::Close(CloseCode::Normal),
+            Payload::Token(token) => match self.renew(id, token, now) {
+                Ok(()) => Handled::Done,
+                Err(error) => Handled::Deny(Box::new(error)),
+            },
             Payload::Hello(_) => Handled::Close(CloseCode::HelloTwice),
             // The decoder rejects these in this direction.
             Payload::Delivery(_)
@@ -167,7 +180,6 @@ impl Shard {
             | Payload::Reject(_)
             | Payload::Results(_)
             | Payload::Receipts(_)
-            | Payload::Token(_)
             | Payload::Authorized(_) => Handled::Close(CloseCode::WrongDirection),
         }
     }
@@ -175,6 +187,10 @@ impl Shard {
     fn hello(&mut self, id: ConnectionId, frame: &Frame<'_>, hello: &Hello<'_>, now: Time) -> Handled {
         let Some(unit) = WindowUnit::from_number(hello.window_unit_log2) else {
             return Incompatible::WindowUnit(hello.window_unit_log2).into();
+        };
+        let authorization = match self.authenticate(hello.token, now) {
+            Ok(authorization) => authorization.map(Box::new),
+            Err(error) => return Handled::Deny(Box::new(error)),
         };
         let heartbeat_in = self.heartbeat_in();
         let Some(session) = session_mut(&mut self.sessions, id) else { return Handled::Done };
@@ -197,6 +213,10 @@ impl Shard {
             session.mark_redirect_seen(self.status);
         }
         session.requests.answer(Answer::Welcome { names_nodes: features.has(Features::NODES) });
+        if authorization.is_some() {
+            session.requests.answer_token();
+        }
+        session.authorization = authorization;
         self.stats.add(Stat::Sessions, 1);
         self.subscribe_system(id, hello.system);
         self.touch(id);

@@ -56,9 +56,10 @@ impl Shard {
         let placed = if publish.body.len() > limits::BODY_BYTES_MAX {
             Err(ErrorCode::BodyTooLong)
         } else if publish.keys.is_empty() {
-            self.place(publish.topic).map(Some)
+            self.place(publish.topic)
+                .and_then(|target| self.check_publish(id, publish.topic).map(|()| Some(target)))
         } else {
-            self.check_keys(publish).map(|()| None)
+            self.check_keys(id, publish).map(|()| None)
         };
         let target = match placed {
             Ok(target) => target,
@@ -67,7 +68,10 @@ impl Shard {
                 let Some(session) = session_mut(&mut self.sessions, id) else { return Handled::Done };
                 let request = session.requests.open(credit, Some(deadline));
                 self.stats.add(Stat::Refused, 1);
-                self.published(id, request, Err(refused(code, Outcome::Definite)));
+                // The first attempt may have had the right.
+                let is_unknown = code == ErrorCode::Forbidden && publish.retry_of.is_some();
+                let outcome = if is_unknown { Outcome::Unknown } else { Outcome::Definite };
+                self.published(id, request, Err(refused(code, outcome)));
                 return Handled::Done;
             }
         };
@@ -89,12 +93,12 @@ impl Shard {
     }
 
     /// Checks the topics of a publish with keys.
-    fn check_keys(&mut self, publish: &Publish<'_>) -> Result<(), ErrorCode> {
+    fn check_keys(&mut self, id: ConnectionId, publish: &Publish<'_>) -> Result<(), ErrorCode> {
         let mut topic = std::mem::take(&mut self.topic);
         let checked = publish.keys.iter().try_for_each(|key| {
             fill_template(publish.topic, key, &mut topic).map_err(|_| ErrorCode::KeysInvalid)?;
             let is_reserved = self.is_reserved(self.config.classes.partition_of(&topic));
-            if is_reserved { Err(ErrorCode::TopicReserved) } else { Ok(()) }
+            if is_reserved { Err(ErrorCode::TopicReserved) } else { self.check_publish(id, &topic) }
         });
         self.topic = topic;
         checked

@@ -69,6 +69,7 @@ impl Shard {
             Command::Probed { .. } => {}
             Command::Redirect(redirect) => self.set_redirect(redirect),
             Command::Balance { clients, to } => self.balance(clients, to),
+            Command::Access(access) => self.set_access(access),
             Command::Stop => self.stop(),
         }
     }
@@ -207,6 +208,9 @@ impl Shard {
         let is_own = |partition: &PartitionId| partition.home(self.setup.shards) == self.setup.id;
         let mut partitions: BTreeSet<PartitionId> = routes.ids().filter(is_own).collect();
         partitions.extend(self.topics.partition_ids());
+        if routes.revoked != self.topics.routes().revoked {
+            self.begin_revocation_check();
+        }
         self.topics.set_routes(routes);
         for partition in partitions {
             if self.topics.update_partition(partition, now) {

@@ -69,6 +69,7 @@ impl Shard {
             Err(ErrorCode::SubscriptionTaken)
         } else {
             self.subscription_parts(subscribe).and_then(|parts| {
+                self.check_subscribe(id, subscribe.topic)?;
                 if count + parts.len() > self.config.subscriptions_max {
                     return Err(ErrorCode::SubscriptionsMax);
                 }

@@ -8,6 +8,7 @@ use super::{
 use crate::class::{Class, ClassSet, PartitionId};
 use crate::cluster::placement::{MEMBERS_MAX, WEIGHT_MAX};
 use crate::mutations::{self, Mutation};
+use multibeam_token::{REVOCATIONS_MAX, Revocation};
 use multibeam_wire::Generation;
 use multibeam_wire::link::{DiskId, Incarnation, NodeId};
 use smol_str::SmolStr;
@@ -81,6 +82,8 @@ pub enum Op {
     RaiseFeatureLevel { to: u16 },
     /// Adds the next key for session tickets, and drops the oldest.
     AddTicketKey(TicketKey),
+    /// All nodes refuse the tokens that were issued to a subject so far.
+    Revoke(Revocation),
 }
 
 /// Why the history of a partition is given up (R3).
@@ -166,6 +169,10 @@ pub enum Refusal {
     OtherDisk(NodeId),
     #[error("the operation needs feature level {0}; upgrade all nodes")]
     LevelNeeded(u16),
+    #[error(
+        "{REVOCATIONS_MAX} subjects are revoked already; remove the key of the tokens instead, or use tokens that last less long"
+    )]
+    RevocationsFull,
 }
 
 impl ClusterMetadata {
@@ -215,6 +222,7 @@ impl ClusterMetadata {
             Op::SetClasses { classes } => self.set_classes(classes),
             Op::RaiseFeatureLevel { to } => self.raise_feature_level(*to),
             Op::AddTicketKey(key) => self.add_ticket_key(key),
+            Op::Revoke(revocation) => self.revoke(revocation),
             Op::Create { partition, leader, in_sync } => {
                 if self.records.contains_key(partition) {
                     return Err(Refusal::AlreadyCreated);

@@ -5,13 +5,18 @@
 
 use super::tickets::KEYS_MAX;
 use super::{Batch, ClusterMetadata};
+use multibeam_token::REVOCATIONS_MAX;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 const VERSION: u8 = 3;
 
 /// Version of metadata that has ticket keys.
 const WITH_TICKET_KEYS: u8 = 4;
+
+/// Version of metadata that has revocations.
+const WITH_REVOCATIONS: u8 = 5;
 
 /// Most bytes of an encoded batch, far below the limit of a Raft message. 4,096 records with three replicas
 /// each have 37 KB.
@@ -24,7 +29,7 @@ pub(super) const EPOCH_MAX: u64 = 1 << 53;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Undecodable {
     #[error(
-        "cluster metadata has version {0}, this build supports versions {VERSION} and {WITH_TICKET_KEYS}; upgrade it"
+        "cluster metadata has version {0}, this build supports versions {VERSION} to {WITH_REVOCATIONS}; upgrade it"
     )]
     Version(u8),
     #[error("cluster metadata is damaged")]
@@ -71,7 +76,9 @@ impl Batch {
 impl ClusterMetadata {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        if self.ticket_keys.is_empty() {
+        if !self.revoked.is_empty() {
+            encode_as(WITH_REVOCATIONS, &(self, &self.ticket_keys, &self.revoked))
+        } else if self.ticket_keys.is_empty() {
             encode(self)
         } else {
             encode_as(WITH_TICKET_KEYS, &(self, &self.ticket_keys))
@@ -81,18 +88,23 @@ impl ClusterMetadata {
     /// # Errors
     /// The bytes are damaged or of another version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Undecodable> {
-        let (mut metadata, ticket_keys): (Self, Vec<_>) = match bytes.first() {
-            Some(&WITH_TICKET_KEYS) => decode_as(WITH_TICKET_KEYS, bytes)?,
-            Some(_) | None => (decode(bytes)?, Vec::new()),
+        let (mut metadata, ticket_keys, revoked): (Self, Vec<_>, Arc<_>) = match bytes.first() {
+            Some(&WITH_REVOCATIONS) => decode_as(WITH_REVOCATIONS, bytes)?,
+            Some(&WITH_TICKET_KEYS) => {
+                let (metadata, ticket_keys) = decode_as(WITH_TICKET_KEYS, bytes)?;
+                (metadata, ticket_keys, Arc::default())
+            }
+            Some(_) | None => (decode(bytes)?, Vec::new(), Arc::default()),
         };
-        metadata.ticket_keys = ticket_keys;
+        (metadata.ticket_keys, metadata.revoked) = (ticket_keys, revoked);
+        let fits = metadata.ticket_keys.len() <= KEYS_MAX && metadata.revoked.len() <= REVOCATIONS_MAX;
         let joined = metadata.members.values().all(|member| member.joined <= metadata.epoch);
         let records = metadata.records.values().all(|record| {
             record.generation.0 <= EPOCH_MAX
                 && record.partition_epoch <= EPOCH_MAX
                 && record.leader_epoch <= record.partition_epoch
         });
-        if metadata.epoch <= EPOCH_MAX && joined && records && metadata.ticket_keys.len() <= KEYS_MAX {
+        if metadata.epoch <= EPOCH_MAX && joined && records && fits {
             Ok(metadata)
         } else {
             Err(Undecodable::Damaged)

@@ -1,0 +1,91 @@
+//! `multibeam token`: signs a token. Applications sign theirs with any library for JSON Web Tokens.
+
+use super::{Failure, values};
+use clap::Args;
+use multibeam_token::{Audience, Claims, Manage, SigningKey};
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+const EXAMPLES: &str = "Examples:
+  export MULTIBEAM_TOKEN=$(multibeam token 42 --key secret.key --publish 'chat.>' --subscribe 'chat.>')
+  multibeam serve --token-key secret.key
+  multibeam token ops --key private.pem --manage admin --lifetime 8h";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct TokenArgs {
+    /// The user or device that the token is for.
+    #[arg(value_name = "SUBJECT")]
+    subject: String,
+    /// A private key (PEM: Ed25519, P-256 or RSA) or a secret. If the file does not exist, it gets a new secret.
+    #[arg(long, value_name = "FILE")]
+    key: PathBuf,
+    /// Name of the key at the nodes; without it they try all their keys.
+    #[arg(long, value_name = "NAME")]
+    kid: Option<String>,
+    /// Topics or filters that the client may publish to; '${sub}' stands for the subject.
+    #[arg(long, value_name = "FILTER", value_parser = values::filter)]
+    publish: Vec<String>,
+    /// Topics or filters that the client may subscribe to.
+    #[arg(long, value_name = "FILTER", value_parser = values::filter)]
+    subscribe: Vec<String>,
+    /// Topics or filters that the client is subscribed to when it connects.
+    #[arg(long, value_name = "FILTER", value_parser = values::filter)]
+    topic: Vec<String>,
+    /// Rights on the admin server: monitor, revoke or admin.
+    #[arg(long, value_name = "RIGHT")]
+    manage: Vec<Manage>,
+    /// Time until the token expires, such as 30s or 5m.
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = values::span)]
+    lifetime: Duration,
+    /// The claim iss, for nodes with an issuer in [auth].
+    #[arg(long, value_name = "NAME")]
+    issuer: Option<String>,
+    /// The claim aud, for nodes with an audience in [auth].
+    #[arg(long, value_name = "NAME")]
+    audience: Option<String>,
+}
+
+/// The token that commands send. It is no option, since other users can read the arguments of a process.
+pub(super) fn from_environment() -> Option<String> {
+    std::env::var("MULTIBEAM_TOKEN")
+        .ok()
+        .map(|token| token.trim().to_owned())
+        .filter(|token| !token.is_empty())
+}
+
+pub(super) fn token(args: TokenArgs) -> Result<(), Failure> {
+    let failed = |error: &dyn std::fmt::Display| format!("can't sign with {}: {error}", args.key.display());
+    let content = read_or_create(&args.key).map_err(|error| failed(&error))?;
+    let key = SigningKey::parse(&content).map_err(|error| failed(&error))?;
+    #[expect(clippy::disallowed_methods, reason = "tokens have times of the wall clock")]
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let claims = Claims {
+        sub: args.subject,
+        exp: now.saturating_add(args.lifetime).as_secs(),
+        iat: Some(now.as_secs()),
+        nbf: None,
+        iss: args.issuer,
+        aud: args.audience.map(Audience::One),
+        publish: args.publish,
+        subscribe: args.subscribe,
+        topics: args.topic,
+        manage: args.manage,
+    };
+    let token = key.sign(args.kid.as_deref(), &claims);
+    Ok(writeln!(io::stdout(), "{token}").map_err(|error| format!("can't print the token: {error}"))?)
+}
+
+fn read_or_create(path: &Path) -> io::Result<Vec<u8>> {
+    if !path.exists() {
+        let mut secret = [0; 32];
+        rustix::rand::getrandom(&mut secret[..], rustix::rand::GetRandomFlags::empty())?;
+        let line = secret.map(|byte: u8| format!("{byte:02x}")).concat();
+        writeln!(OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?, "{line}")?;
+        eprintln!("wrote a new secret; nodes accept the token with --token-key {}", path.display());
+    }
+    std::fs::read(path)
+}

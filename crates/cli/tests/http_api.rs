@@ -1,0 +1,282 @@
+//! The HTTP API and tokens on real nodes, with `curl` as client.
+
+use crate::command_line::{PROGRAM, client, fails, multibeam, output, output_of, scratch, wait_until};
+use crate::node_process::NodeProcess;
+use crate::processes::three;
+use crate::tls::issue;
+use serde_json::{Value, json};
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+fn curl(node: &NodeProcess, path: &str, token: &str, args: &[&str]) -> Command {
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--no-buffer", "--globoff", "--noproxy", "*", "--max-time", "30"]).args(args);
+    if !token.is_empty() {
+        curl.args(["--oauth2-bearer", token]);
+    }
+    let scheme = if args.contains(&"--cacert") { "https" } else { "http" };
+    curl.arg(format!("{scheme}://{}{path}", node.admin())).stdout(Stdio::piped()).stderr(Stdio::piped());
+    curl
+}
+
+/// Status and body.
+fn ask(node: &NodeProcess, path: &str, token: &str, args: &[&str]) -> (u16, Value) {
+    let answer =
+        output(curl(node, path, token, &[args, &["--write-out", "%{http_code}"]].concat())).good().stdout;
+    let (body, status) = answer.split_at(answer.len() - 3);
+    (status.parse().unwrap(), serde_json::from_str(body).unwrap_or_default())
+}
+
+/// Status and code.
+fn refusal(answer: (u16, Value)) -> (u16, u64) {
+    (answer.0, answer.1["code"].as_u64().unwrap_or(0))
+}
+
+/// A stream of server-sent events.
+struct Events {
+    child: Child,
+    lines: BufReader<ChildStdout>,
+    last_id: String,
+}
+
+impl Events {
+    fn open(node: &NodeProcess, query: &str, token: &str, args: &[&str]) -> Self {
+        let mut child = curl(node, &format!("/v1/subscribe?{query}"), token, args).spawn().unwrap();
+        Self { lines: BufReader::new(child.stdout.take().unwrap()), child, last_id: String::new() }
+    }
+
+    /// The data of the next event, which has this name.
+    #[track_caller]
+    fn next(&mut self, name: &str) -> Value {
+        let lines = (&mut self.lines).lines().map(Result::unwrap).take_while(|line| !line.is_empty());
+        let lines: Vec<String> = lines.collect();
+        let field = |field: &str| lines.iter().find_map(|line| line.strip_prefix(field));
+        assert_eq!(field("event: "), Some(name), "{lines:?}");
+        self.last_id = field("id: ").unwrap_or(&self.last_id).to_owned();
+        serde_json::from_str(field("data: ").unwrap()).unwrap()
+    }
+}
+
+impl Drop for Events {
+    fn drop(&mut self) {
+        let _ = (self.child.kill(), self.child.wait());
+    }
+}
+
+fn token(key: &Path, args: &[&str]) -> String {
+    output(multibeam(&[&["token", "--key", key.to_str().unwrap()], args].concat()))
+        .good()
+        .stdout
+        .trim()
+        .to_owned()
+}
+
+/// A new secret, and the section that names it.
+fn secret(name: &str) -> (PathBuf, String) {
+    let key = scratch(name).join("secret.key");
+    token(&key, &["anybody"]);
+    let section = format!("[auth]\nkeys = ['{}']\n", key.display());
+    (key, section)
+}
+
+#[test]
+fn messages_are_published_with_receipts_and_read_in_pages() {
+    let node = NodeProcess::start(Command::new(PROGRAM), "");
+    let (status, receipt) = ask(&node, "/v1/publish/alarm.fire", "", &["-d", "roof"]);
+    assert_eq!((status, &receipt["replicas"]), (200, &json!(1)), "{receipt}");
+    let batch = json!({"messages": [
+        {"topic": "alarm.fire", "base64": "/w=="},
+        {"topic": "sys.news", "text": "reserved"},
+        {"topic": "user.*.msg", "keys": ["42", "43"], "text": "hello"},
+        {"topic": "alarm..fire", "text": ""},
+        {"topic": "alarm.water", "text": "cellar", "ttl_ms": 60_000},
+    ]});
+    let (status, answer) = ask(&node, "/v1/publish", "", &["-d", &batch.to_string()]);
+    let results = answer["results"].as_array().unwrap();
+    let codes: Vec<_> = results.iter().map(|result| result["code"].as_u64()).collect();
+    assert_eq!((status, codes), (207, vec![None, Some(17), None, None, Some(1), None]), "{answer}");
+    assert_eq!((&results[3]["topic"], &results[1]["outcome"]), (&json!("user.43.msg"), &json!("definite")));
+
+    let page = |after: &str| ask(&node, &format!("/v1/history?topic=alarm.*&limit=2{after}"), "", &[]).1;
+    let first = page("");
+    let second = page(&format!("&after={}", first["cursor"].as_str().unwrap()));
+    assert_eq!([&first["more"], &second["more"]], [true, false]);
+    let events = [&first, &second].map(|page| page["events"].as_array().unwrap().clone()).concat();
+    let fire: Vec<_> = events.iter().filter(|event| event["topic"] == "alarm.fire").collect();
+    assert_eq!(
+        (events.len(), &fire[0]["position"], &fire[1]["base64"]),
+        (3, &receipt["position"], &json!("/w=="))
+    );
+    assert_eq!(ask(&node, "/v1/history?topic=nothing.yet", "", &[]).1["events"], json!([]));
+
+    let long = output_of(curl(&node, "/v1/publish/a", "", &["--data-binary", "@-"]), &[0; 65_025]);
+    assert_eq!(long.json()[0]["name"], "BODY_TOO_LONG");
+    assert_eq!(refusal(ask(&node, "/v1/subscribe?topic=user.*.msg", "", &[])), (400, 11));
+    assert_eq!(ask(&node, "/v1/subscribe?topic=a&token=secret", "", &[]).0, 400);
+}
+
+#[test]
+fn repeated_request_is_stored_once_and_stream_resumes_at_another_node() {
+    let mut nodes = three("");
+    let publish = |node: &NodeProcess, topic: &str, key: &str, body: &str| {
+        ask(
+            node,
+            &format!("/v1/publish/{topic}"),
+            "",
+            &["-H", &format!("Idempotency-Key: {key}"), "-d", body],
+        )
+    };
+    let query = "topic=alarm.*&topic=user.42.msg";
+    let mut events = Events::open(&nodes[2], query, "", &[]);
+    events.next("subscribed");
+    events.next("subscribed");
+    let (status, receipt) = publish(&nodes[0], "alarm.fire", "a", "first");
+    assert_eq!(
+        (status, &publish(&nodes[1], "alarm.fire", "a", "first").1["position"]),
+        (200, &receipt["position"])
+    );
+    assert_eq!(refusal(publish(&nodes[1], "alarm.fire", "a", "other")), (409, 15));
+    assert_eq!(events.next("message")["position"], receipt["position"]);
+
+    drop(nodes.pop());
+    for (topic, key) in [("alarm.fire", "b"), ("user.42.msg", "c")] {
+        wait_until("it is stored", || publish(&nodes[0], topic, key, key).0 == 200);
+    }
+    let mut events =
+        Events::open(&nodes[1], query, "", &["-H", &format!("Last-Event-ID: {}", events.last_id)]);
+    events.next("subscribed");
+    events.next("subscribed");
+    let mut texts = [(); 2].map(|()| events.next("message")["text"].to_string());
+    texts.sort();
+    assert_eq!(texts, ["\"b\"", "\"c\""]);
+    publish(&nodes[0], "alarm.fire", "d", "live");
+    assert_eq!(events.next("message")["text"], "live");
+    nodes[1].terminate();
+    assert!(events.next("end")["error"].as_str().unwrap().contains("about to stop"));
+}
+
+#[test]
+fn each_refusal_has_a_number_and_a_line_in_the_log() {
+    let (key, auth) = secret("api-refusals");
+    let (log, mut command) = (key.with_file_name("log"), Command::new(PROGRAM));
+    command.stderr(File::create(&log).unwrap());
+    let node = NodeProcess::start(command, &auth);
+    let logged = |parts: &[&str]| {
+        let has_all =
+            |line: &str| line.contains("client=127.0.0.1") && parts.iter().all(|part| line.contains(part));
+        wait_until(&format!("the log has {parts:?}"), || {
+            fs::read_to_string(&log).unwrap().lines().any(has_all)
+        });
+    };
+    let valid = token(&key, &["42", "--publish", "chat.${sub}"]);
+    let expired = token(&key, &["43", "--publish", ">", "--lifetime", "0.001"]);
+    wait_until("it has expired", || ask(&node, "/v1/publish/a", &expired, &["-d", ""]).0 == 401);
+    for (token, topic, status, code, name) in [
+        ("", "chat.42", 401, 600, "TOKEN_MISSING"),
+        (&valid[..valid.len() - 4], "chat.42", 401, 601, "TOKEN_INVALID"),
+        (&expired, "chat.42", 401, 602, "TOKEN_EXPIRED"),
+        (&valid, "chat.43", 403, 19, "FORBIDDEN"),
+        (&valid, "chat.42", 200, 0, "stored"),
+    ] {
+        assert_eq!(refusal(ask(&node, &format!("/v1/publish/{topic}"), token, &["-d", "x"])), (status, code));
+        let mut publish = client("pub", node.clients(), &[topic, "x"]);
+        publish.env("MULTIBEAM_TOKEN", token);
+        let ended = output(publish);
+        assert!(if code == 0 { ended.code == Some(0) } else { ended.stderr.contains(name) }, "{ended:?}");
+    }
+    logged(&["HTTP client refused", "code=602", "43"]);
+    logged(&["WARN client refused", "code=602", "43"]);
+    logged(&["WARN client refused", "code=19", "42", "chat.43"]);
+    let page = ["-d", "x", "-H", "Origin: https://evil.example"];
+    assert_eq!(refusal(ask(&node, "/v1/publish/chat.42", &valid, &page)), (403, 206));
+    logged(&["code=206", "evil.example"]);
+
+    let [monitor, admin] = ["monitor", "admin"].map(|right| token(&key, &["ops", "--manage", right]));
+    let notice = ["--json", r#"{"topic": "sys.news", "text": ""}"#];
+    let statuses = ["", &valid, &monitor, &admin].map(|token| {
+        let disconnect = ("/v1/disconnect", &["-d", r#"{"sub": "7"}"#][..]);
+        let requests =
+            [("/healthz", &[][..]), ("/metrics", &[]), ("/cluster", &[]), ("/publish", &notice), disconnect];
+        requests.map(|(path, args)| ask(&node, path, token, args).0)
+    });
+    assert_eq!(
+        statuses,
+        [[200, 401, 401, 401, 401], [200, 403, 403, 403, 403], [200, 200, 200, 403, 403], [200; 5]]
+    );
+    let mut status = multibeam(&["cluster", "status", "--admin", &node.admin().to_string()]);
+    status.env("MULTIBEAM_TOKEN", monitor);
+    output(status).good();
+}
+
+#[test]
+fn revocation_and_removal_of_a_key_end_streams_on_all_nodes() {
+    let (key, auth) = secret("api-revocation");
+    let nodes = three(&format!("{auth}anonymous = 'manage admin'"));
+    let [first, second] = ["42", "43"].map(|subject| token(&key, &[subject, "--topic", "user.${sub}.msg"]));
+    let mut streams = [
+        Events::open(&nodes[1], "", &first, &[]),
+        Events::open(&nodes[2], "", "", &["--cookie", &format!("a=b; multibeam_token={first}")]),
+        Events::open(&nodes[2], "", &second, &[]),
+    ];
+    let topics = streams.each_mut().map(|events| events.next("subscribed")["topic"].clone());
+    assert_eq!(topics, ["user.42.msg", "user.42.msg", "user.43.msg"]);
+    wait_until("it is revoked", || {
+        ask(&nodes[0], "/v1/disconnect", "", &["-d", r#"{"sub": "42"}"#]).0 == 200
+    });
+    assert_eq!([0, 1].map(|at| streams[at].next("end")["code"].clone()), [603, 603]);
+    assert_eq!(refusal(ask(&nodes[1], "/v1/subscribe", &first, &[])), (401, 603));
+    let history = |token: &str| ask(&nodes[1], "/v1/history?topic=a", token, &[]).0;
+    wait_until("a new token is accepted", || history(&token(&key, &["42", "--subscribe", "a"])) == 200);
+
+    fs::remove_file(&key).unwrap();
+    let rotated = token(&key, &["43", "--subscribe", "a"]);
+    assert!(streams[2].next("end")["error"].as_str().unwrap().contains("key that signed"));
+    wait_until("the new key is loaded", || history(&rotated) == 200);
+}
+
+#[test]
+fn api_works_over_tls_and_one_client_gets_half_of_the_streams() {
+    let folder = scratch("api-tls");
+    let settings = format!("{}[limits]\nhttp_connections_max = 32\n", issue(&folder, 90));
+    let (node, trusted) = (NodeProcess::start(Command::new(PROGRAM), &settings), folder.join("tls.pem"));
+    let tls = ["--cacert", trusted.to_str().unwrap()];
+    let mut streams: Vec<Events> = (0..8).map(|_| Events::open(&node, "topic=a", "", &tls)).collect();
+    streams.iter_mut().for_each(|events| drop(events.next("subscribed")));
+    assert_eq!(ask(&node, "/v1/subscribe?topic=a", "", &tls).0, 429);
+    Events::open(&node, "topic=a", "", &["--interface", "127.0.0.2"]).next("subscribed");
+    assert_eq!(ask(&node, "/v1/publish/a", "", &[&tls[..], &["-d", "secret"]].concat()).0, 200);
+    assert!(streams.iter_mut().all(|events| events.next("message")["text"] == "secret"));
+    let status = ["cluster", "status", "--admin", &node.admin().to_string(), "--tls-ca"];
+    output(multibeam(&[&status[..], &tls[1..]].concat())).good();
+    let other = scratch("api-tls-other");
+    issue(&other, 90);
+    fails(
+        &[&status[..], &[other.join("tls.pem").to_str().unwrap()]].concat(),
+        1,
+        &["invalid peer certificate"],
+    );
+    streams.truncate(1);
+    wait_until("closed streams have ended", || node.metric("multibeam_subscriptions", "") == 1);
+    node.terminate();
+    assert_eq!(streams[0].next("end")["name"], "SHUTDOWN");
+}
+
+#[test]
+fn node_on_all_addresses_needs_rights_or_keys() {
+    let (args, folder) = (["--listen", "0.0.0.0:0", "--admin", "127.0.0.1:0"], scratch("api-open"));
+    fails(&args, 1, &["0.0.0.0:0", "--token-key", "anonymous = \"all\""]);
+    let missing = folder.join("missing.pem");
+    let with_key = ["--data-dir", folder.to_str().unwrap(), "--token-key", missing.to_str().unwrap()];
+    fails(&[&args[..], &with_key].concat(), 1, &["missing.pem", "[auth]"]);
+    let node = NodeProcess::start_at(
+        Command::new(PROGRAM),
+        args[1].parse().unwrap(),
+        "[auth]\nanonymous = 'publish a'",
+    );
+    assert_eq!(
+        ["a", "b"].map(|topic| ask(&node, &format!("/v1/publish/{topic}"), "", &["-d", ""]).0),
+        [200, 403]
+    );
+}

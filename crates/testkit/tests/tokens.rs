@@ -1,0 +1,218 @@
+//! Tokens on one shard: rights, renewal, expiry and revocation, and the cost of many of them.
+
+use crate::support::{Node, Peer, hello, publish, subscribe};
+use multibeam_node::event_loop::LoopLimits;
+use multibeam_proto::mutations::{Mutation, activate};
+use multibeam_proto::{Access, Command, Replica, Routes, ShardConfig, Stat, Time};
+use multibeam_testkit::sockets::Caps;
+use multibeam_token::{Claims, Key, Policy, Revocation, Revocations, SigningKey};
+use multibeam_wire::{CloseCode, Features, Generation, Hello, Keys, Payload, Publish, Seq, Start};
+use std::sync::Arc;
+use std::time::Duration;
+
+const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
+
+/// The wall clock when a node starts, in seconds.
+const START_S: u64 = 1_800_000_000;
+
+/// Close codes that only these tests cause.
+pub(crate) const TOKEN_CODES: &[CloseCode] = &[
+    CloseCode::HandshakesMax,
+    CloseCode::RightsReduced,
+    CloseCode::TokenMissing,
+    CloseCode::TokenInvalid,
+    CloseCode::TokenExpired,
+    CloseCode::TokenRevoked,
+];
+
+fn access(secret: &[u8], wall_s: u64) -> Access {
+    let policy = Policy { keys: Key::parse("a", secret).unwrap(), anonymous: None, ..Policy::default() };
+    Access::new(Arc::new(policy), wall_s * 1000, Time(1_000_000))
+}
+
+fn node_with(limits: LoopLimits) -> Node {
+    let config = ShardConfig { access: access(SECRET, START_S), ..ShardConfig::default() };
+    Node::new(config, limits, Caps { backlog: 4096, descriptors: 4096, ..Caps::default() })
+}
+
+fn node() -> Node {
+    node_with(LoopLimits::default())
+}
+
+fn claims(subject: &str) -> Claims {
+    let list = |filter: &str| vec![filter.to_owned()];
+    let (publish, subscribe, topics) = (list("chat.${sub}.*"), list("chat.>"), list("user.${sub}.msg"));
+    Claims {
+        sub: subject.to_owned(),
+        iat: Some(START_S),
+        exp: START_S + 5,
+        publish,
+        subscribe,
+        topics,
+        ..Claims::default()
+    }
+}
+
+fn sign(claims: &Claims) -> String {
+    SigningKey::parse(SECRET).unwrap().sign(None, claims)
+}
+
+fn hello_with(token: &str) -> Payload<'_> {
+    let Payload::Hello(hello) = hello() else { unreachable!() };
+    Payload::Hello(Hello { features: Features::TOKEN, token, ..hello })
+}
+
+fn connect(node: &mut Node, token: &str) -> Peer {
+    let mut peer = node.connect();
+    peer.send(node, &hello_with(token));
+    peer
+}
+
+fn client(node: &mut Node, claims: &Claims) -> Peer {
+    let mut peer = connect(node, &sign(claims));
+    assert_eq!(peer.bye(node), None);
+    peer
+}
+
+fn revoke(node: &mut Node, subject: &str) {
+    let (mut routes, mut revoked) =
+        (Routes::alone(Replica::default(), Generation(3)), Revocations::default());
+    revoked.add(&Revocation::new(subject, START_S * 1000, Duration::from_secs(60)));
+    routes.revoked = Arc::new(revoked);
+    node.command(Command::Routes(Arc::new(routes)));
+}
+
+#[test]
+fn client_without_a_valid_token_is_told_why() {
+    let mut node = node();
+    let expired = sign(&Claims { exp: START_S - 7, ..claims("42") });
+    for (token, code, part) in [
+        ("", CloseCode::TokenMissing, "needs a token"),
+        ("a.b", CloseCode::TokenInvalid, "three parts"),
+        (&sign(&claims(&"é.".repeat(40))), CloseCode::TokenInvalid, "one segment"),
+        (&sign(&Claims { publish: vec!["é ".repeat(200)], ..claims("42") }), CloseCode::TokenInvalid, "é é"),
+        (&expired, CloseCode::TokenExpired, "expired 7 s ago"),
+    ] {
+        let received = connect(&mut node, token).receive(&mut node);
+        let [bye] = &received[..] else { panic!("{received:?}") };
+        assert!(bye.contains(&format!("code: {}", code as u16)) && bye.contains(part), "{bye}");
+    }
+}
+
+#[test]
+fn node_without_keys_ignores_a_token() {
+    let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default());
+    let received = connect(&mut node, "anything").receive(&mut node);
+    assert!(matches!(&received[..], [welcome] if welcome.contains("Features(0)")), "{received:?}");
+}
+
+#[test]
+fn requests_need_a_right_and_the_session_continues() {
+    let mut node = node();
+    let mut peer = connect(&mut node, &sign(&claims("42")));
+    let authorized = peer.receive(&mut node).remove(1);
+    assert!(
+        authorized.contains("valid_ms: 5000") && authorized.contains("[\"user.42.msg\"]"),
+        "{authorized}"
+    );
+    let with_keys =
+        |keys| Payload::Publish(Publish { keys: Keys::new(keys), ..Publish::new(9, "chat.*.a", b"") });
+    let retry =
+        Payload::Publish(Publish { retry_of: Some(Generation(3)), ..Publish::new(1, "chat.43.a", b"") });
+    for (request, refusal) in [
+        (publish(1, "chat.42.a", b""), None),
+        (publish(2, "chat.43.a", b""), Some("Definite")),
+        (retry, Some("Unknown")),
+        (with_keys(&["42", "43"]), Some("Definite")),
+        (with_keys(&["42"]), None),
+        (subscribe(1, "chat.*.a", Start::New), None),
+        (subscribe(2, "user.42.msg", Start::New), None),
+        (subscribe(3, "user.43.msg", Start::New), Some("Definite")),
+        (subscribe(3, "*.42.a", Start::New), Some("Definite")),
+    ] {
+        peer.send(&mut node, &request);
+        let error = peer.receive(&mut node).into_iter().find(|frame| frame.starts_with("Error"));
+        let expected = refusal.map(|outcome| format!("code: 19, outcome: {outcome}"));
+        assert_eq!(error.is_some(), expected.is_some(), "{request:?}: {error:?}");
+        assert!(error.iter().zip(expected).all(|(error, expected)| error.contains(&expected)), "{error:?}");
+    }
+    assert_eq!([Stat::Stored, Stat::Forbidden].map(|stat| node.stat(stat)), [2, 5]);
+}
+
+#[test]
+fn session_ends_with_its_token_unless_that_is_renewed() {
+    let mut node = node();
+    let [mut renewing, mut other] = ["42", "43"].map(|subject| client(&mut node, &claims(subject)));
+    node.advance(Duration::from_millis(4900));
+    renewing.send(&mut node, &Payload::Token(&sign(&Claims { exp: START_S + 8, ..claims("42") })));
+    assert!(renewing.receive(&mut node)[0].contains("valid_ms: 3100") && other.bye(&mut node).is_none());
+    node.advance(Duration::from_millis(200));
+    assert_eq!([renewing.bye(&mut node), other.bye(&mut node)], [None, Some(CloseCode::TokenExpired as u16)]);
+    // The wall clock is set, and a publish comes before the timer.
+    node.command(Command::Access(access(SECRET, START_S + 3)));
+    renewing.send(&mut node, &publish(1, "chat.42.a", b""));
+    assert_eq!((renewing.bye(&mut node), node.stat(Stat::Stored)), (Some(CloseCode::TokenExpired as u16), 0));
+}
+
+#[test]
+fn renewal_keeps_the_subject_and_ends_subscriptions_that_it_does_not_allow() {
+    let narrow = |filter: &str| Claims { subscribe: vec![filter.to_owned()], ..claims("42") };
+    for (renewed, code) in [
+        (narrow("chat.7.*"), None),
+        (narrow("chat.8.*"), Some(CloseCode::RightsReduced)),
+        (claims("43"), Some(CloseCode::TokenInvalid)),
+    ] {
+        let mut node = node();
+        let mut peer = client(&mut node, &claims("42"));
+        peer.send(&mut node, &subscribe(1, "chat.7.a", Start::New));
+        peer.send(&mut node, &Payload::Token(&sign(&renewed)));
+        assert_eq!(peer.bye(&mut node), code.map(|code| code as u16), "{renewed:?}");
+    }
+}
+
+#[test]
+fn revocation_ends_all_sessions_of_its_subject_and_refuses_its_earlier_tokens() {
+    let (mut node, revoked) = (node(), Some(CloseCode::TokenRevoked as u16));
+    // More than one turn checks.
+    let mut peers: Vec<Peer> = (0..2500).map(|n| client(&mut node, &claims(["42", "43"][n % 2]))).collect();
+    revoke(&mut node, "42");
+    let mut received = Vec::new();
+    let closed = peers.iter_mut().map(|peer| peer.take_sent(&node, &mut received));
+    assert!(closed.eq((0..2500).map(|n| n % 2 == 0)) && received.iter().all(|bye| bye.contains("code: 603")));
+    assert_eq!(connect(&mut node, &sign(&claims("42"))).bye(&mut node), revoked);
+    let mut back = client(&mut node, &Claims { iat: Some(START_S + 1), ..claims("44") });
+    node.command(Command::Access(access(&[b'x'; 32], START_S)));
+    assert_eq!([back.bye(&mut node), peers[1].bye(&mut node)], [revoked; 2], "their key was removed");
+}
+
+/// Tokens of an attacker that the node has checked before it welcomes a client of another address.
+fn waits_behind_storm(node: &mut Node) -> (u64, Vec<Peer>) {
+    let mut bytes = Vec::new();
+    hello_with(&sign(&claims("42"))).encode(Seq(0), Seq(0), 64, &mut bytes);
+    let mut peers: Vec<Peer> = (0..1000).map(|_| node.connect_from([192, 0, 2, 1].into())).collect();
+    let mut other = node.connect_from([192, 0, 2, 2].into());
+    peers.iter_mut().chain([&mut other]).for_each(|peer| peer.push(node, &bytes));
+    while !other.take_sent(node, &mut Vec::new()) {
+        node.turn();
+    }
+    let checked = node.stat(Stat::Tokens);
+    assert_eq!(other.bye(node), None);
+    (checked, peers)
+}
+
+#[test]
+fn storm_of_one_address_does_not_delay_new_clients_of_others() {
+    assert!(waits_behind_storm(&mut node()).0 < 50);
+    activate(Some(Mutation::HandshakesNotShared));
+    assert_eq!(waits_behind_storm(&mut node()).0, 1001, "the mutation has no effect");
+}
+
+#[test]
+fn address_with_the_most_waiting_connections_is_refused_at_the_limit() {
+    let mut node = node_with(LoopLimits { newcomers_max: 100, ..LoopLimits::default() });
+    let (_, mut peers) = waits_behind_storm(&mut node);
+    let byes: Vec<Option<u16>> = peers.iter_mut().map(|peer| peer.bye(&mut node)).collect();
+    let welcomed = byes.iter().filter(|bye| bye.is_none()).count();
+    assert!((100..150).contains(&welcomed), "{welcomed}");
+    assert!(byes.iter().flatten().all(|code| *code == CloseCode::HandshakesMax as u16));
+}

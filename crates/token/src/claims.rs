@@ -1,0 +1,59 @@
+//! Claims: the payload of a token, as its issuer writes it.
+
+use crate::rights::Manage;
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// Subject in bytes: it has to fit into topic names, and is part of log lines.
+pub const SUBJECT_BYTES_MAX: usize = 128;
+
+/// The claims that a node reads; it ignores all others. Times are seconds since 1970.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claims {
+    pub sub: String,
+    #[serde(deserialize_with = "seconds")]
+    pub exp: u64,
+    #[serde(default, deserialize_with = "some_seconds", skip_serializing_if = "Option::is_none")]
+    pub iat: Option<u64>,
+    #[serde(default, deserialize_with = "some_seconds", skip_serializing_if = "Option::is_none")]
+    pub nbf: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub iss: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub aud: Option<Audience>,
+    /// Filters, in which `${sub}` stands for the subject.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub publish: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subscribe: Vec<String>,
+    /// Topics and filters that the client is subscribed to when it connects.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub topics: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub manage: Vec<Manage>,
+}
+
+/// The services that a token is meant for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Audience {
+    One(String),
+    Several(Vec<String>),
+}
+
+impl Audience {
+    pub(crate) fn contains(&self, audience: &str) -> bool {
+        match self {
+            Self::One(one) => one == audience,
+            Self::Several(all) => all.iter().any(|one| one == audience),
+        }
+    }
+}
+
+/// RFC 7519 allows fractions of a second.
+fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    f64::deserialize(deserializer).map(|seconds| seconds as u64)
+}
+
+fn some_seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    seconds(deserializer).map(Some)
+}

@@ -1,0 +1,207 @@
+//! Keys that verify tokens, from a public key in PEM form, a JSON Web Key Set (RFC 7517) or a shared secret.
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::{hmac, signature};
+use rustls_pki_types::SubjectPublicKeyInfoDer;
+use rustls_pki_types::pem::PemObject;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::ops::RangeInclusive;
+
+/// RFC 7518 requires a secret as long as the hash.
+const SECRET_BYTES_MIN: usize = 32;
+
+/// Shorter keys are weak, and longer ones take longer to verify than other algorithms.
+const RSA_MODULUS_BYTES: RangeInclusive<usize> = 256..=512;
+
+const ED25519: &[u64] = &[1, 3, 101, 112];
+const EC: &[u64] = &[1, 2, 840, 10045, 2, 1];
+const P256: &[u64] = &[1, 2, 840, 10045, 3, 1, 7];
+const RSA: &[u64] = &[1, 2, 840, 113_549, 1, 1, 1];
+
+/// The signature algorithms, by their names in the header of a token. Each key has exactly one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum Algorithm {
+    #[serde(rename = "EdDSA", alias = "Ed25519")]
+    Ed25519,
+    #[serde(rename = "ES256")]
+    Es256,
+    #[serde(rename = "RS256")]
+    Rs256,
+    #[serde(rename = "HS256")]
+    Hs256,
+}
+
+/// Identifies a key by its content, whatever its name is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct KeyId(u64);
+
+/// A public key or a shared secret.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Key {
+    /// What tokens name in `kid`.
+    pub(crate) name: String,
+    pub(crate) algorithm: Algorithm,
+    pub(crate) id: KeyId,
+    /// The secret, the point, or the modulus of RSA.
+    bytes: Vec<u8>,
+    /// Of RSA.
+    exponent: Vec<u8>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeyError {
+    #[error(
+        "not a public key in PEM form (-----BEGIN PUBLIC KEY-----); 'openssl pkey -pubout' makes one from a private key"
+    )]
+    NotPublic,
+    #[error(
+        "not a private key in PKCS #8 form (-----BEGIN PRIVATE KEY-----); 'openssl pkey' converts other forms"
+    )]
+    NotPrivate,
+    #[error("the key is neither Ed25519, nor P-256, nor RSA with 2048 to 4096 bits")]
+    Unsupported,
+    #[error("not a JSON Web Key Set: {0}")]
+    Set(String),
+    #[error("the key set has no key for EdDSA, ES256, RS256 or HS256")]
+    EmptySet,
+    #[error(
+        "a secret for HS256 is one line of at least {SECRET_BYTES_MIN} letters, digits or punctuation; \
+         'openssl rand -hex 32' makes one"
+    )]
+    Secret,
+}
+
+#[derive(Deserialize)]
+struct KeySet {
+    keys: Vec<WebKey>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct WebKey {
+    kty: String,
+    crv: String,
+    kid: String,
+    alg: Option<serde_json::Value>,
+    r#use: Option<String>,
+    x: String,
+    y: String,
+    n: String,
+    e: String,
+    k: String,
+}
+
+impl Key {
+    /// The keys in the content of a file. `name` is the `kid` of a file that is not a key set.
+    ///
+    /// # Errors
+    /// See [`KeyError`]. Keys of a set that have other algorithms or purposes are skipped.
+    pub fn parse(name: &str, content: &[u8]) -> Result<Vec<Self>, KeyError> {
+        if is_pem(content) {
+            let der = SubjectPublicKeyInfoDer::from_pem_slice(content).map_err(|_| KeyError::NotPublic)?;
+            return Self::of_der(name, &der).map(|key| vec![key]).ok_or(KeyError::Unsupported);
+        }
+        if content.trim_ascii().starts_with(b"{") {
+            let set: KeySet =
+                serde_json::from_slice(content).map_err(|error| KeyError::Set(error.to_string()))?;
+            let keys: Vec<Self> = set.keys.iter().filter_map(Self::of_web_key).collect();
+            return if keys.is_empty() { Err(KeyError::EmptySet) } else { Ok(keys) };
+        }
+        Ok(Self::new(name, Algorithm::Hs256, secret(content)?.to_vec(), Vec::new()).into_iter().collect())
+    }
+
+    fn new(name: &str, algorithm: Algorithm, mut bytes: Vec<u8>, exponent: Vec<u8>) -> Option<Self> {
+        if algorithm == Algorithm::Rs256 && bytes.first() == Some(&0) {
+            bytes.remove(0);
+        }
+        let fits = match algorithm {
+            Algorithm::Ed25519 => bytes.len() == 32,
+            Algorithm::Es256 => bytes.len() == 65,
+            Algorithm::Rs256 => RSA_MODULUS_BYTES.contains(&bytes.len()),
+            Algorithm::Hs256 => bytes.len() >= SECRET_BYTES_MIN,
+        };
+        let id = KeyId(crate::fingerprint(&bytes));
+        fits.then(|| Self { name: name.to_owned(), algorithm, id, bytes, exponent })
+    }
+
+    /// Reads a SubjectPublicKeyInfo (RFC 5280, section 4.1).
+    fn of_der(name: &str, der: &[u8]) -> Option<Self> {
+        let fields =
+            |der: &[u8]| yasna::parse_der(der, |all| all.collect_sequence_of(|one| one.read_der())).ok();
+        let value =
+            |der: &[u8]| Some(yasna::parse_der(der, |one| one.read_tagged_der()).ok()?.value().to_vec());
+        let [kind, key] = &fields(der)?[..] else { return None };
+        let oid =
+            |der: &Vec<u8>| Some(yasna::parse_der(der, |one| one.read_oid()).ok()?.components().clone());
+        let kind: Vec<Vec<u64>> = fields(kind)?.iter().filter_map(oid).collect();
+        // A bit string begins with the number of its unused bits.
+        let key = value(key)?.strip_prefix(&[0])?.to_vec();
+        if kind == [ED25519] {
+            Self::new(name, Algorithm::Ed25519, key, Vec::new())
+        } else if kind == [EC, P256] {
+            Self::new(name, Algorithm::Es256, key, Vec::new())
+        } else if let (true, [modulus, exponent]) = (kind == [RSA], &fields(&key)?[..]) {
+            Self::new(name, Algorithm::Rs256, value(modulus)?, value(exponent)?)
+        } else {
+            None
+        }
+    }
+
+    fn of_web_key(key: &WebKey) -> Option<Self> {
+        let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).ok();
+        let (algorithm, bytes) = match (key.kty.as_str(), key.crv.as_str()) {
+            ("OKP", "Ed25519") => (Algorithm::Ed25519, decode(&key.x)?),
+            // The uncompressed form of a point.
+            ("EC", "P-256") => (Algorithm::Es256, [vec![4], decode(&key.x)?, decode(&key.y)?].concat()),
+            ("RSA", _) => (Algorithm::Rs256, decode(&key.n)?),
+            ("oct", _) => (Algorithm::Hs256, decode(&key.k)?),
+            _ => return None,
+        };
+        let is_meant = key.r#use.as_ref().is_none_or(|purpose| purpose == "sig")
+            && key.alg.as_ref().is_none_or(|named| Algorithm::deserialize(named).ok() == Some(algorithm));
+        Self::new(&key.kid, algorithm, bytes, decode(&key.e)?).filter(|_| is_meant)
+    }
+
+    pub(crate) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
+        let public =
+            |algorithm| signature::UnparsedPublicKey::new(algorithm, &self.bytes).verify(message, signature);
+        let verified = match self.algorithm {
+            Algorithm::Ed25519 => public(&signature::ED25519),
+            Algorithm::Es256 => public(&signature::ECDSA_P256_SHA256_FIXED),
+            Algorithm::Rs256 => signature::RsaPublicKeyComponents { n: &self.bytes, e: &self.exponent }
+                .verify(&signature::RSA_PKCS1_2048_8192_SHA256, message, signature),
+            Algorithm::Hs256 => {
+                hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &self.bytes), message, signature)
+            }
+        };
+        verified.is_ok()
+    }
+}
+
+/// Without the secret.
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Key")
+            .field("name", &self.name)
+            .field("algorithm", &self.algorithm)
+            .finish_non_exhaustive()
+    }
+}
+
+pub(crate) fn is_pem(content: &[u8]) -> bool {
+    content.windows(10).any(|start| start == b"-----BEGIN")
+}
+
+/// The secret in a file. A public key in another form, such as DER or that of OpenSSH, must not pass as a secret: anybody
+/// could sign with it.
+pub(crate) fn secret(content: &[u8]) -> Result<&[u8], KeyError> {
+    let secret = content.trim_ascii_end();
+    let is_secret = secret.len() >= SECRET_BYTES_MIN && secret.iter().all(u8::is_ascii_graphic);
+    if is_secret && !secret.starts_with(b"{") && !secret.starts_with(b"[") {
+        Ok(secret)
+    } else {
+        Err(KeyError::Secret)
+    }
+}

@@ -1,0 +1,255 @@
+//! Policy: which tokens a node accepts, and what clients without one may do.
+
+use crate::claims::{Claims, SUBJECT_BYTES_MAX};
+use crate::key::{Algorithm, Key, KeyId};
+use crate::revocations::Revocations;
+use crate::rights::{Filters, Manage, Rights};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use multibeam_wire::CloseCode;
+use multibeam_wire::limits::{TOKEN_BYTES_MAX, TOKEN_TOPIC_BYTES_MAX, TOKEN_TOPICS_MAX};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use std::time::Duration;
+
+/// Keys of a node. A token without `kid` is tried with all that have its algorithm, which takes up to 2 ms.
+pub const KEYS_MAX: usize = 16;
+
+/// Seconds by which the clock of an issuer may be ahead.
+const CLOCK_SKEW_MAX_S: u64 = 60;
+
+/// See the module's documentation. The default has no keys, and lets anybody do anything.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Policy {
+    /// Without keys, tokens are ignored.
+    pub keys: Vec<Key>,
+    /// What anybody may do, with or without a token. `None`: clients need a token.
+    pub anonymous: Option<Rights>,
+    /// If set, `iss` must be this.
+    pub issuer: Option<String>,
+    /// If set, `aud` must contain this; otherwise a token must have no `aud`.
+    pub audience: Option<String>,
+    /// Longest time from `iat` to `exp`. A revocation is remembered for so long.
+    pub lifetime_max: Duration,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Self {
+            keys: Vec::new(),
+            anonymous: Some(Rights::all_topics().with(Manage::Admin)),
+            issuer: None,
+            audience: None,
+            lifetime_max: Duration::from_hours(24),
+        }
+    }
+}
+
+/// What a verified token says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Authorization {
+    pub subject: SmolStr,
+    /// They include the right to subscribe to `topics`.
+    pub rights: Rights,
+    pub topics: Filters,
+    /// Milliseconds since 1970.
+    pub expires_ms: u64,
+    /// Seconds since 1970; not later than the verification.
+    pub(crate) issued_s: u64,
+    pub(crate) subject_id: u64,
+    key: KeyId,
+}
+
+/// Why a client is not accepted. The text is for the client and for the log.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    #[error("this node needs a token; 'multibeam token' makes one")]
+    Missing,
+    #[error("the token is invalid: {0}")]
+    Invalid(String),
+    #[error("the token of {subject:?} expired {ago_s} s ago")]
+    Expired { subject: SmolStr, ago_s: u64 },
+    #[error("the token of {0:?} was revoked")]
+    Revoked(SmolStr),
+    #[error("the key that signed the token of {0:?} was removed")]
+    KeyRemoved(SmolStr),
+}
+
+impl TokenError {
+    #[must_use]
+    pub const fn close_code(&self) -> CloseCode {
+        match self {
+            Self::Missing => CloseCode::TokenMissing,
+            Self::Invalid(_) => CloseCode::TokenInvalid,
+            Self::Expired { .. } => CloseCode::TokenExpired,
+            Self::Revoked(_) | Self::KeyRemoved(_) => CloseCode::TokenRevoked,
+        }
+    }
+}
+
+fn invalid(why: impl ToString) -> TokenError {
+    TokenError::Invalid(why.to_string())
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub(crate) alg: Algorithm,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) kid: Option<String>,
+    /// Extensions that a verifier must understand.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) crit: Option<Vec<String>>,
+}
+
+/// A token in the compact form of RFC 7515, not verified yet.
+#[derive(Debug)]
+pub struct Token<'a> {
+    header: Header,
+    /// Header and claims, as they were signed.
+    signed: &'a str,
+    claims: Vec<u8>,
+    signature: Vec<u8>,
+}
+
+impl<'a> Token<'a> {
+    /// # Errors
+    /// [`TokenError::Invalid`].
+    pub fn parse(text: &'a str) -> Result<Self, TokenError> {
+        if text.len() > TOKEN_BYTES_MAX {
+            return Err(invalid(format_args!("it has more than {TOKEN_BYTES_MAX} bytes")));
+        }
+        let malformed = || invalid("a JWT has three parts in base64url, separated by dots");
+        let decode = |part| URL_SAFE_NO_PAD.decode(part).map_err(|_| malformed());
+        let (signed, signature) = text.rsplit_once('.').ok_or_else(malformed)?;
+        let (header, claims) = signed.split_once('.').ok_or_else(malformed)?;
+        let header = serde_json::from_slice::<Header>(&decode(header)?).ok().filter(|it| it.crit.is_none());
+        let header = header
+            .ok_or_else(|| invalid("its header needs alg EdDSA, ES256, RS256 or HS256, and no crit"))?;
+        Ok(Self { header, signed, claims: decode(claims)?, signature: decode(signature)? })
+    }
+}
+
+impl Policy {
+    /// The keys that [`Policy::verify`] tries for a token.
+    pub fn keys_for<'a>(&'a self, token: &'a Token<'_>) -> impl Iterator<Item = &'a Key> {
+        let Header { alg, kid, .. } = &token.header;
+        let is_named = |key: &Key| kid.as_ref().is_none_or(|kid| *kid == key.name);
+        self.keys.iter().filter(move |key| key.algorithm == *alg && is_named(key))
+    }
+
+    /// Checks signature and claims at `wall_ms`, in milliseconds since 1970.
+    ///
+    /// # Errors
+    /// All but [`TokenError::Missing`].
+    pub fn verify(
+        &self,
+        token: &Token<'_>,
+        revoked: &Revocations,
+        wall_ms: u64,
+    ) -> Result<Authorization, TokenError> {
+        let key = self.keys_for(token).find(|key| key.verifies(token.signed.as_bytes(), &token.signature));
+        let key = key.ok_or_else(|| match (self.keys_for(token).next(), &token.header.kid) {
+            (Some(_), _) => invalid("its signature is wrong; was it signed with another key?"),
+            (None, Some(kid)) => invalid(format_args!("this node has no key {kid:?} for its algorithm")),
+            (None, None) => invalid("this node has no key for its algorithm"),
+        })?;
+        let claims: Claims = serde_json::from_slice(&token.claims)
+            .map_err(|error| invalid(format_args!("claims: {error}")))?;
+        self.check_recipient(&claims)?;
+        let authorization = authorization(&claims, key.id, self.issued_s(&claims, wall_ms / 1000)?)?;
+        authorization.check_expiry(wall_ms)?;
+        self.check_revocation(&authorization, revoked)?;
+        Ok(authorization)
+    }
+
+    fn check_recipient(&self, claims: &Claims) -> Result<(), TokenError> {
+        if let Some(issuer) = self.issuer.as_ref().filter(|issuer| claims.iss.as_ref() != Some(issuer)) {
+            return Err(invalid(format_args!("iss must be {issuer:?}")));
+        }
+        match (&self.audience, &claims.aud) {
+            (None, None) => Ok(()),
+            (Some(own), Some(named)) if named.contains(own) => Ok(()),
+            (Some(own), _) => Err(invalid(format_args!("aud must contain {own:?}"))),
+            (None, Some(_)) => Err(invalid("it has aud, and this node has no audience in [auth]")),
+        }
+    }
+
+    /// A token without `iat` counts as old as it can be, so that no revocation misses it.
+    fn issued_s(&self, claims: &Claims, now_s: u64) -> Result<u64, TokenError> {
+        let lifetime_max_s = self.lifetime_max.as_secs();
+        let earliest_s = claims.exp.saturating_sub(lifetime_max_s);
+        let (issued_s, latest_s) = (claims.iat.unwrap_or(earliest_s), now_s + CLOCK_SKEW_MAX_S);
+        if issued_s < earliest_s || (claims.iat.is_none() && issued_s > latest_s) {
+            return Err(invalid(format_args!(
+                "it lasts longer than {lifetime_max_s} s, the lifetime_max_ms in [auth]"
+            )));
+        }
+        if issued_s.max(claims.nbf.unwrap_or(0)) > latest_s {
+            return Err(invalid("iat or nbf is in the future; are the clocks right?"));
+        }
+        Ok(issued_s.min(now_s))
+    }
+
+    /// # Errors
+    /// The token or its key was revoked.
+    pub fn check_revocation(
+        &self,
+        authorization: &Authorization,
+        revoked: &Revocations,
+    ) -> Result<(), TokenError> {
+        if revoked.contains(authorization) {
+            Err(TokenError::Revoked(authorization.subject.clone()))
+        } else if self.keys.iter().any(|key| key.id == authorization.key) {
+            Ok(())
+        } else {
+            Err(TokenError::KeyRemoved(authorization.subject.clone()))
+        }
+    }
+
+    /// Whether the rights of `authorization`, or those of anybody, allow something.
+    #[inline]
+    pub fn allows(&self, authorization: Option<&Authorization>, allows: impl Fn(&Rights) -> bool) -> bool {
+        self.anonymous.as_ref().is_some_and(&allows)
+            || authorization.is_some_and(|authorization| allows(&authorization.rights))
+    }
+}
+
+fn authorization(claims: &Claims, key: KeyId, issued_s: u64) -> Result<Authorization, TokenError> {
+    if !(1..=SUBJECT_BYTES_MAX).contains(&claims.sub.len()) {
+        return Err(invalid(format_args!("sub must have 1 to {SUBJECT_BYTES_MAX} bytes")));
+    }
+    let filters = |lists: &[&Vec<String>]| {
+        Filters::new(lists.iter().copied().flatten().map(String::as_str), Some(&claims.sub)).map_err(invalid)
+    };
+    let topics = filters(&[&claims.topics])?;
+    if claims.topics.len() > TOKEN_TOPICS_MAX
+        || topics.iter().any(|topic| topic.len() > TOKEN_TOPIC_BYTES_MAX)
+    {
+        return Err(invalid(format_args!(
+            "topics may have {TOKEN_TOPICS_MAX} entries of up to {TOKEN_TOPIC_BYTES_MAX} bytes"
+        )));
+    }
+    let mut rights = claims.manage.iter().copied().fold(Rights::default(), Rights::with);
+    rights.publish = filters(&[&claims.publish])?;
+    rights.subscribe = filters(&[&claims.subscribe, &claims.topics])?;
+    Ok(Authorization {
+        subject: SmolStr::new(&claims.sub),
+        rights,
+        topics,
+        expires_ms: claims.exp.saturating_mul(1000),
+        issued_s,
+        subject_id: crate::fingerprint(claims.sub.as_bytes()),
+        key,
+    })
+}
+
+impl Authorization {
+    /// # Errors
+    /// [`TokenError::Expired`].
+    pub fn check_expiry(&self, wall_ms: u64) -> Result<(), TokenError> {
+        match wall_ms.checked_sub(self.expires_ms) {
+            None => Ok(()),
+            Some(ago_ms) => Err(TokenError::Expired { subject: self.subject.clone(), ago_s: ago_ms / 1000 }),
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Tokens from signing to their authorization. Keys are made by `openssl`; the tests of `clients/js` sign with Node.js.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use multibeam_token::{
+    Audience, Authorization, Claims, Key, KeyError, Manage, Policy, Revocation, Revocations, SigningKey,
+    Token, TokenError,
+};
+use proptest::prelude::*;
+use ring::hmac;
+use serde_json::{Value, json};
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
+const NOW_S: u64 = 1_800_000_000;
+
+fn openssl(arguments: &str, input: &[u8]) -> Vec<u8> {
+    let mut command = Command::new("openssl");
+    command.args(arguments.split(' ')).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = command.spawn().expect("openssl is installed");
+    child.stdin.take().unwrap().write_all(input).unwrap();
+    child.wait_with_output().unwrap().stdout
+}
+
+/// Private and public key in PEM form.
+fn key_pair(algorithm: &str) -> (Vec<u8>, Vec<u8>) {
+    let private = openssl(&format!("genpkey -algorithm {algorithm}"), b"");
+    let public = openssl("pkey -pubout", &private);
+    (private, public)
+}
+
+fn policy(name: &str, key: &[u8]) -> Policy {
+    Policy { keys: Key::parse(name, key).unwrap(), anonymous: None, ..Policy::default() }
+}
+
+fn claims() -> Claims {
+    Claims { sub: "42".to_owned(), iat: Some(NOW_S), exp: NOW_S + 60, ..Claims::default() }
+}
+
+fn verify(policy: &Policy, token: &str) -> Result<Authorization, TokenError> {
+    policy.verify(&Token::parse(token)?, &Revocations::default(), NOW_S * 1000)
+}
+
+/// A token with any header and claims, signed by HS256.
+fn forged(header: &Value, claims: &Value, secret: &[u8]) -> String {
+    let signed = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), signed.as_bytes());
+    format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
+}
+
+#[test]
+fn each_algorithm_accepts_only_its_key_and_unchanged_claims() {
+    let pairs =
+        ["ed25519", "EC -pkeyopt ec_paramgen_curve:P-256", "RSA"].map(|it| [key_pair(it), key_pair(it)]);
+    let secrets = [SECRET, &[b'x'; 32]].map(|secret| (secret.to_vec(), [secret, b"\n"].concat()));
+    for [(private, public), (_, other)] in pairs.into_iter().chain([secrets]) {
+        let key = SigningKey::parse(&private).unwrap();
+        let token = key.sign(None, &claims());
+        assert_eq!(verify(&policy("a", &public), &token).unwrap().subject, "42");
+        assert!(verify(&policy("a", &other), &token).unwrap_err().to_string().contains("signature is wrong"));
+        let changed = key.sign(None, &Claims { sub: "43".to_owned(), ..claims() });
+        let changed = [changed.rsplit_once('.').unwrap().0, token.rsplit_once('.').unwrap().1].join(".");
+        assert!(verify(&policy("a", &public), &changed).is_err());
+        // A public key is no secret, whatever the token says.
+        let confused = forged(&json!({"alg": "HS256"}), &json!(claims()), &public);
+        assert!(verify(&policy("a", &public), &confused).is_err());
+    }
+}
+
+/// The example of RFC 8037, appendix A.4. Its payload is no JSON, which is noticed after the signature.
+#[test]
+fn key_set_verifies_the_example_of_the_rfc() {
+    let set = json!({"keys": [
+        {"kty": "OKP", "crv": "X25519", "x": "hSDwCYkwp1R0i33ctD73Wg2_Og0mOBr066SpjqqbTmo"},
+        {"kty": "oct", "use": "enc", "k": URL_SAFE_NO_PAD.encode(SECRET)},
+        {"kty": "oct", "alg": "HS512", "k": URL_SAFE_NO_PAD.encode(SECRET)},
+        {"kty": "OKP", "crv": "Ed25519", "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"},
+    ]});
+    let policy = policy("", set.to_string().as_bytes());
+    assert_eq!(policy.keys.len(), 1);
+    let token = "eyJhbGciOiJFZERTQSJ9.RXhhbXBsZSBvZiBFZDI1NTE5IHNpZ25pbmc.hgyY0il_MGCjP0JzlnLWG1PPOt7-09PGcvMg3AIbQR6dWbhijcNR4\
+                 ki4iylGjg5BhVsPt9g7sVvpAr_MuM0KAg";
+    assert!(verify(&policy, token).unwrap_err().to_string().contains("claims: "));
+}
+
+#[test]
+fn files_that_are_no_usable_key_do_not_become_secrets() {
+    let (private, public) = key_pair("ed25519");
+    for (content, error) in [
+        (private, KeyError::NotPublic),
+        (openssl("pkey -pubin -outform DER", &public), KeyError::Secret),
+        (b"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ0123456789abcdef".to_vec(), KeyError::Secret),
+        (SECRET[1..].to_vec(), KeyError::Secret),
+        (key_pair("RSA -pkeyopt rsa_keygen_bits:1024").1, KeyError::Unsupported),
+        (key_pair("EC -pkeyopt ec_paramgen_curve:secp256k1").1, KeyError::Unsupported),
+        (br#"{"keys": []}"#.to_vec(), KeyError::EmptySet),
+    ] {
+        assert_eq!(Key::parse("a", &content), Err(error));
+    }
+}
+
+#[test]
+fn kid_chooses_the_key_and_its_removal_revokes() {
+    let (old, new) = (policy("old", SECRET), policy("new", &[b'x'; 32]));
+    let both = Policy { keys: [old.keys.clone(), new.keys.clone()].concat(), ..old };
+    let token = |kid| SigningKey::parse(SECRET).unwrap().sign(kid, &claims());
+    assert!(verify(&both, &token(None)).is_ok() && verify(&both, &token(Some("new"))).is_err());
+    assert!(verify(&both, &token(Some("other"))).unwrap_err().to_string().contains("no key \"other\""));
+    let authorization = verify(&both, &token(Some("old"))).unwrap();
+    assert_eq!(
+        new.check_revocation(&authorization, &Revocations::default()),
+        Err(TokenError::KeyRemoved("42".into()))
+    );
+}
+
+#[test]
+fn wrong_headers_and_claims_are_refused_with_the_reason() {
+    let (policy, day) = (policy("a", SECRET), 24 * 3600);
+    for header in [json!({"alg": "none"}), json!({}), json!({"alg": "HS256", "crit": ["b64"]})] {
+        assert!(verify(&policy, &forged(&header, &json!(claims()), SECRET)).is_err(), "{header}");
+    }
+    for (changed, part) in [
+        (json!({"exp": NOW_S}), "expired 0 s ago"),
+        (json!({"exp": null}), "claims: "),
+        (json!({"exp": "9999999999"}), "claims: "),
+        (json!({"nbf": "9999999999"}), "claims: "),
+        (json!({"exp": NOW_S + day + 1}), "lifetime_max_ms"),
+        (json!({"nbf": NOW_S + 61}), "future"),
+        (json!({"iat": NOW_S + 61, "exp": NOW_S + 120}), "future"),
+        (json!({"sub": ""}), "sub must"),
+        (json!({"aud": "another service"}), "no audience"),
+        (json!({"publish": ["a..b"]}), "\"a..b\" is not a filter"),
+        (json!({"topics": vec!["a"; 17]}), "16 entries"),
+        (json!({"topics": ["a".repeat(129)]}), "128 bytes"),
+        (json!({"manage": ["root"]}), "claims: "),
+    ] {
+        let mut claims = json!(claims());
+        claims.as_object_mut().unwrap().extend(changed.as_object().unwrap().clone());
+        let error = verify(&policy, &forged(&json!({"alg": "HS256"}), &claims, SECRET)).unwrap_err();
+        assert!(error.to_string().contains(part), "{changed}: {error}");
+    }
+}
+
+#[test]
+fn issuer_and_audience_must_match_once_they_are_set() {
+    let policy =
+        Policy { issuer: Some("i".to_owned()), audience: Some("a".to_owned()), ..policy("a", SECRET) };
+    let accepts = |iss: &str, aud: &[&str]| {
+        let aud = (!aud.is_empty()).then(|| Audience::Several(aud.iter().map(ToString::to_string).collect()));
+        let claims = Claims { iss: Some(iss.to_owned()), aud, ..claims() };
+        verify(&policy, &SigningKey::parse(SECRET).unwrap().sign(None, &claims)).is_ok()
+    };
+    assert!(
+        accepts("i", &["b", "a"]) && !accepts("j", &["a"]) && !accepts("i", &["b"]) && !accepts("i", &[])
+    );
+}
+
+#[test]
+fn authorization_has_the_rights_of_the_claims_and_of_anybody() {
+    let policy = Policy { anonymous: Some("subscribe news.>".parse().unwrap()), ..policy("a", SECRET) };
+    let claims = json!({"sub": "42", "exp": NOW_S as f64 + 60.5, "publish": ["chat.*.${sub}"],
+        "topics": ["user.${sub}.msg"], "manage": ["revoke"], "other": {}});
+    let authorization =
+        verify(&policy, &forged(&json!({"alg": "HS256", "typ": "JWT"}), &claims, SECRET)).unwrap();
+    let subscribes = |topic| policy.allows(Some(&authorization), |rights| rights.subscribe.allow(topic));
+    assert!(subscribes("news.*") && subscribes("user.42.msg") && !subscribes("user.43.msg"));
+    assert!(
+        authorization.rights.publish.allow("chat.7.42") && !authorization.rights.publish.allow("user.42.msg")
+    );
+    assert!(authorization.rights.may(Manage::Revoke) && !authorization.rights.may(Manage::Monitor));
+    assert!(
+        authorization.topics.iter().eq(["user.42.msg"]) && authorization.expires_ms == (NOW_S + 60) * 1000
+    );
+}
+
+#[test]
+fn revocation_covers_the_tokens_issued_up_to_it() {
+    let policy = policy("a", SECRET);
+    let mut revoked = Revocations::default();
+    revoked.add(&Revocation::new("42", (NOW_S - 10) * 1000, policy.lifetime_max));
+    let accepts = |sub: &str, iat| {
+        let token =
+            SigningKey::parse(SECRET).unwrap().sign(None, &Claims { sub: sub.to_owned(), iat, ..claims() });
+        policy.verify(&Token::parse(&token).unwrap(), &revoked, NOW_S * 1000).is_ok()
+    };
+    assert!(!accepts("42", Some(NOW_S - 10)) && !accepts("42", None));
+    assert!(accepts("42", Some(NOW_S - 9)) && accepts("43", None));
+}
+
+proptest! {
+    #[test]
+    fn changed_token_is_never_accepted(at in any::<prop::sample::Index>(), other in "\\PC{0,3}") {
+        let mut token = SigningKey::parse(SECRET).unwrap().sign(Some("a"), &claims());
+        let (before, at) = (token.clone(), at.index(token.len()));
+        token.replace_range(at..=at, &other);
+        prop_assert_eq!(verify(&policy("a", SECRET), &token).is_ok(), token == before);
+    }
+}

@@ -1,0 +1,88 @@
+//! Section `[auth]` of the configuration file, and the rule that only loopback addresses are open by default.
+
+use super::{ConfigError, NodeConfig};
+use multibeam_token::{Manage, Rights};
+use serde::{Deserialize, Deserializer};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// From a minute to ten years.
+const LIFETIME_MS: RangeInclusive<u64> = 60_000..=315_360_000_000;
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct AuthFile {
+    keys: Vec<PathBuf>,
+    #[serde(deserialize_with = "rights")]
+    anonymous: Option<Rights>,
+    issuer: Option<String>,
+    audience: Option<String>,
+    lifetime_max_ms: Option<u64>,
+}
+
+fn rights<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Rights>, D::Error> {
+    String::deserialize(deserializer)?.parse().map(Some).map_err(serde::de::Error::custom)
+}
+
+impl AuthFile {
+    pub(super) fn apply(self, path: &Path, config: &mut NodeConfig) -> Result<(), ConfigError> {
+        if let Some(value) = self.lifetime_max_ms.filter(|value| !LIFETIME_MS.contains(value)) {
+            let (low, high) = LIFETIME_MS.into_inner();
+            return Err(ConfigError::OutOfRange {
+                path: path.to_owned(),
+                key: "lifetime_max_ms",
+                value,
+                low,
+                high,
+            });
+        }
+        config.auth.key_files = self.keys;
+        let policy = &mut config.auth.policy;
+        (policy.anonymous, policy.issuer, policy.audience) = (self.anonymous, self.issuer, self.audience);
+        policy.lifetime_max = self.lifetime_max_ms.map_or(policy.lifetime_max, Duration::from_millis);
+        Ok(())
+    }
+}
+
+/// Completes the rights of anonymous clients once all settings are known. Without keys no token can give a right on the
+/// admin server, so that is open, and must be on a loopback address.
+pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
+    if config.auth.has_keys() {
+        return Ok(());
+    }
+    if !config.admin.ip().is_loopback() {
+        return Err(ConfigError::AdminNotLoopback(config.admin));
+    }
+    let anonymous = &mut config.auth.policy.anonymous;
+    let rights = anonymous.take().or_else(|| config.listen.ip().is_loopback().then(Rights::all_topics));
+    *anonymous = Some(rights.ok_or(ConfigError::NoRights(config.listen))?.with(Manage::Admin));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::file::tests::parse;
+    use super::*;
+
+    /// Whether anybody may publish to `a`, and use the admin server.
+    fn open(text: &str) -> Result<(bool, bool), String> {
+        let mut config = parse(text)?;
+        complete(&mut config).map_err(|error| error.to_string())?;
+        let policy = config.auth.policy;
+        Ok((policy.allows(None, |it| it.publish.allow("a")), policy.allows(None, |it| it.may(Manage::Admin))))
+    }
+
+    #[test]
+    fn only_loopback_addresses_are_open_without_a_setting() {
+        let (all, admin) = ("listen = '0.0.0.0:1'\n[auth]\n", "admin = '[::]:1'\n[auth]\n");
+        assert_eq!(open(""), Ok((true, true)));
+        assert!(open(all).unwrap_err().contains("anonymous = \"all\""));
+        assert_eq!(open(&format!("{all}anonymous = 'all'")), Ok((true, true)));
+        assert_eq!(open(&format!("{all}anonymous = 'subscribe a'")), Ok((false, true)));
+        assert_eq!(open(&format!("{all}keys = ['a.pem']")), Ok((false, false)));
+        assert_eq!(open(&format!("{admin}keys = ['a.pem']\nanonymous = 'all'")), Ok((true, false)));
+        assert!(open(&format!("{admin}anonymous = 'all'")).unwrap_err().contains("loopback"));
+        assert!(open(&format!("{all}anonymous = 'read a'")).unwrap_err().contains("line 3: anonymous: "));
+    }
+}

@@ -1,0 +1,67 @@
+//! Tokens in a plan.
+
+use super::{HostileKind, HostilePlan, Plan};
+use crate::random::Random;
+use multibeam_token::{Claims, Key, Manage, Policy, Rights, SigningKey};
+use serde::{Deserialize, Serialize};
+
+const SECRET: &[u8] = b"the-secret-of-all-simulated-nodes";
+
+/// Topics with more segments than all others. Only tokens allow publishing to them.
+pub(crate) const PRIVATE: &str = "private.a.b.c.d.e";
+
+/// Settings of a plan whose well-behaved clients have tokens.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenKnobs {
+    /// Short, so that tokens are renewed all the time, and expire during faults.
+    pub lifetime_s: u64,
+}
+
+/// Hostile clients need no token, except for [`PRIVATE`] topics.
+pub(super) fn policy() -> Policy {
+    let rights = "subscribe >, publish * *.* *.*.* *.*.*.* *.*.*.*.*".parse::<Rights>();
+    let keys = Key::parse("", SECRET).unwrap_or_default();
+    Policy { keys, anonymous: rights.ok().map(|rights| rights.with(Manage::Monitor)), ..Policy::default() }
+}
+
+/// Milliseconds since 1970.
+pub(crate) fn wall_ms() -> u64 {
+    turmoil::since_epoch().map_or(0, |time| time.as_millis() as u64)
+}
+
+/// A token that is issued now, and its expiry as [`wall_ms`]. Its subject may publish to its own private topic.
+pub(crate) fn token(subject: &str, lifetime_s: u64) -> (String, u64) {
+    let now_s = wall_ms() / 1000;
+    let (sub, publish) = (subject.to_owned(), vec![format!("{PRIVATE}.${{sub}}")]);
+    let claims = Claims { sub, iat: Some(now_s), exp: now_s + lifetime_s, publish, ..Claims::default() };
+    let key = SigningKey::parse(SECRET).unwrap_or_else(|error| panic!("{error}"));
+    (key.sign(None, &claims), claims.exp * 1000)
+}
+
+impl Plan {
+    /// Whether clients of the seed's plan have tokens: in one of five.
+    #[must_use]
+    pub const fn has_tokens(seed: u64) -> bool {
+        seed % 5 == 2
+    }
+
+    pub(super) fn add_tokens(&mut self, random: &mut Random) {
+        self.node.tokens = Some(TokenKnobs { lifetime_s: random.pick(&[4, 8, 3600]) });
+        // A HELLO is ten times as long with a token.
+        self.node.hello_timeout_ms = self.node.hello_timeout_ms.max(1_000);
+        self.node.parked_bytes_max = self.node.parked_bytes_max.max(20_000);
+        for bytes in [&mut self.host.rx_bytes, &mut self.host.tx_bytes, &mut self.host.relay_bytes] {
+            *bytes = (*bytes).max(64);
+        }
+        let subscribers = self.workload.subscribers.iter_mut().map(|subscriber| &mut subscriber.client);
+        for client in
+            self.workload.publishers.iter_mut().map(|publisher| &mut publisher.client).chain(subscribers)
+        {
+            client.connect_timeout_ms = client.connect_timeout_ms.max(1_000);
+        }
+        let starts: Vec<u64> = self.hostile.iter().take(4).map(|hostile| hostile.start_ms).collect();
+        let abuser =
+            |start_ms| HostilePlan { start_ms, kind: HostileKind::TokenAbuse, seed: random.number() };
+        self.hostile.extend(starts.into_iter().map(abuser));
+    }
+}
