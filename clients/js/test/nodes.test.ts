@@ -18,6 +18,7 @@ import {
 import { WebSocket } from "ws";
 import { pathOf, read } from "./support/files.js";
 import { BINARY, cluster, OPTIONS, serve } from "./support/processes.js";
+import { type Claims, Issuer, revoke, serveWithKeys } from "./support/tokens.js";
 
 const run = promisify(execFile);
 
@@ -228,4 +229,82 @@ test("client loses and repeats nothing when its node is killed", OPTIONS, async 
   const client = open(t, node!.clients, LAGGING);
   await checkNothingIsLostOrRepeated(t, client, () => process.kill(node!.pid, "SIGKILL"));
   assert.notEqual(client.status.server, node!.clients);
+});
+
+test("node with keys", OPTIONS, async (t) => {
+  const algorithms = ["EdDSA", "ES256", "RS256"] as const;
+  const inFiles = [...algorithms, "HS256" as const].map((alg) => new Issuer(alg));
+  const inSet = algorithms.map((alg) => new Issuer(alg, `set-${alg}`));
+  const issuer = new Issuer("EdDSA", "named");
+  const node = await serveWithKeys(t, {
+    ...Object.fromEntries(
+      inFiles.map(({ alg, keyFile }) => [alg === "HS256" ? "secret" : `${alg}.pem`, keyFile]),
+    ),
+    "set.json": JSON.stringify({ keys: inSet.map(({ jwk }) => jwk) }),
+    "named.pem": issuer.keyFile,
+  });
+  const all = { publish: ["chat.*", "user.*.msg"], subscribe: ["chat.*"] };
+  const publisher = open(t, node.clients, { token: issuer.token({ ...all, sub: "backend" }) });
+
+  for (const signer of [...inFiles, ...inSet]) {
+    const { alg, kid } = signer;
+    await t.test(`${alg} is verified with ${kid ? "a JWKS file" : "a file of its own"}`, async (t) => {
+      const client = open(t, node.clients, { token: signer.token(all) });
+      const chat = await subscribed(client, "chat.1");
+      await client.publish("chat.1", alg);
+      assert.equal((await nextMessage(chat)).text(), alg);
+      const forged = open(t, node.clients, { token: new Issuer(alg, kid).token(all) });
+      await assert.rejects(forged.waitConnected(), { code: "bye", number: 601 });
+    });
+  }
+
+  await t.test("missing and expired tokens close the client", async (t) => {
+    for (const [token, number] of [
+      [undefined, 600],
+      [issuer.token(all, -3600), 602],
+    ] as const) {
+      const client = open(t, node.clients, { token });
+      await assert.rejects(client.waitConnected(), { code: "bye", number, retryable: false });
+      assert.equal(client.status.state, "closed");
+    }
+  });
+
+  await t.test("request without the right is forbidden", async (t) => {
+    const client = open(t, node.clients, { token: issuer.token({ subscribe: ["user.${sub}.msg"] }) });
+    const forbidden = { code: "refused", number: ErrorCode.FORBIDDEN, retryable: false };
+    await assert.rejects(client.publish("user.42.msg", ""), { ...forbidden, outcome: "definite" });
+    await assert.rejects(next(client.subscribe("user.43.msg")), forbidden);
+    await subscribed(client, "user.42.msg");
+  });
+
+  await t.test("revocation closes a client with a fixed token; one with a function resumes", async (t) => {
+    const claims = { sub: "revoked", subscribe: ["chat.*"] };
+    const token = issuer.token(claims);
+    const fixed = await subscribed(open(t, node.clients, { token }), "chat.2");
+    const renewing = open(t, node.clients, { token: () => issuer.token(claims) });
+    const chat = await subscribed(renewing, "chat.2");
+    await revoke(node, issuer.token({ manage: ["revoke"] }), claims.sub);
+    assert.equal(await next(fixed), undefined);
+    await assert.rejects(open(t, node.clients, { token }).waitConnected(), { number: 603 });
+    await publisher.publish("chat.2", "after");
+    assert.equal((await nextMessage(chat)).text(), "after");
+    assert.deepEqual([renewing.status.lastError?.number, renewing.stats.connects], [603, 2]);
+  });
+
+  await t.test("subscriptions follow the topics of the renewed token", async (t) => {
+    let claims: Claims = { topics: ["user.${sub}.msg", "chat.3"] };
+    const client = open(t, node.clients, { token: () => issuer.token(claims, 4) });
+    const subscriptions = client.tokenSubscriptions();
+    const take = async (topic: string) => {
+      const subscription = (await subscriptions.next()).value!;
+      assert.deepEqual([subscription.topic, (await next(subscription))?.type], [topic, "subscribed"]);
+      return subscription;
+    };
+    const [own, removed] = [await take("user.42.msg"), await take("chat.3")];
+    claims = { topics: ["user.${sub}.msg", "chat.4"] };
+    const added = await take("chat.4");
+    assert.equal(await next(removed), undefined);
+    await Promise.all([publisher.publish("user.42.msg", "own"), publisher.publish("chat.4", "added")]);
+    assert.deepEqual([(await nextMessage(own)).text(), (await nextMessage(added)).text()], ["own", "added"]);
+  });
 });

@@ -3,7 +3,7 @@
 import { spawn } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { once } from "node:events";
-import { mkdtempSync, rmSync } from "node:fs";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -44,6 +44,14 @@ export async function cluster(t: TestContext): Promise<(Node & { pid: number })[
   );
   const rows = [...output.matchAll(/^node-\d +(\S+) +\S+ +(\S+) +(\d+)$/gm)];
   return rows.map(([, clients, admin, pid]) => ({ clients: clients!, admin: admin!, pid: Number(pid) }));
+}
+
+/** The path of a file that lasts until the end of the test. */
+export function temporaryFile(t: TestContext, name: string, text: string): string {
+  const folder = mkdtempSync(join(tmpdir(), "multibeam-js-"));
+  t.after(() => rmSync(folder, { recursive: true }));
+  writeFileSync(join(folder, name), text);
+  return join(folder, name);
 }
 
 /** The result has the output up to the line that matches `ready`. */
