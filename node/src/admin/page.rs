@@ -14,13 +14,14 @@ const HTML: &str = "text/html";
 const SCRIPT: &str = "text/javascript";
 
 /// Path, content type and content of the files that the page loads.
-const FILES: [(&str, &str, &str); 6] = [
+const FILES: [(&str, &str, &str); 7] = [
     ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
     ("/page/style.css", "text/css", include_str!("page/style.css")),
     ("/page/main.js", SCRIPT, include_str!("page/main.js")),
     ("/page/dom.js", SCRIPT, include_str!("page/dom.js")),
     ("/page/messages.js", SCRIPT, include_str!("page/messages.js")),
     ("/page/status.js", SCRIPT, include_str!("page/status.js")),
+    ("/page/token.js", SCRIPT, include_str!("page/token.js")),
 ];
 
 /// A WebSocket may go to any host, because the client moves to nodes that join later. Trusted Types without a policy

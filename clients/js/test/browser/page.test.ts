@@ -2,10 +2,8 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
-import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -14,10 +12,14 @@ import type { Browser, BrowserContextOptions, Page } from "playwright-core";
 import { launch } from "../support/chromium.js";
 import { read } from "../support/files.js";
 import { network } from "../support/network.js";
-import { cluster, type Node, OPTIONS, serve } from "../support/processes.js";
+import { cluster, type Node, OPTIONS, serve, temporaryFile } from "../support/processes.js";
+import { Issuer, revoke, serveWithKeys } from "../support/tokens.js";
 
 const TOPIC = "user.42.msg";
 const OFFLINE_MS = 30_000;
+
+/** A renewal has at least a fifth of this time, which is enough on a busy machine. */
+const TOKEN_SECONDS = 10;
 
 /** Only ends a wait that hangs; before the test does, so that the error names what was awaited. */
 const WAIT_MS_MAX = OPTIONS.timeout / 2;
@@ -144,6 +146,90 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
     assert.match(line, /client=127\.0\.0\.1 code=206 reason="ORIGIN_REFUSED".*evil\.example/);
   },
 
+  async "an expired token is renewed"(t, browser) {
+    const issuer = new Issuer();
+    const node = await serveWithKeys(t, { "issuer.pem": issuer.keyFile });
+    const publisher = open(t, node, issuer.token({ sub: "backend", publish: [TOPIC] }));
+    const page = await newPage(t, browser);
+    let [issued, isBackendDown] = [0, false];
+    await page.exposeFunction("fetchToken", () => {
+      if (isBackendDown) throw new Error("backend is down");
+      issued++;
+      return issuer.token({ topics: ["user.${sub}.msg"] }, TOKEN_SECONDS);
+    });
+    await page.goto(`http://localhost:${await serveHtml(t, tokenPage(node))}/`);
+    await page.getByText("subscribed").waitFor();
+    const connection = page.locator("#connection");
+
+    // The third token is fetched only after the node has accepted the second.
+    let count = 0;
+    for (; issued < 3; await sleep(100)) await publishNumbers(publisher, count, ++count);
+    await expectNumbers(page, count);
+    assert.equal(await connection.textContent(), "connects 1, close codes:");
+
+    isBackendDown = true;
+    await connection.getByText("602").waitFor();
+    await publishNumbers(publisher, count, count + 20);
+    isBackendDown = false;
+    await publishNumbers(publisher, count + 20, count + 40);
+    await expectNumbers(page, count + 40);
+    assert.equal(await connection.textContent(), "connects 2, close codes: 602");
+  },
+
+  async "page asks for a token, and continues with the next one after a revocation"(t, browser) {
+    const issuer = new Issuer();
+    const node = await serveWithKeys(t, { "issuer.pem": issuer.keyFile });
+    const backend = issuer.token({ sub: "backend", publish: [TOPIC], manage: ["revoke"] });
+    const page = await newPage(t, browser);
+    const urls: string[] = [];
+    page.on("request", (request) => urls.push(request.url()));
+    page.on("websocket", (socket) => urls.push(socket.url()));
+    await page.goto(`http://${node.admin}/`);
+    const enter = async (reason: RegExp, token: string) => {
+      await page.locator("#token-reasons").getByText(reason).waitFor();
+      await page.locator("input[type=password]:focus").waitFor();
+      await page.keyboard.insertText(token);
+      await page.keyboard.press("Enter");
+    };
+    const subscribe = ["alarm.*", TOPIC];
+    await enter(/code 600/, new Issuer().token({ subscribe }));
+    await enter(/code 601/, issuer.token({ subscribe }));
+    await followed(page, "alarm.*");
+    await enter(/^Status/, issuer.token({ subscribe, manage: ["monitor"] }));
+    await page.getByText("This node is ready").waitFor();
+    assert.ok(await page.getByLabel("Token", { exact: true }).isHidden());
+
+    await follow(page, TOPIC);
+    const publisher = open(t, node, backend);
+    await publishNumbers(publisher, 0, 10);
+    await expectNumbers(page, 10);
+    await revoke(node, backend, "42");
+    await page.getByText("code 603").waitFor();
+    await publishNumbers(publisher, 10, 20);
+    await enter(/code 603/, issuer.token({ sub: "43", subscribe, manage: ["monitor"] }));
+    await expectNumbers(page, 20);
+    // The header of each token begins with these characters.
+    assert.deepEqual(
+      [...urls, page.url()].filter((url) => url.includes("eyJ")),
+      [],
+    );
+  },
+
+  async "page with anonymous rights works without a token, and asks for one for the status"(t, browser) {
+    const issuer = new Issuer();
+    const node = await serveWithKeys(t, { "issuer.pem": issuer.keyFile }, 'anonymous = "subscribe alarm.*"');
+    const page = await openPage(t, browser, node);
+    const publish = () => page.getByRole("button", { name: "Publish" }).click();
+    await publish();
+    await page.getByText(/Not stored.*FORBIDDEN/).waitFor();
+    const token = issuer.token({ publish: ["alarm.*"], subscribe: ["alarm.*"], manage: ["monitor"] });
+    await page.getByLabel("Token", { exact: true }).fill(token);
+    await page.keyboard.press("Enter");
+    await page.getByText("This node is ready").waitFor();
+    await publish();
+    await page.locator("#events").getByText("third floor").waitFor();
+  },
+
   async "example of the README prints its message"(t, browser) {
     const node = await serve(t);
     const example = /```html\n([^]*?)```/.exec(read("README.md"))![1]!;
@@ -204,8 +290,8 @@ function followed(page: Page, filter: string): Promise<void> {
   return page.locator("#followed li", { hasText: filter }).getByText("0 messages").waitFor();
 }
 
-function open(t: TestContext, node: Node): Client {
-  const client = connect(node.clients, { publishDeadlineMs: Infinity });
+function open(t: TestContext, node: Node, token?: string): Client {
+  const client = connect(node.clients, { token, publishDeadlineMs: Infinity });
   t.after(() => client.close());
   return client;
 }
@@ -235,10 +321,29 @@ async function expectNumbers(page: Page, count: number, failed = new Set<number>
 
 /** The path of a configuration file that lasts until the end of the test. */
 function config(t: TestContext, text: string): string {
-  const folder = mkdtempSync(join(tmpdir(), "multibeam-js-"));
-  t.after(() => rmSync(folder, { recursive: true }));
-  writeFileSync(join(folder, "node.toml"), text);
-  return join(folder, "node.toml");
+  return temporaryFile(t, "node.toml", text);
+}
+
+/** A page that gets its tokens from `fetchToken`, and lists the events of their topics, newest first. */
+function tokenPage({ admin, clients }: Node): string {
+  return `<p id="connection"></p><p id="state"></p><ol id="events"></ol>
+    <script type="module">
+      import { connect } from "http://${admin}/multibeam.min.js";
+      const client = connect("ws://${clients}", { token: () => fetchToken(), backoffMsMax: 500 });
+      const closes = new Set();
+      client.addEventListener("status", ({ status: { lastError } }) => {
+        if (lastError && lastError.code !== "token") closes.add(lastError);
+        const codes = [...closes].map(({ number }) => " " + number).join("");
+        connection.textContent = "connects " + client.stats.connects + ", close codes:" + codes;
+      });
+      for await (const subscription of client.tokenSubscriptions()) {
+        for await (const event of subscription) {
+          const row = { className: "body", textContent: event.text?.() ?? event.type };
+          if (event.type === "subscribed") state.append(event.type);
+          else events.prepend(Object.assign(document.createElement("li"), row));
+        }
+      }
+    </script>`;
 }
 
 /** Serves one page until the end of the test, and returns the port. */

@@ -19,20 +19,34 @@ const GAP_REASONS = {
   expired: "their time to live expired",
 };
 
-const followed = new Set();
+let client;
+
+/** By filter: the subscription, its counts and its row. */
+const followed = new Map();
 
 /** Events that wait for the next frame, oldest first. A hidden tab gets no frames. */
 const pending = [];
 
-export function startMessages(client) {
+export function startMessages() {
   onSubmit("follow-form", ({ filter, from }) => {
-    if (follow(client, filter.value.trim(), from.value)) filter.value = "";
+    if (follow(filter.value.trim(), from.value)) filter.value = "";
   });
-  onSubmit("publish-form", ({ topic, text }) => publish(client, topic.value.trim(), text.value));
+  onSubmit("publish-form", ({ topic, text }) => publish(topic.value.trim(), text.value));
   byId("clear").addEventListener("click", () => show("events"));
   show("messages-note", `newest first, up to ${ROWS_MAX}`);
-  follow(client, FIRST_FILTER, "new");
-  showNotices(client);
+  follow(FIRST_FILTER, "new");
+}
+
+/** The subscriptions of the previous client continue after their cursors. */
+export function useClient(next) {
+  client = next;
+  show("follow-result");
+  for (const entry of followed.values()) {
+    entry.subscription.close();
+    entry.subscription = client.subscribe(entry.filter, { from: entry.subscription.cursor ?? entry.from });
+    read(entry);
+  }
+  showNotices();
 }
 
 function onSubmit(id, handle) {
@@ -42,7 +56,7 @@ function onSubmit(id, handle) {
   });
 }
 
-async function publish(client, topic, text) {
+async function publish(topic, text) {
   const report = (tone, result) => {
     byId("publish-result").className = `note ${tone}`;
     show("publish-result", result);
@@ -53,51 +67,67 @@ async function publish(client, topic, text) {
     const where = receipt ? ` at ${receipt.position} on ${counted(receipt.replicas, "node")}` : "";
     report("good", `Stored${where}`);
   } catch (error) {
-    report("bad", `${error.outcome === "unknown" ? "Outcome unknown" : "Not stored"}: ${error.message}`);
+    report("bad", `${error.outcome === "unknown" ? "Outcome unknown" : "Not stored"}: ${explain(error)}`);
   }
 }
 
 /** Returns whether the subscription was created. */
-function follow(client, filter, from) {
+function follow(filter, from) {
   show("follow-result");
   try {
     if (followed.has(filter)) throw new Error(`This page already follows ${filter}`);
-    read(client.subscribe(filter, { from }), filter);
+    const subscription = client.subscribe(filter, { from });
+    const entry = { filter, from, subscription, messages: 0, gaps: 0 };
+    list(entry);
+    read(entry);
     return true;
   } catch (error) {
-    show("follow-result", error.message);
+    show("follow-result", explain(error));
     return false;
   }
 }
 
-/** Lists the subscription and its events until it ends. */
-async function read(subscription, filter) {
-  const [state, stop] = [element("span", "note", "subscribing"), element("button", "quiet", "Stop")];
-  const item = element("li", "", element("code", "", filter), state, stop);
-  stop.ariaLabel = `Stop following ${filter}`;
+function list(entry) {
+  const stop = element("button", "quiet", "Stop");
+  stop.ariaLabel = `Stop following ${entry.filter}`;
   stop.addEventListener("click", () => {
-    subscription.close();
+    unfollow(entry);
     byId("follow-form").elements.filter.focus();
   });
-  followed.add(filter);
-  byId("followed").append(item);
-  let [messages, gaps] = [0, 0];
-  try {
-    for await (const event of subscription) {
-      if (event.type === "message") messages++;
-      if (event.type === "gap") gaps++;
-      if (event.type !== "subscribed") add(event, filter);
-      // The count remains when the row of a gap has left the list.
-      state.textContent = counted(messages, "message") + (gaps ? `, ${counted(gaps, "gap")}` : "");
-    }
-  } catch (error) {
-    show("follow-result", error.message);
-  }
+  entry.state = element("span", "note", "subscribing");
+  entry.item = element("li", "", element("code", "", entry.filter), entry.state, stop);
+  followed.set(entry.filter, entry);
+  byId("followed").append(entry.item);
+}
+
+function unfollow({ filter, subscription, item }) {
+  subscription.close();
   followed.delete(filter);
   item.remove();
 }
 
-async function showNotices(client) {
+/** Lists the events of the subscription until it ends. */
+async function read(entry) {
+  try {
+    for await (const event of entry.subscription) {
+      if (event.type === "message") entry.messages++;
+      if (event.type === "gap") entry.gaps++;
+      if (event.type !== "subscribed") add(event, entry.filter);
+      // The count remains when the row of a gap has left the list.
+      const { messages, gaps } = entry;
+      entry.state.textContent = counted(messages, "message") + (gaps ? `, ${counted(gaps, "gap")}` : "");
+    }
+  } catch (error) {
+    show("follow-result", error.message);
+    unfollow(entry);
+  }
+}
+
+function explain(error) {
+  return error.code === "closed" ? "The node needs a token first" : error.message;
+}
+
+async function showNotices() {
   for await (const event of client.subscribeSystem()) if (event.type !== "subscribed") add(event, "sys.>");
 }
 

@@ -1,6 +1,7 @@
 // Polls the admin server, and shows the problems, the numbers of this node and the members of its cluster.
 
 import { byId, counted, element, show } from "./dom.js";
+import { askForToken, token, waitsForToken } from "./token.js";
 
 const POLL_INTERVAL_MS = 1000;
 const POLL_TIMEOUT_MS = 5000;
@@ -16,9 +17,13 @@ const PARTITION_PROBLEMS = [
   ["moving", "warn", "being copied to other nodes."],
 ];
 
+/** The admin server does not accept the token, or needs one. */
+class Refused extends Error {}
+
 export async function watchStatus() {
   for (let previous; ; await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS))) {
-    if (document.hidden) continue;
+    if (document.hidden || waitsForToken("status")) continue;
+    const tokenSent = token;
     try {
       const [cluster, readiness, text] = await Promise.all([
         get("/cluster").then(JSON.parse),
@@ -33,16 +38,24 @@ export async function watchStatus() {
       previous = metrics;
       document.body.classList.remove("outdated");
     } catch (error) {
+      if (tokenSent !== token) continue;
+      if (error instanceof Refused) askForToken("status", `Status: ${error.message}`);
       const fact = `The admin server at ${location.host} gives no status (${error.message}).`;
-      showProblems([["bad", `${fact} Numbers and nodes are out of date.`]]);
+      const refused = ["warn", "Numbers and nodes need a token."];
+      showProblems([
+        error instanceof Refused ? refused : ["bad", `${fact} Numbers and nodes are out of date.`],
+      ]);
       document.body.classList.add("outdated");
     }
   }
 }
 
-/** The body of a 503 has the reason, so the status code is not checked. */
+/** The body of a 503 has the reason, so that status code is no error. */
 async function get(path) {
-  return (await fetch(path, { signal: AbortSignal.timeout(POLL_TIMEOUT_MS) })).text();
+  const headers = token ? { authorization: `Bearer ${token}` } : {};
+  const response = await fetch(path, { headers, signal: AbortSignal.timeout(POLL_TIMEOUT_MS) });
+  if ([401, 403].includes(response.status)) throw new Refused((await response.json()).error);
+  return response.text();
 }
 
 /** The sum of each metric over its labels, by its name without the prefix. */

@@ -1,0 +1,34 @@
+// The form for a token. It is shown while the node refuses the connection or the status requests.
+//
+// The token stays in the memory of this page: it is not stored, and never part of a URL.
+
+import { byId, element, show } from "./dom.js";
+
+/** The token that was entered last. */
+export let token;
+
+/** Why a token is needed, by the part of the page that needs it. */
+const reasons = new Map();
+
+/** Calls `handle` after each new token. */
+export function onToken(handle) {
+  byId("token-form").addEventListener("submit", (event) => {
+    event.preventDefault();
+    token = byId("token").value.trim();
+    event.target.reset();
+    reasons.clear();
+    byId("access").hidden = true;
+    byId("follow-form").elements.filter.focus();
+    handle();
+  });
+}
+
+export function askForToken(part, reason) {
+  reasons.set(part, reason);
+  show("token-reasons", ...[...reasons.values()].map((text) => element("li", "", text)));
+  byId("access").hidden = false;
+  // The focus stays in a field that the user may be typing in.
+  if (!document.activeElement.value) byId("token").focus();
+}
+
+export const waitsForToken = (part) => reasons.has(part);
