@@ -5,6 +5,7 @@
 
 mod data_dir;
 mod descriptors;
+mod input_pause;
 mod links;
 mod mailbox;
 mod shards;
@@ -22,6 +23,7 @@ use crate::epoll::{Clock, EpollKernel, Timer};
 use crate::event_loop::Loop;
 use crate::platform::{Platform, ShardsSetup, Started};
 use crate::{Ready, run};
+use input_pause::InputPause;
 use multibeam_client::{Connector, TcpConnector};
 use multibeam_proto::Time;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
@@ -51,6 +53,8 @@ struct Inner {
     data_dir: DataDir,
     signals: RefCell<Option<Signals>>,
     stop: Arc<Notify>,
+    /// Has an effect only on the runtime of [`serve`].
+    pause: Arc<InputPause>,
     /// Sockets that each shard may use.
     sockets_max: Cell<usize>,
 }
@@ -76,17 +80,24 @@ pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(
     let files_max = raise_descriptor_limit();
     let sockets_max = descriptors::sockets_per_shard(files_max, &config)?;
     config.http_connections_max = descriptors::http_connections(files_max, &config);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let pause = Arc::<InputPause>::default();
+    let (idle, own) = (Arc::clone(&pause), Arc::clone(&pause));
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .on_thread_park(move || idle.wait())
+        .build();
     let runtime = runtime.map_err(|error| format!("can't start the runtime: {error}"))?;
     let tasks = LocalSet::new();
     // As a task it is polled for its own events only, and not after each of the other tasks.
     let node = tasks.spawn_local(async move {
-        let platform = OsPlatform::open(&config.data_dir).map_err(|error| error.to_string())?;
+        let platform = OsPlatform::open_with(&config.data_dir, own).map_err(|error| error.to_string())?;
         platform.inner.sockets_max.set(sockets_max);
         platform.handle_signals().map_err(|error| format!("can't catch signals: {error}"))?;
         run(platform, config, |started, _| ready(started)).await.map_err(|error| error.to_string())
     });
-    tasks.block_on(&runtime, node).unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    runtime
+        .block_on(pause.run(tasks.run_until(node)))
+        .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 impl OsPlatform {
@@ -96,12 +107,17 @@ impl OsPlatform {
     /// # Errors
     /// Names the directory, if it can't be written or another node uses it.
     pub fn open(data_dir: &Path) -> io::Result<Self> {
+        Self::open_with(data_dir, Arc::default())
+    }
+
+    fn open_with(data_dir: &Path, pause: Arc<InputPause>) -> io::Result<Self> {
         let data_dir = DataDir::open(data_dir)?;
         let inner = Inner {
             clock: Clock::start(),
             data_dir,
             signals: RefCell::new(None),
             stop: Arc::new(Notify::new()),
+            pause,
             sockets_max: Cell::new(usize::MAX),
         };
         Ok(Self { inner: Rc::new(inner) })
@@ -171,6 +187,10 @@ impl Platform for OsPlatform {
             timer.expired();
             Ok(())
         })
+    }
+
+    fn defer_input(&self, until: Option<Time>) {
+        self.inner.pause.set(until.map(|until| (self.inner.clock, until)));
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {

@@ -211,6 +211,9 @@ impl Platform for SimPlatform {
         })
     }
 
+    /// A wake-up costs nothing here.
+    fn defer_input(&self, _until: Option<Time>) {}
+
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         tokio::task::spawn_local(task);
     }

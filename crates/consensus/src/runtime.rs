@@ -43,7 +43,7 @@ pub(crate) async fn start(
     Ok(raft)
 }
 
-fn needs_ticks(server: &RaftServerMetrics<u64, EmptyNode>) -> bool {
+pub(crate) fn needs_ticks(server: &RaftServerMetrics<u64, EmptyNode>) -> bool {
     server.state != ServerState::Learner || server.membership_config.voter_ids().any(|id| id == server.id)
 }
 

@@ -81,7 +81,7 @@ impl<P: Platform> Cluster<P> {
     /// Returns once an operator wants this node to drain and stop.
     pub async fn drain_requested(&self) {
         while !self.is_draining() {
-            self.inner.platform.sleep(LOOK_EACH * 4).await;
+            self.inner.progress.notified().await;
         }
     }
 

@@ -7,10 +7,10 @@ use super::{Cluster, count};
 use crate::cluster::links::outbox::StateToSend;
 use crate::platform::Platform;
 use multibeam_consensus::{ProposeError, Role, Rpc, Status};
-use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::Batch;
 use multibeam_proto::cluster::{Action, ConsensusFacts, FenceRequest, Output};
 use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::{Stat, Time};
 use multibeam_wire::link::{DiskId, Epoch, Incarnation, LinkPayload, NodeId};
 use std::convert::Infallible;
 use std::io;
@@ -56,7 +56,7 @@ fn spawn_periodic<P: Platform>(
 /// Calls the agent whenever it is due.
 async fn tick<P: Platform>(cluster: &Cluster<P>) -> io::Result<Infallible> {
     let mut wait_until = cluster.inner.platform.timer()?;
-    let mut consensus_at = Time::default();
+    let (mut consensus_at, mut turns) = (Time::default(), 0);
     loop {
         let next = cluster.inner.agent.borrow().next_tick(cluster.now());
         wait_until(next).await?;
@@ -66,6 +66,10 @@ async fn tick<P: Platform>(cluster: &Cluster<P>) -> io::Result<Infallible> {
             // The age of the last quorum acknowledgement changes without a notification.
             cluster.update_consensus();
             cluster.rotate_ticket_key();
+            let present = cluster.inner.metrics.iter().map(|shard| shard.load(Stat::Turns)).sum::<u64>();
+            if std::mem::replace(&mut turns, present) != present {
+                cluster.inner.agent.borrow_mut().mark_active();
+            }
         }
         cluster.inner.agent.borrow_mut().tick(now);
         cluster.process_outputs();
@@ -145,6 +149,7 @@ impl<P: Platform> Cluster<P> {
         let until = {
             let mut agent = self.inner.agent.borrow_mut();
             agent.set_served(Epoch(self.inner.control.served_epoch()));
+            self.inner.platform.defer_input(agent.defer_input(now));
             agent.lease_until(now)
         };
         let before = self.inner.lease.until();

@@ -1,6 +1,7 @@
 //! Detects that the consensus has failed: openraft runs as a task, which can exit unnoticed.
 
 use super::Consensus;
+use crate::runtime::needs_ticks;
 use crate::store::Store;
 use openraft::error::Fatal;
 use std::future::pending;
@@ -9,16 +10,20 @@ use std::time::Duration;
 /// Interval of the checks for a task that hangs; its exit is noticed at once.
 const PING: Duration = Duration::from_secs(1);
 
+/// The same on a node without a vote, which hardly uses its store, and whose wake-ups count in a large cluster.
+const PING_WITHOUT_VOTE: Duration = Duration::from_secs(10);
+
 impl Consensus {
     /// Waits until the consensus of this node has failed and returns the reason. Its status is then
     /// meaningless, and the process should exit. Never returns after [`Consensus::shutdown`].
     pub async fn failed(&self) -> String {
         let mut servers = self.inner.raft.server_metrics();
         loop {
+            let interval = if needs_ticks(&servers.borrow()) { PING } else { PING_WITHOUT_VOTE };
             tokio::select! {
                 biased;
                 _ = servers.changed() => {}
-                () = tokio::time::sleep(PING) => {}
+                () = tokio::time::sleep(interval) => {}
             }
             let ended = self.inner.raft.is_initialized().await.err();
             if self.inner.stopping.get().is_some() {

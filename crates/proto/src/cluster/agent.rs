@@ -19,6 +19,12 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// Heartbeats without activity after which a member without a vote is idle.
+const IDLE_HEARTBEATS: u64 = 20;
+
+/// The answers to one of so many heartbeats are handled at once, to measure the round trip.
+const MEASURED_EACH: u64 = 32;
+
 /// Ids, addresses and weight of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeIdentity {
@@ -71,6 +77,10 @@ pub struct Agent {
     watched_by: (u64, Voters),
     heartbeat_at: Time,
     heartbeats: u64,
+    /// Value of `heartbeats` at the last activity.
+    active_at: u64,
+    /// The last heartbeat whose answers may have been left unread for a while.
+    deferred: u64,
     signed_off: bool,
     requests: LeaseRequests,
     outputs: VecDeque<Output>,
@@ -107,6 +117,8 @@ impl Agent {
             watched_by: Default::default(),
             heartbeat_at: now,
             heartbeats: 0,
+            active_at: 0,
+            deferred: 0,
             signed_off: false,
             requests: LeaseRequests::default(),
             outputs: VecDeque::new(),
@@ -191,6 +203,7 @@ impl Agent {
     pub fn handle_link_opened(&mut self, link: &PeerLink<'_>, hello: Option<&LinkHello<'_>>, now: Time) {
         if let LinkCheck::Accepted(proof) = self.check_link(link) {
             self.peers.handle_link_opened(link.peer, proof, hello, now);
+            self.mark_active();
             self.update(now);
         }
     }
@@ -206,6 +219,7 @@ impl Agent {
         if !self.peers.handle_link_closed(disk, incarnation, dialled) {
             return;
         }
+        self.mark_active();
         if dialled {
             self.holder.forget_requests(disk);
         }
@@ -252,7 +266,8 @@ impl Agent {
         // A grant to another incarnation of this node does not count.
         let mut lease = *lease;
         lease.granted &= lease.incarnation == self.own.incarnation && !self.signed_off;
-        let round_trip = self.holder.handle_lease(from, &lease, now).or(peer.round_trip);
+        let measured = self.holder.handle_lease(from, &lease, now).filter(|_| lease.number > self.deferred);
+        let round_trip = measured.or(peer.round_trip);
         peer.round_trip = peer.sends_since.and(round_trip);
         // The controller looks at the peers with the next tick.
         self.update_lease(now);
@@ -276,6 +291,7 @@ impl Agent {
         }
         self.grantor.handle_metadata(&metadata, now);
         self.metadata = metadata;
+        self.mark_active();
         self.update(now);
     }
 
@@ -404,6 +420,24 @@ impl Agent {
         let is_idle = self.peers.is_empty() || !self.facts.voters.contains(self.own.disk);
         let soon = if is_idle { self.heartbeat_at } else { now.next_multiple(self.config.heartbeat / 4) };
         soon.min(self.heartbeat_at)
+    }
+
+    /// The node has work, such as clients or requests of peers. Changes of links and metadata count as well.
+    pub const fn mark_active(&mut self) {
+        self.active_at = self.heartbeats;
+    }
+
+    /// Until when an idle member without a vote may leave the input of its links unread: its next heartbeat. A grant counts
+    /// from when its request was sent, so a later look at it does not shorten the lease.
+    pub fn defer_input(&mut self, now: Time) -> Option<Time> {
+        let is_idle = self.heartbeats - self.active_at > IDLE_HEARTBEATS
+            && !self.voters().contains(self.own.disk)
+            && !self.heartbeats.is_multiple_of(MEASURED_EACH);
+        let next = self.heartbeat_at;
+        (is_idle && self.lease_until(now) >= Some(next + self.config.heartbeat)).then(|| {
+            self.deferred = self.heartbeats;
+            next
+        })
     }
 
     fn lease_ms(&self) -> u32 {

@@ -361,6 +361,8 @@ impl<P: Platform> Connection<P> {
                 if self.kinds.len() > REQUESTS_MAX * 2 {
                     return Err(Ended::violation(CloseCode::WindowExceeded, "too many concurrent requests"));
                 }
+                cluster.inner.agent.borrow_mut().mark_active();
+                cluster.inner.platform.defer_input(None);
                 self.kinds.insert(request.number, request.kind);
                 let whole = self.requests.add(request.number, &request.part);
                 if let Some(bytes) = whole

@@ -4,6 +4,7 @@ use super::*;
 use crate::cluster::Contact;
 use crate::cluster::metadata::{FEATURE_LEVEL, QUIET_LINKS};
 use multibeam_wire::link::{Lease, LinkHeartbeat};
+use std::time::Duration;
 
 /// Nodes that get a heartbeat at that time.
 fn heartbeats(agent: &mut Agent, now: Time) -> Vec<u64> {
@@ -104,4 +105,35 @@ fn voter_sends_members_no_heartbeats() {
     assert!(!is_silent(&agent, 2, true, 1000));
     assert!(is_silent(&agent, 2, false, 1000), "heartbeats of node 2 came on another connection");
     assert!(is_silent(&agent, 2, true, 1350));
+}
+
+/// Node 2 has the only vote, and grants leases up to heartbeat 60.
+#[test]
+fn member_defers_input_only_while_it_is_idle_and_its_lease_is_long() {
+    let (members, mut agent) = (joins(3), agent());
+    agent.handle_metadata(metadata(&[&members]), ms(0));
+    link(&mut agent, 2, ms(0));
+    link(&mut agent, 3, ms(0));
+    let (voters, epoch) = (as_controller(set(&[2]), set(&[])).voters, Epoch(agent.metadata().epoch()));
+    let mut deferred = Vec::new();
+    for number in 1..=70 {
+        let now = ms(100 * number);
+        agent.tick(now);
+        let is_deferred = agent.defer_input(now) == Some(ms(100 * number + 100));
+        deferred.extend(is_deferred.then_some(number));
+        if number <= 60 {
+            let lease =
+                Lease { number, granted: true, incarnation: Incarnation(1), voters, epoch, lease_ms: 400 };
+            agent.handle_lease(
+                DiskId(102),
+                &lease,
+                now + Duration::from_millis(if is_deferred { 99 } else { 1 }),
+            );
+        }
+        if number == 35 {
+            agent.handle_link_closed(DiskId(103), Incarnation(1), true, now);
+        }
+    }
+    assert!(deferred.into_iter().eq((21..32).chain(33..=35).chain(56..=62)));
+    assert_eq!(agent.peers(ms(6000)).next().unwrap().peer.round_trip, Some(Duration::from_millis(1)));
 }
