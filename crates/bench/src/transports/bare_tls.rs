@@ -1,4 +1,5 @@
 //! The floor for handshakes: rustls on blocking sockets, one connection after the other, with one ticket each.
+//! Like a node, it closes a connection after the client.
 
 use clap::Args;
 use rustls::crypto::ring;
@@ -35,5 +36,6 @@ pub(crate) fn bare_tls(args: &BareTlsArgs) -> Result<(), Box<dyn Error>> {
         while connection.is_handshaking() || connection.wants_write() {
             connection.complete_io(&mut stream)?;
         }
+        while connection.read_tls(&mut stream)? > 0 {}
     }
 }
