@@ -113,7 +113,10 @@ export class Stream {
   handleGap({ from, to, reason }: Gap, partition: number, release: Release): void {
     if (this.#isRepeated(partition, to)) return release();
     const cursor = this.received?.positionIn(partition);
-    this.#pushGap(partition, cursor?.isAfter(from) ? cursor : from, to, reason, release);
+    if (cursor?.isAfter(from)) from = cursor;
+    // Another connection has reported the new generation, and the node has not said why the rest is missing.
+    if (reason === "generation" && from.generation === to.generation) reason = "uncertain";
+    this.#pushGap(partition, from, to, reason, release);
   }
 
   /** Tells the driver that the application has something to read. */

@@ -221,7 +221,11 @@ impl Subscription {
         }
         stats.gaps_reported += 1;
         let from = cursor.map_or(gap.from, |cursor| cursor.max(gap.from));
-        let event = Event::Gap { partition, from, to: gap.to, reason: GapReason::Reported(gap.reason) };
+        // Another connection has reported the new generation, and the node has not said why the rest is missing.
+        let is_rest =
+            gap.reason == multibeam_wire::GapReason::Generation && from.generation == gap.to.generation;
+        let reason = if is_rest { multibeam_wire::GapReason::Uncertain } else { gap.reason };
+        let event = Event::Gap { partition, from, to: gap.to, reason: GapReason::Reported(reason) };
         self.receive(event, frame, CursorUpdate::Advance(partition, gap.to))
     }
 
