@@ -293,6 +293,8 @@ mutations! {
     RevokedSessionsKept "revoked-sessions-kept",
     /// A client may publish and subscribe to all topics.
     RightsIgnored "rights-ignored",
+    /// A leader stores a first attempt from a node that was removed before its generation began.
+    RemovedNodeBelieved "removed-node-believed",
 }
 
 /// Mutations of replicated partitions and their records.

@@ -45,6 +45,8 @@ struct Nodes {
     partition: PartitionId,
     links: u64,
     epoch: u64,
+    /// A former member in the next metadata, and the epoch of its removal.
+    removed: Option<(Replica, u64)>,
     now: Time,
 }
 
@@ -66,8 +68,15 @@ impl Nodes {
             [CLIENTS, RUNTIME, LINKS].into_iter().for_each(|thread| shard.set_quota(thread, 1000));
             Home { shard, messages: VecDeque::new(), results: Vec::new(), delivered: Vec::new() }
         };
-        let mut nodes =
-            Self { homes: [home(A), home(B)], topic, partition, links: 0, epoch: 0, now: Time(1_000_000) };
+        let mut nodes = Self {
+            homes: [home(A), home(B)],
+            topic,
+            partition,
+            links: 0,
+            epoch: 0,
+            removed: None,
+            now: Time(1_000_000),
+        };
         for at in [A, B] {
             nodes.learn(at, Some(A), in_sync, generation);
         }
@@ -90,7 +99,8 @@ impl Nodes {
             absent: Vec::new(),
         };
         let classes = Some(Arc::new(ClassSet::default()));
-        let routes = Routes::new(replica(at), self.epoch, classes, [(self.partition, facts)].into());
+        let mut routes = Routes::new(replica(at), self.epoch, classes, [(self.partition, facts)].into());
+        routes.removed.extend(self.removed);
         self.command(at, RUNTIME, Command::Routes(Arc::new(routes)));
     }
 

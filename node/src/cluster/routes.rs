@@ -90,6 +90,7 @@ impl<P: Platform> Cluster<P> {
         let classes = metadata.classes().cloned();
         let mut routes = Routes::new(own, metadata.epoch(), classes, partitions);
         routes.revoked = Arc::clone(metadata.revoked());
+        routes.removed = metadata.removed().collect();
         let others = client_addresses(metadata.members(), own.node);
         self.inner.control.set_routes(Arc::new(routes.with_others(others)));
     }

@@ -67,6 +67,7 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
     ),
     (Mutation::FirstGenerationIgnored, PARTITIONS),
     (Mutation::EarlierErrorBelieved, PARTITIONS),
+    (Mutation::RemovedNodeBelieved, PARTITIONS),
     (Mutation::LeaseBeforeRoutes, PARTITIONS),
     (
         Mutation::NumbersNotSent,

@@ -23,6 +23,8 @@ pub struct Routes {
     /// `None` until the cluster has set them. Then the node's configuration applies.
     pub classes: Option<Arc<ClassSet>>,
     pub revoked: Arc<Revocations>,
+    /// Former members, each with the epoch in which it was removed.
+    pub removed: BTreeMap<Replica, u64>,
     partitions: BTreeMap<PartitionId, PartitionFacts>,
     /// Client addresses of other nodes.
     others: Vec<SmolStr>,
@@ -36,7 +38,7 @@ impl Routes {
         classes: Option<Arc<ClassSet>>,
         partitions: BTreeMap<PartitionId, PartitionFacts>,
     ) -> Self {
-        Self { own, epoch, alone: None, classes, revoked: Arc::default(), partitions, others: Vec::new() }
+        Self { own, epoch, classes, partitions, ..Self::default() }
     }
 
     /// Adds the client addresses of other nodes, in the order in which clients should try them.

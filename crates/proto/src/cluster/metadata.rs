@@ -242,6 +242,15 @@ impl ClusterMetadata {
         self.members.get(&replica.node).is_some_and(|member| member.incarnation == replica.incarnation)
     }
 
+    /// Former members, each with the epoch in which it was removed.
+    pub fn removed(&self) -> impl Iterator<Item = (Replica, u64)> {
+        let replica =
+            |node: &NodeId, departed: &Departed| Replica { node: *node, incarnation: departed.incarnation };
+        let removed =
+            self.departed.iter().map(move |(node, departed)| (replica(node, departed), departed.at));
+        removed.filter(|(replica, _)| !self.is_current(replica))
+    }
+
     /// Whether a replica is lost for good (R3): a later incarnation of its node has joined, or an operator has
     /// declared the node lost. A node that is only away may return with it.
     #[must_use]

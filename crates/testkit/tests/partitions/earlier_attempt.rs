@@ -1,7 +1,7 @@
 //! A message was stored, and its receipt got lost. Then the partition lost its history, and with it the numbers of
 //! producers. The retry could deliver the message a second time.
 
-use super::{A, Nodes};
+use super::{A, B, Nodes, replica};
 use multibeam_proto::mutations::Mutation;
 use multibeam_testkit::detects;
 use multibeam_wire::{ErrorCode, Generation, Outcome};
@@ -16,5 +16,21 @@ fn attempt_of_an_earlier_generation_is_not_stored_again() {
         // One of this generation is found, if it was stored.
         nodes.publish(A, 2, Some(Generation(2)));
         assert_eq!(nodes.history(A), ["2"]);
+    });
+}
+
+/// Node B was cut off with the first attempt. The retry was stored at another node, in the generation that is lost.
+#[test]
+fn first_attempt_at_a_removed_node_is_not_stored_in_a_new_generation() {
+    detects(Mutation::RemovedNodeBelieved, || {
+        for (removed_in, history) in [(3, &[][..]), (5, &["1"])] {
+            let mut nodes = Nodes::new(&[A], 1);
+            nodes.publish(B, 1, None);
+            nodes.removed = Some((replica(B), removed_in));
+            nodes.learn(A, Some(A), &[A], 4);
+            nodes.connect();
+            nodes.pass(B);
+            assert_eq!(nodes.history(A), history);
+        }
     });
 }

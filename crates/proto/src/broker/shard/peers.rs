@@ -167,8 +167,17 @@ impl Shard {
             let refused = ForwardResult::Refused { code: ErrorCode::Offline as u16, is_definite: true };
             return self.return_result(partition, from.peer.node, from.link, *number, refused);
         }
+        let removed_in = self.topics.routes().removed.get(&from.peer).copied();
         let known = self.topics.partition_mut(partition, now);
         match message {
+            // The client may have given up on that node, and stored the message in the generation before (decision 24).
+            PeerMessage::Publish(ForwardedPublish { number, retry_of: None, .. })
+                if removed_in.is_some_and(|epoch| epoch <= known.generation().0)
+                    && !mutations::on(Mutation::RemovedNodeBelieved) =>
+            {
+                let refused = ForwardResult::Refused { code: ErrorCode::Offline as u16, is_definite: true };
+                self.return_result(partition, from.peer.node, from.link, number, refused);
+            }
             PeerMessage::Replica(message) => {
                 let leader_epoch = known.replication.leader_epoch();
                 known.replication.handle(from.peer, message, now);
