@@ -1,17 +1,21 @@
-//! Settings of a node. The command line overrides the configuration file, which overrides the defaults.
+//! Settings of a node. The command line overrides the environment, which overrides the configuration file.
 //!
 //! Every setting has a default and a range, and its unit is part of its name. Zero never means "unlimited".
-//! Errors name the file, the line and the key.
+//! Errors name the key, and the line of the file, the variable or the option.
 
 mod auth;
 mod classes;
 mod cluster;
 mod file;
+mod keys;
+mod layers;
 mod limits;
 mod transports;
 
 pub use classes::{ClassSetting, class_settings, overflow_word, route_word};
 pub use cluster::{ClusterSetting, ClusterSettings, SEEDS_MAX, can_vote, cluster_settings};
+pub use keys::{Key, keys};
+pub use layers::{Origin, Overrides, unknown_variables};
 pub use limits::{Limit, LimitsFile};
 
 use crate::auth::Auth;
@@ -19,9 +23,9 @@ use crate::client_tls::TlsSettings;
 use crate::event_loop::LoopLimits;
 use multibeam_proto::ShardConfig;
 use multibeam_rings::mpsc::CAPACITY_MAX;
-use multibeam_token::{Rights, RightsError};
 use multibeam_transport::websocket::Origins;
 use multibeam_wire::limits::BODY_BYTES_MAX;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -29,8 +33,6 @@ use std::path::{Path, PathBuf};
 
 pub const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7400);
 pub const ADMIN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
-/// Environment variable that overrides `anonymous` in `[auth]`.
-pub const ANONYMOUS_VARIABLE: &str = "MULTIBEAM_ANONYMOUS";
 /// Valid numbers of shards. Each shard has a ring to every other, so their memory grows with the square.
 pub const SHARDS: RangeInclusive<usize> = 1..=256;
 /// Networks of load balancers. Each accepted connection is compared with all of them.
@@ -70,29 +72,17 @@ pub struct NodeConfig {
     /// Web pages that may connect.
     pub origins: Origins,
     pub cluster: ClusterSettings,
-}
-
-/// Settings from the command line, which override the file.
-#[derive(Clone, Debug, Default)]
-pub struct Overrides {
-    pub listen: Option<SocketAddr>,
-    pub admin: Option<SocketAddr>,
-    pub shards: Option<usize>,
-    pub data_dir: Option<PathBuf>,
-    /// If there are any, they replace the keys in `[auth]`.
-    pub key_files: Vec<PathBuf>,
-    pub anonymous: Option<Rights>,
+    /// Where the keys come from that do not have their default.
+    pub sources: BTreeMap<String, Origin>,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("can't read the configuration file {}: {error}", path.display())]
     Unreadable { path: PathBuf, error: std::io::Error },
-    /// Not TOML, an unknown key, or a value of the wrong type. `detail` names the key.
-    #[error("{}, line {line}: {detail}", path.display())]
-    Malformed { path: PathBuf, line: usize, detail: String },
-    #[error("{}: {key} = {value} is out of range; choose {low} to {high}", path.display())]
-    OutOfRange { path: PathBuf, key: &'static str, value: u64, low: u64, high: u64 },
+    /// Not TOML, an unknown key, or a value of the wrong type or out of range. `detail` names the key.
+    #[error("{origin}: {detail}")]
+    Invalid { origin: Origin, detail: String },
     #[error(
         "{shards} shards with ring_commands = {commands} and ring_replies = {replies} need rings of {slots} \
          slots, but the limit is {CAPACITY_MAX}; reduce one of the three"
@@ -117,13 +107,11 @@ pub enum ConfigError {
          (--token-key), or say what anybody may do, such as anonymous = \"all\" in [auth] (--anonymous)"
     )]
     NoRights(SocketAddr),
-    #[error("{ANONYMOUS_VARIABLE}: {0}")]
-    Anonymous(RightsError),
 }
 
 impl NodeConfig {
-    /// Reads the configuration file, if there is one, and applies the command line. `environment` looks up an
-    /// environment variable.
+    /// Reads the configuration file, if there is one, and applies the environment and the command line. `environment`
+    /// looks up a variable.
     ///
     /// # Errors
     /// See [`ConfigError`].
@@ -133,27 +121,14 @@ impl NodeConfig {
         environment: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, ConfigError> {
         let mut config = Self::with_data_dir(data_dir_default(&environment));
-        config.auth.policy.anonymous = None;
-        if let Some(path) = path {
-            file::apply(path, &mut config)?;
-        }
-        config.listen = overrides.listen.unwrap_or(config.listen);
-        config.admin = overrides.admin.unwrap_or(config.admin);
-        config.shards = overrides.shards.unwrap_or(config.shards);
-        config.data_dir = overrides.data_dir.unwrap_or(config.data_dir);
-        if !overrides.key_files.is_empty() {
-            config.auth.key_files = overrides.key_files;
-        }
-        let variable = environment(ANONYMOUS_VARIABLE).map(|text| text.to_string_lossy().parse()).transpose();
-        let anonymous = overrides.anonymous.or(variable.map_err(ConfigError::Anonymous)?);
-        config.auth.policy.anonymous = anonymous.or(config.auth.policy.anonymous);
+        file::apply(&layers::Layers::read(path, overrides, environment)?, &mut config)?;
         auth::complete(&mut config)?;
         config.check()?;
         config.shard.messages_bytes_max = config.messages_bytes_max / config.shards;
         Ok(config)
     }
 
-    /// Checks what depends on several settings, or on one that the command line may override.
+    /// Checks what depends on several settings.
     fn check(&self) -> Result<(), ConfigError> {
         let (shards, commands, replies) = (self.shards, self.ring_commands, self.shard.ring_replies);
         // Every thread, the runtime and the link thread included, has its quota in each ring.
@@ -197,6 +172,7 @@ impl NodeConfig {
             tls: None,
             origins: Origins::default(),
             cluster: ClusterSettings::default(),
+            sources: BTreeMap::new(),
         }
     }
 }
@@ -245,7 +221,8 @@ mod tests {
         for (admin, good) in
             [("127.0.0.2:1", true), ("[::1]:1", true), ("0.0.0.0:1", false), ("[::]:1", false)]
         {
-            let overrides = Overrides { admin: Some(admin.parse().unwrap()), ..Overrides::default() };
+            let mut overrides = Overrides::default();
+            overrides.set("--admin", "admin", admin).unwrap();
             let result = NodeConfig::load(None, overrides, with(&[]));
             assert_eq!(result.is_ok(), good, "{admin}: {result:?}");
         }
@@ -276,8 +253,9 @@ mod tests {
 
     #[test]
     fn message_memory_is_divided_among_shards() {
-        let load = |shards| {
-            let overrides = Overrides { shards: Some(shards), ..Overrides::default() };
+        let load = |shards: usize| {
+            let mut overrides = Overrides::default();
+            overrides.set("--shards", "shards", &shards.to_string()).unwrap();
             NodeConfig::load(None, overrides, with(&[])).unwrap().shard.messages_bytes_max
         };
         assert_eq!((load(1), load(3), load(256)), (1 << 30, (1 << 30) / 3, 4 << 20));

@@ -5,10 +5,9 @@ use super::values;
 use clap::Args;
 use multibeam_node::Ready;
 use multibeam_node::client_tls::{CertificateSource, TlsSettings, self_signed};
-use multibeam_node::config::{LISTEN_DEFAULT, NodeConfig, Overrides, SHARDS};
+use multibeam_node::config::{LISTEN_DEFAULT, NodeConfig, Overrides, SHARDS, unknown_variables};
 use multibeam_node::os::{self, is_shard};
 use multibeam_node::run::reachable;
-use multibeam_token::Rights;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::io::Write;
 use std::net::SocketAddr;
@@ -16,9 +15,13 @@ use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub(super) struct ServeArgs {
-    /// Configuration file (TOML); the options here win over it.
+    /// Configuration file (TOML); variables such as MULTIBEAM_LIMITS_LINGER_MS and the options here
+    /// override it [default: $MULTIBEAM_CONFIG].
     #[arg(long, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
+    /// Set any key of the configuration file, such as limits.linger_ms=500. May be repeated.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = assignment)]
+    set: Vec<(String, String)>,
     /// Where clients connect; port 0 lets the system choose [default: 127.0.0.1:7400].
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     pub(super) listen: Option<SocketAddr>,
@@ -32,17 +35,17 @@ pub(super) struct ServeArgs {
     /// Directory of durable files [default: $XDG_DATA_HOME/multibeam, else
     /// $HOME/.local/share/multibeam, else ./multibeam-data].
     #[arg(long, value_name = "DIR")]
-    pub(super) data_dir: Option<PathBuf>,
+    data_dir: Option<String>,
     /// Also accept TLS, with a self-signed certificate in the data directory; for trying out.
     #[arg(long)]
     tls_self_signed: bool,
     /// Accept tokens that this key verifies: a public key (PEM), a key set (JWKS) or a secret. May be repeated.
     #[arg(long, value_name = "FILE")]
-    token_key: Vec<PathBuf>,
+    token_key: Vec<String>,
     /// What clients may do without a token, such as 'all' or 'subscribe news.>, publish chat.*' [default: all on a
     /// loopback address without keys, else nothing].
     #[arg(long, value_name = "RIGHTS")]
-    anonymous: Option<Rights>,
+    anonymous: Option<String>,
     /// Stops when the parent process ends.
     #[arg(long, hide = true)]
     with_parent: bool,
@@ -58,31 +61,56 @@ fn shards(text: &str) -> Result<usize, String> {
         .ok_or_else(|| format!("expected {low} to {high}"))
 }
 
+fn assignment(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as limits.linger_ms=500")?;
+    Overrides::default().set("--set", key, value)?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+impl ServeArgs {
+    /// The settings of the file, the environment and these options.
+    pub(super) fn settings(&self) -> Result<NodeConfig, String> {
+        let keys = (!self.token_key.is_empty()).then(|| serde_json::json!(self.token_key).to_string());
+        let short_forms = [
+            ("--listen", "listen", self.listen.map(|address| address.to_string())),
+            ("--admin", "admin", self.admin.map(|address| address.to_string())),
+            ("--shards", "shards", self.shards.map(|shards| shards.to_string())),
+            ("--data-dir", "data_dir", self.data_dir.clone()),
+            ("--token-key", "auth.keys", keys),
+            ("--anonymous", "auth.anonymous", self.anonymous.clone()),
+        ];
+        let mut overrides = Overrides::default();
+        for (flag, key, value) in short_forms {
+            value.map_or(Ok(()), |value| overrides.set(flag, key, &value))?;
+        }
+        for (key, value) in &self.set {
+            overrides.set("--set", key, value)?;
+        }
+        NodeConfig::load(self.config.as_deref(), overrides, |name| std::env::var_os(name))
+            .map_err(|error| error.to_string())
+    }
+
+    /// As [`ServeArgs::settings`], with the self-signed certificate, which may have to be created.
+    fn node_config(&self) -> Result<NodeConfig, String> {
+        let mut config = self.settings()?;
+        if self.tls_self_signed {
+            let source = self_signed(&config.data_dir, config.listen.ip())?;
+            config.tls = Some(TlsSettings { is_required: false, ..TlsSettings::new(source) });
+        }
+        Ok(config)
+    }
+}
+
 pub(super) fn serve(args: ServeArgs) -> Result<(), String> {
-    let ServeArgs {
-        config,
-        listen,
-        admin,
-        shards,
-        data_dir,
-        tls_self_signed,
-        token_key,
-        anonymous,
-        with_parent,
-        log,
-    } = args;
-    log.install()?;
-    if with_parent {
+    args.log.install()?;
+    if args.with_parent {
         set_parent_process_death_signal(Some(Signal::TERM))
             .map_err(|error| format!("can't be told of the end of the parent: {error}"))?;
     }
-    let overrides = Overrides { listen, admin, shards, data_dir, key_files: token_key, anonymous };
-    let mut config = NodeConfig::load(config.as_deref(), overrides, |name| std::env::var_os(name))
-        .map_err(|error| error.to_string())?;
-    if tls_self_signed {
-        let source = self_signed(&config.data_dir, config.listen.ip())?;
-        config.tls = Some(TlsSettings { is_required: false, ..TlsSettings::new(source) });
+    for warning in unknown_variables(std::env::vars_os().map(|(name, _)| name)) {
+        tracing::warn!("{warning}");
     }
+    let config = args.node_config()?;
     end_on_panic();
     let announced = config.clone();
     let announce = move |ready: &Ready| {

@@ -1,10 +1,11 @@
 //! Section `[auth]` of the configuration file, and the rule that only loopback addresses are open by default.
 
+use super::layers::Source;
 use super::{ConfigError, NodeConfig};
 use multibeam_token::{Manage, Rights};
 use serde::{Deserialize, Deserializer};
 use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// From a minute to ten years.
@@ -26,17 +27,8 @@ fn rights<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Rights>, 
 }
 
 impl AuthFile {
-    pub(super) fn apply(self, path: &Path, config: &mut NodeConfig) -> Result<(), ConfigError> {
-        if let Some(value) = self.lifetime_max_ms.filter(|value| !LIFETIME_MS.contains(value)) {
-            let (low, high) = LIFETIME_MS.into_inner();
-            return Err(ConfigError::OutOfRange {
-                path: path.to_owned(),
-                key: "lifetime_max_ms",
-                value,
-                low,
-                high,
-            });
-        }
+    pub(super) fn apply(self, source: Source<'_>, config: &mut NodeConfig) -> Result<(), ConfigError> {
+        source.check_range("auth.lifetime_max_ms", self.lifetime_max_ms, LIFETIME_MS)?;
         config.auth.key_files = self.keys;
         let policy = &mut config.auth.policy;
         (policy.anonymous, policy.issuer, policy.audience) = (self.anonymous, self.issuer, self.audience);

@@ -6,7 +6,7 @@
 //! one class can have it.
 
 use super::ConfigError;
-use super::file::Source;
+use super::layers::Source;
 use super::limits::Setting;
 use multibeam_proto::{
     Class, ClassError, ClassSet, Overflow, PARTITIONS_MAX, Pattern, REPLICAS_MAX, RETAIN_BYTES_MAX,

@@ -1,6 +1,7 @@
 //! The section `[cluster]` of the configuration: addresses, first voters, TLS, and the times of the cluster.
 
 use super::ConfigError;
+use super::layers::Source;
 use super::limits::Setting;
 use crate::link_tls::LinkTlsFiles;
 use multibeam_consensus::Settings;
@@ -10,7 +11,7 @@ use multibeam_proto::cluster::WEIGHT_MAX;
 use multibeam_wire::limits::VOTERS_MAX;
 use serde::{Deserialize, Deserializer};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// Addresses in `initial_voters` and `join` together.
@@ -215,13 +216,14 @@ macro_rules! cluster_settings {
             ]
         }
 
+        /// The numeric keys, and how to read each.
+        pub(super) const NUMBERS: &[(&str, fn(&ClusterSettings) -> u64)] =
+            &[$((stringify!($key), |settings| Setting::number(&settings.$($place).+)),)*];
+
         impl ClusterFile {
-            fn apply_numbers(&self, path: &Path, settings: &mut ClusterSettings) -> Result<(), ConfigError> {
+            fn apply_numbers(&self, source: Source<'_>, settings: &mut ClusterSettings) -> Result<(), ConfigError> {
                 $(if let Some(value) = self.$key {
-                    let (key, low, high) = (stringify!($key), $low, $high);
-                    if !(low..=high).contains(&value) {
-                        return Err(ConfigError::OutOfRange { path: path.to_owned(), key, value, low, high });
-                    }
+                    source.check_range(concat!("cluster.", stringify!($key)), Some(value), $low..=$high)?;
                     settings.$($place).+ = Setting::from_number(value);
                 })*
                 Ok(())
@@ -290,13 +292,16 @@ cluster_settings! {
 const _: () = assert!(WEIGHT_MAX == 8 && VOTERS_MAX == 7 && SEEDS_MAX == 32);
 
 impl ClusterFile {
-    pub(super) fn apply(self, path: &Path, settings: &mut ClusterSettings) -> Result<(), ConfigError> {
-        self.apply_numbers(path, settings)?;
+    pub(super) fn apply(self, source: Source<'_>, settings: &mut ClusterSettings) -> Result<(), ConfigError> {
+        self.apply_numbers(source, settings)?;
         let (initial_voters, join) = (self.initial_voters.unwrap_or_default(), self.join.unwrap_or_default());
-        for address in
-            initial_voters.iter().chain(&join).chain(&self.advertise).chain(&self.advertise_clients)
-        {
-            host_and_port(path, address)?;
+        for (key, addresses) in [
+            ("cluster.initial_voters", initial_voters.as_slice()),
+            ("cluster.join", join.as_slice()),
+            ("cluster.advertise", self.advertise.as_slice()),
+            ("cluster.advertise_clients", self.advertise_clients.as_slice()),
+        ] {
+            addresses.iter().try_for_each(|address| host_and_port(source, key, address))?;
         }
         settings.listen = self.listen.map(|Address(listen)| listen).or(settings.listen);
         settings.advertise = self.advertise.or_else(|| settings.listen.map(|listen| listen.to_string()));
@@ -309,18 +314,15 @@ impl ClusterFile {
     }
 }
 
-fn host_and_port(path: &Path, address: &str) -> Result<(), ConfigError> {
+fn host_and_port(source: Source<'_>, key: &str, address: &str) -> Result<(), ConfigError> {
     let fits = address.len() <= multibeam_wire::limits::ADDRESS_BYTES_MAX;
     let good =
         address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
     if fits && good {
         return Ok(());
     }
-    let text = format!(
-        "{}: {address:?} in [cluster] is not an address: expected HOST:PORT, such as 10.0.0.1:7500",
-        path.display()
-    );
-    Err(ConfigError::Cluster(text))
+    let detail = format!("{key}: {address:?} is not an address; expected HOST:PORT, such as 10.0.0.1:7500");
+    Err(source.invalid(key, detail))
 }
 
 #[cfg(test)]

@@ -1,15 +1,16 @@
-//! Reads the configuration file (TOML).
+//! Keys and sections of the configuration (TOML).
 
 use super::auth::AuthFile;
 use super::classes::{ClassTable, class_set};
 use super::cluster::ClusterFile;
+use super::layers::{Layers, Source};
 use super::limits::LimitsFile;
 use super::transports::{TlsFile, WebSocketFile};
 use super::{ConfigError, NodeConfig, SHARDS, TRUSTED_PROXIES_MAX};
 use crate::event_loop::Network;
 use serde::{Deserialize, Deserializer};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Content of the file. Settings without a key keep their defaults.
@@ -58,76 +59,33 @@ fn networks<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Network>, 
     texts.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(serde::de::Error::custom)
 }
 
-/// Path and text of the file, for errors with line numbers.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Source<'a> {
-    pub(super) path: &'a Path,
-    pub(super) text: &'a str,
-}
-
-impl Source<'_> {
-    /// Line number of the byte `at`, from 1.
-    pub(super) fn line(self, at: usize) -> usize {
-        let before = &self.text.as_bytes()[..at.min(self.text.len())];
-        before.iter().filter(|&&byte| byte == b'\n').count() + 1
-    }
-
-    /// An error at the byte `at`.
-    pub(super) fn error(self, at: usize, detail: String) -> ConfigError {
-        ConfigError::Malformed { path: self.path.to_owned(), line: self.line(at), detail }
-    }
-
-    fn parse(self) -> Result<ConfigFile, ConfigError> {
-        toml::from_str(self.text).map_err(|error| self.malformed(&error))
-    }
-
-    fn malformed(self, error: &toml::de::Error) -> ConfigError {
-        let at = error.span().map_or(0, |span| span.start);
-        let line = self.text.lines().nth(self.line(at) - 1).unwrap_or_default();
-        let message = error.message().lines().collect::<Vec<_>>().join(", ");
-        let detail = match line.split_once('=').map(|(key, _)| key.trim()) {
-            None if line.trim() == "[class]" => "classes need double brackets: [[class]]".to_owned(),
-            Some(key) if !key.is_empty() && !message.contains(key) => format!("{key}: {message}"),
-            _ => message,
-        };
-        self.error(at, detail)
-    }
-}
-
-/// Reads the file and applies it to `config`.
-pub(super) fn apply(path: &Path, config: &mut NodeConfig) -> Result<(), ConfigError> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| ConfigError::Unreadable { path: path.to_owned(), error })?;
-    let source = Source { path, text: &text };
-    source.parse()?.apply(source, config)
+/// Applies the values of all layers to `config`.
+pub(super) fn apply(layers: &Layers, config: &mut NodeConfig) -> Result<(), ConfigError> {
+    let table = layers.merge()?;
+    let origins = layers.origins(&table);
+    let file = ConfigFile::deserialize(toml::de::Deserializer::from(toml::Spanned::new(0..0, table)));
+    file.map_err(|error| layers.malformed(&error))?.apply(Source { layers, origins: &origins }, config)?;
+    config.sources = origins;
+    Ok(())
 }
 
 impl ConfigFile {
     fn apply(self, source: Source<'_>, config: &mut NodeConfig) -> Result<(), ConfigError> {
         config.listen = self.listen.unwrap_or(config.listen);
         config.admin = self.admin.unwrap_or(config.admin);
-        if let Some(shards) = self.shards {
-            if !SHARDS.contains(&shards) {
-                return Err(ConfigError::OutOfRange {
-                    path: source.path.to_owned(),
-                    key: "shards",
-                    value: shards as u64,
-                    low: *SHARDS.start() as u64,
-                    high: *SHARDS.end() as u64,
-                });
-            }
-            config.shards = shards;
-        }
+        let shards = *SHARDS.start() as u64..=*SHARDS.end() as u64;
+        source.check_range("shards", self.shards.map(|shards| shards as u64), shards)?;
+        config.shards = self.shards.unwrap_or(config.shards);
         config.data_dir = self.data_dir.unwrap_or_else(|| config.data_dir.clone());
         config.limits.trusted_proxies = self.trusted_proxies;
-        config.tls = self.tls.map(|tls| tls.settings(source.path)).transpose()?;
+        config.tls = self.tls.map(|tls| tls.settings(source)).transpose()?;
         config.origins = self.websocket.origins;
         if !self.class.is_empty() {
             config.shard.classes = Arc::new(class_set(&self.class, source)?);
         }
-        self.auth.apply(source.path, config)?;
-        self.cluster.apply(source.path, &mut config.cluster)?;
-        self.limits.apply(source.path, config)
+        self.auth.apply(source, config)?;
+        self.cluster.apply(source, &mut config.cluster)?;
+        self.limits.apply(source, config)
     }
 }
 
@@ -136,10 +94,10 @@ pub(super) mod tests {
     use super::*;
 
     pub(in super::super) fn parse(text: &str) -> Result<NodeConfig, String> {
-        let source = Source { path: Path::new("node.toml"), text };
+        let mut layers = Layers::default();
+        layers.push(super::super::Origin::File { path: "node.toml".into(), line: 1 }, text);
         let mut config = NodeConfig::with_data_dir("x".into());
-        let file = source.parse();
-        file.and_then(|file| file.apply(source, &mut config)).map_err(|error| error.to_string())?;
+        apply(&layers, &mut config).map_err(|error| error.to_string())?;
         Ok(config)
     }
 

@@ -1,8 +1,8 @@
 //! Settings of the section `[limits]`. One table defines keys, ranges and help texts.
 
+use super::layers::Source;
 use super::{ConfigError, NodeConfig};
 use serde::Deserialize;
-use std::path::Path;
 use std::time::Duration;
 
 /// A setting of `[limits]` and its field in [`NodeConfig`].
@@ -172,13 +172,11 @@ limits! {
 }
 
 impl LimitsFile {
-    pub(super) fn apply(&self, path: &Path, config: &mut NodeConfig) -> Result<(), ConfigError> {
+    pub(super) fn apply(&self, source: Source<'_>, config: &mut NodeConfig) -> Result<(), ConfigError> {
         for (limit, value) in Self::ALL.iter().zip(self.values()) {
             let Some(value) = value else { continue };
             let Limit { key, low, high, write, .. } = *limit;
-            if !(low..=high).contains(&value) {
-                return Err(ConfigError::OutOfRange { path: path.to_owned(), key, value, low, high });
-            }
+            source.check_range(&format!("limits.{key}"), Some(value), low..=high)?;
             write(config, value);
         }
         Ok(())

@@ -1,11 +1,12 @@
 //! Sections `[tls]` and `[websocket]` of the configuration file.
 
 use super::ConfigError;
+use super::layers::Source;
 use crate::client_tls::{CertificateSource, TlsSettings};
 use multibeam_transport::websocket::Origins;
 use serde::{Deserialize, Deserializer};
 use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// From a minute to half of the week for which TLS 1.3 allows a ticket.
@@ -33,17 +34,8 @@ fn origins<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Origins, D::Err
 }
 
 impl TlsFile {
-    pub(super) fn settings(self, path: &Path) -> Result<TlsSettings, ConfigError> {
-        if let Some(value) = self.ticket_rotation_ms.filter(|value| !TICKET_ROTATION_MS.contains(value)) {
-            let (low, high) = TICKET_ROTATION_MS.into_inner();
-            return Err(ConfigError::OutOfRange {
-                path: path.to_owned(),
-                key: "ticket_rotation_ms",
-                value,
-                low,
-                high,
-            });
-        }
+    pub(super) fn settings(self, source: Source<'_>) -> Result<TlsSettings, ConfigError> {
+        source.check_range("tls.ticket_rotation_ms", self.ticket_rotation_ms, TICKET_ROTATION_MS)?;
         let default =
             TlsSettings::new(CertificateSource::Files { certificate: self.certificate, key: self.key });
         Ok(TlsSettings {

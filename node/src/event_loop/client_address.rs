@@ -55,6 +55,14 @@ impl Network {
     }
 }
 
+impl fmt::Display for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let first = Ipv6Addr::from(self.first).to_canonical();
+        let bits = if first.is_ipv4() { Ipv4Addr::BITS } else { Ipv6Addr::BITS };
+        write!(f, "{first}/{}", bits - self.mask.count_zeros())
+    }
+}
+
 impl From<IpAddr> for Network {
     fn from(address: IpAddr) -> Self {
         Self { first: mapped(address), mask: u128::MAX }

@@ -212,10 +212,14 @@ fn start(layout: &Layout, place: &Place, program: &Path) -> Result<Child, String
             let mut command = Command::new("nsenter");
             command.arg(format!("--net={}", network::path(&place.name))).arg(program);
             // A variable, because an earlier build would reject the setting.
-            command.env(multibeam_node::config::ANONYMOUS_VARIABLE, "all");
+            command.env("MULTIBEAM_AUTH_ANONYMOUS", "all");
             command
         }
     };
+    // Addresses, directories and the cluster are those of the file, whatever the environment has.
+    for key in multibeam_node::config::keys().iter().filter(|key| key.restart.is_some()) {
+        command.env_remove(key.variable());
+    }
     command.args(["serve", "--with-parent", "--config"]).arg(&place.config);
     command.stdin(Stdio::null()).stdout(log.try_clone().map_err(failed)?).stderr(log);
     // Ctrl-C in a terminal goes to a whole group, and the nodes are to hear it once, from here.

@@ -38,6 +38,11 @@ impl Origins {
         }
     }
 
+    #[must_use]
+    pub fn as_slice(&self) -> &[String] {
+        &self.0
+    }
+
     /// Whether `*` is among them.
     #[must_use]
     pub fn allow_all(&self) -> bool {

@@ -1,0 +1,182 @@
+//! List of all keys of the configuration: how each is written outside the file, its value in force, and whether a change
+//! needs a restart.
+
+use super::{LimitsFile, NodeConfig, cluster};
+use crate::client_tls::{CertificateSource, TlsSettings};
+use crate::link_tls::LinkTlsFiles;
+use multibeam_token::{Filters, Manage, Rights};
+use serde_json::{Value, json};
+use std::path::Path;
+
+const BOUND: Option<&str> = Some("the address is bound at the start");
+const RINGS: Option<&str> = Some("threads and their rings are created at the start");
+const LOCKED: Option<&str> = Some("the directory is open and locked");
+const DESCRIPTORS: Option<&str> = Some("descriptors are reserved at the start");
+const TICKETS: Option<&str> = Some("session tickets in use depend on it");
+const CLUSTER: Option<&str> = Some("the node joins its cluster with it");
+const CLASSES: Option<&str> =
+    Some("classes are cluster metadata; 'multibeam classes apply' changes them now");
+
+/// How a variable or an option gives a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Form {
+    /// Without quotes.
+    Text,
+    /// Texts separated by commas, or a TOML array.
+    List,
+    /// As in the file.
+    Toml,
+}
+
+/// A key of the configuration.
+pub struct Key {
+    /// With its sections, such as `limits.linger_ms`.
+    pub name: String,
+    /// Why it can't change while the node runs; `None` if nothing prevents that.
+    pub restart: Option<&'static str>,
+    pub(super) form: Form,
+    read: Box<dyn Fn(&NodeConfig) -> Value>,
+}
+
+impl std::fmt::Debug for Key {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+impl Key {
+    /// Name of its environment variable.
+    #[must_use]
+    pub fn variable(&self) -> String {
+        format!("MULTIBEAM_{}", self.name.replace('.', "_").to_uppercase())
+    }
+
+    /// Its value in `config`; `null` if it has none.
+    #[must_use]
+    pub fn value(&self, config: &NodeConfig) -> Value {
+        (self.read)(config)
+    }
+}
+
+fn key(
+    name: &str,
+    form: Form,
+    restart: Option<&'static str>,
+    read: impl Fn(&NodeConfig) -> Value + 'static,
+) -> Key {
+    Key { name: name.to_owned(), restart, form, read: Box::new(read) }
+}
+
+/// All keys, by section.
+#[must_use]
+pub fn keys() -> Vec<Key> {
+    use Form::{List, Text, Toml};
+    let mut keys = vec![
+        key("listen", Text, BOUND, |it| json!(it.listen)),
+        key("admin", Text, BOUND, |it| json!(it.admin)),
+        key("shards", Toml, RINGS, |it| json!(it.shards)),
+        key("data_dir", Text, LOCKED, |it| path(&it.data_dir)),
+        key("trusted_proxies", List, None, |it| {
+            it.limits.trusted_proxies.iter().map(ToString::to_string).collect()
+        }),
+        key("class", Toml, CLASSES, |it| it.shard.classes.iter().map(|(_, class)| json!(class)).collect()),
+        key("auth.keys", List, None, |it| it.auth.key_files.iter().map(|file| path(file)).collect()),
+        key("auth.anonymous", Text, None, |it| json!(it.auth.policy.anonymous.as_ref().map(rights))),
+        key("auth.issuer", Text, None, |it| json!(it.auth.policy.issuer)),
+        key("auth.audience", Text, None, |it| json!(it.auth.policy.audience)),
+        key("auth.lifetime_max_ms", Toml, None, |it| json!(it.auth.policy.lifetime_max.as_millis())),
+        key("tls.certificate", Text, None, |it| json!(tls_files(it).map(|[certificate, _]| certificate))),
+        key("tls.key", Text, None, |it| json!(tls_files(it).map(|[_, key]| key))),
+        key("tls.required", Toml, None, |it| json!(it.tls.as_ref().map(|tls| tls.is_required))),
+        key("tls.early_data", Toml, TICKETS, |it| json!(it.tls.as_ref().map(|tls| tls.early_data))),
+        key("tls.ticket_rotation_ms", Toml, TICKETS, |it| {
+            json!(it.tls.as_ref().map(|tls| tls.ticket_rotation.as_millis()))
+        }),
+        key("websocket.origins", List, None, |it| json!(it.origins.as_slice())),
+    ];
+    keys.extend(LimitsFile::ALL.iter().map(|limit| {
+        let restart = match limit.key {
+            "ring_commands" | "ring_replies" => RINGS,
+            "http_connections_max" => DESCRIPTORS,
+            _ => None,
+        };
+        key(&format!("limits.{}", limit.key), Toml, restart, |it| json!(limit.value(it)))
+    }));
+    let link_tls = |name, file: fn(&LinkTlsFiles) -> &Path| {
+        key(name, Text, CLUSTER, move |it| json!(it.cluster.tls.as_ref().map(file).map(path)))
+    };
+    keys.extend([
+        key("cluster.listen", Text, BOUND, |it| json!(it.cluster.listen)),
+        key("cluster.advertise", Text, CLUSTER, |it| json!(it.cluster.advertise)),
+        key("cluster.advertise_clients", Text, CLUSTER, |it| json!(it.cluster.advertise_clients)),
+        key("cluster.name", Text, CLUSTER, |it| json!(it.cluster.name)),
+        key("cluster.initial_voters", List, CLUSTER, |it| json!(it.cluster.initial_voters)),
+        key("cluster.join", List, CLUSTER, |it| json!(it.cluster.join)),
+        link_tls("cluster.tls.ca", |files| &files.ca),
+        link_tls("cluster.tls.certificate", |files| &files.certificate),
+        link_tls("cluster.tls.key", |files| &files.key),
+    ]);
+    keys.extend(cluster::NUMBERS.iter().map(|(name, read)| {
+        key(&format!("cluster.{name}"), Toml, CLUSTER, move |it| json!(read(&it.cluster)))
+    }));
+    keys
+}
+
+/// The name or variable of a key, as `spell` gives it, that is most similar to `wrong`.
+pub(super) fn nearest(wrong: &str, spell: impl Fn(&Key) -> String) -> String {
+    let similarity = |name: &String| strsim::sorensen_dice(wrong, name);
+    keys().iter().map(spell).max_by(|a, b| similarity(a).total_cmp(&similarity(b))).unwrap_or_default()
+}
+
+fn path(path: &Path) -> Value {
+    path.to_string_lossy().into()
+}
+
+fn tls_files(config: &NodeConfig) -> Option<[Value; 2]> {
+    let Some(TlsSettings { source: CertificateSource::Files { certificate, key }, .. }) = &config.tls else {
+        return None;
+    };
+    Some([path(certificate), path(key)])
+}
+
+/// Rights as the configuration has them.
+fn rights(rights: &Rights) -> String {
+    let filters = |filters: &Filters| filters.iter().collect::<Vec<_>>().join(" ");
+    // `admin` includes the others.
+    let manage = match [Manage::Admin, Manage::Monitor, Manage::Revoke].map(|right| rights.may(right)) {
+        [true, ..] => "admin",
+        [false, true, true] => "monitor revoke",
+        [false, true, false] => "monitor",
+        [false, false, true] => "revoke",
+        [false, false, false] => "",
+    };
+    let parts = [
+        ("publish", filters(&rights.publish)),
+        ("subscribe", filters(&rights.subscribe)),
+        ("manage", manage.into()),
+    ];
+    let parts = parts.iter().filter(|(_, values)| !values.is_empty());
+    parts.map(|(right, values)| format!("{right} {values}")).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::file::tests::parse;
+    use super::*;
+    use std::collections::BTreeSet;
+
+    /// The keys that the deserializer accepts in a section and below; it lists them when it rejects another one.
+    fn accepted(section: &str) -> BTreeSet<String> {
+        let error = parse(&format!("{section}unknown = 1")).unwrap_err();
+        let Some((_, names)) = error.split_once("unknown field `unknown`, expected") else {
+            return [section.trim_end_matches('.').to_owned()].into();
+        };
+        names.split('`').skip(1).step_by(2).flat_map(|name| accepted(&format!("{section}{name}."))).collect()
+    }
+
+    #[test]
+    fn all_keys_of_the_file_are_listed_and_have_a_variable_of_their_own() {
+        assert_eq!(keys().into_iter().map(|key| key.name).collect::<BTreeSet<_>>(), accepted(""));
+        assert_eq!(keys().iter().map(Key::variable).collect::<BTreeSet<_>>().len(), keys().len());
+    }
+}
