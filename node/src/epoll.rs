@@ -20,8 +20,8 @@ mod timer;
 pub use clock::Clock;
 pub use doorbell::Doorbell;
 pub use driver::drive_epoll;
-pub use io::{EpollIo, ShardSockets};
-pub use listen::listen_shards;
+pub use io::{EpollIo, LINUX_MIN, ShardSockets};
+pub use listen::{BACKLOG, listen_shards};
 pub(crate) use timer::Timer;
 
 use crate::kernel::Joined;

@@ -9,6 +9,7 @@
 
 pub mod admin;
 pub mod auth;
+pub mod capacity;
 pub mod client_tls;
 pub mod close;
 pub mod cluster;

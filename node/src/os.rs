@@ -12,7 +12,7 @@ mod shards;
 mod signals;
 
 pub use data_dir::{DataDir, DiskFile};
-pub use descriptors::raise_descriptor_limit;
+pub use descriptors::{CONNECTIONS_FEW, connections_fitting, raise_descriptor_limit};
 pub use links::OsLinkThread;
 pub use mailbox::{Bell, Mailboxes, RingMailbox};
 pub use shards::{ShardsEnded, is_shard};

@@ -2,17 +2,12 @@
 //! allocations.
 
 use crate::wires::Node;
+use multibeam_node::capacity::{BUDGET_BYTES, KERNEL_BYTES, TLS_BYTES, TOKEN_BYTES};
 use multibeam_node::event_loop;
 use multibeam_proto::{ShardConfig, Stat, footprint};
 use multibeam_wire::Features;
 use multibeam_wire::limits::DEDUP_WINDOW;
 use std::time::Duration;
-
-/// Memory budget of the node for an idle connection with a topic of its own.
-const BUDGET_BYTES: usize = 512;
-
-/// Kernel memory of a connected TCP socket in an epoll set, as measured on Linux 6.
-const KERNEL_BYTES: usize = 4100;
 
 /// A row: item, bytes, limit.
 type Term = (&'static str, usize, &'static str);
@@ -125,6 +120,10 @@ fn connections_per_memory_match_the_document() {
         format!("| {gib} | {millions}.{thousands:03} million | {user:.2} |")
     };
     same_table("| GiB in total | connections | GiB of the node |", &[1, 4, 16, 64].map(row));
+    let tls_kb = TLS_BYTES as f64 / 1e3;
+    for text in [format!("**A token** adds {TOKEN_BYTES} bytes"), format!("**TLS** another {tls_kb} KB")] {
+        assert!(document().contains(&text), "{text}");
+    }
 }
 
 /// Stores `messages` with bodies of `body` bytes in one topic; returns the reserved bytes and those of the

@@ -6,7 +6,9 @@ pub mod admin_client;
 mod bench;
 mod classes;
 mod cluster;
+mod completions;
 mod dev;
+mod doctor;
 mod follow;
 mod format;
 mod history;
@@ -16,11 +18,12 @@ mod log;
 mod notice;
 mod progress;
 mod publish;
+mod ready;
 mod serve;
 pub mod stop;
 mod subscribe;
 mod table;
-mod token;
+pub mod token;
 mod values;
 
 use clap::error::ErrorKind;
@@ -74,6 +77,12 @@ enum Command {
     Dev(dev::DevArgs),
     /// Put load on running nodes and check every delivery.
     Bench(bench::BenchArgs),
+    /// Check this machine: how many connections fit, and what to change.
+    Doctor(doctor::DoctorArgs),
+    /// Exit with 0 if a node is ready; for health checks of containers.
+    Ready(ready::ReadyArgs),
+    /// Print the completion script for a shell.
+    Completions(completions::CompletionsArgs),
 }
 
 /// Options of all client commands.
@@ -131,6 +140,9 @@ pub fn run() -> ExitCode {
         Some(Command::Cluster(args)) => cluster::cluster(&args),
         Some(Command::Dev(args)) => dev::dev(&args),
         Some(Command::Bench(args)) => bench::bench(&args),
+        Some(Command::Doctor(args)) => doctor::doctor(&args),
+        Some(Command::Ready(args)) => ready::ready(&args),
+        Some(Command::Completions(args)) => completions::completions(&args),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

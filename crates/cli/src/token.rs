@@ -50,7 +50,8 @@ pub(super) struct TokenArgs {
 }
 
 /// The token that commands send. It is no option, since other users can read the arguments of a process.
-pub(super) fn from_environment() -> Option<String> {
+#[must_use]
+pub fn from_environment() -> Option<String> {
     std::env::var("MULTIBEAM_TOKEN")
         .ok()
         .map(|token| token.trim().to_owned())

@@ -13,6 +13,7 @@ mod cluster_stopped;
 mod cluster_upgraded;
 #[path = "support/command_line.rs"]
 mod command_line;
+mod doctor;
 mod documents;
 mod growing;
 mod history;

@@ -13,6 +13,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+/// The first version of Linux that has `epoll_pwait2`.
+pub const LINUX_MIN: (u32, u32) = (5, 11);
+
 /// Events fetched by one wait (12 KiB). More events stay in the kernel until the next wait.
 const EVENTS_MAX: usize = 1024;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// Pending connections per shard: 100 ms of a reconnect storm of 40,000 clients per second. The system limits
 /// it to `net.core.somaxconn`.
-const BACKLOG: i32 = 4096;
+pub const BACKLOG: i32 = 4096;
 
 /// TCP keep-alive starts after this idle time. It finds dead peers before HELLO and while closing; in between
 /// the protocol's heartbeats are faster.

@@ -30,7 +30,7 @@ const SOCKETS_MIN: usize = 2;
 
 /// If the limit of open files leaves room for fewer clients, it is probably the default of the system and not meant for
 /// a server of connections.
-const CONNECTIONS_FEW: usize = 10_000;
+pub const CONNECTIONS_FEW: usize = 10_000;
 
 const REMEDY: &str = "raise the limit of open files (ulimit -n, or LimitNOFILE= in the systemd unit)";
 
@@ -48,13 +48,30 @@ pub(super) fn http_connections(limit: usize, config: &NodeConfig) -> usize {
     config.http_connections_max.min((limit / HTTP_PART).max(HTTP_MIN))
 }
 
+/// Descriptors that clients can't take.
+fn reserved(limit: usize, config: &NodeConfig) -> usize {
+    let links = if config.cluster.is_configured() { LINKS } else { 0 };
+    FILES + 2 * http_connections(limit, config) + links + SHARD * config.shards
+}
+
+/// Client connections that this limit of open files has room for, whatever `connections_per_shard_max` is; 0 if the node
+/// would not start.
+#[must_use]
+pub fn connections_fitting(limit: usize, config: &NodeConfig) -> usize {
+    let sockets = limit.saturating_sub(reserved(limit, config)) / config.shards;
+    if sockets < SOCKETS_MIN {
+        return 0;
+    }
+    let unlimited = LoopLimits { connections_max: usize::MAX, ..config.limits.clone() };
+    unlimited.within(sockets).connections_max * config.shards
+}
+
 /// Sockets that each shard may use with this limit of open files. Logs how many clients fit.
 ///
 /// # Errors
 /// Too few for a node.
 pub(super) fn sockets_per_shard(limit: usize, config: &NodeConfig) -> Result<usize, String> {
-    let links = if config.cluster.is_configured() { LINKS } else { 0 };
-    let reserved = FILES + 2 * http_connections(limit, config) + links + SHARD * config.shards;
+    let reserved = reserved(limit, config);
     let sockets = limit.saturating_sub(reserved) / config.shards;
     if sockets < SOCKETS_MIN {
         let least = reserved + SOCKETS_MIN * config.shards;

@@ -1,0 +1,128 @@
+//! `multibeam doctor`: checks whether this machine suits a node with the given settings.
+//!
+//! ```text
+//!  /proc, /sys, ports, data directory ─► Machine ─► judge, with the settings ─► Report ─► text or JSON
+//! ```
+
+mod cgroup;
+mod checks;
+mod limits;
+mod machine;
+
+use super::Failure;
+use super::serve::ServeArgs;
+use super::table::table;
+use clap::Args;
+use limits::Limit;
+use machine::Machine;
+use multibeam_node::config::NodeConfig;
+use serde::Serialize;
+use std::io::Write;
+
+const EXAMPLES: &str = "Examples:
+  multibeam doctor
+  multibeam doctor --config /etc/multibeam/multibeam.toml --json
+
+Run it as the node will run: limits depend on the user, the unit and the container.
+Ends with 1 if the node would not work here; warnings do not change the exit code.";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct DoctorArgs {
+    #[command(flatten)]
+    node: ServeArgs,
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct Report {
+    /// Idle client connections that fit.
+    connections: usize,
+    /// The finding with the lowest limit.
+    limited_by: &'static str,
+    findings: Vec<Finding>,
+}
+
+#[derive(Debug, Serialize)]
+struct Finding {
+    name: &'static str,
+    level: Level,
+    fact: String,
+    /// Connections that it has room for, if it limits them.
+    connections: Option<usize>,
+    /// Command or setting that changes it.
+    remedy: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Level {
+    Ok,
+    /// The value is not visible to this process, as some are not in a container.
+    Unknown,
+    Warning,
+    /// The node would not work.
+    Error,
+}
+
+impl Level {
+    const fn word(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Unknown => "unknown",
+            Self::Warning => "WARNING",
+            Self::Error => "ERROR",
+        }
+    }
+}
+
+pub(super) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
+    let config = args.node.settings()?;
+    let report = judge(&Machine::read(&config), &config);
+    let text = if args.json {
+        serde_json::to_string(&report).map_err(|error| format!("can't write JSON: {error}"))? + "\n"
+    } else {
+        report.text()
+    };
+    // A closed output is no failure.
+    let _ = std::io::stdout().write_all(text.as_bytes());
+    match report.findings.iter().find(|finding| finding.level == Level::Error) {
+        Some(Finding { name, fact, remedy, .. }) => {
+            Err(format!("{name}: {fact}; {}", remedy.as_deref().unwrap_or_default()).into())
+        }
+        None => Ok(()),
+    }
+}
+
+fn judge(machine: &Machine, config: &NodeConfig) -> Report {
+    let mut limits = limits::limits(machine, config);
+    limits.sort_by_key(|limit| limit.connections);
+    // The node's own setting is always among them.
+    let Limit { connections, name: limited_by, .. } = limits[0];
+    let mut findings: Vec<Finding> = limits.into_iter().map(Limit::finding).collect();
+    findings.extend(checks::checks(machine, config, connections));
+    Report { connections, limited_by, findings }
+}
+
+impl Report {
+    fn text(&self) -> String {
+        let mut rows = Vec::new();
+        for Finding { name, level, fact, connections, remedy } in &self.findings {
+            let room =
+                connections.map(|connections| format!("{connections} connections: ")).unwrap_or_default();
+            rows.push([level.word().to_owned(), (*name).to_owned(), room + fact]);
+            rows.extend(remedy.iter().map(|remedy| [String::new(), String::new(), format!("  -> {remedy}")]));
+        }
+        format!(
+            "{}\n{} idle connections fit; limited by: {}\n",
+            table(&rows),
+            self.connections,
+            self.limited_by
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,190 @@
+//! Checks of what does not limit the number of connections: ports, TCP, clock, disk, kernel and CPU.
+
+use super::machine::{Machine, Port};
+use super::{Finding, Level};
+use multibeam_node::config::NodeConfig;
+use multibeam_node::epoll::{BACKLOG, LINUX_MIN};
+use std::io::ErrorKind;
+
+/// Clock sources that take a system call to read, or advance only with the timer tick.
+const CLOCKS_SLOW: [&str; 6] = ["acpi_pm", "hpet", "jiffies", "pit", "refined-jiffies", "xen"];
+
+/// The result of a check.
+struct Verdict {
+    level: Level,
+    fact: String,
+    remedy: Option<String>,
+}
+
+impl Verdict {
+    const fn ok(fact: String) -> Self {
+        Self { level: Level::Ok, fact, remedy: None }
+    }
+
+    /// Turns a good verdict into a bad one if `is_bad`. The first bad one stays.
+    fn unless(self, is_bad: bool, level: Level, consequence: &str, remedy: &str) -> Self {
+        if !is_bad || self.level != Level::Ok {
+            return self;
+        }
+        Self { level, fact: format!("{}; {consequence}", self.fact), remedy: Some(remedy.to_owned()) }
+    }
+}
+
+pub(super) fn checks(machine: &Machine, config: &NodeConfig, connections: usize) -> Vec<Finding> {
+    let ports = machine.ports.iter().map(|it| (it.name, Some(port(it))));
+    let others = [
+        ("ephemeral ports", ephemeral_ports(machine)),
+        ("listen backlog", backlog(machine)),
+        ("TCP memory", tcp_memory(machine, connections)),
+        ("clock source", clock_source(machine)),
+        ("clock", clock(machine)),
+        ("disk", Some(disk(machine, config))),
+        ("kernel", kernel(machine)),
+        ("CPU", Some(cpu(machine, config))),
+    ];
+    let finding = |(name, verdict): (&'static str, Option<Verdict>)| {
+        let Verdict { level, fact, remedy } = verdict.unwrap_or_else(|| Verdict {
+            level: Level::Unknown,
+            fact: "not visible to this process; in a container, also run the command on the host".to_owned(),
+            remedy: None,
+        });
+        Finding { name, level, fact, connections: None, remedy }
+    };
+    ports.chain(others).map(finding).collect()
+}
+
+fn port(Port { key, address, error, .. }: &Port) -> Verdict {
+    let (level, fact, remedy) = match error {
+        None => return Verdict::ok(format!("{address} is free")),
+        Some(ErrorKind::AddrInUse) => (
+            Level::Warning,
+            format!("{address} is in use"),
+            format!("unless that is this node, stop the process (ss -ltnp) or change {key}"),
+        ),
+        Some(error) => (
+            Level::Error,
+            format!("can't listen on {address}: {error}"),
+            format!("set {key} to an address of this machine and a port above 1023"),
+        ),
+    };
+    Verdict { level, fact, remedy: Some(remedy) }
+}
+
+fn ephemeral_ports(machine: &Machine) -> Option<Verdict> {
+    let range = machine.ephemeral_ports.as_ref()?;
+    let is_reserved = |port: &u16| machine.reserved_ports.iter().any(|reserved| reserved.contains(port));
+    let own = machine.ports.iter().map(|port| port.address.port());
+    let exposed: Vec<u16> = own.filter(|port| range.contains(port) && !is_reserved(port)).collect();
+    let reserved = machine.reserved_ports.iter().map(|it| format!("{}-{}", it.start(), it.end()));
+    let list = reserved.chain(exposed.iter().map(u16::to_string)).collect::<Vec<_>>().join(",");
+    let fact = format!(
+        "{} to {}, so a proxy on this machine can open {} connections to the node",
+        range.start(),
+        range.end(),
+        range.len()
+    );
+    Some(Verdict::ok(fact).unless(
+        !exposed.is_empty(),
+        Level::Warning,
+        "an outgoing connection can take a port of the node while it restarts",
+        &format!("sysctl -w net.ipv4.ip_local_reserved_ports={list}"),
+    ))
+}
+
+fn backlog(machine: &Machine) -> Option<Verdict> {
+    let backlog = machine.backlog_max?;
+    Some(Verdict::ok(format!("net.core.somaxconn is {backlog}, and each shard asks for {BACKLOG}")).unless(
+        backlog < BACKLOG,
+        Level::Warning,
+        "when many clients connect at once, some wait a second or more",
+        &format!("sysctl -w net.core.somaxconn={BACKLOG}"),
+    ))
+}
+
+/// An idle socket has no buffer, and one with a message takes at least a page.
+fn tcp_memory(machine: &Machine, connections: usize) -> Option<Verdict> {
+    let pages = machine.tcp_pressure_pages?;
+    // In the proportions of the kernel's defaults.
+    let (low, high) = (connections / 4 * 3, connections / 2 * 3);
+    Some(Verdict::ok(format!("the kernel limits socket buffers beyond {pages} pages")).unless(
+        pages < connections,
+        Level::Warning,
+        "a message to all clients takes a page for each",
+        &format!("sysctl -w net.ipv4.tcp_mem='{low} {connections} {high}'"),
+    ))
+}
+
+fn clock_source(machine: &Machine) -> Option<Verdict> {
+    let source = machine.clock_source.as_deref()?;
+    Some(Verdict::ok(source.to_owned()).unless(
+        CLOCKS_SLOW.contains(&source),
+        Level::Warning,
+        "it is slow or coarse, and each shard reads it in every iteration",
+        "write tsc or kvm-clock to /sys/devices/system/clocksource/clocksource0/current_clocksource",
+    ))
+}
+
+fn clock(machine: &Machine) -> Option<Verdict> {
+    let is_synchronised = machine.is_clock_synchronised?;
+    Some(Verdict::ok(if is_synchronised { "synchronised" } else { "not synchronised" }.to_owned()).unless(
+        !is_synchronised,
+        Level::Warning,
+        "tokens and certificates are checked by this clock",
+        "timedatectl set-ntp true, or run chrony",
+    ))
+}
+
+/// A voter must store an entry within a heartbeat of the consensus.
+fn disk(machine: &Machine, config: &NodeConfig) -> Verdict {
+    let directory = config.data_dir.display();
+    let disk = match &machine.disk {
+        Ok(disk) => disk,
+        Err(error) => {
+            let remedy = "create it for the user of the node, or change data_dir".to_owned();
+            return Verdict {
+                level: Level::Error,
+                fact: format!("can't write to {directory}: {error}"),
+                remedy: Some(remedy),
+            };
+        }
+    };
+    let (allowed, is_member) = (config.cluster.consensus.heartbeat, config.cluster.is_configured());
+    let faster = "put data_dir on a faster disk or one of its own, or raise consensus_heartbeat_ms and the election times in [cluster]";
+    let fact = format!(
+        "a durable write in {directory} takes {:.1?}, at most {:.1?}, and a voter has {allowed:?}",
+        disk.sync_median, disk.sync_max
+    );
+    Verdict::ok(fact)
+        .unless(is_member && disk.sync_median >= allowed, Level::Error, "most entries would be late", faster)
+        .unless(is_member && disk.sync_max >= allowed, Level::Warning, "some entries would be late", faster)
+        .unless(
+            is_member && disk.is_memory,
+            Level::Warning,
+            "it is a tmpfs, so a reboot loses the votes",
+            "put data_dir on a disk",
+        )
+}
+
+fn kernel(machine: &Machine) -> Option<Verdict> {
+    let mut numbers = machine.kernel.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().ok());
+    let version: (u32, u32) = (numbers.next()??, numbers.next()??);
+    Some(Verdict::ok(format!("Linux {}", machine.kernel)).unless(
+        version < LINUX_MIN,
+        Level::Error,
+        "the event loop needs epoll_pwait2",
+        &format!("install Linux {}.{} or later", LINUX_MIN.0, LINUX_MIN.1),
+    ))
+}
+
+fn cpu(machine: &Machine, config: &NodeConfig) -> Verdict {
+    let (shards, cores) = (config.shards, machine.cores);
+    let Some(quota) = machine.cgroup.cpu_quota else {
+        return Verdict::ok(format!("{cores} cores without a quota, for {shards} shards"));
+    };
+    Verdict::ok(format!("a quota of {quota:.1} cores, for {shards} shards")).unless(
+        quota < shards.min(cores) as f64,
+        Level::Warning,
+        "under load the kernel pauses the whole process, including its heartbeats",
+        "remove CPUQuota= of the unit or the CPU limit of the container, or lower shards",
+    )
+}

@@ -1,0 +1,152 @@
+//! The judgement of made-up machines.
+
+use super::cgroup::Cgroup;
+use super::machine::{Disk, Machine, Port, Table, port_ranges};
+use super::{Level, Report, judge};
+use multibeam_node::capacity::{TOKEN_BYTES, connection_bytes};
+use multibeam_node::config::NodeConfig;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+const GIB: usize = 1 << 30;
+
+type Change = fn(&mut Machine);
+
+fn member() -> NodeConfig {
+    let mut config = NodeConfig::with_data_dir("data".into());
+    config.shards = 4;
+    config.cluster.listen = Some("127.0.0.1:7401".parse().unwrap());
+    config
+}
+
+fn disk(median_ms: u64, max_ms: u64) -> Disk {
+    let [sync_median, sync_max] = [median_ms, max_ms].map(Duration::from_millis);
+    Disk { sync_median, sync_max, is_memory: false }
+}
+
+/// Judges a machine that has room for more than the settings allow, after a change.
+fn judged(config: &NodeConfig, change: Change) -> Report {
+    let roomy = Some(Table { used: 1000, max: 10_000_000 });
+    let mut machine = Machine {
+        open_files_max: 8_000_000,
+        open_files_ceiling: Some(16_000_000),
+        files: roomy,
+        epoll_watches: roomy,
+        conntrack: roomy,
+        memory_bytes: Some(64 * GIB),
+        cgroup: Cgroup { memory_bytes: Some(128 * GIB), cpu_quota: Some(4.0) },
+        cores: 8,
+        ports: vec![Port { name: "client port", key: "listen", address: config.listen, error: None }],
+        ephemeral_ports: Some(32_768..=60_999),
+        reserved_ports: Vec::new(),
+        backlog_max: Some(4096),
+        tcp_pressure_pages: Some(4_000_000),
+        clock_source: Some("tsc".to_owned()),
+        is_clock_synchronised: Some(true),
+        disk: Ok(disk(1, 99)),
+        kernel: "5.11.0-27-generic".to_owned(),
+    };
+    change(&mut machine);
+    judge(&machine, config)
+}
+
+/// Name, level and remedy of the findings that are not good.
+fn complaints(report: &Report) -> Vec<(&str, Level, &str)> {
+    let bad = report.findings.iter().filter(|finding| finding.level != Level::Ok);
+    bad.map(|finding| (finding.name, finding.level, finding.remedy.as_deref().unwrap_or(""))).collect()
+}
+
+#[test]
+fn lowest_limit_says_how_many_connections_fit() {
+    let each = connection_bytes(&member());
+    let cases: [(Change, &str, usize, &str); 7] = [
+        (|_| (), "settings", 4_000_000, "connections_per_shard_max"),
+        (|it| it.memory_bytes = Some(16 * GIB), "memory", 12 * GIB / each, "add memory"),
+        (|it| it.cgroup.memory_bytes = Some(8 * GIB), "memory", 6 * GIB / each, "MemoryMax="),
+        (|it| it.cgroup.memory_bytes = Some(2 * GIB), "memory", GIB / each, "messages_bytes_max = 536870912"),
+        (
+            |it| it.files = Some(Table { used: 1000, max: 51_000 }),
+            "files of the system",
+            50_000,
+            "fs.file-max=102000",
+        ),
+        (
+            |it| it.epoll_watches = Some(Table { used: 0, max: 20_000 }),
+            "epoll watches",
+            20_000,
+            "watches=40000",
+        ),
+        (
+            |it| it.conntrack = Some(Table { used: 536, max: 65_536 }),
+            "connection tracking",
+            65_000,
+            "max=131072",
+        ),
+    ];
+    for (change, name, connections, remedy) in cases {
+        let report = judged(&member(), change);
+        assert_eq!((report.limited_by, report.connections), (name, connections));
+        assert!(report.findings[0].remedy.as_ref().unwrap().contains(remedy), "{report:?}");
+        assert_eq!(complaints(&report), []);
+    }
+}
+
+#[test]
+fn tokens_leave_memory_for_fewer_connections() {
+    let mut config = member();
+    let each = connection_bytes(&config) + TOKEN_BYTES;
+    config.auth.key_files = vec!["key".into()];
+    assert_eq!(judged(&config, |it| it.memory_bytes = Some(4 * GIB)).connections, 3 * GIB / each);
+}
+
+#[test]
+fn each_defect_is_one_finding_with_its_remedy() {
+    use Level::{Error, Unknown, Warning};
+    let cases: [(Change, &str, Level, &str); 18] = [
+        (|it| it.open_files_max = 1024, "open files", Warning, "LimitNOFILE="),
+        (|it| it.open_files_max = 512, "open files", Error, "LimitNOFILE="),
+        (
+            |it| (it.open_files_max, it.open_files_ceiling) = (4096, Some(4096)),
+            "open files",
+            Warning,
+            "nr_open=8192",
+        ),
+        (|it| it.cgroup.memory_bytes = Some(GIB), "memory", Warning, "messages_bytes_max = 268435456"),
+        (|it| it.ports[0].error = Some(ErrorKind::AddrInUse), "client port", Warning, "change listen"),
+        (|it| it.ports[0].error = Some(ErrorKind::AddrNotAvailable), "client port", Error, "set listen"),
+        (
+            |it| (it.ephemeral_ports, it.reserved_ports) = (Some(1024..=65_535), port_ranges("2000-2010")),
+            "ephemeral ports",
+            Warning,
+            "reserved_ports=2000-2010,7400",
+        ),
+        (|it| it.backlog_max = Some(4095), "listen backlog", Warning, "somaxconn=4096"),
+        (|it| it.tcp_pressure_pages = Some(3_999_999), "TCP memory", Warning, "'3000000 4000000 6000000'"),
+        (|it| it.tcp_pressure_pages = None, "TCP memory", Unknown, ""),
+        (|it| it.clock_source = Some("hpet".to_owned()), "clock source", Warning, "current_clocksource"),
+        (|it| it.is_clock_synchronised = Some(false), "clock", Warning, "set-ntp"),
+        (|it| it.disk = Ok(disk(1, 100)), "disk", Warning, "faster disk"),
+        (|it| it.disk = Ok(disk(100, 100)), "disk", Error, "consensus_heartbeat_ms"),
+        (|it| it.disk = Ok(Disk { is_memory: true, ..disk(0, 0) }), "disk", Warning, "on a disk"),
+        (|it| it.disk = Err(ErrorKind::PermissionDenied.into()), "disk", Error, "data_dir"),
+        (|it| it.kernel = "5.4.0".to_owned(), "kernel", Error, "Linux 5.11"),
+        (|it| it.cgroup.cpu_quota = Some(3.5), "CPU", Warning, "CPUQuota="),
+    ];
+    for (change, name, level, remedy) in cases {
+        let report = judged(&member(), change);
+        let found = complaints(&report);
+        assert!(
+            found.len() == 1 && (found[0].0, found[0].1) == (name, level) && found[0].2.contains(remedy),
+            "expected {name}, {level:?}, {remedy}; found {found:?}"
+        );
+    }
+}
+
+#[test]
+fn reserved_port_and_slow_disk_of_a_single_node_are_no_defects() {
+    let report = judged(&NodeConfig { shards: 4, ..NodeConfig::with_data_dir("data".into()) }, |it| {
+        (it.ephemeral_ports, it.reserved_ports) = (Some(1024..=65_535), port_ranges("2000-2010,7400"));
+        it.disk = Ok(disk(500, 500));
+    });
+    assert_eq!(complaints(&report), []);
+}
