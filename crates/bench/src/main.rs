@@ -15,6 +15,7 @@ mod accounting;
 mod cases;
 mod contest;
 mod cores;
+mod during;
 mod failover;
 mod floor;
 mod generator;
@@ -64,6 +65,8 @@ enum Bench {
     Failover(failover::FailoverArgs),
     /// A cluster whose nodes are restarted one after the other under load: time without service, and lost messages.
     Rolling(rolling::RollingArgs),
+    /// Load on running nodes while a command restarts them: lost messages, and the peak of new connections.
+    During(during::DuringArgs),
     /// A cluster that grows from one node to three and five, and shrinks again, under load: balance and lost messages.
     Growth(growth::GrowthArgs),
     /// Idle clusters of several sizes: CPU time, and time until the partitions of a killed node are led again.
@@ -164,6 +167,7 @@ fn bench(bench: Bench) -> Result<(), String> {
     match bench {
         Bench::Failover(args) => failover::failover(&args),
         Bench::Rolling(args) => rolling::rolling(&args),
+        Bench::During(args) => during::during(&args),
         Bench::Growth(args) => growth::growth(&args),
         Bench::Members(args) => members::members(&args),
         Bench::Replication(args) => replication::replication(&args),

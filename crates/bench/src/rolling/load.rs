@@ -5,7 +5,7 @@ use crate::failover::fresh_seed;
 use multibeam::Failure;
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{Layout, Place};
-use multibeam_client::{Client, Config, Event, Start, Subscription, TcpConnector};
+use multibeam_client::{Client, Config, Event, Start, Subscription, TcpConnector, TokenSource};
 use serde::Serialize;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -99,7 +99,8 @@ impl Served {
 }
 
 fn connect(servers: Vec<String>) -> Client {
-    Client::connect(Config { servers, ..Config::new("", fresh_seed()) }, TcpConnector)
+    let token = multibeam::token::from_environment().map(TokenSource::fixed);
+    Client::connect(Config { servers, token, ..Config::new("", fresh_seed()) }, TcpConnector)
 }
 
 async fn subscribe(client: &Client, topic: &str, start: Start) -> Result<Subscription, Failure> {
@@ -114,10 +115,15 @@ impl Load {
     /// Connects the clients, as many to each node, and lets them publish once all are subscribed.
     pub(crate) async fn start(places: &[Place], count: usize) -> Result<Self, Failure> {
         let servers: Vec<String> = places.iter().map(|place| place.clients.to_string()).collect();
+        Self::start_at(&servers, count).await
+    }
+
+    /// As [`Self::start`], with the client addresses of the nodes.
+    pub(crate) async fn start_at(servers: &[String], count: usize) -> Result<Self, Failure> {
         let clients = (0..count).map(|index| {
-            let mut servers = servers.clone();
-            servers.rotate_left(index % places.len());
-            connect(servers)
+            let mut rotated = servers.to_vec();
+            rotated.rotate_left(index % servers.len());
+            connect(rotated)
         });
         let clients: Vec<Client> = clients.collect();
         let shared = Rc::new(Shared {
