@@ -37,6 +37,15 @@ scan-api:
     cargo build
     .ci/scan api
 
+# Check the files of deploy/ with linters; needs Python with venv
+scan-deploy:
+    .ci/scan deploy
+
+# Update the cluster of deploy/compose under load; needs root and podman
+rolling-update multibeam="target/debug/multibeam":
+    cargo build --workspace --bin multibeam --bin multibeam-bench
+    .ci/rolling-update {{multibeam}} target/debug/multibeam-bench
+
 # Start a cluster of three nodes on this machine, until Ctrl-C
 cluster:
     cargo run --release -- dev --nodes 3

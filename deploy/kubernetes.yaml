@@ -1,0 +1,145 @@
+# Three nodes. README.md has the commands for the secret and the bootstrap.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: multibeam
+data:
+  multibeam.toml: |
+    listen = "0.0.0.0:7400"
+    admin = "0.0.0.0:7480"
+
+    [auth]
+    keys = ["/etc/multibeam/secrets/token.key"]
+
+    [limits]
+    # A quarter of the memory of the container.
+    messages_bytes_max = 536_870_912
+
+    [cluster]
+    listen = "0.0.0.0:7401"
+    initial_voters = ["multibeam-0.multibeam-nodes:7401", "multibeam-1.multibeam-nodes:7401", "multibeam-2.multibeam-nodes:7401"]
+
+    [cluster.tls]
+    ca = "/etc/multibeam/secrets/ca.pem"
+    certificate = "/etc/multibeam/secrets/links.pem"
+    key = "/etc/multibeam/secrets/links.key"
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: multibeam-nodes
+spec:
+  clusterIP: None
+  # Nodes must find each other before any of them is ready.
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: multibeam}
+  ports:
+    - {name: links, port: 7401}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: multibeam
+spec:
+  selector: {app.kubernetes.io/name: multibeam}
+  ports:
+    - {name: clients, port: 7400}
+    - {name: admin, port: 7480}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: multibeam
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: multibeam}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: multibeam
+spec:
+  replicas: 3
+  serviceName: multibeam-nodes
+  # No node is ready without a majority, so the first one can't be awaited. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  # Time for clients to return to a node, and for its old address to leave the caches of DNS.
+  minReadySeconds: 30
+  selector:
+    matchLabels: {app.kubernetes.io/name: multibeam}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: multibeam}
+    spec:
+      # Longer than drain_ms and stop_deadline_ms together.
+      terminationGracePeriodSeconds: 30
+      automountServiceAccountToken: false
+      # Variables such as MULTIBEAM_PORT would look like settings.
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: multibeam}
+      containers:
+        - name: multibeam
+          image: localhost/multibeam:latest
+          imagePullPolicy: IfNotPresent
+          args: [serve, --config, /etc/multibeam/config/multibeam.toml, --log-format, json]
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: MULTIBEAM_CLUSTER_ADVERTISE
+              value: $(POD).multibeam-nodes:7401
+            # Redirected clients must be able to reach this address.
+            - name: MULTIBEAM_CLUSTER_ADVERTISE_CLIENTS
+              value: $(POD).multibeam-nodes.$(NAMESPACE).svc:7400
+            # The default would be one for each core of the machine.
+            - name: MULTIBEAM_SHARDS
+              value: "2"
+          ports:
+            - {name: clients, containerPort: 7400}
+            - {name: links, containerPort: 7401}
+            - {name: admin, containerPort: 7480}
+          readinessProbe:
+            httpGet: {path: /readyz, port: admin}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          livenessProbe:
+            httpGet: {path: /healthz, port: admin}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          # A CPU limit would pause the heartbeats too.
+          resources:
+            requests: {cpu: "2", memory: 2Gi}
+            limits: {memory: 2Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: config, mountPath: /etc/multibeam/config, readOnly: true}
+            - {name: secrets, mountPath: /etc/multibeam/secrets, readOnly: true}
+            - {name: data, mountPath: /var/lib/multibeam}
+      volumes:
+        - name: config
+          configMap: {name: multibeam}
+        - name: secrets
+          secret: {secretName: multibeam, defaultMode: 288}  # 0440
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 1Gi}
