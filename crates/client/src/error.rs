@@ -44,6 +44,8 @@ impl RefusalError {
                 ErrorCode::DedupExpired
                 | ErrorCode::TopicsMax
                 | ErrorCode::SubscriptionsMax
+                | ErrorCode::GroupsMax
+                | ErrorCode::GroupsUnavailable
                 | ErrorCode::Deadline
                 | ErrorCode::NumberReused
                 | ErrorCode::NumberPassed
@@ -59,6 +61,7 @@ impl RefusalError {
                 | ErrorCode::FilterMatchesNothing
                 | ErrorCode::FilterTooWide
                 | ErrorCode::KeysInvalid
+                | ErrorCode::GroupInvalid
                 | ErrorCode::CursorMismatch
                 | ErrorCode::TopicReserved
                 | ErrorCode::Forbidden,

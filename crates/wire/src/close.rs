@@ -129,6 +129,12 @@ close_codes! {
     MemoryMax = 401 "MEMORY_MAX" Overloaded,
     /// Too many new connections of this address wait for their handshakes.
     HandshakesMax = 402 "HANDSHAKES_MAX" Overloaded,
+    /// More clients connect than the node admits in a second.
+    Surge = 403 "SURGE" Overloaded,
+    /// This address has as many connections as it may.
+    AddressMax = 404 "ADDRESS_MAX" Overloaded,
+    /// The subject of this token has as many connections as it may.
+    SubjectMax = 405 "SUBJECT_MAX" Overloaded,
     /// The node is shutting down.
     Shutdown = 500 "SHUTDOWN" Node,
     /// Subscribed topics have moved to other partitions; resume the subscriptions.

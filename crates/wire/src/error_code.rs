@@ -79,4 +79,10 @@ error_codes! {
     Offline = 18 "OFFLINE",
     /// The rights of the client do not include this topic or filter.
     Forbidden = 19 "FORBIDDEN",
+    /// The name of a group is one segment of a topic name.
+    GroupInvalid = 20 "GROUP_INVALID",
+    /// The session or the node has as many groups, or the group as many members, as it may.
+    GroupsMax = 21 "GROUPS_MAX",
+    /// The cluster has no groups before all its nodes are updated, or without a class for the topics that begin with '$.'.
+    GroupsUnavailable = 22 "GROUPS_UNAVAILABLE",
 }

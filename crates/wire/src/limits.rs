@@ -19,6 +19,9 @@ pub const KEYS_MAX: usize = 64;
 /// Key in bytes. The maximum number of longest keys leaves four fifths of a payload for the body.
 pub const KEY_BYTES_MAX: usize = LISTED_TEXT_BYTES_MAX;
 
+/// Bytes of the name of a consumer group.
+pub const GROUP_BYTES_MAX: usize = 64;
+
 /// Partitions of one filter. Each takes a subscription of the session and a position in the cursor.
 pub const PARTS_MAX: usize = 256;
 

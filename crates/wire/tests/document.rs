@@ -131,6 +131,7 @@ fn subscription_starts_match() {
         (Start::After(Position::default()), "after a position"),
         (Start::First, "first"),
         (Start::AfterEach(Cursors::new(&[])), "after a position in each partition"),
+        (Start::Group(""), "group"),
     ];
     assert_eq!(table(&["start", "name"], "Deliveries and gaps"), expected.map(row));
 }
@@ -170,6 +171,7 @@ fn limits_match() {
         ("key", limits::KEY_BYTES_MAX),
         ("keys in a publish (count)", limits::KEYS_MAX),
         ("cursors in a SUBSCRIBE, parts in a SUBSCRIBED (count)", limits::PARTS_MAX),
+        ("name of a group", limits::GROUP_BYTES_MAX),
         ("payload of HELLO", limits::HELLO_BYTES_MAX),
         ("token", limits::TOKEN_BYTES_MAX),
         ("topics in an AUTHORIZED (count)", limits::TOKEN_TOPICS_MAX),

@@ -118,8 +118,8 @@ fn cursors_are_sorted_and_unique() {
 
 #[test]
 fn parts_are_sorted_and_unique() {
-    assert!(begins(&[7]) && begins(&[6, 7]));
-    assert!(!begins(&[]) && !begins(&[7, 7]) && !begins(&[7, 6]));
+    assert!(begins(&[]) && begins(&[7]) && begins(&[6, 7]));
+    assert!(!begins(&[7, 7]) && !begins(&[7, 6]));
     let many: Vec<u32> = (0..=PARTS_MAX as u32).collect();
     assert!(begins(&many[1..]) && !begins(&many));
 }

@@ -378,7 +378,13 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
             ToNode,
             b"\x01\x01*\x04\x81\x02",
         ),
-        ("field parts at byte 1: must not be empty", FrameType::Subscribed, ToClient, b"\x01\x00"),
+        (
+            "field group at byte 4: 65 exceeds the limit of 64",
+            FrameType::Subscribe,
+            ToNode,
+            b"\x01\x01*\x05\x41",
+        ),
+        ("field start at byte 3: unknown value 6", FrameType::Subscribe, ToNode, b"\x01\x01*\x06"),
         (
             "field head at byte 7: the payload ends within it",
             FrameType::Subscribed,

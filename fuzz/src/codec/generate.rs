@@ -1,8 +1,8 @@
 //! Generates well-formed frames with arbitrary numbers, texts and bodies from the fuzzer's bytes.
 
 use multibeam_wire::limits::{
-    ADDRESS_BYTES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX, KEY_BYTES_MAX, TOKEN_BYTES_MAX,
-    TOKEN_TOPIC_BYTES_MAX, TOPIC_BYTES_MAX,
+    ADDRESS_BYTES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX, GROUP_BYTES_MAX, KEY_BYTES_MAX,
+    TOKEN_BYTES_MAX, TOKEN_TOPIC_BYTES_MAX, TOPIC_BYTES_MAX,
 };
 use multibeam_wire::{
     Addresses, Authorized, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap,
@@ -241,11 +241,12 @@ impl<'a> Bytes<'a> {
     fn subscribe(&mut self, each: impl FnOnce(&Payload<'_>)) {
         let (subscription, topic) = (SubscriptionId(self.number_u32()), self.text(TOPIC_BYTES_MAX));
         let cursors;
-        let start = match self.byte() % 5 {
+        let start = match self.byte() % 6 {
             0 => Start::New,
             1 => Start::Last,
             2 => Start::After(self.position()),
             3 => Start::First,
+            4 => Start::Group(self.text(GROUP_BYTES_MAX)),
             _ => {
                 cursors = self.cursors();
                 Start::AfterEach(Cursors::new(&cursors))
@@ -264,18 +265,15 @@ impl<'a> Bytes<'a> {
         cursors.into_iter().flatten().collect()
     }
 
-    /// With at least one part.
     fn subscribed(&mut self, each: impl FnOnce(&Payload<'_>)) {
         let subscription = SubscriptionId(self.number_u32());
-        let first = self.number_u32();
-        let mut parts = vec![self.part(first)];
-        let mut last = Some(first);
-        let others = self.list(|bytes| {
+        let mut last = None;
+        let parts = self.list(|bytes| {
             let partition = bytes.next_partition(last)?;
             last = Some(partition);
             Some(bytes.part(partition))
         });
-        parts.extend(others.into_iter().flatten());
+        let parts: Vec<_> = parts.into_iter().flatten().collect();
         each(&Payload::Subscribed(Subscribed { subscription, parts: Parts::new(&parts) }));
     }
 

@@ -48,6 +48,7 @@ impl Problem {
             | ErrorCode::FilterMatchesNothing
             | ErrorCode::FilterTooWide
             | ErrorCode::KeysInvalid
+            | ErrorCode::GroupInvalid
             | ErrorCode::CursorMismatch
             | ErrorCode::SubscriptionsMax
             | ErrorCode::SubscriptionTaken
@@ -58,9 +59,11 @@ impl Problem {
             | ErrorCode::NumberPassed
             | ErrorCode::CursorAhead => StatusCode::CONFLICT,
             ErrorCode::BodyTooLong => StatusCode::PAYLOAD_TOO_LARGE,
-            ErrorCode::TopicsMax | ErrorCode::Deadline | ErrorCode::Offline => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            ErrorCode::TopicsMax
+            | ErrorCode::GroupsMax
+            | ErrorCode::GroupsUnavailable
+            | ErrorCode::Deadline
+            | ErrorCode::Offline => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self { code: Some(Code { code: code as u16, name: code.label() }), ..Self::new(status, error) }
     }

@@ -227,6 +227,7 @@ fn describe(Frame { header, payload }: &Frame<'_>) -> Line {
                 Start::Last => line.with("start", "last"),
                 Start::First => line.with("start", "first"),
                 Start::After(position) => line.with("start", format!("after {position}")),
+                Start::Group(name) => line.with("start", "group").with("group", name),
                 Start::AfterEach(cursors) => line.with("start", "after each").with_each(
                     "cursor",
                     cursors.iter().map(|it| format!("partition {} at {}", it.partition, it.position)),

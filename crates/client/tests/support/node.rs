@@ -259,6 +259,7 @@ fn start(start: &wire::Start<'_>) -> Start {
         wire::Start::Last => Start::Last,
         wire::Start::First => Start::First,
         wire::Start::After(position) => Start::from(*position),
+        wire::Start::Group(name) => panic!("unexpected group {name}"),
         wire::Start::AfterEach(cursors) => {
             let parts = cursors.iter().map(|it| (PartitionId(it.partition), it.position));
             Start::After(Cursor::of_filter(parts).expect("a cursor of a filter"))

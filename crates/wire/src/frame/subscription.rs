@@ -3,7 +3,7 @@
 use super::{position, put_position, subscription_id};
 use crate::codec::{Reader, Sink, Unreadable};
 use crate::ids::{ChannelId, Position, SubscriptionId};
-use crate::limits::{PARTS_MAX, TOPIC_BYTES_MAX};
+use crate::limits::{GROUP_BYTES_MAX, PARTS_MAX, TOPIC_BYTES_MAX};
 use crate::list::{Item, List};
 use crate::rejection::Fault;
 
@@ -12,6 +12,7 @@ const START_LAST: u64 = 1;
 const START_AFTER: u64 = 2;
 const START_FIRST: u64 = 3;
 const START_AFTER_EACH: u64 = 4;
+const START_GROUP: u64 = 5;
 const PART_GAP: u64 = 1;
 const PART_WAITS: u64 = 2;
 
@@ -31,6 +32,8 @@ pub enum Start<'a> {
     /// Filters only: in each partition with the first message after its cursor. A partition without a cursor
     /// starts with the oldest retained message, preceded by a GAP if older ones were evicted.
     AfterEach(Cursors<'a>),
+    /// As a member of the consumer group of this name: in the partitions that the group assigns, after its progress.
+    Group(&'a str),
 }
 
 /// Position of a client in one partition.
@@ -109,6 +112,10 @@ impl<'a> Subscribe<'a> {
                 sink.varint(START_AFTER_EACH);
                 cursors.put(sink);
             }
+            Start::Group(name) => {
+                sink.varint(START_GROUP);
+                sink.str(name, GROUP_BYTES_MAX);
+            }
         }
     }
 
@@ -116,12 +123,13 @@ impl<'a> Subscribe<'a> {
         Ok(Self {
             subscription: subscription_id(reader)?,
             topic: reader.str("topic", TOPIC_BYTES_MAX)?,
-            start: match reader.choice("start", |number| (number <= START_AFTER_EACH).then_some(number))? {
+            start: match reader.choice("start", |number| (number <= START_GROUP).then_some(number))? {
                 START_NEW => Start::New,
                 START_LAST => Start::Last,
                 START_FIRST => Start::First,
                 START_AFTER => Start::After(position(reader, "position")?),
-                _ => Start::AfterEach(Cursors::decode(reader)?),
+                START_AFTER_EACH => Start::AfterEach(Cursors::decode(reader)?),
+                _ => Start::Group(reader.str("group", GROUP_BYTES_MAX)?),
             },
         })
     }
@@ -132,7 +140,7 @@ impl<'a> Subscribe<'a> {
 pub struct Subscribed<'a> {
     /// As in SUBSCRIBE; [`SubscriptionId::SYSTEM`] for the system subscription.
     pub subscription: SubscriptionId,
-    /// One part for a topic, one per partition for a filter.
+    /// One part for a topic, one per partition for a filter; for a member of a group, those that it has now.
     pub parts: Parts<'a>,
 }
 
@@ -188,7 +196,7 @@ impl Item<'_> for Part {
     }
 }
 
-/// Parts of a SUBSCRIBED, ordered by partition number: at least one, at most [`PARTS_MAX`].
+/// Parts of a SUBSCRIBED, ordered by partition number, at most [`PARTS_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parts<'a>(List<'a, Part>);
 
@@ -204,12 +212,12 @@ impl<'a> Parts<'a> {
 
     fn put<S: Sink>(&self, sink: &mut S) {
         assert!(self.are_in_order(), "parts out of order: {self:?}");
-        self.0.put_some(sink, PARTS_MAX);
+        self.0.put(sink, PARTS_MAX);
     }
 
     fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
         let at = reader.offset();
-        let parts = Self(List::read_some(reader, "parts", PARTS_MAX)?);
+        let parts = Self(List::read(reader, "parts", PARTS_MAX)?);
         if parts.are_in_order() { Ok(parts) } else { Err(reader.reject("parts", at, NOT_IN_ORDER)) }
     }
 

@@ -2,9 +2,9 @@
 
 use crate::values::{ascending, body, count, number, number_u16, number_u32, text};
 use multibeam_wire::limits::{
-    ADDRESS_BYTES_MAX, ADDRESSES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX, KEY_BYTES_MAX,
-    KEYS_MAX, PARTS_MAX, PAYLOAD_BYTES_MAX, RECEIPT_RANGES_MAX, TOKEN_BYTES_MAX, TOKEN_TOPIC_BYTES_MAX,
-    TOKEN_TOPICS_MAX, TOPIC_BYTES_MAX,
+    ADDRESS_BYTES_MAX, ADDRESSES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX, GROUP_BYTES_MAX,
+    KEY_BYTES_MAX, KEYS_MAX, PARTS_MAX, PAYLOAD_BYTES_MAX, RECEIPT_RANGES_MAX, TOKEN_BYTES_MAX,
+    TOKEN_TOPIC_BYTES_MAX, TOKEN_TOPICS_MAX, TOPIC_BYTES_MAX,
 };
 use multibeam_wire::{
     Addresses, Authorized, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap,
@@ -67,7 +67,7 @@ pub(crate) struct Drawn {
     results: Vec<KeyResult>,
     cursors: Vec<Cursor>,
     parts: Vec<Part>,
-    /// Keys, addresses, topics, or the token of a HELLO.
+    /// Keys, addresses, topics, the token of a HELLO, or the group of a SUBSCRIBE.
     texts: Vec<String>,
 }
 
@@ -93,6 +93,7 @@ impl Drawn {
             Payload::Subscribe(subscribe) => {
                 let start = match subscribe.start {
                     Start::AfterEach(_) => Start::AfterEach(Cursors::new(&self.cursors)),
+                    Start::Group(_) => Start::Group(texts[0]),
                     bare @ (Start::New | Start::Last | Start::First | Start::After(_)) => bare,
                 };
                 Payload::Subscribe(Subscribe { topic: text, start, ..subscribe })
@@ -330,11 +331,12 @@ fn subscribe() -> BoxedStrategy<Drawn> {
         Just(Start::First),
         position().prop_map(Start::After),
         Just(Start::AfterEach(Cursors::new(&[]))),
+        Just(Start::Group("")),
     ];
-    (number_u32(), text(TOPIC_BYTES_MAX), start, cursors())
-        .prop_map(|(id, text, start, cursors)| {
+    (number_u32(), text(TOPIC_BYTES_MAX), start, cursors(), text(GROUP_BYTES_MAX))
+        .prop_map(|(id, text, start, cursors, group)| {
             let subscribe = Subscribe { subscription: SubscriptionId(id), topic: "", start };
-            Drawn { text, cursors, ..Payload::Subscribe(subscribe).into() }
+            Drawn { text, cursors, texts: vec![group], ..Payload::Subscribe(subscribe).into() }
         })
         .boxed()
 }
@@ -350,10 +352,7 @@ fn cursors() -> impl Strategy<Value = Vec<Cursor>> {
 
 fn subscribed() -> BoxedStrategy<Drawn> {
     let part = (number_u32(), position(), position(), number(), any::<(bool, bool)>());
-    let parts = count(PARTS_MAX).prop_flat_map(move |count| {
-        let count = count.max(1);
-        (ascending(count), vec(part.clone(), count))
-    });
+    let parts = count(PARTS_MAX).prop_flat_map(move |count| (ascending(count), vec(part.clone(), count)));
     (number_u32(), parts)
         .prop_map(|(id, (partitions, parts))| {
             let part = |(partition, (channel, from, head, count, (gap, waits)))| {

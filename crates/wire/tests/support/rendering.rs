@@ -88,6 +88,10 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
                 Start::Last => line.plain("start", "last"),
                 Start::First => line.plain("start", "first"),
                 Start::After(position) => line.plain("start", format_args!("after {position}")),
+                Start::Group(name) => {
+                    line.plain("start", "group");
+                    line.text("group", name);
+                }
                 Start::AfterEach(cursors) => {
                     line.plain("start", "after each");
                     for Cursor { partition, position } in cursors.iter() {

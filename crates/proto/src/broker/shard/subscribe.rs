@@ -116,6 +116,7 @@ impl Shard {
                 Start::First => (StartKind::First, Position::default()),
                 Start::After(position) => (StartKind::After, position),
                 Start::AfterEach(_) => return Err(ErrorCode::CursorMismatch),
+                Start::Group(_) => return Err(ErrorCode::GroupsUnavailable),
             };
             let name = match self.topics.find_topic(text).and_then(|slot| self.topics.at(slot)) {
                 Some(topic_log) => TopicLogName {
@@ -146,6 +147,7 @@ impl Shard {
                 Start::Last => (StartKind::Last, Position::default()),
                 Start::First => (StartKind::First, Position::default()),
                 Start::After(_) => return Err(ErrorCode::CursorMismatch),
+                Start::Group(_) => return Err(ErrorCode::GroupsUnavailable),
                 Start::AfterEach(cursors) => {
                     let known = cursors.iter().find(|cursor| cursor.partition == partition.number());
                     let mut cursor = known.map(|known| known.position).unwrap_or_default();
