@@ -95,6 +95,31 @@ impl Client {
         Ok(Subscription::new(Arc::clone(shared), id, topic))
     }
 
+    /// Joins the consumer group `group` of a topic or filter. Its members, on any nodes, divide the partitions among
+    /// themselves; each [`Event::Subscribed`](crate::Event::Subscribed) lists all that this member has now.
+    ///
+    /// The cluster keeps the progress of the group, so the subscription has no cursor. Delivery is at-least-once: the
+    /// group gets a message again if it was not acknowledged when its member left or lost the connection. To leave without
+    /// a repeated message, call [`Subscription::close`] or [`Self::close`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: multibeam_client::Client) -> Result<(), multibeam_client::SubscribeError> {
+    /// let mut member = client.subscribe_group("device.*.telem", "archive")?;
+    /// while let Some(event) = member.next().await {
+    ///     println!("{event:?}");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As for [`Self::subscribe`], and [`SubscribeError::GroupInvalid`].
+    pub fn subscribe_group(&self, topic: &str, group: &str) -> Result<Subscription, SubscribeError> {
+        let shared = &self.handle.shared;
+        let id = shared.with(|locked, _| locked.session.subscribe_group(topic, group))?;
+        Ok(Subscription::new(Arc::clone(shared), id, topic))
+    }
+
     /// Subscribes to a topic or filter after the cursor that `store` has under `name`, or from
     /// `start_if_none` if there is none. The cursor of processed events is saved in `store`. Use a name for
     /// one subscription at a time.
@@ -156,7 +181,8 @@ impl Client {
     ///
     /// # Errors
     /// The last error, once an attempt with each configured server has failed since the last connection, or
-    /// if the client is closed. Unless closed, the client continues to connect.
+    /// if the client is closed. Unless closed, the client continues to connect. A node that [rejects](ConnectionError::Rejected)
+    /// the client is no failure: this method waits for the slot too.
     pub async fn wait_connected(&self) -> Result<(), ConnectionError> {
         let servers = self.handle.shared.with(|locked, _| locked.session.servers().max(1));
         let servers = u32::try_from(servers).unwrap_or(u32::MAX);
@@ -210,8 +236,14 @@ impl Client {
     /// Publishes that have not ended then end with [`Unknown`](crate::PublishError::Unknown) if they were
     /// sent, and with [`Closed`](crate::PublishError::Closed) if not. To avoid this, wait for them before
     /// closing.
+    ///
+    /// The last event that a member of a [group](Self::subscribe_group) has returned counts as processed, unless it needs a
+    /// manual ack.
     pub async fn close(&self) {
-        self.handle.shared.with(|locked, _| locked.session.close());
+        self.handle.shared.with(|locked, now_ms| {
+            locked.session.auto_ack_groups(now_ms);
+            locked.session.close();
+        });
         let mut status = self.status();
         while status.state != State::Closed {
             status = self.status_after(status.version).await;

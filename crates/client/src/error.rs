@@ -11,6 +11,7 @@ pub use connection::ConnectionError;
 pub use keys::KeysError;
 pub use store::CursorStoreError;
 
+use multibeam_wire::limits::GROUP_BYTES_MAX;
 use multibeam_wire::limits::{KEY_BYTES_MAX, KEYS_MAX};
 use multibeam_wire::{ErrorCode, FilterError, Outcome, Refusal, TemplateError, TopicError};
 
@@ -191,6 +192,9 @@ pub enum SubscribeError {
     /// The cursor is that of a filter and the subscription follows a topic, or the reverse.
     #[error("cursor of the wrong kind; a topic needs a topic cursor, a filter a filter cursor")]
     CursorMismatch,
+    /// The name of a consumer group is invalid.
+    #[error("invalid name of a group; use one segment of a topic name, of at most {GROUP_BYTES_MAX} bytes")]
+    GroupInvalid,
     /// The client has the maximum number of subscriptions.
     #[error("too many subscriptions; drop one first, or use another client")]
     TooManySubscriptions,
@@ -213,7 +217,12 @@ impl SubscribeError {
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         match self {
-            Self::Topic(_) | Self::Filter(_) | Self::CursorMismatch | Self::SystemOff | Self::Closed => false,
+            Self::Topic(_)
+            | Self::Filter(_)
+            | Self::CursorMismatch
+            | Self::GroupInvalid
+            | Self::SystemOff
+            | Self::Closed => false,
             Self::TooManySubscriptions | Self::SystemSubscribed => true,
             Self::Store(error) => error.is_retryable(),
         }

@@ -14,6 +14,9 @@ pub enum Event {
     /// The subscription has begun. Sent before any message, and not repeated after a reconnect. Another one follows for
     /// partitions that were [unreachable](Self::Unreachable), and for those that are new to a filter.
     /// [`crate::Client::subscribe_system`] gets it only if called before the client first connects.
+    ///
+    /// A member of a [group](crate::Client::subscribe_group) gets one whenever its partitions change, and after a reconnect.
+    /// It lists all reachable partitions that the member has now, possibly none. Positions may go back after it.
     Subscribed {
         /// Where the subscription begins: one entry for a topic, one for each partition of a filter.
         parts: Vec<Part>,

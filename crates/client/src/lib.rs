@@ -22,7 +22,8 @@
 //! [`Client::connect`] returns at once, connects in the background, and reconnects until the client is closed
 //! or dropped. When a node redirects its clients, the client connects to another node first and then closes
 //! the old connection. A node that is cut off from the majority of its cluster can't serve its clients; the
-//! client reports [`State::Stale`] and stays connected until it finds a better node.
+//! client reports [`State::Stale`] and stays connected until it finds a better node. A node that is overloaded
+//! [rejects](ConnectionError::Rejected) the client and gives it a slot, at which the client returns.
 //!
 //! # Publishing
 //!
@@ -41,6 +42,8 @@
 //! - [`Client::subscribe_stored`] saves it in a [`CursorStore`]: at-least-once delivery.
 //! - An application that saves [`Subscription::cursor`] in the same transaction as its own data gets
 //!   exactly-once processing.
+//!
+//! With [`Client::subscribe_group`], several processes share the work of one subscription, and the cluster keeps their progress.
 //!
 //! # Tokens
 //!
@@ -91,6 +94,7 @@ mod cursor;
 mod driver;
 mod error;
 mod event;
+mod group;
 mod ids;
 mod publish;
 mod publishing;
@@ -112,6 +116,7 @@ pub use connector::{Connector, TcpConnector};
 pub use cursor::{Cursor, CursorError, Start};
 pub use error::{ConnectionError, CursorStoreError, KeysError, PublishError, RefusalError, SubscribeError};
 pub use event::{Event, GapReason, Message, Part};
+pub use group::check_group_name;
 pub use ids::PartitionId;
 pub use multibeam_wire::{
     CloseClass, CloseCode, ErrorCode, FilterError, Generation, Offset, Outcome, Position, ProducerId,

@@ -26,6 +26,7 @@ mod redirect;
 mod replacement;
 mod requests;
 mod selector;
+mod slot;
 mod state;
 mod subscription;
 mod subscriptions;
@@ -46,6 +47,7 @@ use multibeam_random::Random;
 use multibeam_wire::ProducerId;
 use publishes::Publishes;
 use redirect::{ClosingConnection, Redirect};
+use slot::Slot;
 use state::SessionState;
 use std::collections::VecDeque;
 use subscriptions::Subscriptions;
@@ -75,13 +77,7 @@ pub struct Session {
     /// Number of connections opened so far; also the number of the newest one.
     connections: u64,
     dials: usize,
-    /// Servers named by the last node; tried before the configured ones.
-    named_servers: VecDeque<String>,
-    /// When the configured servers may be tried, if the last node has rejected the client.
-    others_at_ms: u64,
-    /// Whether the client has gone to the servers named in a REJECT at once. Until the next WELCOME it pauses
-    /// before it follows another one: otherwise two full nodes could send it back and forth without end.
-    followed_reject: bool,
+    slot: Slot,
     redirect: Option<Redirect>,
     redirect_backoff: Backoff,
     /// An old connection whose last output the driver has not yet fetched.
@@ -115,9 +111,7 @@ impl Session {
             closed: false,
             connections: 0,
             dials: 0,
-            named_servers: VecDeque::new(),
-            others_at_ms: 0,
-            followed_reject: false,
+            slot: Slot::default(),
             redirect: None,
             redirect_backoff: Backoff::new(millis(config.backoff_min), millis(config.backoff_max)),
             closing: None,
@@ -151,7 +145,7 @@ impl Session {
     }
 
     fn next_server(&mut self) -> Option<String> {
-        if let Some(named) = self.named_servers.pop_front() {
+        if let Some(named) = self.slot.begin_attempt() {
             return Some(named);
         }
         let configured = &self.config.servers;
@@ -173,8 +167,14 @@ impl Session {
         let Link::Dialing { server, .. } = &self.link else { return };
         self.connections += 1;
         let held_bytes = self.state.subscriptions.held_bytes();
-        let mut connection =
-            Connection::new(server.clone(), self.connections, now_ms, held_bytes, &self.config);
+        let mut connection = Connection::new(
+            server.clone(),
+            self.connections,
+            now_ms,
+            held_bytes,
+            self.slot.is_returning(),
+            &self.config,
+        );
         connection.activate(&mut self.state);
         self.closing = None;
         self.link = Link::Open(Box::new(connection));
@@ -191,6 +191,7 @@ impl Session {
                 self.schedule_reconnect(ConnectionError::unreachable(&server, error), None, now_ms);
             }
             Link::Open(connection) => {
+                self.state.subscriptions.drop_group_events();
                 let was_stable = is_stable(&connection, now_ms);
                 if was_stable {
                     self.backoff.reset();
@@ -220,7 +221,7 @@ impl Session {
             self.state.stats.connects += 1;
             self.status.failures_in_row = 0;
             self.status.session = Some(established.session);
-            (self.others_at_ms, self.followed_reject) = (0, false);
+            self.slot.handle_welcome();
         }
         self.check_node_state(now_ms);
         // AUTHORIZED may have removed a subscription with queued events.
@@ -250,6 +251,9 @@ impl Session {
     pub fn poll_output(&mut self, now_ms: u64, out: &mut Vec<u8>) -> Flow {
         let Link::Open(connection) = &mut self.link else { return Flow::Close };
         let flow = connection.poll_output(now_ms, out, &mut self.state, &self.config, self.producer);
+        if connection.is_ending() {
+            self.state.subscriptions.drop_group_events();
+        }
         self.invariants();
         flow
     }
@@ -311,26 +315,18 @@ impl Session {
             self.link = Link::Closed;
             return;
         }
-        if !matches!(self.status.state, State::Connected | State::Stale) {
+        if matches!(error, ConnectionError::Rejected { .. }) {
+            self.status.failures_in_row = 0;
+        } else if !matches!(self.status.state, State::Connected | State::Stale) && !self.slot.is_ahead(now_ms)
+        {
             self.status.failures_in_row += 1;
         }
         if error.is_token_refusal() && !self.state.credentials.is_renewable() {
             return self.close_with(error);
         }
         self.status.last_error = Some(error);
-        let mut pause_ms = self.backoff.next_ms(&mut self.state.random);
-        if let Some(hint) = hint {
-            self.named_servers = hint.addresses.into();
-            pause_ms = hint.retry_after_ms.unwrap_or(pause_ms);
-            if let Some(others_after_ms) = hint.others_after_ms {
-                self.others_at_ms = now_ms + others_after_ms;
-                if !std::mem::replace(&mut self.followed_reject, true) {
-                    pause_ms = 0;
-                }
-            }
-        }
-        let earliest_ms = if self.named_servers.is_empty() { self.others_at_ms } else { 0 };
-        self.link = Link::Waiting { retry_at_ms: earliest_ms.max(now_ms + pause_ms) };
+        let pause_ms = self.backoff.next_ms(&mut self.state.random);
+        self.link = Link::Waiting { retry_at_ms: self.slot.schedule(hint, pause_ms, now_ms) };
         self.set_state(State::Waiting);
     }
 

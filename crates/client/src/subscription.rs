@@ -47,7 +47,7 @@ impl Subscription {
         std::future::poll_fn(|context| self.poll_event(context)).await
     }
 
-    /// The cursor after the last event returned by [`Self::next`]; `None` if there was none.
+    /// The cursor after the last event returned by [`Self::next`]; `None` if there was none, and for a group.
     ///
     /// Save it in the same transaction as the result of processing that event. Another process can then
     /// continue exactly there, with [`crate::Start::After`]. With manual acks, earlier messages may still be
@@ -62,6 +62,12 @@ impl Subscription {
     #[must_use]
     pub fn acked_cursor(&self) -> Option<Cursor> {
         self.shared.with(|locked, _| locked.session.acked_cursor(self.id).cloned())
+    }
+
+    /// Unsubscribes. The last event counts as processed, unless it needs a manual ack. If a member of a
+    /// [group](crate::Client::subscribe_group) is dropped instead, as after an error or a panic, the group gets that event again.
+    pub fn close(self) {
+        self.shared.with(|locked, now_ms| locked.session.auto_ack(self.id, now_ms));
     }
 
     /// The topic or filter; empty for [`crate::Client::subscribe_system`].

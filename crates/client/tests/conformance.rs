@@ -138,7 +138,12 @@ impl Runner {
             ["next", name, _] => line.skip(2).assert_matches(&self.next(name)),
             ["ack", name, position] => session.ack(self.subscriptions[name], ack_id(name, position), *now_ms),
             ["nack", name, position] => session.nack(self.subscriptions[name], ack_id(name, position)),
-            ["unsubscribe", name] => session.unsubscribe(self.subscriptions[name], *now_ms),
+            ["unsubscribe", name] => {
+                if line.flag_or("graceful", false) {
+                    session.auto_ack(self.subscriptions[name], *now_ms);
+                }
+                session.unsubscribe(self.subscriptions[name], *now_ms);
+            }
             ["token"] => {
                 let token =
                     line.field("value").map_or_else(|| "x".repeat(line.number_or("size", 0)), str::to_owned);
@@ -156,7 +161,10 @@ impl Runner {
                 assert_eq!(line.field("topic"), Some(topic.as_str()));
                 self.subscriptions.insert(name.to_owned(), id);
             }
-            ["close"] => session.close(),
+            ["close"] => {
+                session.auto_ack_groups(*now_ms);
+                session.close();
+            }
             _ => panic!("unknown step"),
         }
     }
@@ -205,6 +213,8 @@ impl Runner {
         };
         let id = if line.flag_or("system", false) {
             session.subscribe_system().ok()
+        } else if let Some(group) = line.field("group") {
+            session.subscribe_group(line.field("topic").unwrap_or("a.b"), group).ok()
         } else {
             start.and_then(|start| session.subscribe(line.field("topic").unwrap_or("a.b"), start).ok())
         };

@@ -6,6 +6,7 @@ mod client;
 mod conformance;
 mod cursors;
 mod filters;
+mod groups;
 mod liveness;
 mod manual_acks;
 mod model;

@@ -1,6 +1,6 @@
 //! Reconnecting as GOAWAY and REJECT request it, and negotiation of features.
 
-use crate::support::{ClientFrame, Rig, config};
+use crate::support::{ClientFrame, Rig, accept, client, config, hello};
 use multibeam_client::{Config, ConnectionError, Event, Start, State};
 use multibeam_wire::{Addresses, CloseCode, Features, GoAway, GoAwayReason, Payload, Reject};
 
@@ -64,8 +64,8 @@ fn rejected_client_reconnects_at_its_slot() {
     assert!(rig.closing);
     rig.lose();
     match rig.session.status().last_error.clone().unwrap() {
-        ConnectionError::Bye { number, detail, .. } => {
-            assert_eq!((number, &*detail), (400, "Come back later."))
+        ConnectionError::Rejected { number, detail, retry_after_ms, .. } => {
+            assert_eq!((number, &*detail, retry_after_ms), (400, "Come back later.", 123_456))
         }
         other => panic!("{other}"),
     }
@@ -73,6 +73,20 @@ fn rejected_client_reconnects_at_its_slot() {
     rig.open();
     rig.welcome();
     assert_eq!(rig.session.status().state, State::Connected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_connected_waits_for_the_slot_of_a_rejected_client() {
+    let (client, mut accepted) = client(config());
+    let node = async {
+        let mut server = hello(&mut accepted).await;
+        let bytes = server.node.frame(&reject(30_000, &[]));
+        server.send(&bytes).await;
+        drop(server);
+        accept(&mut accepted).await
+    };
+    let (connected, _server) = tokio::join!(client.wait_connected(), node);
+    assert_eq!(connected, Ok(()));
 }
 
 #[test]

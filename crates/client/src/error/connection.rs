@@ -65,6 +65,18 @@ pub enum ConnectionError {
         /// Description by the node.
         detail: String,
     },
+    /// The node does not admit the client now. The client connects again at its slot, or at once to nodes that this one named.
+    #[error("{server} does not admit the client now: {detail} ({}); its slot is in {retry_after_ms} ms", label(*.number))]
+    Rejected {
+        /// The server.
+        server: String,
+        /// Number of the close code in the protocol; see [`Self::close_class`].
+        number: u16,
+        /// Description by the node.
+        detail: String,
+        /// Time from the rejection to the slot; 0 if the node gave none.
+        retry_after_ms: u64,
+    },
     /// The node asked the client to use another node.
     #[error("{server} redirected the client to another node ({})", go_away_label(*.number))]
     Redirected {
@@ -127,7 +139,9 @@ impl ConnectionError {
     #[must_use]
     pub fn close_class(&self) -> Option<CloseClass> {
         match self {
-            Self::Bye { number, .. } => CloseCode::from_number((*number).into()).map(CloseCode::class),
+            Self::Bye { number, .. } | Self::Rejected { number, .. } => {
+                CloseCode::from_number((*number).into()).map(CloseCode::class)
+            }
             Self::NoServer
             | Self::Unreachable { .. }
             | Self::ConnectTimeout { .. }
@@ -160,7 +174,7 @@ impl ConnectionError {
         match self {
             Self::NoServer | Self::Closed | Self::Protocol { .. } | Self::TokenTooLong { .. } => false,
             Self::Bye { .. } if self.is_token_refusal() => false,
-            Self::Bye { .. } => {
+            Self::Bye { .. } | Self::Rejected { .. } => {
                 !matches!(self.close_class(), Some(CloseClass::Malformed | CloseClass::Incompatible))
             }
             Self::Unreachable { .. }

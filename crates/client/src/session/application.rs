@@ -55,6 +55,16 @@ impl Session {
         Ok(id)
     }
 
+    /// Joins a consumer group of a topic or filter, until [`Self::unsubscribe`].
+    ///
+    /// # Errors
+    /// [`SubscribeError`].
+    pub fn subscribe_group(&mut self, topic: &str, group: &str) -> Result<SubscriptionId, SubscribeError> {
+        let id = self.state.subscriptions.add_member(Selector::parse(topic)?, group)?;
+        self.wake = true;
+        Ok(id)
+    }
+
     /// Subscribes to the system messages of the connected node, from now on, until [`Self::unsubscribe`].
     ///
     /// # Errors
@@ -92,6 +102,12 @@ impl Session {
         self.forward_acks(now_ms);
     }
 
+    /// Calls [`Self::auto_ack`] for each member of a group; to be called before a graceful [`Self::close`].
+    pub fn auto_ack_groups(&mut self, now_ms: u64) {
+        self.state.subscriptions.auto_ack_groups();
+        self.forward_acks(now_ms);
+    }
+
     /// Acks a message that needs it. Messages can be acked in any order; repeated calls have no effect.
     pub fn ack(&mut self, id: SubscriptionId, ack_id: AckId, now_ms: u64) {
         self.state.subscriptions.ack(id, ack_id);
@@ -116,7 +132,8 @@ impl Session {
         self.state.subscriptions.acked_cursor(id)
     }
 
-    /// Ends the connection with BYE, and all publishes and subscriptions. Queued events can still be read.
+    /// Ends the connection with BYE, and all publishes and subscriptions. Queued events can still be read,
+    /// except those of groups.
     pub fn close(&mut self) {
         if std::mem::replace(&mut self.closed, true) {
             return;

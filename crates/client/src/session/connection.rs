@@ -27,11 +27,18 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Creates a connection that will send HELLO. `held_bytes` are the received bytes that the application
-    /// has not yet acknowledged; they reduce the receive window.
-    pub(super) fn new(server: String, number: u64, now_ms: u64, held_bytes: u64, config: &Config) -> Self {
+    /// has not yet acknowledged; they reduce the receive window. `is_returning`: the attempt follows a REJECT.
+    pub(super) fn new(
+        server: String,
+        number: u64,
+        now_ms: u64,
+        held_bytes: u64,
+        is_returning: bool,
+        config: &Config,
+    ) -> Self {
         Self {
             inbound: Inbound::new(Direction::ToClient),
-            exchange: Exchange::new(server, number, now_ms, held_bytes, config),
+            exchange: Exchange::new(server, number, now_ms, held_bytes, is_returning, config),
             ending: None,
         }
     }

@@ -6,13 +6,19 @@
 //! ```
 //!
 //! An acknowledgement is sent when a quarter of the window is acked, or 500 ms after the first acked frame,
-//! whichever is first. Any other frame carries it too.
+//! whichever is first. Any other frame carries it too. Frames of consumer groups are acknowledged sooner.
 
 use multibeam_wire::{CloseCode, Misbehaved, Seq, WindowUnit, flow};
 use std::collections::VecDeque;
 
 /// How long an acknowledgement waits for another frame to carry it.
 const ACK_DELAY_MS_MAX: u64 = 500;
+
+/// The same for a frame of a consumer group, which repeats what is unacknowledged when a member fails.
+const GROUP_ACK_DELAY_MS_MAX: u64 = 20;
+
+/// Number of acked frames of consumer groups at which the acknowledgement is sent at once.
+const GROUP_ACK_FRAMES_MAX: usize = 32;
 
 /// Maximum number of unacknowledged GAP frames. They don't count against the window, so this limit bounds the
 /// queues. A correct node sends one GAP for each range of evicted messages.
@@ -27,6 +33,7 @@ enum Kind {
 #[derive(Debug)]
 struct Frame {
     kind: Kind,
+    of_group: bool,
     acked: bool,
 }
 
@@ -45,6 +52,7 @@ pub(super) struct Deliveries {
     acked_bytes: u64,
     acked_data: usize,
     acked_gaps: usize,
+    acked_of_groups: usize,
     ack_due_ms: Option<u64>,
     unit: WindowUnit,
     window_bytes_max: u32,
@@ -68,6 +76,7 @@ impl Deliveries {
             acked_bytes: 0,
             acked_data: 0,
             acked_gaps: 0,
+            acked_of_groups: 0,
             ack_due_ms: None,
             unit,
             window_bytes_max,
@@ -95,10 +104,10 @@ impl Deliveries {
     ///
     /// # Errors
     /// [`Misbehaved::WindowExceeded`].
-    pub(super) fn receive_data(&mut self, credit: u32) -> Result<Seq, Misbehaved> {
+    pub(super) fn receive_data(&mut self, credit: u32, of_group: bool) -> Result<Seq, Misbehaved> {
         let in_flight_bytes = self.in_flight_bytes;
         self.last = self.last.next();
-        self.unacked.push_back(Frame { kind: Kind::Data { credit }, acked: false });
+        self.unacked.push_back(Frame { kind: Kind::Data { credit }, of_group, acked: false });
         self.in_flight_bytes += u64::from(credit);
         self.in_flight_data += 1;
         self.invariants();
@@ -109,9 +118,9 @@ impl Deliveries {
     ///
     /// # Errors
     /// [`CloseCode::WindowExceeded`] above [`GAPS_UNACKED_MAX`].
-    pub(super) fn receive_gap(&mut self) -> Result<Seq, CloseCode> {
+    pub(super) fn receive_gap(&mut self, of_group: bool) -> Result<Seq, CloseCode> {
         self.last = self.last.next();
-        self.unacked.push_back(Frame { kind: Kind::Gap, acked: false });
+        self.unacked.push_back(Frame { kind: Kind::Gap, of_group, acked: false });
         self.in_flight_gaps += 1;
         self.invariants();
         if self.in_flight_gaps > GAPS_UNACKED_MAX { Err(CloseCode::WindowExceeded) } else { Ok(self.last) }
@@ -126,7 +135,9 @@ impl Deliveries {
         while self.unacked.front().is_some_and(|front| front.acked) {
             let Some(front) = self.unacked.pop_front() else { break };
             self.acked = self.acked.next();
-            self.ack_due_ms.get_or_insert(now_ms + ACK_DELAY_MS_MAX);
+            let due_ms = now_ms + if front.of_group { GROUP_ACK_DELAY_MS_MAX } else { ACK_DELAY_MS_MAX };
+            self.ack_due_ms = Some(self.ack_due_ms.map_or(due_ms, |earlier_ms| earlier_ms.min(due_ms)));
+            self.acked_of_groups += usize::from(front.of_group);
             match front.kind {
                 Kind::Data { credit } => {
                     self.acked_bytes += u64::from(credit);
@@ -135,7 +146,8 @@ impl Deliveries {
                 Kind::Gap => self.acked_gaps += 1,
             }
         }
-        if self.acked_bytes >= u64::from(self.window_bytes_max / 4) && self.acked_bytes > 0 {
+        let is_quarter = self.acked_bytes >= u64::from(self.window_bytes_max / 4) && self.acked_bytes > 0;
+        if is_quarter || self.acked_of_groups >= GROUP_ACK_FRAMES_MAX {
             self.ack_due_ms = Some(now_ms);
         }
         self.invariants();
@@ -170,6 +182,7 @@ impl Deliveries {
         self.in_flight_bytes -= std::mem::take(&mut self.acked_bytes);
         self.in_flight_data -= std::mem::take(&mut self.acked_data);
         self.in_flight_gaps -= std::mem::take(&mut self.acked_gaps);
+        self.acked_of_groups = 0;
         self.ack_due_ms = None;
         self.sent_window = self.window();
         self.granted_bytes = self.granted_bytes.max(self.unit.bytes(self.sent_window).into());

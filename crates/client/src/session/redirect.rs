@@ -46,7 +46,7 @@ pub(super) struct Redirect {
 }
 
 impl Redirect {
-    pub(super) fn new(request: RedirectRequest, servers: Vec<String>, pause_ms: u64, now_ms: u64) -> Self {
+    pub(super) fn new(request: RedirectRequest, servers: Vec<String>, earliest_ms: u64, now_ms: u64) -> Self {
         let RedirectRequest { cause, slot_ms, deadline_ms, addresses } = request;
         // Without another server there is nothing to connect to before leaving; only the slot matters.
         let leave_ms = deadline_ms.map(|ms| if servers.is_empty() { ms.min(slot_ms) } else { ms });
@@ -57,7 +57,7 @@ impl Redirect {
             addresses,
             servers,
             untried: VecDeque::new(),
-            attempt: Attempt::Waiting { until_ms: now_ms + slot_ms.max(pause_ms) },
+            attempt: Attempt::Waiting { until_ms: earliest_ms.max(now_ms + slot_ms) },
         }
     }
 
@@ -83,20 +83,15 @@ impl Redirect {
         attempt.into_iter().chain(self.leave_at_ms).min()
     }
 
+    pub(super) const fn has_servers(&self) -> bool {
+        !self.servers.is_empty()
+    }
+
     pub(super) fn next_server(&mut self) -> Option<String> {
-        if self.servers.is_empty() {
-            return None;
-        }
         if self.untried.is_empty() {
             self.untried.extend(self.servers.iter().cloned());
         }
         self.untried.pop_front()
-    }
-
-    /// Tries these servers next.
-    pub(super) fn try_first(&mut self, addresses: Vec<String>) {
-        self.untried.retain(|server| !addresses.contains(server));
-        addresses.into_iter().rev().for_each(|server| self.untried.push_front(server));
     }
 
     /// Makes no further attempts.

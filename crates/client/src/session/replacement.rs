@@ -25,10 +25,15 @@ impl Session {
             }
             None => {}
         }
-        let Self { redirect: Some(redirect), state, config, .. } = self else { return Replacement::None };
+        let Self { redirect: Some(redirect), state, config, slot, .. } = self else {
+            return Replacement::None;
+        };
+        let may_dial = redirect.has_servers() && state.credentials.is_usable();
         match &mut redirect.attempt {
-            Attempt::Waiting { until_ms } if *until_ms <= now_ms && state.credentials.is_usable() => {
-                let Some(server) = redirect.next_server() else { return Replacement::None };
+            Attempt::Waiting { until_ms } if *until_ms <= now_ms && may_dial => {
+                let Some(server) = slot.begin_attempt().or_else(|| redirect.next_server()) else {
+                    return Replacement::None;
+                };
                 let until_ms = now_ms + millis(config.connect_timeout);
                 redirect.attempt = Attempt::Dialing { server: server.clone(), until_ms };
                 Replacement::Dial(server)
@@ -49,7 +54,14 @@ impl Session {
         self.connections += 1;
         let held_bytes = self.state.subscriptions.held_bytes();
         let server = std::mem::take(server);
-        let connection = Connection::new(server, self.connections, now_ms, held_bytes, &self.config);
+        let connection = Connection::new(
+            server,
+            self.connections,
+            now_ms,
+            held_bytes,
+            self.slot.is_returning(),
+            &self.config,
+        );
         *attempt = Attempt::Handshake(Box::new(connection));
         self.invariants();
     }
@@ -62,7 +74,7 @@ impl Session {
             Attempt::Dialing { server, .. } => ConnectionError::unreachable(server, error),
             Attempt::Handshake(connection) => ConnectionError::lost(connection.server(), error),
         };
-        self.retry_redirect(error, now_ms);
+        self.retry_redirect(error, None, now_ms);
         self.invariants();
     }
 
@@ -160,7 +172,9 @@ impl Session {
             }
         }
         servers.extend(last.filter(|last| !servers.contains(last)));
-        self.redirect = Some(Redirect::new(request, servers, pause_ms, now_ms));
+        // The empty hint replaces the servers of an earlier GOAWAY.
+        let earliest_ms = self.slot.schedule(Some(ReconnectHint::default()), pause_ms, now_ms);
+        self.redirect = Some(Redirect::new(request, servers, earliest_ms, now_ms));
     }
 
     /// Ends an attempt that takes too long, or the current connection when its deadline is over.
@@ -181,7 +195,7 @@ impl Session {
             Attempt::Dialing { server, until_ms } if *until_ms <= now_ms => {
                 let timeout_ms = millis(self.config.connect_timeout);
                 let error = ConnectionError::ConnectTimeout { server: std::mem::take(server), timeout_ms };
-                self.retry_redirect(error, now_ms);
+                self.retry_redirect(error, None, now_ms);
             }
             Attempt::Handshake(connection) => {
                 connection.handle_timeout(now_ms);
@@ -219,22 +233,13 @@ impl Session {
         self.closing = Some(ClosingConnection::Replacement(bytes));
         let (error, hint) =
             connection.into_ending().map_or((ConnectionError::Closed, None), |it| (it.error, it.hint));
-        self.retry_redirect(error, now_ms);
-        if let (Some(hint), Some(redirect)) = (hint, &mut self.redirect) {
-            // The other node sent REJECT.
-            let follows =
-                hint.others_after_ms.is_some() && !std::mem::replace(&mut self.followed_reject, true);
-            if let Some(pause_ms) = if follows { Some(0) } else { hint.retry_after_ms } {
-                redirect.attempt = Attempt::Waiting { until_ms: now_ms + pause_ms };
-            }
-            redirect.try_first(hint.addresses);
-        }
+        self.retry_redirect(error, hint, now_ms);
     }
 
-    fn retry_redirect(&mut self, error: ConnectionError, now_ms: u64) {
+    fn retry_redirect(&mut self, error: ConnectionError, hint: Option<ReconnectHint>, now_ms: u64) {
         let Some(redirect) = &mut self.redirect else { return };
         let pause_ms = self.redirect_backoff.next_ms(&mut self.state.random);
-        redirect.attempt = Attempt::Waiting { until_ms: now_ms + pause_ms };
+        redirect.attempt = Attempt::Waiting { until_ms: self.slot.schedule(hint, pause_ms, now_ms) };
         self.state.stats.disconnects += 1;
         self.status.last_error = Some(error);
         self.set_state(self.status.state);
@@ -259,7 +264,7 @@ impl Session {
         (stats.connects, stats.disconnects, stats.redirects) =
             (stats.connects + 1, stats.disconnects + 1, stats.redirects + 1);
         self.status.failures_in_row = 0;
-        (self.others_at_ms, self.followed_reject) = (0, false);
+        self.slot.handle_welcome();
         self.set_state(State::Connected);
         // Process the frames that arrived after WELCOME.
         self.handle_bytes(&[], now_ms);

@@ -6,6 +6,8 @@
 //!
 //! Events between `acked` and `returned` are with the application, those between `returned` and `received` in
 //! the queue. Frames are checked against `received`, and a new connection resumes after it.
+//!
+//! A member of a consumer group has only `received`, which each SUBSCRIBED resets. The node keeps its progress.
 
 use super::queued_event::{CursorUpdate, QueuedEvent, ReceivedFrame};
 use super::selector::Selector;
@@ -23,6 +25,10 @@ use std::sync::Arc;
 pub(super) struct Subscription {
     pub(super) selector: Selector,
     start: Start,
+    /// Name of the consumer group. `start` is unused then.
+    pub(super) group: Option<String>,
+    /// The application has left the group. Events stay unacknowledged until UNSUBSCRIBE is sent.
+    pub(super) is_leaving: bool,
     received: Option<Cursor>,
     /// Last positions in partitions that do not belong to the subscription any more. A node with older metadata may send
     /// their messages again.
@@ -56,6 +62,8 @@ impl Subscription {
         Self {
             selector,
             start,
+            group: None,
+            is_leaving: false,
             unacked: Unacked::new(received.clone()),
             received,
             former: BTreeMap::new(),
@@ -73,8 +81,11 @@ impl Subscription {
 
     /// Where to begin on a new connection: after everything received, or at the original start if nothing
     /// was.
-    pub(super) fn resume_start(&self) -> Start {
-        self.received.clone().map_or_else(|| self.start.clone(), Start::After)
+    pub(super) fn resume_start<'a>(&'a self, parts: &'a mut Vec<wire::Cursor>) -> wire::Start<'a> {
+        match &self.group {
+            Some(name) => wire::Start::Group(name),
+            None => self.received.clone().map_or_else(|| self.start.clone(), Start::After).on_wire(parts),
+        }
     }
 
     pub(super) const fn received(&self) -> Option<&Cursor> {
@@ -84,6 +95,10 @@ impl Subscription {
     /// Processes SUBSCRIBED. Returns whether an event was queued. With `is_complete`, other partitions do not belong to
     /// the subscription any more.
     pub(super) fn handle_subscribed(&mut self, parts: &Parts<'_>, is_complete: bool) -> bool {
+        if self.group.is_some() {
+            self.handle_assignment(parts);
+            return true;
+        }
         let waiting =
             parts.iter().filter(|part| part.waits).map(|part| PartitionId(part.partition)).collect();
         let before = std::mem::replace(&mut self.unreachable, waiting);
@@ -156,6 +171,25 @@ impl Subscription {
         is_news
     }
 
+    /// Processes the SUBSCRIBED of a group, which lists all partitions that the member has now.
+    fn handle_assignment(&mut self, parts: &Parts<'_>) {
+        // Bounds the queue: an unread assignment without messages behind it is replaced.
+        let is_assignment = |queued: &QueuedEvent| {
+            matches!(queued.event, Event::Subscribed { .. } | Event::Unreachable { .. })
+        };
+        while self.queue.back().is_some_and(is_assignment) {
+            self.queue.pop_back();
+        }
+        let partitions: Vec<_> =
+            parts.iter().filter(|part| part.waits).map(|part| PartitionId(part.partition)).collect();
+        if !partitions.is_empty() {
+            self.push(Event::Unreachable { partitions }, ReceivedFrame::NONE, CursorUpdate::Keep);
+        }
+        let parts: Vec<_> = parts.iter().filter(|part| !part.waits).map(Part::from).collect();
+        self.received = Cursor::of_filter(parts.iter().map(|part| (part.partition, part.from))).ok();
+        self.push(Event::Subscribed { parts }, ReceivedFrame::NONE, CursorUpdate::Keep);
+    }
+
     /// Checks a message and queues it. Returns false if it was dropped, so that its frame can be acked at
     /// once.
     pub(super) fn handle_delivery(
@@ -167,7 +201,7 @@ impl Subscription {
         stats: &mut ClientStats,
     ) -> bool {
         let position = delivery.position;
-        if let Some(cursor) = self.received_in(partition) {
+        if let Some(cursor) = self.cursor_to_check(partition, position) {
             if position <= cursor {
                 let is_too_old = self.too_old.get(&partition).is_some_and(|last| position <= *last);
                 stats.duplicates_dropped += u64::from(!is_too_old);
@@ -183,7 +217,7 @@ impl Subscription {
                     GapReason::Silent
                 };
                 let event = Event::Gap { partition, from: cursor, to: previous, reason };
-                self.receive(event, ReceivedFrame::NONE, CursorUpdate::Advance(partition, previous));
+                self.receive(event, ReceivedFrame::NONE, partition, previous);
             }
         }
         let message = Message {
@@ -201,7 +235,7 @@ impl Subscription {
         } else {
             stats.messages += 1;
         }
-        self.receive(Event::Message(message), frame, CursorUpdate::Advance(partition, position))
+        self.receive(Event::Message(message), frame, partition, position)
     }
 
     /// Queues a gap reported by the node. Returns false if it was dropped, so that its frame can be acked at
@@ -213,7 +247,7 @@ impl Subscription {
         frame: ReceivedFrame,
         stats: &mut ClientStats,
     ) -> bool {
-        let cursor = self.received_in(partition);
+        let cursor = self.cursor_to_check(partition, gap.to);
         if cursor.is_some_and(|cursor| gap.to <= cursor) {
             let is_too_old = self.too_old.get(&partition).is_some_and(|last| gap.to <= *last);
             stats.duplicates_dropped += u64::from(!is_too_old);
@@ -226,7 +260,7 @@ impl Subscription {
             gap.reason == multibeam_wire::GapReason::Generation && from.generation == gap.to.generation;
         let reason = if is_rest { multibeam_wire::GapReason::Uncertain } else { gap.reason };
         let event = Event::Gap { partition, from, to: gap.to, reason: GapReason::Reported(reason) };
-        self.receive(event, frame, CursorUpdate::Advance(partition, gap.to))
+        self.receive(event, frame, partition, gap.to)
     }
 
     /// Queues the last event.
@@ -258,9 +292,18 @@ impl Subscription {
         self.received.as_ref()?.position_in(partition)
     }
 
+    /// The position against which a frame that ends at `to` is checked. A frame of a group is never a duplicate.
+    fn cursor_to_check(&self, partition: PartitionId, to: Position) -> Option<Position> {
+        self.received_in(partition).filter(|cursor| self.group.is_none() || *cursor < to)
+    }
+
     /// Advances `received`, and queues the event unless muted.
-    fn receive(&mut self, event: Event, frame: ReceivedFrame, cursor_update: CursorUpdate) -> bool {
-        cursor_update.clone().apply(&mut self.received);
+    fn receive(&mut self, event: Event, frame: ReceivedFrame, partition: PartitionId, to: Position) -> bool {
+        let advance = CursorUpdate::Advance(partition, to);
+        if self.received_in(partition) < Some(to) {
+            advance.clone().apply(&mut self.received);
+        }
+        let cursor_update = if self.group.is_some() { CursorUpdate::Keep } else { advance };
         if !self.is_muted {
             self.push(event, frame, cursor_update);
         }

@@ -7,6 +7,7 @@ use super::subscription::Subscription;
 use crate::cursor::{Cursor, Start};
 use crate::error::{RefusalError, SubscribeError};
 use crate::event::Event;
+use crate::group::check_group_name;
 use crate::ids::{AckId, PartitionId};
 use crate::status::ClientStats;
 use multibeam_wire::{
@@ -75,6 +76,18 @@ impl Subscriptions {
         Ok(id)
     }
 
+    /// Adds a member of a consumer group.
+    pub(super) fn add_member(
+        &mut self,
+        selector: Selector,
+        group: &str,
+    ) -> Result<SubscriptionId, SubscribeError> {
+        check_group_name(group)?;
+        let id = self.add(selector, Start::First)?;
+        self.subscriptions.entry(id).and_modify(|member| member.group = Some(group.to_owned()));
+        Ok(id)
+    }
+
     /// Queues system messages from now on.
     pub(super) fn add_system(&mut self) -> Result<SubscriptionId, SubscribeError> {
         if self.closed {
@@ -94,7 +107,8 @@ impl Subscriptions {
         self.subscriptions.get(&SubscriptionId::SYSTEM)?.received()?.position()
     }
 
-    /// Removes a subscription. Its events are dropped and their frames acked.
+    /// Removes a subscription. Its events are dropped and their frames acked; for a group only after the UNSUBSCRIBE,
+    /// because the node would take the acknowledgement as progress.
     pub(super) fn remove(&mut self, id: SubscriptionId) {
         if id == SubscriptionId::SYSTEM {
             let Some(system) = self.subscriptions.get_mut(&id) else { return };
@@ -103,16 +117,44 @@ impl Subscriptions {
             system.unacked.set_manual_acks(false);
             return self.invariants();
         }
-        let Some(mut subscription) = self.subscriptions.remove(&id) else { return };
+        let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
         self.to_subscribe.remove(&id);
+        if subscription.requested.is_some() && !subscription.ended {
+            self.to_unsubscribe.insert(id);
+            subscription.is_leaving = subscription.group.is_some();
+        }
+        if !subscription.is_leaving {
+            self.discard(id);
+        }
+        self.invariants();
+    }
+
+    fn discard(&mut self, id: SubscriptionId) {
+        let Some(mut subscription) = self.subscriptions.remove(&id) else { return };
         for channel in &subscription.channels {
             self.channels.remove(channel);
         }
-        if subscription.requested.is_some() && !subscription.ended {
-            self.to_unsubscribe.insert(id);
-        }
         subscription.clear(&mut self.acked_frames);
-        self.invariants();
+    }
+
+    /// The connection is ending. Drops the events of groups without an acknowledgement: the group gets them again.
+    pub(super) fn drop_group_events(&mut self) {
+        let is_member = |it: &&mut Subscription| it.is_leaving || it.group.is_some() && !it.ended;
+        for member in self.subscriptions.values_mut().filter(is_member) {
+            member.clear(&mut Vec::new());
+        }
+    }
+
+    /// Acks the events that groups have returned, unless they need a manual ack.
+    pub(super) fn auto_ack_groups(&mut self) {
+        for member in self.subscriptions.values_mut().filter(|it| it.group.is_some() && !it.is_leaving) {
+            member.unacked.auto_ack(&mut self.acked_frames);
+        }
+    }
+
+    pub(super) fn is_group_channel(&self, channel: ChannelId) -> bool {
+        let subscription = self.channels.get(&channel).and_then(|(id, _)| self.subscriptions.get(id));
+        subscription.is_some_and(|subscription| subscription.group.is_some())
     }
 
     /// Ends a subscription without an error. Its queued events can still be read.
@@ -129,7 +171,7 @@ impl Subscriptions {
 
     /// Whether the subscription exists and has not ended.
     pub(super) fn is_active(&self, id: SubscriptionId) -> bool {
-        self.subscriptions.get(&id).is_some_and(|subscription| !subscription.ended)
+        self.subscriptions.get(&id).is_some_and(|it| !it.ended && !it.is_leaving)
     }
 
     /// Resets the state of the previous connection; all subscriptions have to be requested again.
@@ -138,6 +180,8 @@ impl Subscriptions {
         self.connection = connection;
         self.to_unsubscribe.clear();
         self.channels.clear();
+        self.subscriptions.retain(|_, subscription| !subscription.is_leaving);
+        self.drop_group_events();
         self.carried_bytes = self.held_bytes();
         for (&id, subscription) in &mut self.subscriptions {
             subscription.requested = None;
@@ -166,12 +210,14 @@ impl Subscriptions {
 
     pub(super) fn unsubscribe_sent(&mut self, id: SubscriptionId) {
         self.to_unsubscribe.remove(&id);
+        if self.subscriptions.get(&id).is_some_and(|subscription| subscription.is_leaving) {
+            self.discard(id);
+        }
     }
 
-    pub(super) fn next_subscribe(&self) -> Option<(SubscriptionId, &str, Start)> {
+    pub(super) fn next_subscribe(&self) -> Option<(SubscriptionId, &Subscription)> {
         let id = *self.to_subscribe.first()?;
-        let subscription = self.subscriptions.get(&id)?;
-        Some((id, subscription.selector.as_str(), subscription.resume_start()))
+        Some((id, self.subscriptions.get(&id)?))
     }
 
     pub(super) fn subscribe_sent(&mut self, id: SubscriptionId, seq: Seq) {
@@ -190,8 +236,8 @@ impl Subscriptions {
     /// Processes SUBSCRIBED: its channels replace earlier ones of the subscription. `epoch` is that of the node.
     ///
     /// # Errors
-    /// [`CloseCode::BadPayload`] if a channel or partition is repeated, or a topic has more than one
-    /// partition. The connection must then be closed.
+    /// [`CloseCode::BadPayload`] if a channel or partition is repeated, or the number of parts is
+    /// wrong. The connection must then be closed.
     pub(super) fn handle_subscribed(
         &mut self,
         subscribed: &Subscribed<'_>,
@@ -217,7 +263,9 @@ impl Subscriptions {
         let id = subscribed.subscription;
         let subscription = self.subscriptions.get_mut(&id).filter(|it| !it.ended);
         let Some(subscription) = subscription else { return Ok(()) };
-        if subscription.selector.has_one_partition() && count != 1 {
+        if subscription.group.is_none()
+            && (count == 0 || count > 1 && subscription.selector.has_one_partition())
+        {
             return Err(CloseCode::BadPayload);
         }
         for old in std::mem::replace(&mut subscription.channels, channels) {
@@ -290,7 +338,8 @@ impl Subscriptions {
     /// Acks the events returned before, unless they need a manual ack, and returns the next one.
     pub(super) fn next(&mut self, id: SubscriptionId, stats: &mut ClientStats) -> NextEvent {
         let closed = self.closed;
-        let Some(subscription) = self.subscriptions.get_mut(&id) else { return NextEvent::End };
+        let subscription = self.subscriptions.get_mut(&id).filter(|it| !it.is_leaving);
+        let Some(subscription) = subscription else { return NextEvent::End };
         subscription.unacked.auto_ack(&mut self.acked_frames);
         if let Some((message, ack_id)) = subscription.unacked.next_redelivery() {
             stats.redeliveries += 1;
@@ -349,9 +398,10 @@ impl Subscriptions {
         }
     }
 
-    /// Ends all subscriptions. Queued events can still be read.
+    /// Ends all subscriptions. Queued events can still be read, except those of groups.
     pub(super) fn close(&mut self, notices: &mut VecDeque<Notice>) {
         self.closed = true;
+        self.drop_group_events();
         self.to_subscribe.clear();
         self.to_unsubscribe.clear();
         notices.extend(self.subscriptions.keys().map(|&id| Notice::Readable(id)));

@@ -74,6 +74,7 @@ pub(super) fn status(session: &Session) -> Line {
     let (status, stats) = (session.status(), session.stats());
     let error = status.last_error.as_ref().map(|error| match error {
         ConnectionError::Bye { number, detail, .. } => format!("bye {number} {detail}").trim_end().to_owned(),
+        ConnectionError::Rejected { number, .. } => format!("rejected {number}"),
         ConnectionError::TokenUnavailable { .. } | ConnectionError::TokenTooLong { .. } => "token".to_owned(),
         _ => "other".to_owned(),
     });

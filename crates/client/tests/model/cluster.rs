@@ -165,6 +165,7 @@ impl Link {
                 self.check_bounds();
             }
             ClientFrame::Bye(code) => panic!("BYE {code}"),
+            ClientFrame::Join(_) => panic!("the model has no groups"),
             ClientFrame::Heartbeat | ClientFrame::Ack | ClientFrame::WindowUpdate => {}
         }
     }

@@ -15,7 +15,7 @@ mod server_end;
 
 pub use node::{ClientFrame, Node, TOPIC_PARTITION, channel, filter_channel};
 pub use rig::Rig;
-pub use server_end::{ServerEnd, accept, client};
+pub use server_end::{ServerEnd, accept, client, hello};
 
 use multibeam_client::{Config, Cursor, Event, PartitionId, PublishError, Published};
 use multibeam_wire::Position;

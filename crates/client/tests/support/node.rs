@@ -28,6 +28,7 @@ pub enum ClientFrame {
         topic: String,
         start: Start,
     },
+    Join(SubscriptionId),
     Unsubscribe(SubscriptionId),
     Token(String),
     Heartbeat,
@@ -229,6 +230,9 @@ fn owned(payload: &Payload<'_>) -> ClientFrame {
             retry_of: publish.retry_of.map(|generation| generation.0),
             body: publish.body.to_vec(),
         },
+        Payload::Subscribe(it) if matches!(it.start, wire::Start::Group(_)) => {
+            ClientFrame::Join(it.subscription)
+        }
         Payload::Subscribe(it) => ClientFrame::Subscribe {
             id: it.subscription,
             topic: it.topic.to_owned(),
@@ -259,7 +263,7 @@ fn start(start: &wire::Start<'_>) -> Start {
         wire::Start::Last => Start::Last,
         wire::Start::First => Start::First,
         wire::Start::After(position) => Start::from(*position),
-        wire::Start::Group(name) => panic!("unexpected group {name}"),
+        wire::Start::Group(name) => unreachable!("the group {name} has a frame of its own"),
         wire::Start::AfterEach(cursors) => {
             let parts = cursors.iter().map(|it| (PartitionId(it.partition), it.position));
             Start::After(Cursor::of_filter(parts).expect("a cursor of a filter"))

@@ -69,10 +69,16 @@ pub fn client(config: Config) -> (Client, mpsc::UnboundedReceiver<DuplexStream>)
     (Client::connect(config, DuplexConnector { server_ends }), accepted)
 }
 
-pub async fn accept(accepted: &mut mpsc::UnboundedReceiver<DuplexStream>) -> ServerEnd {
+/// Accepts a connection and reads its HELLO.
+pub async fn hello(accepted: &mut mpsc::UnboundedReceiver<DuplexStream>) -> ServerEnd {
     let mut server =
         ServerEnd { stream: accepted.recv().await.unwrap(), node: Node::new(), received: Vec::new() };
     assert!(matches!(server.next().await, Some(ClientFrame::Hello { .. })));
+    server
+}
+
+pub async fn accept(accepted: &mut mpsc::UnboundedReceiver<DuplexStream>) -> ServerEnd {
+    let mut server = hello(accepted).await;
     let bytes = server.node.welcome();
     server.send(&bytes).await;
     server

@@ -42,7 +42,7 @@ pub(in crate::session) struct ReconnectHint {
     pub(in crate::session) retry_after_ms: Option<u64>,
     /// Servers to try first, in this order.
     pub(in crate::session) addresses: Vec<String>,
-    /// Set by a REJECT with addresses: pause before an attempt with any other server.
+    /// Set by a REJECT: pause before an attempt with any other server.
     pub(in crate::session) others_after_ms: Option<u64>,
 }
 

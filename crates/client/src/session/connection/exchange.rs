@@ -33,6 +33,7 @@ pub(super) struct Exchange {
     number: u64,
     encoder: Encoder,
     offered: Features,
+    is_returning: bool,
     hello_sent: bool,
     /// The token in HELLO or in the last TOKEN.
     token_sent: TokenNumber,
@@ -56,12 +57,20 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    pub(super) fn new(server: String, number: u64, now_ms: u64, carried_bytes: u64, config: &Config) -> Self {
+    pub(super) fn new(
+        server: String,
+        number: u64,
+        now_ms: u64,
+        carried_bytes: u64,
+        is_returning: bool,
+        config: &Config,
+    ) -> Self {
         Self {
             server,
             number,
             encoder: Encoder::new(),
             offered: config.features(),
+            is_returning,
             hello_sent: false,
             token_sent: TokenNumber::default(),
             begins_system: false,
@@ -169,14 +178,18 @@ impl Exchange {
         let (seq, queued) = match &frame.payload {
             Payload::Delivery(delivery) => {
                 let credit = flow::credit(frame.header.len.into());
-                let seq =
-                    self.deliveries.receive_data(credit).map_err(|error| self.invalid_frame(error.into()))?;
+                let of_group = subscriptions.is_group_channel(delivery.channel);
+                let seq = self
+                    .deliveries
+                    .receive_data(credit, of_group)
+                    .map_err(|error| self.invalid_frame(error.into()))?;
                 let received = self.frame(seq, credit);
                 let queued = subscriptions.handle_delivery(delivery, received, stats, notices);
                 (seq, queued.map_err(|code| self.violation(code))?)
             }
             Payload::Gap(gap) => {
-                let seq = self.deliveries.receive_gap().map_err(|code| self.violation(code))?;
+                let of_group = subscriptions.is_group_channel(gap.channel);
+                let seq = self.deliveries.receive_gap(of_group).map_err(|code| self.violation(code))?;
                 let queued = subscriptions.handle_gap(gap, self.frame(seq, 0), stats, notices);
                 (seq, queued.map_err(|code| self.violation(code))?)
             }
@@ -360,7 +373,11 @@ impl Exchange {
     ) {
         if !std::mem::replace(&mut self.hello_sent, true) {
             let hello = Hello {
-                features: self.offered,
+                features: self.offered.with(if self.is_returning {
+                    Features::RETURNING
+                } else {
+                    Features::NONE
+                }),
                 window_unit_log2: config.window_unit.log2().into(),
                 producer,
                 agent: &config.agent,
@@ -396,11 +413,12 @@ impl Exchange {
                 self.requests.send(Request::Unsubscribe, 0, now_ms);
                 self.put(&Payload::Unsubscribe(id), now_ms, out, random);
                 subscriptions.unsubscribe_sent(id);
+                self.handle_acks(subscriptions, now_ms);
                 continue;
             }
-            let Some((id, topic, start)) = subscriptions.next_subscribe() else { return };
+            let Some((id, subscription)) = subscriptions.next_subscribe() else { return };
             let mut parts = Vec::new();
-            let start = start.on_wire(&mut parts);
+            let (topic, start) = (subscription.selector.as_str(), subscription.resume_start(&mut parts));
             let payload = Payload::Subscribe(Subscribe { subscription: id, topic, start });
             let (is_early, used) = (self.established.is_none(), self.early_bytes);
             let fits = |_: &Requests, bytes: u32| {
@@ -522,18 +540,19 @@ impl Exchange {
     }
 
     fn handle_reject(&self, reject: &Reject<'_>) -> Ending {
-        let error = ConnectionError::Bye {
+        let slot_ms = u64::from(reject.retry_after_ms).min(RETRY_AFTER_MS_MAX);
+        let error = ConnectionError::Rejected {
             server: self.server.clone(),
             number: reject.code,
             detail: reject.detail.to_owned(),
+            retry_after_ms: slot_ms,
         };
-        let slot_ms = u64::from(reject.retry_after_ms).min(RETRY_AFTER_MS_MAX);
-        let addresses: Vec<_> = reject.addresses.iter().map(str::to_owned).collect();
-        let hint = if addresses.is_empty() {
-            ReconnectHint { retry_after_ms: Some(slot_ms).filter(|ms| *ms > 0), ..ReconnectHint::default() }
-        } else {
-            ReconnectHint { addresses, others_after_ms: Some(slot_ms), ..ReconnectHint::default() }
-        };
+        let addresses = reject.addresses.iter().map(str::to_owned).collect();
+        let mut hint = ReconnectHint { addresses, retry_after_ms: None, others_after_ms: Some(slot_ms) };
+        if hint.addresses.is_empty() && slot_ms > 0 {
+            // The slot is a reservation at this node.
+            (hint.addresses, hint.retry_after_ms) = (vec![self.server.clone()], Some(slot_ms));
+        }
         Ending { hint: Some(hint), ..Ending::new(None, error) }
     }
 
