@@ -75,7 +75,7 @@ pub enum ConnectionError {
         /// Description by the node.
         detail: String,
         /// Time from the rejection to the slot; 0 if the node gave none.
-        retry_after_ms: u64,
+        retry_after_ms: u32,
     },
     /// The node asked the client to use another node.
     #[error("{server} redirected the client to another node ({})", go_away_label(*.number))]

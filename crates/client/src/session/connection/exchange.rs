@@ -25,7 +25,7 @@ const OUTPUT_BYTES_MAX: usize = 64 * 1024;
 
 /// Longest accepted pause in a REJECT. In an hour a node can take back ten million clients at three thousand
 /// a second; a longer pause is probably an error that would keep clients away for weeks.
-const RETRY_AFTER_MS_MAX: u64 = 3_600_000;
+const RETRY_AFTER_MS_MAX: u32 = 3_600_000;
 
 #[derive(Debug)]
 pub(super) struct Exchange {
@@ -540,12 +540,13 @@ impl Exchange {
     }
 
     fn handle_reject(&self, reject: &Reject<'_>) -> Ending {
-        let slot_ms = u64::from(reject.retry_after_ms).min(RETRY_AFTER_MS_MAX);
+        let retry_after_ms = reject.retry_after_ms.min(RETRY_AFTER_MS_MAX);
+        let slot_ms = u64::from(retry_after_ms);
         let error = ConnectionError::Rejected {
             server: self.server.clone(),
             number: reject.code,
             detail: reject.detail.to_owned(),
-            retry_after_ms: slot_ms,
+            retry_after_ms,
         };
         let addresses = reject.addresses.iter().map(str::to_owned).collect();
         let mut hint = ReconnectHint { addresses, retry_after_ms: None, others_after_ms: Some(slot_ms) };
