@@ -11,6 +11,7 @@ import { Driver, type Notice, nowMs } from "./driver.js";
 import { ConnectionError, PublishError } from "./errors.js";
 import type { Stats, Status } from "./events.js";
 import { Session } from "./session.js";
+import { OutputKind } from "./session/context.js";
 import type { Stream } from "./session/stream.js";
 import { type Owner, type ReadOptions, Subscription } from "./subscription.js";
 import type { Transport } from "./transport.js";
@@ -36,6 +37,11 @@ export interface PublishOptions {
 export interface SubscribeOptions extends ReadOptions {
   /** The next message (default), the last stored one, the oldest retained one, or those after a cursor. */
   from?: "new" | "last" | "first" | (string & {});
+  /**
+   * Joins this consumer group, whose members divide the partitions among themselves. The cluster keeps its progress,
+   * so there is no `from` and no cursor.
+   */
+  group?: string;
 }
 
 /** A string is sent as UTF-8. Bytes are copied. */
@@ -107,7 +113,11 @@ export class Client extends EventTarget {
 
   /** Subscribes to a topic, or to a filter such as `alarm.*` or `alarm.>`. Throws a `SubscribeError`. */
   subscribe(topic: string, options: SubscribeOptions = {}): Subscription {
-    return new Subscription(this.#owner, this.#session.subscribe(topic, options.from ?? "new"), options);
+    return new Subscription(
+      this.#owner,
+      this.#session.subscribe(topic, options.from, options.group),
+      options,
+    );
   }
 
   /** Subscribes to the notices of the cluster (topics `sys.>`), from now on. Throws a `SubscribeError`. */
@@ -141,7 +151,8 @@ export class Client extends EventTarget {
 
   /**
    * Resolves when the client is connected, even if its state is stale. Rejects with the last error once an attempt
-   * for each server has failed; the client continues to connect, unless a refused token has closed it.
+   * for each server has failed; the client continues to connect, unless a refused token has closed it. A node
+   * that gives the client a slot is no failure: the call waits for the slot too.
    */
   async waitConnected({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
     const isConnected = ({ state }: Status) => state === "connected" || state === "stale";
@@ -161,7 +172,8 @@ export class Client extends EventTarget {
 
   /**
    * Closes the client and waits up to a second for its connection to end. Open publishes fail, so await them
-   * first. Subscriptions end after their queued events.
+   * first. Subscriptions end after their queued events; members of groups end at once, and their last event counts
+   * as processed unless it needs a manual ack.
    */
   close(): Promise<void> {
     this.#session.close(nowMs());
@@ -225,10 +237,10 @@ export class Client extends EventTarget {
   }
 
   #handleNotice(notice: Notice): void {
-    if (notice.type === "readable") return this.#replaceReader(notice.subscription);
-    if (notice.type === "status") {
+    if (notice.kind === OutputKind.READABLE) return this.#replaceReader(notice.subscription);
+    if (notice.kind === OutputKind.STATUS) {
       this.dispatchEvent(new StatusEvent(notice.status));
-    } else if (notice.type === "published") {
+    } else if (notice.kind === OutputKind.PUBLISHED) {
       this.#publishes.get(notice.publish)?.(notice.result);
       this.#publishes.delete(notice.publish);
     }

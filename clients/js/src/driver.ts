@@ -3,7 +3,7 @@
 
 import type { Settings, TokenFunction } from "./config.js";
 import type { Session } from "./session.js";
-import type { Output } from "./session/context.js";
+import { type Output, OutputKind } from "./session/context.js";
 import type { Socket, Transport } from "./transport.js";
 
 /** How long a socket stays open after BYE. Closing it with unread input could make the node lose the BYE. */
@@ -13,7 +13,7 @@ const CLOSING_MS_MAX = 1000;
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
 /** Outputs for the application. */
-export type Notice = Exclude<Output, { connection: number } | { type: "fetch" | "cancel" }>;
+export type Notice = Exclude<Output, { connection: number } | { kind: OutputKind.FETCH | OutputKind.CANCEL }>;
 
 type Timer = ReturnType<typeof setTimeout>;
 
@@ -63,11 +63,12 @@ export class Driver {
 
   #poll(): void {
     for (const output of this.#session.poll(nowMs())) {
-      if (output.type === "dial") this.#dial(output.connection, output.server);
-      else if (output.type === "send") this.#sockets.get(output.connection)?.socket.send(output.bytes);
-      else if (output.type === "close") this.#close(output.connection);
-      else if (output.type === "fetch") void this.#fetchToken(this.#token as TokenFunction);
-      else if (output.type === "cancel") this.#tokenCall?.abort();
+      if (output.kind === OutputKind.DIAL) this.#dial(output.connection, output.server);
+      else if (output.kind === OutputKind.SEND)
+        this.#sockets.get(output.connection)?.socket.send(output.bytes);
+      else if (output.kind === OutputKind.CLOSE) this.#close(output.connection);
+      else if (output.kind === OutputKind.FETCH) void this.#fetchToken(this.#token as TokenFunction);
+      else if (output.kind === OutputKind.CANCEL) this.#tokenCall?.abort();
       else this.#notify(output);
     }
     this.#setTimer(this.#session.nextDeadlineMs);

@@ -71,6 +71,7 @@ export class ConnectionError extends MultibeamError<
   | "lost"
   | "silent"
   | "bye"
+  | "rejected"
   | "redirected"
   | "unanswered"
   | "no_lease"
@@ -95,10 +96,12 @@ const RETRYABLE: number[] = [
   ErrorCode.NUMBER_REUSED,
   ErrorCode.NUMBER_PASSED,
   ErrorCode.OFFLINE,
+  ErrorCode.GROUPS_MAX,
+  ErrorCode.GROUPS_UNAVAILABLE,
 ];
 
 /** The arguments of an error for a request that the node has refused. */
 export function refused(subject: string, { code, outcome, detail }: Refusal) {
-  const message = `${subject} was refused with ${label(ErrorCode, code)}${detail ? `: ${detail}` : ""}`;
+  const message = `${subject} was refused with ${label(code)}${detail ? `: ${detail}` : ""}`;
   return ["refused", message, { number: code, outcome, retryable: RETRYABLE.includes(code) }] as const;
 }

@@ -36,6 +36,9 @@ export interface GapEvent {
 /**
  * The subscription has begun. Not repeated after a reconnect; another one follows for partitions that were
  * unreachable, and for those that are new to a filter.
+ *
+ * A member of a group gets one whenever its partitions change, and after a reconnect. It lists all reachable
+ * partitions that the member has now, possibly none. Positions may go back after it.
  */
 export interface SubscribedEvent {
   type: "subscribed";
@@ -66,7 +69,7 @@ export interface Status {
   readonly state: "connecting" | "connected" | "stale" | "waiting" | "closed";
   /** Server of the current connection or attempt. */
   readonly server?: string;
-  /** Consecutive attempts that failed before the handshake was complete. */
+  /** Consecutive attempts that failed before the handshake was complete, since the slot of the last rejection. */
   readonly failuresInRow: number;
   /** Why the last attempt failed or the last connection ended. Kept after a reconnect. */
   readonly lastError?: ConnectionError;

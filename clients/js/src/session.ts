@@ -7,15 +7,16 @@ import type { Config } from "./config.js";
 import { ConnectionError, PublishError, SubscribeError } from "./errors.js";
 import type { Stats, Status } from "./events.js";
 import { Backoff } from "./session/backoff.js";
-import { Connection, type Ending, type Hint } from "./session/connection.js";
-import { Context, type Output } from "./session/context.js";
+import { Connection, type Ending } from "./session/connection.js";
+import { Context, type Output, OutputKind } from "./session/context.js";
 import { Credentials } from "./session/credentials.js";
 import { Publishes, type PublishRequest } from "./session/publishes.js";
 import { Redirect, type RedirectRequest } from "./session/redirect.js";
+import { Slot } from "./session/slot.js";
 import type { Stream } from "./session/stream.js";
 import { Subscriptions } from "./session/subscriptions.js";
 import { TokenTopics } from "./session/token-topics.js";
-import { CloseCode, GoAwayReason, isTokenRefusal, label } from "./wire/codes.js";
+import { CloseCode, GoAwayReason, isTokenRefusal, GOAWAY_REASONS } from "./wire/codes.js";
 
 const CLOSED = "client is closed; create a new one";
 
@@ -24,9 +25,9 @@ export class Session {
   /** Takes the results of the token function. */
   readonly credentials: Credentials;
   readonly tokenTopics: TokenTopics;
-  readonly #context: Context;
-  readonly #publishes: Publishes;
-  readonly #subscriptions: Subscriptions;
+  readonly context: Context;
+  readonly publishes: Publishes;
+  readonly subscriptions: Subscriptions;
   readonly #backoff: Backoff;
   readonly #redirectBackoff: Backoff;
   #current: Connection | undefined;
@@ -35,25 +36,17 @@ export class Session {
   /** When to dial, if there is no current connection. */
   #dialAtMs = 0;
   #nextServerIndex = 0;
-  /** Servers named by the last node; tried before the configured ones. */
-  #namedServers: string[] = [];
-  /** When other servers than these may be tried, if the last node has rejected the client. */
-  #othersAtMs = 0;
-  /**
-   * Whether the client has gone to the servers of a REJECT at once. Until the next WELCOME it pauses before it
-   * follows another one: otherwise two full nodes could send it back and forth without end.
-   */
-  #hasFollowedReject = false;
+  readonly #slot = new Slot();
 
   /** `producer`: 16 random bytes that no other client has. `random`: like `Math.random`, for jitter. */
   constructor(config: Config, producer: Uint8Array, random: () => number) {
-    this.#context = new Context(config, producer, random);
-    this.#publishes = new Publishes(this.#context);
-    this.#subscriptions = new Subscriptions(this.#context);
-    this.credentials = new Credentials(this.#context, (error) => this.#reportTokenFailure(error));
-    this.tokenTopics = new TokenTopics(this.#context, this.#subscriptions);
-    this.#backoff = new Backoff(this.#context);
-    this.#redirectBackoff = new Backoff(this.#context);
+    this.context = new Context(config, producer, random);
+    this.publishes = new Publishes(this.context);
+    this.subscriptions = new Subscriptions(this.context);
+    this.credentials = new Credentials(this.context, (error) => this.#reportTokenFailure(error));
+    this.tokenTopics = new TokenTopics(this.context, this.subscriptions);
+    this.#backoff = new Backoff(this.context);
+    this.#redirectBackoff = new Backoff(this.context);
   }
 
   get isClosed(): boolean {
@@ -61,12 +54,12 @@ export class Session {
   }
 
   get stats(): Stats {
-    return this.#context.stats;
+    return this.context.stats;
   }
 
   /** Whether the publish queue accepts a message of any size. */
   get hasRoom(): boolean {
-    return this.#publishes.hasRoom();
+    return this.publishes.hasRoom();
   }
 
   /** The latest time for the next `poll`; `Infinity` after `close`. */
@@ -76,41 +69,41 @@ export class Session {
       this.credentials.nextDeadlineMs,
       this.#current?.nextDeadlineMs ?? (mayDial ? this.#dialAtMs : Infinity),
       this.#redirect?.nextDeadlineMs(mayDial) ?? this.#current?.lateAtMs ?? Infinity,
-      this.#publishes.nextDeadlineMs,
+      this.publishes.nextDeadlineMs,
     );
   }
 
   /** Queues a message and returns the id that its `published` output has. Throws a {@link PublishError}. */
   publish(request: PublishRequest, nowMs: number): number {
     if (this.isClosed) throw new PublishError("closed", CLOSED);
-    return this.#publishes.add(request, nowMs);
+    return this.publishes.add(request, nowMs);
   }
 
   /** Ends a publish as its deadline would. */
   abortPublish(id: number, cause: unknown): void {
-    this.#publishes.abort(id, cause);
+    this.publishes.abort(id, cause);
   }
 
   /** The application reads the events from the inbox of the result. Throws a {@link SubscribeError}. */
-  subscribe(topic: string, from: string): Stream {
+  subscribe(topic: string, from: string | undefined, group?: string): Stream {
     if (this.isClosed) throw new SubscribeError("closed", CLOSED);
-    return this.#subscriptions.add(topic, from);
+    return this.subscriptions.add(topic, from, group);
   }
 
   subscribeSystem(): Stream {
     if (this.isClosed) throw new SubscribeError("closed", CLOSED);
-    return this.#subscriptions.addSystem();
+    return this.subscriptions.addSystem();
   }
 
   unsubscribe(stream: Stream): void {
-    this.#subscriptions.remove(stream);
+    this.subscriptions.remove(stream);
   }
 
-  /** Ends the connection with BYE, and all publishes and subscriptions. Queued events can still be read. */
+  /** Ends the connection with BYE, and all publishes and subscriptions. Queued events can be read, except of groups. */
   close(nowMs: number): void {
     if (this.isClosed) return;
-    this.#publishes.close();
-    this.#subscriptions.close();
+    this.publishes.close();
+    this.subscriptions.close();
     this.credentials.close();
     this.#cancelRedirect(nowMs);
     this.#current?.end(new ConnectionError("closed", "client is closed"), CloseCode.NORMAL);
@@ -144,14 +137,14 @@ export class Session {
 
   /** Handles the deadlines that have passed, and returns what the driver has to do. */
   poll(nowMs: number): Output[] {
-    this.#publishes.expire(nowMs);
+    this.publishes.expire(nowMs);
     this.credentials.poll(nowMs);
     if (this.#current) this.#pollCurrent(this.#current, nowMs);
     if (!this.#current && nowMs >= this.#dialAtMs && this.credentials.isUsable) {
-      this.#current = this.#dial(this.#nextServer(), nowMs);
+      this.#current = this.#dial(this.#slot.named.shift() ?? this.#nextServer(), nowMs);
       this.#setStatus({ state: "connecting", server: this.#current.server });
     }
-    return this.#context.outputs.splice(0);
+    return this.context.outputs.splice(0);
   }
 
   #pollCurrent(current: Connection, nowMs: number): void {
@@ -168,8 +161,7 @@ export class Session {
 
   #handleWelcome(connection: Connection): void {
     this.stats.connects++;
-    this.#othersAtMs = 0;
-    this.#hasFollowedReject = false;
+    this.#slot.handleWelcome();
     this.#setStatus({ state: "connected", server: connection.server, failuresInRow: 0 });
   }
 
@@ -181,14 +173,10 @@ export class Session {
     current.close(nowMs);
     this.#current = undefined;
     if (wasStable) this.#backoff.reset();
-    let pauseMs = this.#backoff.nextMs();
-    if (hint) {
-      this.#namedServers = [...hint.addresses];
-      if (hint.othersAfterMs !== undefined) this.#othersAtMs = nowMs + hint.othersAfterMs;
-      pauseMs = this.#pauseMsOf(hint) ?? (wasStable ? 0 : pauseMs);
-    }
-    this.#dialAtMs = Math.max(nowMs + pauseMs, this.#namedServers.length > 0 ? 0 : this.#othersAtMs);
-    const failuresInRow = this.status.failuresInRow + (current.welcome ? 0 : 1);
+    const pauseMs = this.#backoff.nextMs();
+    this.#dialAtMs = this.#slot.schedule(hint, hint && wasStable ? 0 : pauseMs, nowMs);
+    const hasFailed = !current.welcome && nowMs >= this.#slot.othersAtMs;
+    const failuresInRow = ending.error.code === "rejected" ? 0 : this.status.failuresInRow + +hasFailed;
     const change = { failuresInRow, lastError: ending.error };
     if (this.credentials.isRenewable || !isTokenRefusal(ending.error.number)) {
       return this.#setStatus({ state: "waiting", ...change });
@@ -203,17 +191,8 @@ export class Session {
     this.#setStatus({ state: "waiting", failuresInRow: this.status.failuresInRow + 1, lastError });
   }
 
-  /** The pause that a node has asked for, if any. */
-  #pauseMsOf(hint: Hint): number | undefined {
-    if (hint.othersAfterMs === undefined || this.#hasFollowedReject) return hint.retryAfterMs;
-    this.#hasFollowedReject = true;
-    return 0;
-  }
-
   #nextServer(): string {
-    const named = this.#namedServers.shift();
-    if (named !== undefined) return named;
-    const servers = [...new Set([...this.#context.config.servers, ...this.#context.others])];
+    const servers = [...new Set([...this.context.config.servers, ...this.context.others])];
     const index = this.#nextServerIndex % servers.length;
     this.#nextServerIndex = index + 1;
     return servers[index]!;
@@ -225,17 +204,20 @@ export class Session {
     current.goAway = undefined;
     const isLate = nowMs >= current.lateAtMs;
     if (goAway || (!isLate && this.#redirect?.isRequested === false)) this.#cancelRedirect(nowMs);
-    if (goAway && goAway.reason !== GoAwayReason.withdrawn) {
+    if (goAway && goAway.reason !== GoAwayReason.WITHDRAWN) {
       const { reason, addresses, retryAfterMs: slotMs } = goAway;
-      const cause = current.error("redirected", `redirected the client (${label(GoAwayReason, reason)})`);
-      const stays = reason === GoAwayReason.isolated || reason === GoAwayReason.balance;
+      const cause = current.error(
+        "redirected",
+        `redirected the client (${GOAWAY_REASONS[reason - 1] ?? reason})`,
+      );
+      const stays = reason === GoAwayReason.ISOLATED || reason === GoAwayReason.BALANCE;
       const deadlineMs = stays ? Infinity : goAway.deadlineMs;
       this.#startRedirect({ cause, slotMs, deadlineMs, addresses }, current, nowMs);
     } else if (isLate && !this.#redirect) {
-      const { config, others: addresses } = this.#context;
+      const { config, others: addresses } = this.context;
       const cause = current.error("unanswered", `answered no request for ${config.answerTimeoutMs} ms`);
       // Many clients may wait for the same node.
-      const slotMs = this.#context.between(0, config.answerTimeoutMs / 3);
+      const slotMs = this.context.between(0, config.answerTimeoutMs / 3);
       this.#startRedirect({ cause, slotMs, deadlineMs: Infinity, addresses }, current, nowMs);
     }
     const state = current.isIsolated ? "stale" : "connected";
@@ -246,7 +228,9 @@ export class Session {
     const isStable = current.isStable(nowMs);
     if (isStable) this.#redirectBackoff.reset();
     const pauseMs = isStable ? 0 : this.#redirectBackoff.nextMs();
-    this.#redirect = new Redirect(request, current, this.#context.config.servers, pauseMs, nowMs);
+    // The empty hint replaces the servers of an earlier GOAWAY.
+    const earliestMs = this.#slot.schedule({ addresses: [] }, pauseMs, nowMs);
+    this.#redirect = new Redirect(request, current, this.context.config.servers, earliestMs, nowMs);
   }
 
   #pollRedirect(redirect: Redirect, nowMs: number): void {
@@ -255,14 +239,12 @@ export class Session {
     if (attempt?.ending) {
       const { error, hint } = attempt.ending;
       attempt.close(nowMs);
-      const pauseMs = this.#redirectBackoff.nextMs();
       redirect.attempt = undefined;
-      redirect.attemptAtMs = nowMs + ((hint && this.#pauseMsOf(hint)) ?? pauseMs);
-      if (hint) redirect.tryFirst(hint.addresses);
+      redirect.attemptAtMs = this.#slot.schedule(hint, this.#redirectBackoff.nextMs(), nowMs);
       this.#setStatus({ lastError: error });
     }
     if (!redirect.attempt && nowMs >= redirect.attemptAtMs && this.credentials.isUsable) {
-      redirect.attempt = this.#dial(redirect.nextServer(), nowMs);
+      redirect.attempt = this.#dial(this.#slot.named.shift() ?? redirect.nextServer(), nowMs);
     }
     redirect.attempt?.poll(nowMs);
   }
@@ -296,15 +278,9 @@ export class Session {
   }
 
   #dial(server: string, nowMs: number): Connection {
-    const { credentials, tokenTopics } = this;
-    const state = {
-      context: this.#context,
-      publishes: this.#publishes,
-      subscriptions: this.#subscriptions,
-      credentials,
-      tokenTopics,
-    };
-    return new Connection(++this.#lastConnectionId, server, state, nowMs);
+    const { isRejected } = this.#slot;
+    this.#slot.isRejected = false;
+    return new Connection(++this.#lastConnectionId, server, this, isRejected, nowMs);
   }
 
   #find(id: number): Connection | undefined {
@@ -313,6 +289,6 @@ export class Session {
 
   #setStatus(change: Partial<Status>): void {
     this.status = { ...this.status, ...change };
-    this.#context.outputs.push({ type: "status", status: this.status });
+    this.context.outputs.push({ kind: OutputKind.STATUS, status: this.status });
   }
 }

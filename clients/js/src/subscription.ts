@@ -44,8 +44,8 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
     this.#inbox = stream.inbox!;
     this.#inbox.manualAcks = manualAcks;
     this.#signal = signal;
-    signal?.addEventListener("abort", this.close);
-    if (signal?.aborted) this.close();
+    signal?.addEventListener("abort", this.#leave);
+    if (signal?.aborted) this.#leave();
     owner.driver.wake();
   }
 
@@ -71,9 +71,19 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
     return this.#events;
   }
 
-  /** Unsubscribes, drops the queued events and ends the iteration. The cursors stay readable. */
+  /**
+   * Unsubscribes, drops the queued events and ends the iteration. The cursors stay readable.
+   *
+   * The last event of a group counts as processed, unless it needs a manual ack. If the loop is only left or
+   * aborted, the group gets that event again: the iterator can't tell a `break` from an exception.
+   */
   readonly close = (): void => {
-    this.#signal?.removeEventListener("abort", this.close);
+    if (this.#stream.group) this.#inbox.ackLast();
+    this.#leave();
+  };
+
+  readonly #leave = (): void => {
+    this.#signal?.removeEventListener("abort", this.#leave);
     if (this.#isOpen) this.#owner.session.unsubscribe(this.#stream);
     this.#owner.driver.wake();
   };
@@ -102,8 +112,8 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
 
   /** Messages that are still being processed when the client closes keep moving the acknowledged cursor. */
   #stopReading(): void {
-    if (this.#owner.session.isClosed) this.#signal?.removeEventListener("abort", this.close);
-    else this.close();
+    if (this.#owner.session.isClosed) this.#signal?.removeEventListener("abort", this.#leave);
+    else this.#leave();
   }
 
   #eventOf(entry: Entry): SubscriptionEvent {

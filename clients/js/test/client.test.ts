@@ -111,6 +111,26 @@ test("invalid servers and options throw", () => {
   }
 });
 
+test("last event of a group is acknowledged by close, but not by leaving the loop", OPTIONS, async (t) => {
+  for (const closes of [true, false]) {
+    const { client, socket } = scripted(t);
+    const node = await socket(0);
+    assert.throws(() => client.subscribe("a.b", { group: "g", from: "first" }), { code: "invalid" });
+    const member = client.subscribe("a.b", { group: "g" });
+    await node.answer("WELCOME");
+    await node.answer("SUBSCRIBED ack=1 subscription=1 channel=5 from=1:0");
+    for (const offset of [1, 2, 3]) await node.answer(`DATA channel=5 position=1:${offset}`);
+    for await (const event of member) {
+      if (event.type !== "message" || event.position.offset < 2n) continue;
+      if (closes) member.close();
+      break;
+    }
+    await settled();
+    const unsubscribe = node.frames.find(({ words }) => words[0] === "UNSUBSCRIBE");
+    Line.parse(`UNSUBSCRIBE ack=${closes ? 2 : 1}`).assertMatches(unsubscribe);
+  }
+});
+
 test("named nodes take the scheme of the configured servers", OPTIONS, async (t) => {
   const { socket } = scripted(t, ["wss://push.example/path", "wss://[::1]:7400/"]);
   await (await socket(0)).answer("WELCOME try=[::1]:7400 try=n3:7400");

@@ -3,8 +3,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { encodePayload } from "../dist/wire/client-frames.js";
-import { CloseCode, ErrorCode, GoAwayReason, Violation } from "../dist/wire/codes.js";
-import { Decoder, FRAME_TYPES } from "../dist/wire/framing.js";
+import { CloseCode, ErrorCode, GOAWAY_REASONS, GoAwayReason, label, Violation } from "../dist/wire/codes.js";
+import { Decoder, FrameType } from "../dist/wire/framing.js";
 import * as limits from "../dist/wire/limits.js";
 import { decodePayload, GAP_REASONS } from "../dist/wire/node-frames.js";
 import { matches, topicFault } from "../dist/wire/topic.js";
@@ -45,7 +45,12 @@ class Direction {
     let again = payload;
     if (this.#isToClient) {
       const [seq, ack, window] = ["seq", "ack", "window"].map((name) => line.number(name));
-      assert.deepEqual(header, { type: line.words[0], seq, ack, window });
+      assert.deepEqual(header, {
+        type: FrameType[line.words[0] as keyof typeof FrameType],
+        seq,
+        ack,
+        window,
+      });
       assert.deepEqual(decodePayload(header.type, payload), parseNodeFrame(line));
     } else {
       const frame = decodeClientFrame(header.type, payload);
@@ -132,9 +137,15 @@ test("a changed byte in a golden frame gives a frame or a violation, and no othe
 });
 
 test("numbers and limits match the tables of the protocol document", () => {
-  assert.deepEqual(Object.keys(numbers("type | name")), FRAME_TYPES);
+  assert.deepEqual(
+    numbers("type | name"),
+    Object.fromEntries(Object.entries(FrameType).filter(([, it]) => typeof it === "number")),
+  );
   assert.deepEqual(Object.keys(numbers("reason | name")), GAP_REASONS);
-  assert.deepEqual(numbers("GOAWAY reason"), GoAwayReason);
+  assert.deepEqual(Object.keys(numbers("GOAWAY reason")), GOAWAY_REASONS);
+  for (const [name, reason] of Object.entries(numbers("GOAWAY reason")))
+    assert.equal(GoAwayReason[reason], name.toUpperCase());
+  for (const [name, code] of Object.entries(ErrorCode)) assert.equal(label(code), name);
   assert.deepEqual(numbers("code | name"), ErrorCode);
   const closeCodes = numbers("code | name | class");
   for (const [name, code] of Object.entries(CloseCode)) {
@@ -148,6 +159,7 @@ test("numbers and limits match the tables of the protocol document", () => {
     key: limits.KEY_BYTES_MAX,
     "keys in a publish (count)": limits.KEYS_MAX,
     "cursors in a SUBSCRIBE, parts in a SUBSCRIBED (count)": limits.PARTS_MAX,
+    "name of a group": limits.GROUP_BYTES_MAX,
     agent: limits.AGENT_BYTES_MAX,
     detail: limits.DETAIL_BYTES_MAX,
     address: limits.ADDRESS_BYTES_MAX,

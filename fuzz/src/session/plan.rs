@@ -80,4 +80,5 @@ pub(super) fn config(bytes: &mut Bytes<'_>) -> ShardConfig {
         ring_replies: bytes.of(&[16, 1, 2]),
         command_batch: 16,
     }
+record_entries: 16, ..ShardConfig::default()
 }

@@ -8,12 +8,12 @@ import { ConnectionError } from "../errors.js";
 import { concat, truncate } from "../wire/bytes.js";
 import { type ClientFrame, encodePayload } from "../wire/client-frames.js";
 import { CloseCode, Feature, GoAwayReason, isTokenRefusal, Violation } from "../wire/codes.js";
-import { creditOf, Decoder, encodeFrame, type FrameType, type Header, nextSeq } from "../wire/framing.js";
+import { creditOf, Decoder, encodeFrame, FrameType, type Header, nextSeq } from "../wire/framing.js";
 import { DETAIL_BYTES_MAX, EARLY_CREDIT_BYTES, REQUESTS_IN_FLIGHT_MAX } from "../wire/limits.js";
 import type { GoAway, NodeFrame, ReceiptRange, Reject, Welcome } from "../wire/node-frames.js";
 import { decodePayload } from "../wire/node-frames.js";
 import { Position } from "../wire/position.js";
-import type { Context } from "./context.js";
+import { type Context, OutputKind } from "./context.js";
 import type { Credentials } from "./credentials.js";
 import { Deliveries } from "./deliveries.js";
 import type { Publish, Publishes } from "./publishes.js";
@@ -41,7 +41,7 @@ export interface Hint {
   addresses: string[];
   /** Pause before the next attempt. Unset: none after a stable connection, otherwise the backoff. */
   retryAfterMs?: number;
-  /** Set by a REJECT with addresses: pause before an attempt with any other server. */
+  /** Set by a REJECT: pause before an attempt with any other server. */
   othersAfterMs?: number;
 }
 
@@ -70,10 +70,7 @@ export class Connection {
   /** Whether the node said that it is cut off from its cluster. */
   isIsolated = false;
   readonly #context: Context;
-  readonly #publishes: Publishes;
-  readonly #subscriptions: Subscriptions;
-  readonly #credentials: Credentials;
-  readonly #tokenTopics: TokenTopics;
+  readonly #session: SessionState;
   readonly #decoder = new Decoder();
   readonly #requests = new Requests();
   readonly #deliveries: Deliveries;
@@ -100,16 +97,15 @@ export class Connection {
     readonly id: number,
     readonly server: string,
     state: SessionState,
+    /** Whether this is the first attempt after a REJECT. */
+    readonly isReturning: boolean,
     nowMs: number,
   ) {
     this.#context = state.context;
-    this.#publishes = state.publishes;
-    this.#subscriptions = state.subscriptions;
-    this.#credentials = state.credentials;
-    this.#tokenTopics = state.tokenTopics;
+    this.#session = state;
     this.#deliveries = new Deliveries(state.context);
     this.#timeoutAtMs = nowMs + state.context.config.connectTimeoutMs;
-    this.#context.outputs.push({ type: "dial", connection: id, server });
+    this.#context.outputs.push({ kind: OutputKind.DIAL, connection: id, server });
   }
 
   get nextDeadlineMs(): number {
@@ -123,7 +119,7 @@ export class Connection {
 
   /** Whether another node has begun the system messages since HELLO, which asked for new ones only. */
   get missesSystem(): boolean {
-    return this.#beginsSystem && !!this.#subscriptions.system.received;
+    return this.#beginsSystem && !!this.#session.subscriptions.system.received;
   }
 
   isStable(nowMs: number): boolean {
@@ -133,8 +129,8 @@ export class Connection {
   /** Makes this the current connection. Subscriptions and unanswered publishes are sent again. */
   activate(): void {
     this.#isActive = true;
-    this.#publishes.handleConnected();
-    this.#subscriptions.handleConnected();
+    this.#session.publishes.handleConnected();
+    this.#session.subscriptions.handleConnected();
   }
 
   /** An error whose subject is the server. */
@@ -151,15 +147,18 @@ export class Connection {
     const { config, producer } = this.#context;
     this.isOpen = true;
     this.#timeoutAtMs = nowMs + config.handshakeTimeoutMs;
-    const system = config.systemMessages ? (this.#subscriptions.system.received?.position ?? "new") : "none";
+    const system = config.systemMessages
+      ? (this.#session.subscriptions.system.received?.position ?? "new")
+      : "none";
     this.#beginsSystem = system === "new";
     this.#deliveries.update(nowMs);
     const { agent } = config;
-    const { token, tokenNumber } = this.#credentials;
+    const { token, tokenNumber } = this.#session.credentials;
     if (token !== undefined) this.#offered |= Feature.token;
     this.#tokenSent = tokenNumber;
+    const features = this.isReturning ? this.#offered | Feature.returning : this.#offered;
     this.#put(
-      { type: "HELLO", features: this.#offered, unitLog2: WINDOW_UNIT_LOG2, producer, agent, system, token },
+      { type: FrameType.HELLO, features, unitLog2: WINDOW_UNIT_LOG2, producer, agent, system, token },
       nowMs,
     );
   }
@@ -205,11 +204,13 @@ export class Connection {
       this.#deliveries.update(nowMs);
       this.#putToken(nowMs);
       this.#putSubscriptions(nowMs);
+      // An UNSUBSCRIBE may have released the discarded frames of a group.
+      this.#deliveries.update(nowMs);
       if (this.welcome) {
         this.#putPublishes(this.welcome.generation, nowMs);
-        if (nowMs >= this.#deliveries.ackDueMs) this.#put({ type: "ACK" }, nowMs);
-        else if (this.#deliveries.isWindowUpdateDue) this.#put({ type: "WINDOW_UPDATE" }, nowMs);
-        else if (nowMs >= this.#heartbeatAtMs) this.#put({ type: "HEARTBEAT" }, nowMs);
+        if (nowMs >= this.#deliveries.ackDueMs) this.#put({ type: FrameType.ACK }, nowMs);
+        else if (this.#deliveries.isWindowUpdateDue) this.#put({ type: FrameType.WINDOW_UPDATE }, nowMs);
+        else if (nowMs >= this.#heartbeatAtMs) this.#put({ type: FrameType.HEARTBEAT }, nowMs);
       }
     }
     this.#flush();
@@ -220,24 +221,23 @@ export class Connection {
     if (this.isOpen && this.ending?.bye !== undefined) {
       this.#deliveries.update(nowMs);
       const detail = truncate(this.ending.error.message, DETAIL_BYTES_MAX);
-      this.#put({ type: "BYE", code: this.ending.bye, detail }, nowMs);
+      this.#put({ type: FrameType.BYE, code: this.ending.bye, detail }, nowMs);
       this.#flush();
     }
-    this.#context.outputs.push({ type: "close", connection: this.id });
+    if (this.#isActive) this.#session.subscriptions.handleDisconnected();
+    this.#context.outputs.push({ kind: OutputKind.CLOSE, connection: this.id });
   }
 
   #handleFrame(header: Header, payload: Uint8Array, nowMs: number): void {
     const frame = decodePayload(header.type, payload);
-    if (frame.type === "BYE") {
-      if (isTokenRefusal(frame.code)) this.#credentials.handleRefused(this.#tokenSent);
-      return this.end(this.#closedByNode(frame));
+    if (frame.type === FrameType.BYE) {
+      if (isTokenRefusal(frame.code)) this.#session.credentials.handleRefused(this.#tokenSent);
+      return this.end(this.#closedByNode("bye", frame));
     }
-    const isHandshake = frame.type === "WELCOME" || frame.type === "REJECT";
-    if (isHandshake && this.welcome)
-      throw new Violation(CloseCode.HELLO_TWICE, `${frame.type} after WELCOME`);
-    if (!isHandshake && !this.welcome)
-      throw new Violation(CloseCode.HELLO_EXPECTED, `${frame.type} before WELCOME`);
-    if (frame.type === "REJECT") return this.end(this.#closedByNode(frame), undefined, hintOf(frame));
+    const isHandshake = frame.type === FrameType.WELCOME || frame.type === FrameType.REJECT;
+    if (isHandshake && this.welcome) throw new Violation(CloseCode.HELLO_TWICE, "second answer to HELLO");
+    if (!isHandshake && !this.welcome) throw new Violation(CloseCode.HELLO_EXPECTED, "frame before WELCOME");
+    if (frame.type === FrameType.REJECT) return this.#handleReject(frame);
     const expected = nextSeq(this.#deliveries.last, frame.type);
     if (header.seq !== expected) {
       throw new Violation(
@@ -247,25 +247,26 @@ export class Connection {
     }
     // The acknowledgement in the same header may cover the answered request, and would end it as stored.
     this.#handleAnswer(frame);
-    for (const publish of this.#requests.handleAck(header.ack, nowMs)) this.#publishes.handleAck(publish);
-    if (frame.type === "WELCOME") this.#handleWelcome(frame, nowMs);
+    for (const publish of this.#requests.handleAck(header.ack, nowMs))
+      this.#session.publishes.handleAck(publish);
+    if (frame.type === FrameType.WELCOME) this.#handleWelcome(frame, nowMs);
     const { unitLog2, generation } = this.welcome!;
     this.#requests.windowBytes = header.window << unitLog2;
     this.#timeoutAtMs = nowMs + SILENT_INTERVALS_MAX * this.#intervalMs;
 
-    if (frame.type === "DATA" || frame.type === "GAP") {
-      const credit = frame.type === "DATA" ? creditOf(payload) : 0;
-      this.#subscriptions.handleFrame(frame, () => this.#deliveries.receive(credit));
-    } else if (frame.type === "SUBSCRIBED") {
-      this.#subscriptions.handleSubscribed(frame, generation);
-    } else if (frame.type === "AUTHORIZED") {
+    if (frame.type === FrameType.DATA || frame.type === FrameType.GAP) {
+      const credit = frame.type === FrameType.DATA ? creditOf(payload) : 0;
+      this.#session.subscriptions.handleFrame(frame, (group) => this.#deliveries.receive(credit, group));
+    } else if (frame.type === FrameType.SUBSCRIBED) {
+      this.#session.subscriptions.handleSubscribed(frame, generation);
+    } else if (frame.type === FrameType.AUTHORIZED) {
       if (!this.#has(Feature.token))
         throw new Violation(CloseCode.FEATURE_MISSING, "AUTHORIZED without a token");
-      this.#credentials.handleAuthorized(this.#tokenSent, frame.validMs, nowMs);
-      this.#tokenTopics.handleAuthorized(frame.topics);
-    } else if (frame.type === "GOAWAY") {
-      if (frame.reason === GoAwayReason.isolated) this.isIsolated = true;
-      if (frame.reason === GoAwayReason.withdrawn) this.isIsolated = false;
+      this.#session.credentials.handleAuthorized(this.#tokenSent, frame.validMs, nowMs);
+      this.#session.tokenTopics.handleAuthorized(frame.topics);
+    } else if (frame.type === FrameType.GOAWAY) {
+      if (frame.reason === GoAwayReason.ISOLATED) this.isIsolated = true;
+      if (frame.reason === GoAwayReason.WITHDRAWN) this.isIsolated = false;
       this.goAway = frame;
     }
   }
@@ -290,14 +291,14 @@ export class Connection {
   }
 
   #handleAnswer(frame: NodeFrame): void {
-    if (frame.type === "ERROR") {
+    if (frame.type === FrameType.ERROR) {
       const publish = this.#requests.publishOf(frame.refSeq);
-      if (publish) this.#publishes.handleRefusal(publish, frame);
-      else this.#subscriptions.handleRefusal(frame.refSeq, frame);
-    } else if (frame.type === "RESULTS") {
+      if (publish) this.#session.publishes.handleRefusal(publish, frame);
+      else this.#session.subscriptions.handleRefusal(frame.refSeq, frame);
+    } else if (frame.type === FrameType.RESULTS) {
       const publish = this.#requests.publishOf(frame.refSeq);
-      if (publish) this.#publishes.handleResults(publish, frame.results);
-    } else if (frame.type === "RECEIPTS" && this.#has(Feature.receipts)) {
+      if (publish) this.#session.publishes.handleResults(publish, frame.results);
+    } else if (frame.type === FrameType.RECEIPTS && this.#has(Feature.receipts)) {
       for (const range of frame.receipts) this.#handleReceipts(range);
     }
   }
@@ -308,29 +309,43 @@ export class Connection {
     for (let step = 0; step < count; step++) {
       const publish = this.#requests.publishOf((seq + step) >>> 0);
       const position = new Position(first.generation, first.offset + BigInt(step));
-      if (publish) this.#publishes.handleReceipt(publish, { partition, position, replicas });
+      if (publish) this.#session.publishes.handleReceipt(publish, { partition, position, replicas });
     }
   }
 
-  #closedByNode({ code, detail }: { code: number; detail: string }): ConnectionError {
+  #handleReject(reject: Reject): void {
+    const slotMs = Math.min(reject.retryAfterMs, RETRY_AFTER_MS_MAX);
+    const hint: Hint = { addresses: reject.addresses, othersAfterMs: slotMs };
+    if (hint.addresses.length === 0 && slotMs > 0) {
+      // The slot is a reservation at this node.
+      hint.addresses = [this.server];
+      hint.retryAfterMs = slotMs;
+    }
+    this.end(this.#closedByNode("rejected", reject), undefined, hint);
+  }
+
+  #closedByNode(
+    kind: "bye" | "rejected",
+    { code, detail }: { code: number; detail: string },
+  ): ConnectionError {
     // The classes malformed (1xx) and incompatible (2xx) need another client or another node version,
     // and the class token needs another token.
     const retryable = (code < 100 || code >= 300) && !isTokenRefusal(code);
-    return this.error("bye", `closed the connection with code ${code}: ${detail}`, {
+    return this.error(kind, `closed the connection with code ${code}: ${detail}`, {
       number: code,
       retryable,
     });
   }
 
   #putToken(nowMs: number): void {
-    const { token, tokenNumber } = this.#credentials;
+    const { token, tokenNumber } = this.#session.credentials;
     if (tokenNumber === this.#tokenSent || !this.#has(Feature.token)) return;
     this.#tokenSent = tokenNumber;
-    this.#put({ type: "TOKEN", token: token! }, nowMs);
+    this.#put({ type: FrameType.TOKEN, token: token! }, nowMs);
   }
 
   #putSubscriptions(nowMs: number): void {
-    for (let frame; this.#requests.hasRoom && (frame = this.#subscriptions.front());) {
+    for (let frame; this.#requests.hasRoom && (frame = this.#session.subscriptions.front());) {
       const payload = encodePayload(frame);
       if (!this.welcome) {
         if (this.#earlyBytes > 0 && this.#earlyBytes + creditOf(payload) > EARLY_CREDIT_BYTES) return;
@@ -338,20 +353,20 @@ export class Connection {
       }
       this.#requests.add(nowMs);
       this.#putPayload(frame.type, payload, nowMs);
-      this.#subscriptions.frontSent(frame, this.#requests.last);
+      this.#session.subscriptions.frontSent(frame, this.#requests.last);
     }
   }
 
   #putPublishes(generation: bigint, nowMs: number): void {
-    for (let publish; this.#requests.hasRoom && (publish = this.#publishes.front());) {
+    for (let publish; this.#requests.hasRoom && (publish = this.#session.publishes.front());) {
       if (this.#blocked?.publish === publish && !this.#requests.fits(this.#blocked.credit)) return;
-      const payload = encodePayload(this.#publishes.frameOf(publish, nowMs));
+      const payload = encodePayload(this.#session.publishes.frameOf(publish, nowMs));
       const credit = creditOf(payload);
       this.#blocked = this.#requests.fits(credit) ? undefined : { publish, credit };
       if (this.#blocked) return;
       this.#requests.add(nowMs, publish, credit);
-      this.#putPayload("DATA", payload, nowMs);
-      this.#publishes.frontSent(publish, generation);
+      this.#putPayload(FrameType.DATA, payload, nowMs);
+      this.#session.publishes.frontSent(publish, generation);
     }
   }
 
@@ -373,12 +388,10 @@ export class Connection {
 
   #flush(): void {
     if (this.#output.length === 0) return;
-    this.#context.outputs.push({ type: "send", connection: this.id, bytes: concat(this.#output.splice(0)) });
+    this.#context.outputs.push({
+      kind: OutputKind.SEND,
+      connection: this.id,
+      bytes: concat(this.#output.splice(0)),
+    });
   }
-}
-
-function hintOf({ addresses, retryAfterMs }: Reject): Hint {
-  const slotMs = Math.min(retryAfterMs, RETRY_AFTER_MS_MAX);
-  if (addresses.length > 0) return { addresses, othersAfterMs: slotMs };
-  return { addresses, retryAfterMs: slotMs || undefined };
 }

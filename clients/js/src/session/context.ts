@@ -5,21 +5,34 @@ import type { PublishError } from "../errors.js";
 import { Stats, type Status } from "../events.js";
 import type { Receipt } from "../wire/node-frames.js";
 
+/** A bundler inlines an enum. */
+export enum OutputKind {
+  DIAL,
+  SEND,
+  CLOSE,
+  FETCH,
+  CANCEL,
+  SUBSCRIPTION,
+  PUBLISHED,
+  READABLE,
+  STATUS,
+}
+
 /** What a session tells its driver. Connections, publishes and subscriptions are named by numbers. */
 export type Output =
-  | { type: "dial"; connection: number; server: string }
-  | { type: "send"; connection: number; bytes: Uint8Array }
+  | { kind: OutputKind.DIAL; connection: number; server: string }
+  | { kind: OutputKind.SEND; connection: number; bytes: Uint8Array }
   /** Close the connection after what was sent, or stop opening it. The session ignores it from now on. */
-  | { type: "close"; connection: number }
+  | { kind: OutputKind.CLOSE; connection: number }
   /** Call the token function, and pass its result to the credentials of the session; or abort that call. */
-  | { type: "fetch" }
-  | { type: "cancel" }
+  | { kind: OutputKind.FETCH }
+  | { kind: OutputKind.CANCEL }
   /** There is a new subscription to a topic of the token. */
-  | { type: "subscription" }
-  | { type: "published"; publish: number; result: Receipt[] | PublishError }
+  | { kind: OutputKind.SUBSCRIPTION }
+  | { kind: OutputKind.PUBLISHED; publish: number; result: Receipt[] | PublishError }
   /** The subscription has an event, or has ended. */
-  | { type: "readable"; subscription: number }
-  | { type: "status"; status: Status };
+  | { kind: OutputKind.READABLE; subscription: number }
+  | { kind: OutputKind.STATUS; status: Status };
 
 export class Context {
   readonly stats = new Stats();
@@ -27,6 +40,8 @@ export class Context {
   readonly outputs: Output[] = [];
   /** Credit of the deliveries that the application has not acknowledged, over all connections. */
   heldBytes = 0;
+  /** The UNSUBSCRIBE of a group is not yet sent. Until then the node takes an acknowledgement as progress. */
+  isLeavingGroup = false;
   /** Servers that the last WELCOME has named. */
   others: string[] = [];
 

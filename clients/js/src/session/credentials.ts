@@ -5,7 +5,7 @@
 import { isToken, TOKEN_RULE } from "../config.js";
 import { ConnectionError } from "../errors.js";
 import { Backoff } from "./backoff.js";
-import type { Context } from "./context.js";
+import { type Context, OutputKind } from "./context.js";
 
 /**
  * Shortest time between AUTHORIZED and the renewal. A function that returns the same token again would otherwise
@@ -46,10 +46,10 @@ export class Credentials {
     this.isUsable &&= nowMs < this.#usableUntilMs;
     if (nowMs < this.nextDeadlineMs) return;
     if (this.#isFetching) {
-      outputs.push({ type: "cancel" });
+      outputs.push({ kind: OutputKind.CANCEL });
       return this.handleFailure(`no result within ${config.tokenTimeoutMs} ms`, nowMs);
     }
-    outputs.push({ type: "fetch" });
+    outputs.push({ kind: OutputKind.FETCH });
     this.#isFetching = true;
     this.nextDeadlineMs = nowMs + config.tokenTimeoutMs;
   }
@@ -92,7 +92,7 @@ export class Credentials {
   }
 
   close(): void {
-    if (this.#isFetching) this.#context.outputs.push({ type: "cancel" });
+    if (this.#isFetching) this.#context.outputs.push({ kind: OutputKind.CANCEL });
     this.#isFetching = false;
     this.nextDeadlineMs = Infinity;
   }

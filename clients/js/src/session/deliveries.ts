@@ -12,11 +12,17 @@ import { Queue } from "./queue.js";
 /** How long an acknowledgement waits for another frame to carry it. */
 const ACK_DELAY_MS_MAX = 500;
 
+/** The same for a frame of a consumer group, which repeats what is unacknowledged when a member fails. */
+const GROUP_ACK_DELAY_MS_MAX = 20;
+
+/** Number of handled frames of consumer groups at which the acknowledgement is sent at once. */
+const GROUP_ACK_FRAMES_MAX = 32;
+
 /** GAP frames use no credit, so they have a limit of their own. A node sends one for each evicted range. */
 export const GAPS_UNACKED_MAX = 65_536;
 
-/** Marks a received frame as done. Further calls have no effect. */
-export type Release = () => void;
+/** Marks a received frame as done: handled, or discarded. Further calls have no effect. */
+export type Release = (isDiscarded?: boolean) => void;
 
 export class Deliveries {
   last = 0;
@@ -24,12 +30,13 @@ export class Deliveries {
   /** When to send an acknowledgement if no other frame has carried it. */
   ackDueMs = Infinity;
   readonly #context: Context;
-  /** Frames after `acked`. A GAP has no credit. */
-  readonly #unacked = new Queue<{ credit: number; isDone: boolean }>();
+  /** Frames after `acked`. A GAP has no credit. A frame that `waits` was discarded while a member leaves. */
+  readonly #unacked = new Queue<{ credit: number; group?: string; isDone: boolean; waits: boolean }>();
   /** Frames after the acknowledgement that was sent. */
   readonly #inFlight = { bytes: 0, gaps: 0 };
   /** The part of these up to `acked`. */
   #done = { bytes: 0, gaps: 0 };
+  #doneOfGroups = 0;
   /** This connection's part of `Context.heldBytes`. */
   #heldBytes = 0;
   /** The part of earlier connections, which reduces the window. It never grows: a window can't shrink. */
@@ -60,35 +67,42 @@ export class Deliveries {
   }
 
   /** Counts a DATA frame, or with a credit of 0 a GAP. */
-  receive(credit: number): Release {
+  receive(credit: number, group?: string): Release {
     const inFlight = this.#inFlight;
     if (
       credit ? !fitsWindow(this.#grantedBytes, inFlight.bytes, credit) : inFlight.gaps >= GAPS_UNACKED_MAX
     ) {
       throw new Violation(CloseCode.WINDOW_EXCEEDED, "more frames in flight than the window allows");
     }
-    const frame = { credit, isDone: false };
+    const frame = { credit, group, isDone: false, waits: false };
     this.last = (this.last + 1) >>> 0;
     this.#unacked.push(frame);
     inFlight.bytes += credit;
     if (!credit) inFlight.gaps++;
     this.#hold(credit);
-    return () => {
-      if (!frame.isDone) this.#hold(-credit);
+    return (isDiscarded = false) => {
+      if (frame.isDone) return;
+      this.#hold(-credit);
+      frame.waits = isDiscarded && this.#context.isLeavingGroup;
       frame.isDone = true;
     };
   }
 
   /** Applies the releases since the last call to `acked`, `ackDueMs` and `window`. */
   update(nowMs: number): void {
-    while (this.#unacked.at(0)?.isDone) {
-      const { credit } = this.#unacked.shift()!;
+    for (
+      let frame;
+      (frame = this.#unacked.at(0))?.isDone && !(frame.waits && this.#context.isLeavingGroup);
+    ) {
+      const { credit, group } = this.#unacked.shift()!;
+      if (group) this.#doneOfGroups++;
       this.acked = (this.acked + 1) >>> 0;
       this.#done.bytes += credit;
       if (!credit) this.#done.gaps++;
-      this.ackDueMs = Math.min(this.ackDueMs, nowMs + ACK_DELAY_MS_MAX);
+      this.ackDueMs = Math.min(this.ackDueMs, nowMs + (group ? GROUP_ACK_DELAY_MS_MAX : ACK_DELAY_MS_MAX));
     }
     if (this.#done.bytes >= this.#context.config.windowBytes >> 2) this.ackDueMs = nowMs;
+    if (this.#doneOfGroups >= GROUP_ACK_FRAMES_MAX) this.ackDueMs = nowMs;
     this.#carriedBytes = Math.min(this.#carriedBytes, this.#context.heldBytes - this.#heldBytes);
   }
 
@@ -97,6 +111,7 @@ export class Deliveries {
     this.#inFlight.bytes -= this.#done.bytes;
     this.#inFlight.gaps -= this.#done.gaps;
     this.#done = { bytes: 0, gaps: 0 };
+    this.#doneOfGroups = 0;
     this.ackDueMs = Infinity;
     this.#sentWindow = this.window;
     this.#grantedBytes = Math.max(this.#grantedBytes, this.#sentWindow * this.#unitBytes);

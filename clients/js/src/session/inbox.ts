@@ -13,13 +13,20 @@ import { Queue } from "./queue.js";
 /** The client adds the methods of a message. */
 export type QueuedEvent = Exclude<SubscriptionEvent, Message> | Omit<Message, "text" | "ack" | "nack">;
 
+enum State {
+  AUTOMATIC,
+  MANUAL,
+  NACKED,
+  ACKED,
+}
+
 export interface Entry {
   readonly event: QueuedEvent;
   /** How the event moves a cursor: to another cursor, or forward in one partition. */
   update?: Cursor | [partition: number, to: Position];
   readonly release?: Release;
   /** Unset while the entry is queued. `automatic`: acknowledged when the application asks for the next. */
-  state?: "automatic" | "manual" | "nacked" | "acked";
+  state?: State;
 }
 
 export class Inbox {
@@ -49,28 +56,33 @@ export class Inbox {
 
   /** Acknowledges the last event, unless it needs a manual ack, and returns the next one. */
   next(): Entry | undefined {
-    if (this.#last?.state === "automatic") this.#finish(this.#last);
+    this.ackLast();
     this.#last = this.#nackedCount > 0 ? this.#redeliver() : this.#takeQueued();
     return this.#last;
   }
 
+  /** Acknowledges the last event, unless it needs a manual ack. */
+  ackLast(): void {
+    if (this.#last?.state === State.AUTOMATIC) this.#finish(this.#last);
+  }
+
   /** Has no effect unless the entry waits for a manual ack. */
   ack(entry: Entry): void {
-    if (entry.state === "manual") this.#finish(entry);
+    if (entry.state === State.MANUAL) this.#finish(entry);
   }
 
   /** Has no effect unless the entry waits for a manual ack. */
   nack(entry: Entry): void {
-    if (entry.state !== "manual") return;
-    entry.state = "nacked";
+    if (entry.state !== State.MANUAL) return;
+    entry.state = State.NACKED;
     this.#nackedCount++;
   }
 
   /** Drops all events and releases their frames. The cursors stay. */
   clear(): void {
     for (let entry; (entry = this.#unacked.shift() ?? this.#queued.shift());) {
-      entry.state = "acked";
-      entry.release?.();
+      entry.state = State.ACKED;
+      entry.release?.(true);
     }
     this.#nackedCount = 0;
   }
@@ -84,24 +96,24 @@ export class Inbox {
   #takeQueued(): Entry | undefined {
     const entry = this.#queued.shift();
     if (!entry) return;
-    entry.state = this.manualAcks && entry.event.type === "message" ? "manual" : "automatic";
+    entry.state = this.manualAcks && entry.event.type === "message" ? State.MANUAL : State.AUTOMATIC;
     this.returned = moved(this.returned, entry);
     this.#unacked.push(entry);
     return entry;
   }
 
   #redeliver(): Entry {
-    const entry = this.#unacked.toArray().find(({ state }) => state === "nacked")!;
-    entry.state = "manual";
+    const entry = this.#unacked.toArray().find(({ state }) => state === State.NACKED)!;
+    entry.state = State.MANUAL;
     if (entry.event.type === "message") entry.event.attempt++;
     this.#nackedCount--;
     return entry;
   }
 
   #finish(entry: Entry): void {
-    entry.state = "acked";
+    entry.state = State.ACKED;
     entry.release?.();
-    while (this.#unacked.at(0)?.state === "acked") this.acked = moved(this.acked, this.#unacked.shift()!);
+    while (this.#unacked.at(0)?.state === State.ACKED) this.acked = moved(this.acked, this.#unacked.shift()!);
   }
 }
 

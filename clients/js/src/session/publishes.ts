@@ -8,10 +8,11 @@
 import { PublishError, refused } from "../errors.js";
 import { utf8 } from "../wire/bytes.js";
 import type { PublishFrame } from "../wire/client-frames.js";
+import { FrameType } from "../wire/framing.js";
 import { BODY_BYTES_MAX, DEDUP_WINDOW, KEY_BYTES_MAX, KEYS_MAX, PAYLOAD_BYTES_MAX } from "../wire/limits.js";
 import type { Receipt, Refusal } from "../wire/node-frames.js";
 import { topicFault } from "../wire/topic.js";
-import type { Context } from "./context.js";
+import { type Context, OutputKind } from "./context.js";
 
 export interface PublishRequest {
   /** With `keys`, a template. */
@@ -115,7 +116,7 @@ export class Publishes {
     const leftMs = Math.min(Math.max(Math.floor(expiresAtMs - nowMs), 1), 0xffff_ffff);
     const ttlMs = expiresAtMs < Infinity ? leftMs : undefined;
     const number = BigInt(first?.number ?? this.#nextNumber);
-    return { type: "DATA", number, topic, retryOf: first?.generation, ttlMs, keys, body };
+    return { type: FrameType.DATA, number, topic, retryOf: first?.generation, ttlMs, keys, body };
   }
 
   /** The front was sent to a node whose WELCOME had this generation. */
@@ -195,7 +196,7 @@ export class Publishes {
     for (const set of [this.#unsent, this.#sent, this.#toResend]) set.delete(publish);
     this.#bytes -= publish.bytes;
     if (Array.isArray(result)) this.#context.stats.publishesStored++;
-    this.#context.outputs.push({ type: "published", publish: publish.id, result });
+    this.#context.outputs.push({ kind: OutputKind.PUBLISHED, publish: publish.id, result });
   }
 }
 
@@ -209,7 +210,7 @@ function subjectOf(publish: Publish): string {
 }
 
 function unconfirmed(publish: Publish, cause?: unknown): PublishError {
-  const message = `${subjectOf(publish)} was sent but not confirmed; it may or may not be stored`;
+  const message = `${subjectOf(publish)} was sent but not confirmed; it may be stored`;
   return new PublishError("unconfirmed", message, { outcome: "unknown", retryable: true, cause });
 }
 

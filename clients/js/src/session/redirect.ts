@@ -8,7 +8,6 @@
 // over and the session reconnects as usual, first to the servers named in GOAWAY.
 
 import type { ConnectionError } from "../errors.js";
-import { ADDRESSES_MAX } from "../wire/limits.js";
 import type { Connection, Hint } from "./connection.js";
 
 /** Times are in milliseconds from now. */
@@ -40,7 +39,7 @@ export class Redirect {
     request: RedirectRequest,
     current: Connection,
     configured: string[],
-    pauseMs: number,
+    earliestMs: number,
     nowMs: number,
   ) {
     const { cause, slotMs, deadlineMs, addresses } = request;
@@ -55,7 +54,7 @@ export class Redirect {
     this.#slotAtMs = nowMs + slotMs;
     // Without another server there is nothing to connect to before leaving; only the slot matters.
     this.leaveAtMs = nowMs + (isAlone && deadlineMs < Infinity ? Math.min(deadlineMs, slotMs) : deadlineMs);
-    this.attemptAtMs = isAlone ? Infinity : nowMs + Math.max(slotMs, pauseMs);
+    this.attemptAtMs = isAlone ? Infinity : Math.max(nowMs + slotMs, earliestMs);
   }
 
   /** Without `mayDial`, the next attempt waits for a token. */
@@ -77,13 +76,5 @@ export class Redirect {
   nextServer(): string {
     if (this.#untried.length === 0) this.#untried = [...this.#servers];
     return this.#untried.shift()!;
-  }
-
-  /** Tries the servers of a REJECT next. */
-  tryFirst(addresses: string[]): void {
-    this.#untried = [...new Set([...addresses, ...this.#untried])].slice(
-      0,
-      ADDRESSES_MAX + this.#servers.length,
-    );
   }
 }

@@ -1,5 +1,6 @@
 // One subscription over all connections: checks each frame against the last received position, and turns it
 // into events. A new connection resumes after that position, so queued events are not requested again.
+// A member of a consumer group has no cursors for the application, and each SUBSCRIBED resets its positions.
 
 import type { SubscribeError } from "../errors.js";
 import type { GapEvent } from "../events.js";
@@ -8,7 +9,7 @@ import { PARTS_MAX } from "../wire/limits.js";
 import type { Delivery, Gap, Part } from "../wire/node-frames.js";
 import { ORIGIN, Position } from "../wire/position.js";
 import { hasWildcard, matches, topicFault } from "../wire/topic.js";
-import type { Context } from "./context.js";
+import { type Context, OutputKind } from "./context.js";
 import { Cursor } from "./cursor.js";
 import type { Release } from "./deliveries.js";
 import { type Entry, Inbox } from "./inbox.js";
@@ -51,6 +52,7 @@ export class Stream {
     readonly id: number,
     readonly topic: string,
     from: From,
+    readonly group?: string,
   ) {
     this.#context = context;
     this.#from = from;
@@ -60,6 +62,7 @@ export class Stream {
 
   /** Where to begin on a new connection. */
   get start(): Start {
+    if (this.group) return { group: this.group };
     const from = this.received ?? this.#from;
     return from instanceof Cursor ? from.toStart() : from;
   }
@@ -73,6 +76,10 @@ export class Stream {
 
   /** With `isComplete`, partitions without a part do not belong to the subscription any more. */
   handleSubscribed(parts: Part[], isComplete: boolean): void {
+    if (this.group) {
+      this.received = new Cursor([]);
+      this.#unreachable = [];
+    }
     const [wasUnreachable, notBegun] = [this.#unreachable, this.#notBegun];
     this.#unreachable = parts.filter((part) => part.waits).map((part) => part.partition);
     this.#notBegun = this.#unreachable.filter((partition) => !this.received || notBegun.includes(partition));
@@ -84,11 +91,12 @@ export class Stream {
     );
     this.#addPositions(begun);
     // The cursor of a topic has no partition, and so stays valid in another one.
-    if (this.isFilter && isComplete) this.#retain(new Set(parts.map((part) => part.partition)));
+    if (this.isFilter && isComplete && !this.group)
+      this.#retain(new Set(parts.map((part) => part.partition)));
 
     const lost = this.#unreachable.filter((partition) => !wasUnreachable.includes(partition));
     if (lost.length > 0) this.#push({ event: { type: "unreachable", partitions: lost } });
-    if (added.length === 0) return;
+    if (added.length === 0 && !this.group) return;
     this.#hasBegun = true;
     const reported = added.map(({ partition, from, head, count, gap }) => {
       return { partition, from, head, replayCount: count, gap };
@@ -113,7 +121,7 @@ export class Stream {
   handleGap({ from, to, reason }: Gap, partition: number, release: Release): void {
     if (this.#isRepeated(partition, to)) return release();
     const cursor = this.received?.positionIn(partition);
-    if (cursor?.isAfter(from)) from = cursor;
+    if (cursor?.isAfter(from) && to.isAfter(cursor)) from = cursor;
     // Another connection has reported the new generation, and the node has not said why the rest is missing.
     if (reason === "generation" && from.generation === to.generation) reason = "uncertain";
     this.#pushGap(partition, from, to, reason, release);
@@ -121,7 +129,7 @@ export class Stream {
 
   /** Tells the driver that the application has something to read. */
   notify(): void {
-    this.#context.outputs.push({ type: "readable", subscription: this.id });
+    this.#context.outputs.push({ kind: OutputKind.READABLE, subscription: this.id });
   }
 
   /** A node sends everything from a partition that the cursor lacks, even if only new messages were asked for. */
@@ -159,7 +167,7 @@ export class Stream {
   /** Whether the position was received before. Counts it if the node could have known. */
   #isRepeated(partition: number, position: Position): boolean {
     const cursor = this.received?.positionIn(partition);
-    if (!cursor || position.isAfter(cursor)) return false;
+    if (!cursor || position.isAfter(cursor) || this.group) return false;
     const tooOld = this.#tooOld.get(partition);
     if (!tooOld || position.isAfter(tooOld)) this.#context.stats.duplicatesDropped++;
     return true;
@@ -179,6 +187,7 @@ export class Stream {
 
   #push(entry: Entry): void {
     if (!this.inbox) return entry.release?.();
+    if (this.group) entry.update = undefined;
     this.inbox.push(entry);
     this.notify();
   }

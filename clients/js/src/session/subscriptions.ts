@@ -3,8 +3,10 @@
 import { refused, SubscribeError } from "../errors.js";
 import type { ClientFrame } from "../wire/client-frames.js";
 import { CloseCode, Violation } from "../wire/codes.js";
+import { FrameType } from "../wire/framing.js";
+import { GROUP_BYTES_MAX } from "../wire/limits.js";
 import type { Delivery, Gap, Refusal, Subscribed } from "../wire/node-frames.js";
-import { hasWildcard, topicFault } from "../wire/topic.js";
+import { hasWildcard, isGroupName, topicFault } from "../wire/topic.js";
 import type { Context } from "./context.js";
 import { Cursor } from "./cursor.js";
 import { GAPS_UNACKED_MAX, type Release } from "./deliveries.js";
@@ -40,11 +42,15 @@ export class Subscriptions {
     this.#streams.set(SYSTEM, this.system);
   }
 
-  /** `from`: `new`, `last`, `first`, or the text of a cursor. */
-  add(topic: string, from: string): Stream {
+  /** `from`: `new`, `last`, `first`, or the text of a cursor. A member of a group has none. */
+  add(topic: string, from: string | undefined, group?: string): Stream {
     const invalid = (fault: string) => new SubscribeError("invalid", `subscription to "${topic}": ${fault}`);
     const fault = topicFault(topic, true);
     if (fault) throw invalid(fault);
+    if (group !== undefined && (from || !isGroupName(group))) {
+      throw invalid(`a group must be one segment of at most ${GROUP_BYTES_MAX} bytes, without "from"`);
+    }
+    from ??= "new";
     const start: From | undefined =
       from === "new" || from === "last" || from === "first" ? from : Cursor.parse(from);
     if (!start || (start instanceof Cursor && hasWildcard(topic) !== !start.position)) {
@@ -53,7 +59,7 @@ export class Subscriptions {
     if (this.#streams.size > SUBSCRIPTIONS_MAX || this.#lastId + 1 === SYSTEM) {
       throw new SubscribeError("limit", "client has too many subscriptions; close one", { retryable: true });
     }
-    const stream = new Stream(this.#context, ++this.#lastId, topic, start);
+    const stream = new Stream(this.#context, ++this.#lastId, topic, start, group);
     stream.inbox = new Inbox(stream.received);
     this.#streams.set(stream.id, stream);
     this.#toSubscribe.add(stream);
@@ -66,7 +72,7 @@ export class Subscriptions {
       throw new SubscribeError("invalid", "system messages are turned off; set the option systemMessages");
     }
     if (this.system.inbox) {
-      const message = "client is already subscribed to system messages; close that subscription first";
+      const message = "system messages have a subscription; close it first";
       throw new SubscribeError("limit", message, { retryable: true });
     }
     this.system.inbox = new Inbox(this.system.received);
@@ -76,9 +82,9 @@ export class Subscriptions {
 
   /** Ends a subscription and drops its events. */
   remove(stream: Stream): void {
+    this.stop(stream, true);
     stream.inbox?.clear();
     stream.inbox = undefined;
-    this.stop(stream, true);
   }
 
   /** Stops the deliveries of a subscription. Those of the system topics can't be stopped. */
@@ -88,11 +94,19 @@ export class Subscriptions {
     stream.isEnded = true;
     this.#toSubscribe.delete(stream);
     for (const channel of stream.channels) this.#channels.delete(channel);
-    if (tellsNode && stream.requestSeq !== undefined) this.#toUnsubscribe.add(stream.id);
+    if (!tellsNode || stream.requestSeq === undefined) return;
+    this.#toUnsubscribe.add(stream.id);
+    if (stream.group) this.#context.isLeavingGroup = true;
+  }
+
+  /** The connection has sent its last frame. Drops the events of groups, which get them again. */
+  handleDisconnected(): void {
+    for (const stream of this.#streams.values()) if (stream.group) stream.inbox?.clear();
   }
 
   /** All subscriptions have to be requested again. */
   handleConnected(): void {
+    this.#context.isLeavingGroup = false;
     this.#toUnsubscribe.clear();
     this.#toSubscribe.clear();
     this.#channels.clear();
@@ -106,12 +120,22 @@ export class Subscriptions {
   /** The next frame to send. UNSUBSCRIBE is first, because it makes room on the node. */
   front(): Request | undefined {
     const [[subscription], [stream]] = [this.#toUnsubscribe, this.#toSubscribe];
-    if (subscription) return { type: "UNSUBSCRIBE", subscription };
-    return stream && { type: "SUBSCRIBE", subscription: stream.id, topic: stream.topic, start: stream.start };
+    if (subscription) return { type: FrameType.UNSUBSCRIBE, subscription };
+    return (
+      stream && {
+        type: FrameType.SUBSCRIBE,
+        subscription: stream.id,
+        topic: stream.topic,
+        start: stream.start,
+      }
+    );
   }
 
   frontSent({ subscription }: Request, seq: number): void {
-    if (this.#toUnsubscribe.delete(subscription)) return;
+    if (this.#toUnsubscribe.delete(subscription)) {
+      if (this.#toUnsubscribe.size === 0) this.#context.isLeavingGroup = false;
+      return;
+    }
     const stream = this.#streams.get(subscription)!;
     stream.requestSeq = seq;
     this.#toSubscribe.delete(stream);
@@ -124,8 +148,9 @@ export class Subscriptions {
     if (isComplete) this.#newestEpoch = epoch;
     const channels = new Set(parts.map((part) => part.channel));
     const stream = this.#streams.get(subscription);
-    if (channels.size < parts.length || (stream && !stream.isFilter && parts.length > 1)) {
-      throw new Violation(CloseCode.BAD_PAYLOAD, "SUBSCRIBED repeats a channel or has too many parts");
+    const countFits = !stream || stream.group || (stream.isFilter ? parts.length > 0 : parts.length === 1);
+    if (channels.size < parts.length || !countFits) {
+      throw new Violation(CloseCode.BAD_PAYLOAD, "SUBSCRIBED has invalid parts");
     }
     for (const channel of [...channels, ...(stream?.channels ?? [])]) {
       this.#channels.get(channel)?.stream.channels.delete(channel);
@@ -139,17 +164,17 @@ export class Subscriptions {
   }
 
   /** `receive` counts the frame. It is not called for an invalid one, whose credit would never be released. */
-  handleFrame(frame: Delivery | Gap, receive: () => Release): void {
+  handleFrame(frame: Delivery | Gap, receive: (group?: string) => Release): void {
     const target = this.#channels.get(frame.channel);
-    if (!target) return receive()();
+    if (!target) return receive()(true);
     const { stream, partition } = target;
-    if (!stream.received) throw new Violation(CloseCode.BAD_PAYLOAD, `${frame.type} before its part began`);
-    if (frame.type === "GAP") {
-      stream.handleGap(frame, partition, receive());
+    if (!stream.received) throw new Violation(CloseCode.BAD_PAYLOAD, "frame before its part began");
+    if (frame.type === FrameType.GAP) {
+      stream.handleGap(frame, partition, receive(stream.group));
     } else {
       const topic = stream.topicOf(frame);
       if (!topic) throw new Violation(CloseCode.BAD_PAYLOAD, "DATA has a topic of another subscription");
-      stream.handleDelivery(frame, topic, partition, receive());
+      stream.handleDelivery(frame, topic, partition, receive(stream.group));
     }
     this.#checkBacklog(stream);
   }
@@ -163,8 +188,12 @@ export class Subscriptions {
     }
   }
 
+  /** The last event of a group counts as processed. */
   close(): void {
-    for (const stream of this.#streams.values()) stream.notify();
+    for (const stream of this.#streams.values()) {
+      if (stream.group) stream.inbox?.ackLast();
+      stream.notify();
+    }
   }
 
   #checkBacklog(stream: Stream): void {

@@ -1,7 +1,7 @@
 // Topics of the token: the subscriptions that the session makes for the list in AUTHORIZED.
 
 import { SubscribeError } from "../errors.js";
-import type { Context } from "./context.js";
+import { type Context, OutputKind } from "./context.js";
 import type { Stream } from "./stream.js";
 import type { Subscriptions } from "./subscriptions.js";
 
@@ -58,7 +58,7 @@ export class TokenTopics {
       const stream = this.#subscriptions.add(topic, "new");
       this.#followed.set(topic, stream);
       this.#untaken.add(stream);
-      this.#context.outputs.push({ type: "subscription" });
+      this.#context.outputs.push({ kind: OutputKind.SUBSCRIPTION });
     } catch (error) {
       // The topic is invalid, or the client has too many subscriptions.
       if (!(error instanceof SubscribeError)) throw error;

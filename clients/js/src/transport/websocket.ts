@@ -11,7 +11,7 @@ const MESSAGE_BYTES_MAX = 64 * 1024;
 export type WebSocketClass = new (url: string, protocol: string) => unknown;
 
 export function webSocketTransport(scheme: string, Class: WebSocketClass = globalThis.WebSocket): Transport {
-  if (!Class) throw new TypeError("this runtime has no WebSocket; pass a class as the option WebSocket");
+  if (!Class) throw new TypeError("this runtime has no WebSocket; set the option WebSocket");
   return (server, events) => {
     const socket = new Class(`${scheme}//${server}`, SUBPROTOCOL) as WebSocket & { terminate?(): void };
     // Only the package `ws` can close without a handshake.

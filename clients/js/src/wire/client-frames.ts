@@ -1,18 +1,25 @@
 // Payloads that a client sends, and their encoding.
 
 import { encodeFields, type Field } from "./bytes.js";
+import { FrameType } from "./framing.js";
 import { Position } from "./position.js";
 
-const STARTS = { new: 0, last: 1, first: 3 };
+/** The index is the number on the wire. */
+const STARTS = ["new", "last", undefined, "first"] as const;
 const SYSTEM_STARTS = { none: 0, new: 1 };
 const AFTER = 2;
 const AFTER_EACH = 4;
+const GROUP = 5;
 
 /** Where a subscription begins. Positions by partition are sorted. */
-export type Start = keyof typeof STARTS | Position | [partition: number, position: Position][];
+export type Start =
+  | NonNullable<(typeof STARTS)[number]>
+  | Position
+  | [partition: number, position: Position][]
+  | { group: string };
 
 export interface Hello {
-  type: "HELLO";
+  type: FrameType.HELLO;
   features: bigint;
   unitLog2: number;
   producer: Uint8Array;
@@ -23,7 +30,7 @@ export interface Hello {
 }
 
 export interface PublishFrame {
-  type: "DATA";
+  type: FrameType.DATA;
   number: bigint;
   topic: string;
   /** The generation in which the publish was first sent, if this is a retry. */
@@ -36,11 +43,11 @@ export interface PublishFrame {
 export type ClientFrame =
   | Hello
   | PublishFrame
-  | { type: "SUBSCRIBE"; subscription: number; topic: string; start: Start }
-  | { type: "UNSUBSCRIBE"; subscription: number }
-  | { type: "TOKEN"; token: string }
-  | { type: "BYE"; code: number; detail: string }
-  | { type: "HEARTBEAT" | "ACK" | "WINDOW_UPDATE" };
+  | { type: FrameType.SUBSCRIBE; subscription: number; topic: string; start: Start }
+  | { type: FrameType.UNSUBSCRIBE; subscription: number }
+  | { type: FrameType.TOKEN; token: string }
+  | { type: FrameType.BYE; code: number; detail: string }
+  | { type: FrameType.HEARTBEAT | FrameType.ACK | FrameType.WINDOW_UPDATE };
 
 /** The caller has checked the limits of all fields. */
 export function encodePayload(frame: ClientFrame): Uint8Array {
@@ -49,26 +56,27 @@ export function encodePayload(frame: ClientFrame): Uint8Array {
 
 function fieldsOf(frame: ClientFrame): Field[] {
   switch (frame.type) {
-    case "HELLO": {
+    case FrameType.HELLO: {
       const { system } = frame;
       const start = system instanceof Position ? [AFTER, system] : [SYSTEM_STARTS[system]];
       return [frame.features, frame.unitLog2, frame.producer, frame.agent, ...start, frame.token];
     }
-    case "DATA": {
+    case FrameType.DATA: {
       const { retryOf, ttlMs, keys } = frame;
       const flags = (retryOf === undefined ? 0 : 1) | (ttlMs === undefined ? 0 : 2) | (keys ? 4 : 0);
       return [flags, frame.number, frame.topic, retryOf, ttlMs, keys?.map((key) => [key]), frame.body];
     }
-    case "SUBSCRIBE": {
+    case FrameType.SUBSCRIBE: {
       const { subscription, topic, start } = frame;
-      if (typeof start === "string") return [subscription, topic, STARTS[start]];
+      if (typeof start === "string") return [subscription, topic, STARTS.indexOf(start)];
+      if ("group" in start) return [subscription, topic, GROUP, start.group];
       return [subscription, topic, start instanceof Position ? AFTER : AFTER_EACH, start];
     }
-    case "UNSUBSCRIBE":
+    case FrameType.UNSUBSCRIBE:
       return [frame.subscription];
-    case "TOKEN":
+    case FrameType.TOKEN:
       return [frame.token];
-    case "BYE":
+    case FrameType.BYE:
       return [frame.code, frame.detail];
     default:
       return [];

@@ -21,6 +21,9 @@ export const ErrorCode = {
   TOPIC_RESERVED: 17,
   OFFLINE: 18,
   FORBIDDEN: 19,
+  GROUP_INVALID: 20,
+  GROUPS_MAX: 21,
+  GROUPS_UNAVAILABLE: 22,
 } as const;
 
 /** The close codes that a client sends. A bundler inlines an enum. */
@@ -47,13 +50,21 @@ export function isTokenRefusal(code = 0): boolean {
   return code >= 600 && code < 700;
 }
 
-export const GoAwayReason = { drain: 1, isolated: 2, balance: 3, withdrawn: 4 } as const;
+export enum GoAwayReason {
+  DRAIN = 1,
+  ISOLATED,
+  BALANCE,
+  WITHDRAWN,
+}
 
-export const Feature = { receipts: 1n, compact: 2n, nodes: 4n, token: 8n } as const;
+/** The index is the number of the reason, minus 1. */
+export const GOAWAY_REASONS = ["drain", "isolated", "balance", "withdrawn"];
 
-/** The name of a number in one of these tables, or the number itself if this client is older than it. */
-export function label(table: Record<string, number>, number: number): string {
-  return Object.keys(table).find((name) => table[name] === number) ?? `code ${number}`;
+export const Feature = { receipts: 1n, compact: 2n, nodes: 4n, token: 8n, returning: 16n } as const;
+
+/** The name of an error code, or its number if this client is older than it. The codes are consecutive. */
+export function label(code: number): string {
+  return Object.keys(ErrorCode)[code - 1] ?? `code ${code}`;
 }
 
 /** The node broke a rule of the protocol. The connection catches this and sends BYE with `closeCode`. */

@@ -4,33 +4,43 @@ import { concat, Reader } from "./bytes.js";
 import { CloseCode, Violation } from "./codes.js";
 import { PAYLOAD_BYTES_MAX } from "./limits.js";
 
-/** The index is the number of the type. */
-export const FRAME_TYPES = [
-  "DATA",
-  "HEARTBEAT",
-  "ACK",
-  "WINDOW_UPDATE",
-  "HELLO",
-  "WELCOME",
-  "SUBSCRIBE",
-  "SUBSCRIBED",
-  "UNSUBSCRIBE",
-  "GAP",
-  "ERROR",
-  "GOAWAY",
-  "REJECT",
-  "BYE",
-  "RESULTS",
-  "RECEIPTS",
-  "TOKEN",
-  "AUTHORIZED",
-] as const;
+/** A bundler inlines an enum. */
+export enum FrameType {
+  DATA,
+  HEARTBEAT,
+  ACK,
+  WINDOW_UPDATE,
+  HELLO,
+  WELCOME,
+  SUBSCRIBE,
+  SUBSCRIBED,
+  UNSUBSCRIBE,
+  GAP,
+  ERROR,
+  GOAWAY,
+  REJECT,
+  BYE,
+  RESULTS,
+  RECEIPTS,
+  TOKEN,
+  AUTHORIZED,
+}
 
-export type FrameType = (typeof FRAME_TYPES)[number];
-
-const SEQUENCED: FrameType[] = ["DATA", "SUBSCRIBE", "UNSUBSCRIBE", "GAP"];
-export const FIXED_ONLY: FrameType[] = ["HELLO", "WELCOME", "REJECT", "BYE", "TOKEN", "AUTHORIZED"];
-const CLIENT_ONLY: FrameType[] = ["HELLO", "SUBSCRIBE", "UNSUBSCRIBE", "TOKEN"];
+const SEQUENCED: FrameType[] = [FrameType.DATA, FrameType.SUBSCRIBE, FrameType.UNSUBSCRIBE, FrameType.GAP];
+export const FIXED_ONLY: FrameType[] = [
+  FrameType.HELLO,
+  FrameType.WELCOME,
+  FrameType.REJECT,
+  FrameType.BYE,
+  FrameType.TOKEN,
+  FrameType.AUTHORIZED,
+];
+const CLIENT_ONLY: FrameType[] = [
+  FrameType.HELLO,
+  FrameType.SUBSCRIBE,
+  FrameType.UNSUBSCRIBE,
+  FrameType.TOKEN,
+];
 
 const HEADER_BYTES = 16;
 /** "MB" and the version. */
@@ -65,7 +75,7 @@ export function fitsWindow(windowBytes: number, inFlightBytes: number, credit: n
 export function encodeFrame(header: Header, payload: Uint8Array): Uint8Array {
   const bytes = new Uint8Array(HEADER_BYTES + payload.length);
   const view = new DataView(bytes.buffer);
-  bytes.set([...PREFIX, FRAME_TYPES.indexOf(header.type)]);
+  bytes.set([...PREFIX, header.type]);
   view.setUint32(4, header.seq);
   view.setUint32(8, header.ack);
   view.setUint16(12, header.window);
@@ -121,7 +131,7 @@ export class Decoder {
     const first = input[reader.at++]!;
     reader.check(first < 0x80, "bit 7 is set");
     const type = this.#type(first & 0x0f);
-    reader.check(!FIXED_ONLY.includes(type), `${type} needs the fixed header`);
+    reader.check(!FIXED_ONLY.includes(type), `frame type ${type} needs the fixed header`);
     const header = { ...this.previous, type, seq: nextSeq(this.previous.seq, type) };
     try {
       if (first & HAS_SEQ) header.seq = (header.seq + reader.number(undefined, 1)) >>> 0;
@@ -131,7 +141,8 @@ export class Decoder {
         reader.check(header.window !== this.previous.window, "implied window");
       }
       const length = reader.number();
-      if (length > PAYLOAD_BYTES_MAX) throw new Violation(CloseCode.FRAME_TOO_LONG, `${type} is too long`);
+      if (length > PAYLOAD_BYTES_MAX)
+        throw new Violation(CloseCode.FRAME_TOO_LONG, `frame type ${type} is too long`);
       return [header, reader.at, length];
     } catch (error) {
       const isIncomplete = reader.at > input.length;
@@ -139,11 +150,11 @@ export class Decoder {
     }
   }
 
-  #type(number: number): FrameType {
-    const type = FRAME_TYPES[number];
-    if (!type) throw new Violation(CloseCode.UNKNOWN_TYPE, `frame type ${number} is unknown`);
+  #type(type: number): FrameType {
+    if (type > FrameType.AUTHORIZED)
+      throw new Violation(CloseCode.UNKNOWN_TYPE, `frame type ${type} is unknown`);
     if (this.forbidden.includes(type)) {
-      throw new Violation(CloseCode.WRONG_DIRECTION, `${type} is not allowed in this direction`);
+      throw new Violation(CloseCode.WRONG_DIRECTION, `frame type ${type} is not allowed in this direction`);
     }
     return type;
   }

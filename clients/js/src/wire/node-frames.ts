@@ -2,7 +2,7 @@
 
 import { Reader } from "./bytes.js";
 import { Feature } from "./codes.js";
-import type { FrameType } from "./framing.js";
+import { FrameType } from "./framing.js";
 import * as limits from "./limits.js";
 import type { Position } from "./position.js";
 
@@ -27,7 +27,7 @@ export interface Refusal {
 }
 
 export interface Welcome {
-  type: "WELCOME";
+  type: FrameType.WELCOME;
   features: bigint;
   unitLog2: number;
   heartbeatMs: number;
@@ -39,7 +39,7 @@ export interface Welcome {
 }
 
 export interface Delivery {
-  type: "DATA";
+  type: FrameType.DATA;
   channel: number;
   /** The message replaces earlier ones (conflation). */
   skipped: boolean;
@@ -62,13 +62,13 @@ export interface Part {
 }
 
 export interface Subscribed {
-  type: "SUBSCRIBED";
+  type: FrameType.SUBSCRIBED;
   subscription: number;
   parts: Part[];
 }
 
 export interface Gap {
-  type: "GAP";
+  type: FrameType.GAP;
   channel: number;
   from: Position;
   to: Position;
@@ -76,7 +76,7 @@ export interface Gap {
 }
 
 export interface GoAway {
-  type: "GOAWAY";
+  type: FrameType.GOAWAY;
   reason: number;
   deadlineMs: number;
   retryAfterMs: number;
@@ -84,7 +84,7 @@ export interface GoAway {
 }
 
 export interface Reject {
-  type: "REJECT";
+  type: FrameType.REJECT;
   code: number;
   retryAfterMs: number;
   addresses: string[];
@@ -104,16 +104,16 @@ export type NodeFrame =
   | Gap
   | GoAway
   | Reject
-  | ({ type: "ERROR"; refSeq: number } & Refusal)
-  | { type: "RESULTS"; refSeq: number; results: (Receipt | Refusal)[] }
-  | { type: "RECEIPTS"; receipts: ReceiptRange[] }
-  | { type: "AUTHORIZED"; validMs: number; topics: string[] }
-  | { type: "BYE"; code: number; detail: string }
-  | { type: "HEARTBEAT" | "ACK" | "WINDOW_UPDATE" };
+  | ({ type: FrameType.ERROR; refSeq: number } & Refusal)
+  | { type: FrameType.RESULTS; refSeq: number; results: (Receipt | Refusal)[] }
+  | { type: FrameType.RECEIPTS; receipts: ReceiptRange[] }
+  | { type: FrameType.AUTHORIZED; validMs: number; topics: string[] }
+  | { type: FrameType.BYE; code: number; detail: string }
+  | { type: FrameType.HEARTBEAT | FrameType.ACK | FrameType.WINDOW_UPDATE };
 
 /** Throws a `Violation` if the payload is malformed. */
 export function decodePayload(type: FrameType, payload: Uint8Array): NodeFrame {
-  const reader: Reader = new Reader(payload, type);
+  const reader: Reader = new Reader(payload, `frame type ${type}`);
   const frame = readFrame(type, reader);
   reader.check(reader.at === payload.length, "the fields end");
   return frame;
@@ -124,36 +124,36 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
   const code = () => reader.number(0xffff);
   const detail = () => reader.string(limits.DETAIL_BYTES_MAX);
   switch (type) {
-    case "DATA":
+    case FrameType.DATA:
       return readDelivery(reader);
-    case "WELCOME":
+    case FrameType.WELCOME:
       return readWelcome(reader);
-    case "SUBSCRIBED":
+    case FrameType.SUBSCRIBED:
       return { type, subscription: reader.number(), parts: readParts(reader) };
-    case "GAP": {
+    case FrameType.GAP: {
       const [channel, from, to] = [reader.number(), reader.position(), reader.position()];
       reader.check(to.isAfter(from), "empty range");
       return { type, channel, from, to, reason: GAP_REASONS[reader.number(GAP_REASONS.length, 1) - 1]! };
     }
-    case "ERROR": {
+    case FrameType.ERROR: {
       const refused = { type, refSeq: reader.number(), code: code() };
       return { ...refused, outcome: reader.number(1) ? "unknown" : "definite", detail: detail() };
     }
-    case "GOAWAY": {
+    case FrameType.GOAWAY: {
       const [reason, deadlineMs, retryAfterMs] = [code(), reader.number(), reader.number()];
       return { type, reason, deadlineMs, retryAfterMs, addresses: readAddresses(reader) };
     }
-    case "REJECT": {
+    case FrameType.REJECT: {
       const rejected = { type, code: code(), retryAfterMs: reader.number() };
       return { ...rejected, addresses: readAddresses(reader), detail: detail() };
     }
-    case "AUTHORIZED": {
+    case FrameType.AUTHORIZED: {
       const topic = () => reader.string(limits.TOKEN_TOPIC_BYTES_MAX);
       return { type, validMs: reader.number(), topics: reader.list(limits.TOKEN_TOPICS_MAX, 0, topic) };
     }
-    case "BYE":
+    case FrameType.BYE:
       return { type, code: code(), detail: detail() };
-    case "RESULTS": {
+    case FrameType.RESULTS: {
       const result = (): Receipt | Refusal => {
         const outcome = reader.number(2);
         if (outcome === 0) return readReceipt(reader);
@@ -161,7 +161,7 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
       };
       return { type, refSeq: reader.number(), results: reader.list(limits.KEYS_MAX, 1, result) };
     }
-    case "RECEIPTS": {
+    case FrameType.RECEIPTS: {
       const range = () => ({
         seq: reader.number(),
         count: reader.number(undefined, 1),
@@ -182,7 +182,7 @@ function readDelivery(reader: Reader): Delivery {
   const topic = flags & 2 ? reader.string(limits.TOPIC_BYTES_MAX) : undefined;
   const body = reader.body();
   return {
-    type: "DATA",
+    type: FrameType.DATA,
     channel,
     skipped: !!(flags & 1),
     position,
@@ -195,7 +195,7 @@ function readDelivery(reader: Reader): Delivery {
 function readWelcome(reader: Reader): Welcome {
   const features = reader.u64();
   return {
-    type: "WELCOME",
+    type: FrameType.WELCOME,
     features,
     unitLog2: reader.number(15, 4),
     heartbeatMs: reader.number(),
@@ -209,7 +209,7 @@ function readWelcome(reader: Reader): Welcome {
 
 function readParts(reader: Reader): Part[] {
   let previous = -1;
-  return reader.list(limits.PARTS_MAX, 1, () => {
+  return reader.list(limits.PARTS_MAX, 0, () => {
     const [channel, partition, flags] = [reader.number(), reader.number(), reader.number(3)];
     reader.check(partition > previous, "unsorted partitions");
     previous = partition;

@@ -1,13 +1,17 @@
 // Topic names and filters.
 
 import { utf8 } from "./bytes.js";
-import { TOPIC_BYTES_MAX, TOPIC_SEGMENTS_MAX } from "./limits.js";
+import { GROUP_BYTES_MAX, TOPIC_BYTES_MAX, TOPIC_SEGMENTS_MAX } from "./limits.js";
 
 /** A lone surrogate (Cs) has no encoding in UTF-8. */
 const SEGMENT = /^[^\p{White_Space}\p{Cc}\p{Cs}*>]+$/u;
 
 export function hasWildcard(text: string): boolean {
   return /[*>]/.test(text);
+}
+
+export function isGroupName(name: string): boolean {
+  return SEGMENT.test(name) && !name.includes(".") && utf8(name).length <= GROUP_BYTES_MAX;
 }
 
 /** The rule that a topic name or filter breaks, if any. */

@@ -1,7 +1,7 @@
 // Encoder of headers in both forms. The client itself sends only the fixed one.
 
 import { concat, encodeFields } from "../../dist/wire/bytes.js";
-import { encodeFrame, FIXED_ONLY, FRAME_TYPES, type Header, nextSeq } from "../../dist/wire/framing.js";
+import { encodeFrame, FIXED_ONLY, type Header, nextSeq } from "../../dist/wire/framing.js";
 
 export class Encoder {
   isCompact = false;
@@ -15,9 +15,6 @@ export class Encoder {
     const ack = (header.ack - previous.ack) >>> 0 || undefined;
     const window = header.window === previous.window ? undefined : header.window;
     const flags = (seq ? 0x10 : 0) | (ack ? 0x20 : 0) | (window === undefined ? 0 : 0x40);
-    return concat([
-      encodeFields([FRAME_TYPES.indexOf(header.type) | flags, seq, ack, window, payload.length]),
-      payload,
-    ]);
+    return concat([encodeFields([header.type | flags, seq, ack, window, payload.length]), payload]);
   }
 }

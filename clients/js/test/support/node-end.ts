@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { encodeFields, type Field, Reader } from "../../dist/wire/bytes.js";
 import type { ClientFrame, Start } from "../../dist/wire/client-frames.js";
 import { Feature } from "../../dist/wire/codes.js";
-import { Decoder, type FrameType, type Header, nextSeq } from "../../dist/wire/framing.js";
+import { Decoder, FrameType, type Header, nextSeq } from "../../dist/wire/framing.js";
 import { GAP_REASONS, type NodeFrame, type Receipt, type Refusal } from "../../dist/wire/node-frames.js";
 import { ORIGIN, Position } from "../../dist/wire/position.js";
 import { Encoder } from "./encoder.js";
@@ -25,7 +25,7 @@ export class NodeEnd {
       ack: line.number("ack") ?? this.#sent.ack,
       window: line.number("window") ?? this.#sent.window,
     };
-    if (frame.type === "WELCOME" && frame.features & Feature.compact) {
+    if (frame.type === FrameType.WELCOME && frame.features & Feature.compact) {
       this.#encoder.isCompact = this.#decoder.isCompact = true;
     }
     return this.#encoder.encode({ type: frame.type, ...this.#sent }, encodeFields(fieldsOf(frame)));
@@ -45,14 +45,14 @@ export class NodeEnd {
 }
 
 export function parseNodeFrame(line: Line): NodeFrame {
-  const type = line.words[0] as NodeFrame["type"];
+  const type = FrameType[line.words[0] as keyof typeof FrameType] as NodeFrame["type"];
   const number = (name: string, fallback?: number) =>
     line.number(name) ?? fallback ?? assert.fail(`no ${name}`);
   const bigint = (name: string, fallback: bigint) => BigInt(line.field(name) ?? fallback);
   const [addresses, detail] = [line.all("try"), line.field("detail") ?? ""];
   const retryAfterMs = number("retry_after_ms", 0);
   switch (type) {
-    case "WELCOME":
+    case FrameType.WELCOME:
       return {
         type,
         features: bigint("features", 7n),
@@ -64,7 +64,7 @@ export function parseNodeFrame(line: Line): NodeFrame {
         hasLease: line.flag("has_lease", true),
         addresses,
       };
-    case "DATA": {
+    case FrameType.DATA: {
       const [channel, skipped, position] = [
         number("channel"),
         line.flag("skipped"),
@@ -73,9 +73,9 @@ export function parseNodeFrame(line: Line): NodeFrame {
       const prev = bigint("prev", position.offset - 1n);
       return { type, channel, skipped, position, prev, topic: line.field("topic"), body: line.body() };
     }
-    case "SUBSCRIBED":
+    case FrameType.SUBSCRIBED:
       return { type, subscription: number("subscription"), parts: line.groups("channel").map(parsePart) };
-    case "GAP": {
+    case FrameType.GAP: {
       const reason = GAP_REASONS.find((name) => name === line.field("reason"))!;
       return {
         type,
@@ -85,11 +85,11 @@ export function parseNodeFrame(line: Line): NodeFrame {
         reason,
       };
     }
-    case "ERROR": {
+    case FrameType.ERROR: {
       const outcome = line.field("outcome") as Refusal["outcome"];
       return { type, refSeq: number("ref_seq"), code: number("code"), outcome, detail };
     }
-    case "GOAWAY":
+    case FrameType.GOAWAY:
       return {
         type,
         reason: number("reason"),
@@ -97,15 +97,15 @@ export function parseNodeFrame(line: Line): NodeFrame {
         retryAfterMs,
         addresses,
       };
-    case "REJECT":
+    case FrameType.REJECT:
       return { type, code: number("code"), retryAfterMs, addresses, detail };
-    case "AUTHORIZED":
+    case FrameType.AUTHORIZED:
       return { type, validMs: number("valid_ms"), topics: line.all("topic") };
-    case "BYE":
+    case FrameType.BYE:
       return { type, code: number("code"), detail };
-    case "RESULTS":
+    case FrameType.RESULTS:
       return { type, refSeq: number("ref_seq"), results: line.fields.flatMap(parseResult) };
-    case "RECEIPTS": {
+    case FrameType.RECEIPTS: {
       const range = (text: string) => {
         const [seq, count] = text.split(/[+ ]/).map(Number);
         return { seq: seq!, count: count!, ...parseReceipt(text) };
@@ -146,16 +146,16 @@ function fieldsOf(frame: NodeFrame): Field[] {
   const place = ({ partition, position, replicas }: Receipt) => [partition, position, replicas];
   const addresses = "addresses" in frame ? frame.addresses.map((address) => [address]) : [];
   switch (frame.type) {
-    case "WELCOME": {
+    case FrameType.WELCOME: {
       const { features, unitLog2, heartbeatMs, generation, session, requestsMax, hasLease } = frame;
       const named = features & Feature.nodes ? addresses : undefined;
       return [features, unitLog2, heartbeatMs, generation, session, requestsMax, Number(hasLease), named];
     }
-    case "DATA": {
+    case FrameType.DATA: {
       const { channel, skipped, position, prev, topic, body } = frame;
       return [channel, bits(skipped, topic !== undefined), position, position.offset - prev, topic, body];
     }
-    case "SUBSCRIBED":
+    case FrameType.SUBSCRIBED:
       return [
         frame.subscription,
         frame.parts.map((it) => [
@@ -167,26 +167,26 @@ function fieldsOf(frame: NodeFrame): Field[] {
           it.count,
         ]),
       ];
-    case "GAP":
+    case FrameType.GAP:
       return [frame.channel, frame.from, frame.to, GAP_REASONS.indexOf(frame.reason) + 1];
-    case "ERROR":
+    case FrameType.ERROR:
       return [frame.refSeq, frame.code, Number(frame.outcome === "unknown"), frame.detail];
-    case "GOAWAY":
+    case FrameType.GOAWAY:
       return [frame.reason, frame.deadlineMs, frame.retryAfterMs, addresses];
-    case "REJECT":
+    case FrameType.REJECT:
       return [frame.code, frame.retryAfterMs, addresses, frame.detail];
-    case "AUTHORIZED":
+    case FrameType.AUTHORIZED:
       return [frame.validMs, frame.topics.map((topic) => [topic])];
-    case "BYE":
+    case FrameType.BYE:
       return [frame.code, frame.detail];
-    case "RESULTS":
+    case FrameType.RESULTS:
       return [
         frame.refSeq,
         frame.results.map((it) =>
           "code" in it ? [it.outcome === "definite" ? 1 : 2, it.code] : [0, ...place(it)],
         ),
       ];
-    case "RECEIPTS":
+    case FrameType.RECEIPTS:
       return [frame.receipts.map((range) => [range.seq, range.count, ...place(range)])];
     default:
       return [];
@@ -194,7 +194,7 @@ function fieldsOf(frame: NodeFrame): Field[] {
 }
 
 export function decodeClientFrame(type: FrameType, payload: Uint8Array): ClientFrame {
-  const reader = new Reader(payload, type);
+  const reader = new Reader(payload, FrameType[type]);
   const frame = readClientFrame(type, reader);
   assert.equal(reader.at, payload.length);
   return frame;
@@ -203,7 +203,7 @@ export function decodeClientFrame(type: FrameType, payload: Uint8Array): ClientF
 function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
   const string = () => reader.string(255);
   switch (type) {
-    case "HELLO": {
+    case FrameType.HELLO: {
       const [features, unitLog2, producer, agent] = [
         reader.u64(),
         reader.number(),
@@ -214,9 +214,9 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
       const token = features & Feature.token ? reader.string(4096) : undefined;
       return { type, features, unitLog2, producer, agent, system, token };
     }
-    case "TOKEN":
+    case FrameType.TOKEN:
       return { type, token: reader.string(4096) };
-    case "DATA": {
+    case FrameType.DATA: {
       const flags = reader.number(7);
       return {
         type,
@@ -228,11 +228,11 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
         body: reader.body(),
       };
     }
-    case "SUBSCRIBE":
+    case FrameType.SUBSCRIBE:
       return { type, subscription: reader.number(), topic: string(), start: readStart(reader) };
-    case "UNSUBSCRIBE":
+    case FrameType.UNSUBSCRIBE:
       return { type, subscription: reader.number() };
-    case "BYE":
+    case FrameType.BYE:
       return { type, code: reader.number(), detail: reader.string(200) };
     default:
       return { type } as ClientFrame;
@@ -240,23 +240,24 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
 }
 
 function readStart(reader: Reader): Start {
-  const kind = reader.number(4);
+  const kind = reader.number(5);
+  if (kind === 5) return { group: reader.string(64) };
   if (kind === 4) return reader.list(256, 0, () => [reader.number(), reader.position()]);
   return (["new", "last", undefined, "first"] as const)[kind] ?? reader.position();
 }
 
 export function describe({ type, seq, ack, window }: Header, frame: ClientFrame): Line {
-  const line = (fields = {}) => Line.of(type, { seq, ack, window }, fields);
+  const line = (fields = {}) => Line.of(FrameType[type], { seq, ack, window }, fields);
   const after = (start: string | Position) => (start instanceof Position ? `after ${start}` : start);
   switch (frame.type) {
-    case "HELLO": {
+    case FrameType.HELLO: {
       const { features, unitLog2: unit, agent, system, token } = frame;
       const producer = Buffer.from(frame.producer).toString("hex");
       return line({ features, unit, producer, agent, system: after(system), token });
     }
-    case "TOKEN":
+    case FrameType.TOKEN:
       return line({ token: frame.token });
-    case "DATA": {
+    case FrameType.DATA: {
       const { number, topic, retryOf, ttlMs, keys, body } = frame;
       return line({
         number,
@@ -267,15 +268,17 @@ export function describe({ type, seq, ack, window }: Header, frame: ClientFrame)
         body: Buffer.from(body).toString(),
       });
     }
-    case "SUBSCRIBE": {
+    case FrameType.SUBSCRIBE: {
       const { subscription, topic, start } = frame;
+      if (typeof start === "object" && "group" in start)
+        return line({ subscription, topic, start: "group", ...start });
       if (!Array.isArray(start)) return line({ subscription, topic, start: after(start) });
       const cursor = start.map(([partition, position]) => `partition ${partition} at ${position}`);
       return line({ subscription, topic, start: "after each", cursor });
     }
-    case "UNSUBSCRIBE":
+    case FrameType.UNSUBSCRIBE:
       return line({ subscription: frame.subscription });
-    case "BYE":
+    case FrameType.BYE:
       return line({ code: frame.code, detail: frame.detail });
     default:
       return line();

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { configure } from "../../dist/config.js";
 import { type ConnectionError, PublishError, SubscribeError } from "../../dist/errors.js";
 import { Session } from "../../dist/session.js";
+import { OutputKind } from "../../dist/session/context.js";
 import type { Entry, Inbox, QueuedEvent } from "../../dist/session/inbox.js";
 import type { Stream } from "../../dist/session/stream.js";
 import type { Receipt } from "../../dist/wire/node-frames.js";
@@ -133,6 +134,7 @@ export class Runner {
       case "nack":
         return this.#reading(name).inbox[verb](this.#reading(name).entries.get(third)!);
       case "unsubscribe":
+        if (line.flag("graceful")) this.#reading(name).inbox.ackLast();
         return session.unsubscribe(this.#reading(name).stream);
       case "token":
         if (line.field("error")) return session.credentials.handleFailure(line.field("error"), this.#nowMs);
@@ -184,7 +186,7 @@ export class Runner {
   #subscribe(name: string, line: Line): void {
     const stream = line.flag("system")
       ? this.#session.subscribeSystem()
-      : this.#session.subscribe(line.field("topic") ?? "a.b", line.field("from") ?? "new");
+      : this.#session.subscribe(line.field("topic") ?? "a.b", line.field("from"), line.field("group"));
     const inbox = stream.inbox!;
     inbox.manualAcks = line.flag("manual");
     this.#subscriptions.set(name, { stream, inbox, entries: new Map() });
@@ -212,16 +214,16 @@ export class Runner {
 
   #poll(): void {
     for (const output of this.#session.poll(this.#nowMs)) {
-      if (output.type === "dial") {
+      if (output.kind === OutputKind.DIAL) {
         const { connection: id, server } = output;
         this.#connections.push({ id, server, node: new NodeEnd(), held: [], frames: [] });
-      } else if (output.type === "send" || output.type === "close") {
+      } else if (output.kind === OutputKind.SEND || output.kind === OutputKind.CLOSE) {
         const connection = this.#connections.find(({ id }) => id === output.connection)!;
-        if (output.type === "send") connection.frames.push(...connection.node.decode(output.bytes));
+        if (output.kind === OutputKind.SEND) connection.frames.push(...connection.node.decode(output.bytes));
         else connection.hasClosed = !connection.isDropped;
-      } else if (output.type === "fetch" || output.type === "cancel") {
-        this.#results.push(Line.parse(output.type === "fetch" ? "fetch" : "fetch cancelled"));
-      } else if (output.type === "published") {
+      } else if (output.kind === OutputKind.FETCH || output.kind === OutputKind.CANCEL) {
+        this.#results.push(Line.parse(output.kind === OutputKind.FETCH ? "fetch" : "fetch cancelled"));
+      } else if (output.kind === OutputKind.PUBLISHED) {
         this.#results.push(describeResult(this.#publishes.get(output.publish)!, output.result));
       }
     }
@@ -276,6 +278,7 @@ function describeResult(name: string, result: Receipt[] | PublishError): Line {
 
 function describeError({ code, number, message }: ConnectionError): string {
   if (code === "bye") return `bye ${number} ${message.split(`code ${number}: `)[1]}`.trimEnd();
+  if (code === "rejected") return `rejected ${number}`;
   return code === "token" ? code : "other";
 }
 
