@@ -1,7 +1,9 @@
 //! Shared by `sub` and `history`: several subscriptions as one stream, and output of lines.
 
 use super::Failure;
-use multibeam_client::{Client, CursorStoreError, Event, State, StoredSubscription, Subscription};
+use multibeam_client::{
+    Client, ConnectionError, CursorStoreError, Event, State, StoredSubscription, Subscription,
+};
 use std::convert::Infallible;
 use std::future::Future;
 use std::io::{self, Write};
@@ -68,19 +70,23 @@ pub(super) fn print(line: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Reports lost connections; the client reconnects by itself.
-pub(super) async fn tell_losses(client: &Client) -> Infallible {
+/// Reports lost connections and rejections; the client reconnects by itself.
+pub(super) async fn tell_status(client: &Client) -> Infallible {
     let mut status = client.status();
     let (mut was_connected, mut lost) = (false, false);
     loop {
+        let why = status.last_error.as_ref().map(ToString::to_string).unwrap_or_default();
         match status.state {
+            State::Waiting if matches!(status.last_error, Some(ConnectionError::Rejected { .. })) => {
+                lost = was_connected;
+                eprintln!("multibeam: {why}; waiting for the slot");
+            }
             State::Connected | State::Stale if lost => {
                 lost = false;
                 eprintln!("multibeam: reconnected");
             }
             State::Waiting | State::Connecting if was_connected && !lost => {
                 lost = true;
-                let why = status.last_error.as_ref().map(ToString::to_string).unwrap_or_default();
                 eprintln!("multibeam: {why}; reconnecting");
             }
             State::Connected | State::Stale | State::Waiting | State::Connecting | State::Closed => {}

@@ -131,6 +131,13 @@ impl From<Position> for PositionFields {
     }
 }
 
+/// The partitions that a member of a group has now.
+pub(super) fn assigned(name: &str, group: &str, parts: &[Part]) -> String {
+    let partitions: Vec<_> = parts.iter().map(|part| part.partition.to_string()).collect();
+    let list = if partitions.is_empty() { "none".to_owned() } else { partitions.join(", ") };
+    format!("subscribed to {name} in group {group}; partitions of this member: {list}")
+}
+
 /// The beginning of a subscription, one line without its end.
 pub(super) fn subscribed(json: bool, name: &str, parts: &[Part]) -> String {
     let count = parts.iter().map(|part| part.replay_count).sum();

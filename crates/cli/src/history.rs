@@ -46,7 +46,7 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
             biased;
             stop = stopper.stopped() => Err(Failure::Failed(format!("{stop} before the history had ended"))),
             result = read => result,
-            never = follow::tell_losses(&client) => match never {},
+            never = follow::tell_status(&client) => match never {},
         };
         drop(followed);
         client.close().await;

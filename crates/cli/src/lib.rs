@@ -37,7 +37,8 @@ use std::time::Duration;
 const EXIT_FAILED: u8 = 1;
 const EXIT_USAGE: u8 = 2;
 
-/// How long `pub` and `sub` wait for the server to answer.
+/// How long `pub` and `sub` wait for the server to accept the connection. WELCOME has the longer limit of the SDK,
+/// because HELLO may wait for 3 s in the admission queue of a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Push server and its tools. Without a subcommand it runs a node.
@@ -203,12 +204,15 @@ fn config(args: &ClientArgs) -> Config {
     config.agent = concat!("multibeam-cli/", env!("CARGO_PKG_VERSION")).to_owned();
     config.token = token::from_environment().map(TokenSource::fixed);
     config.connect_timeout = CONNECT_TIMEOUT;
-    config.handshake_timeout = CONNECT_TIMEOUT;
     config
 }
 
 async fn connected(client: &Client) -> Result<(), String> {
-    client.wait_connected().await.map_err(|error| format!("{error}; {}", advice(&error)))
+    tokio::select! {
+        biased;
+        never = follow::tell_status(client) => match never {},
+        connected = client.wait_connected() => connected.map_err(|error| format!("{error}; {}", advice(&error))),
+    }
 }
 
 const fn advice(error: &ConnectionError) -> &'static str {

@@ -5,7 +5,7 @@ use super::format::{self, Gap, Printed};
 use super::stop::{Stop, Stopper};
 use super::{ClientArgs, Failure, client, connected, run_client, values};
 use clap::Args;
-use multibeam_client::{Client, Event, FileCursorStore, Start};
+use multibeam_client::{Client, Event, FileCursorStore, Start, SubscribeError, check_group_name};
 use multibeam_wire::TopicFilter;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -17,6 +17,7 @@ const EXAMPLES: &str = "Examples:
   multibeam sub alarm.fire --from first --count 10
   multibeam sub alarm.fire --from 1:42
   multibeam sub 'alarm.*' --cursor-file alarms.cursor
+  multibeam sub 'device.*.telem' --group archive
 
 What did not come is told where it would have been: '--- GAP in …', or {\"gap\":…} with --json.
 An interruption (Ctrl-C) is a good end unless --count is not reached.";
@@ -38,6 +39,10 @@ pub(super) struct SubscribeArgs {
     /// there is no such file.
     #[arg(long, value_name = "FILE", value_parser = cursor_file)]
     cursor_file: Option<CursorFile>,
+    /// Joins this consumer group: its members divide the partitions among themselves, and the cluster keeps
+    /// their progress.
+    #[arg(long, value_name = "NAME", value_parser = group, conflicts_with_all = ["from", "cursor_file"])]
+    group: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -51,6 +56,10 @@ fn start(text: &str) -> Result<Start, String> {
             "expected new, last, first, or a cursor such as 3:17 or 0/0=3:17,0/1=3:9".to_owned()
         }),
     }
+}
+
+fn group(text: &str) -> Result<String, SubscribeError> {
+    check_group_name(text).map(|()| text.to_owned())
 }
 
 pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
@@ -99,9 +108,13 @@ fn check(args: &SubscribeArgs) -> Result<(), Failure> {
 async fn follow(args: &SubscribeArgs, client: &Client, topic: &str) -> Result<Followed, Failure> {
     let failed = |error: &dyn Display| Failure::Failed(format!("can't follow {topic}: {error}"));
     let start = args.from.clone();
-    let stream = match &args.cursor_file {
-        None => Stream::Plain(client.subscribe(topic, start).map_err(|error| failed(&error))?),
-        Some(file) => {
+    let stream = match (&args.group, &args.cursor_file) {
+        // With manual acks, so that the group gets a message again if it could not be printed.
+        (Some(group), _) => Stream::Plain(
+            client.subscribe_group(topic, group).map_err(|error| failed(&error))?.with_manual_acks(),
+        ),
+        (None, None) => Stream::Plain(client.subscribe(topic, start).map_err(|error| failed(&error))?),
+        (None, Some(file)) => {
             let store = FileCursorStore::open(&file.folder).map_err(|error| failed(&error))?;
             let stored = client.subscribe_stored(&file.name, topic, start, store).await;
             Stream::Stored(stored.map_err(|error| failed(&error))?)
@@ -128,7 +141,7 @@ impl Reader<'_> {
             stop = stopper.stopped() => return self.stopped(stop),
             connected = connected(client) => connected?,
         }
-        let mut losses = pin!(follow::tell_losses(client));
+        let mut losses = pin!(follow::tell_status(client));
         let mut turn = 0;
         loop {
             let (at, event) = tokio::select! {
@@ -139,7 +152,7 @@ impl Reader<'_> {
             };
             let name = &followed[at].name;
             let goes_on = match event? {
-                Some(event) => self.event(name, &event)?,
+                Some(event) => self.event(name, event)?,
                 None => return Err(Failure::Failed(format!("the subscription of {name} ended"))),
             };
             if !goes_on || self.args.count.is_some_and(|count| self.received >= count) {
@@ -149,27 +162,37 @@ impl Reader<'_> {
     }
 
     /// Returns false once the reader has closed the output.
-    fn event(&mut self, name: &str, event: &Event) -> Result<bool, Failure> {
+    fn event(&mut self, name: &str, event: Event) -> Result<bool, Failure> {
         let json = self.args.client.json;
+        if let (Some(group), Event::Subscribed { parts }) = (&self.args.group, &event) {
+            eprintln!("{}", format::assigned(name, group, parts));
+            if !json {
+                return Ok(true);
+            }
+        }
         match event {
-            Event::Subscribed { parts } if json => follow::print(&format::subscribed(true, name, parts)),
+            Event::Subscribed { parts } if json => follow::print(&format::subscribed(true, name, &parts)),
             Event::Subscribed { parts } => {
-                eprintln!("{}", format::subscribed(false, name, parts));
+                eprintln!("{}", format::subscribed(false, name, &parts));
                 Ok(true)
             }
             Event::Unreachable { partitions } if json => {
-                follow::print(&format::unreachable(true, name, partitions))
+                follow::print(&format::unreachable(true, name, &partitions))
             }
             Event::Unreachable { partitions } => {
-                eprintln!("{}", format::unreachable(false, name, partitions));
+                eprintln!("{}", format::unreachable(false, name, &partitions));
                 Ok(true)
             }
             Event::Message(message) => {
                 self.received += 1;
-                follow::print(&Printed::from(message).line(json))
+                let is_printed = follow::print(&Printed::from(&message).line(json))?;
+                if is_printed {
+                    message.ack();
+                }
+                Ok(is_printed)
             }
             Event::Gap { partition, from, to, reason } => {
-                follow::print(&Gap::told(name, (*partition, *from, *to), *reason).line(json))
+                follow::print(&Gap::told(name, (partition, from, to), reason).line(json))
             }
             Event::Ended(refusal) => Err(Failure::Failed(format!("can't follow {name}: {refusal}"))),
             _ => Ok(true),

@@ -3,7 +3,10 @@
 use crate::command_line::{PROGRAM, Subscriber, client, interrupt, node, output, publish, scratch};
 use crate::node_process::NodeProcess;
 use crate::proxy::Proxy;
+use multibeam_wire::{self as wire, Payload, Seq};
 use serde_json::{Value, json};
+use std::io::{Read, Write};
+use std::net::TcpListener;
 use std::process::Command;
 use std::time::Duration;
 
@@ -163,4 +166,64 @@ fn sub_resumes_a_filter() {
     publish(&node, &["alarm.gas", "x"]);
     assert_eq!(topics(&run("1").messages()), ["alarm.gas"]);
     std::fs::remove_dir_all(&dir).unwrap();
+}
+
+/// With a scripted node, which sees the headers.
+#[test]
+fn member_waits_for_its_slot_and_acknowledges_only_what_it_printed() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let sub = client("sub", listener.local_addr().unwrap(), &["a.b", "--group", "g", "--count", "2"]);
+    let sub = std::thread::spawn(move || output(sub));
+    // Answers the HELLO of the next connection, and returns all that the client sends.
+    let serve = |payloads: &[Payload<'_>]| {
+        let (mut stream, _) = listener.accept().unwrap();
+        stream.peek(&mut [0]).unwrap();
+        let (mut bytes, mut seq) = (Vec::new(), Seq(0));
+        for payload in payloads {
+            seq = seq.plus(payload.frame_type().sequenced().into());
+            payload.encode(seq, Seq(0), 64, &mut bytes);
+        }
+        stream.write_all(&std::mem::take(&mut bytes)).unwrap();
+        stream.read_to_end(&mut bytes).unwrap();
+        bytes
+    };
+    let addresses = wire::Addresses::NONE;
+    serve(&[Payload::Reject(wire::Reject { code: 403, retry_after_ms: 500, addresses, detail: "" })]);
+
+    let welcome = Payload::Welcome(wire::Welcome {
+        features: wire::Features::NONE,
+        window_unit: wire::WindowUnit::DEFAULT,
+        heartbeat_interval_ms: 10_000,
+        generation: wire::Generation(1),
+        session: 1,
+        requests_in_flight_max: 256,
+        has_lease: true,
+        addresses,
+    });
+    let (channel, from) = (wire::ChannelId(5), wire::Position::new(1, 0));
+    let parts = [wire::Part { channel, partition: 3, from, head: from, count: 0, gap: false, waits: false }];
+    let subscribed =
+        wire::Subscribed { subscription: wire::SubscriptionId(1), parts: wire::Parts::new(&parts) };
+    let message = |offset| {
+        let (position, prev) = (wire::Position::new(1, offset), wire::Offset(offset - 1));
+        Payload::Delivery(wire::Delivery { channel, position, prev, skipped: false, topic: None, body: b"x" })
+    };
+    let mut inbound = wire::Inbound::new(wire::Direction::ToNode);
+    inbound.push(&serve(&[welcome, Payload::Subscribed(subscribed), message(1), message(2), message(3)]));
+    inbound.established();
+    let mut start_is_group = false;
+    let acked = loop {
+        let frame = inbound.next_frame().unwrap().expect("UNSUBSCRIBE or BYE");
+        start_is_group |=
+            matches!(frame.payload, Payload::Subscribe(it) if it.start == wire::Start::Group("g"));
+        if matches!(frame.payload, Payload::Unsubscribe(_) | Payload::Bye(_)) {
+            break frame.header.ack_seq;
+        }
+    };
+    assert_eq!((start_is_group, acked), (true, Seq(2)));
+    let ended = sub.join().unwrap().good();
+    assert_eq!(ended.stdout, "a.b 1:1 x\na.b 1:2 x\n");
+    for part in ["(SURGE); its slot is in 500 ms; waiting", "in group g; partitions of this member: 0/3"] {
+        assert!(ended.stderr.contains(part), "{ended:?}");
+    }
 }
