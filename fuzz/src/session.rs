@@ -262,7 +262,7 @@ impl World {
     /// Processes all consequences of the last step, then checks the invariants.
     fn settle(&mut self) -> Check {
         loop {
-            self.shard.turn_started();
+            self.shard.turn_started(self.now);
             let mut moved = false;
             for slot in 0..CLIENTS_MAX {
                 moved |= self.deliver_input(slot);

@@ -5,6 +5,7 @@
 //! pages are rejected (see `origin`).
 
 mod api;
+mod audit;
 mod caller;
 mod change;
 mod exposition;
@@ -13,13 +14,17 @@ mod notice;
 mod origin;
 mod page;
 mod problem;
+mod reload;
+mod why;
 
 pub use api::Api;
+pub use audit::TARGET as AUDIT_TARGET;
 pub use exposition::Exposition;
 
 use crate::auth::Auth;
 use crate::client_tls::ClientTls;
 use crate::cluster::{ClusterControl, ControlError, LeaseStatus};
+use crate::config::NodeConfig;
 use crate::refusal_log::RefusalLog;
 use crate::runtime::{Control, Health, PROBE_TIMEOUT};
 use axum::Router;
@@ -30,25 +35,27 @@ use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::serve::Listener;
-use multibeam_proto::Class;
+use multibeam_proto::{Class, Finding, PROBE_MAX, Probed, Question};
 use multibeam_token::Manage;
-use multibeam_transport::websocket::Origins;
 use rustls::time_provider::TimeProvider;
 use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
 const INDEX: &str = "Multibeam node
 
 /                   in a browser: a page to publish, to follow topics and to see the nodes
 /multibeam.min.js   the JavaScript SDK, as a module that any page may import
-/v1/openapi.json    the HTTP API: publish, history, server-sent events, and the end of a client's connections
+/v1/openapi.json    the HTTP API: publish, history, server-sent events, presence, and the end of a client's connections
 /healthz            200 if all shards respond, otherwise 503; JSON lists the shards that do not
-/readyz             200 if the node accepts clients, otherwise 503; JSON gives the reason
+/readyz             200 if the node accepts clients and delivers messages, otherwise 503; JSON gives the reason
 /metrics            metrics for Prometheus
 /cluster            cluster status as known to this node, as JSON
+/why                ?client=…&topic=…: what became of the last messages for a client, like 'multibeam why'
+/reload             POST: read the settings again, like 'multibeam reload'
 /cluster/bootstrap  POST: bootstrap the cluster, like 'multibeam cluster bootstrap'
 /cluster/remove     POST {\"node\": \"ID or address\"}: remove a node, like 'multibeam cluster remove'
 /cluster/drain      POST {\"node\": \"ID or address\"}: let a node drain and stop, like 'multibeam cluster drain'
@@ -77,10 +84,9 @@ pub struct Admin {
     /// Number of shards over which partitions are spread.
     pub shards: u16,
     pub api: Arc<Api>,
-    /// Its files are watched here, too.
-    pub auth: Arc<Auth>,
-    /// Web pages that may use the API.
-    pub origins: Arc<Origins>,
+    /// The settings in force. The files of the keys are watched here, too.
+    pub config: watch::Sender<Arc<NodeConfig>>,
+    pub(crate) probed: Arc<tokio::sync::Mutex<LastProbe>>,
     /// The server has a loopback address.
     pub is_local: bool,
     pub connections_max: usize,
@@ -89,7 +95,29 @@ pub struct Admin {
     pub(crate) refusals: Arc<Mutex<RefusalLog>>,
 }
 
+/// When the last probe of readiness ended, and its result.
+type LastProbe = Option<(Instant, Option<Probed>)>;
+
+/// Time for which the result of a probe is used again: anybody may ask for one.
+const PROBE_KEPT: Duration = Duration::from_millis(250);
+
 impl Admin {
+    fn config(&self) -> Arc<NodeConfig> {
+        Arc::clone(&self.config.borrow())
+    }
+
+    /// `None` if a shard did not answer.
+    async fn probe(&self) -> Option<Probed> {
+        let mut last = self.probed.lock().await;
+        if last.is_none_or(|(at, _)| at.elapsed() >= PROBE_KEPT) {
+            let finding =
+                tokio::time::timeout(PROBE_MAX + PROBE_TIMEOUT / 2, self.control.ask(Question::Probe)).await;
+            let probed = if let Ok(Some(Finding::Probe(probed))) = finding { Some(probed) } else { None };
+            *last = Some((Instant::now(), probed));
+        }
+        last.and_then(|(_, probed)| probed)
+    }
+
     fn wall_ms(&self) -> u64 {
         self.clock.current_time().map_or(0, |now| now.as_secs() * 1000)
     }
@@ -100,15 +128,14 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, st
     if let Some(tls) = &admin.client_tls {
         tokio::task::spawn_local(tls.clone().watch());
     }
-    if admin.auth.has_keys() {
-        tokio::task::spawn_local(Auth::clone(&admin.auth).watch(admin.control.clone()));
-    }
-    let require = |right| middleware::from_fn_with_state((admin.clone(), right), caller::require);
+    tokio::task::spawn_local(Auth::watch(admin.config.subscribe(), admin.control.clone()));
+    tokio::task::spawn_local(reload::on_signal(admin.clone()));
     let readings = Router::new()
         .route("/metrics", get(metrics))
         .route("/cluster", get(status))
         .route("/classes", get(classes))
-        .route_layer(require(Manage::Monitor));
+        .route("/why", get(why::why))
+        .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Monitor), caller::require));
     let commands = Router::new()
         .route("/cluster/bootstrap", post(change::bootstrap))
         .route("/cluster/remove", post(change::remove))
@@ -116,8 +143,9 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, st
         .route("/cluster/abandon", post(change::abandon))
         .route("/classes", post(change::apply_classes))
         .route("/publish", post(notice::publish))
+        .route("/reload", post(reload::reload))
         .route_layer(middleware::from_fn(origin::check_command))
-        .route_layer(require(Manage::Admin));
+        .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Admin), audit::record));
     let tls = admin.client_tls.as_ref().map(ClientTls::acceptor);
     let limits = http_server::Limits { connections: admin.connections_max, ..http_server::LIMITS };
     let router = page::routes()
@@ -195,9 +223,14 @@ fn health_trouble(health: &Health) -> Option<&'static str> {
 
 async fn readyz(State(admin): State<Admin>) -> Response {
     let health = admin.control.health().await;
-    // Read last, since the lease changes without an event.
-    let lease = admin.cluster.lease_status().await.ok();
-    let trouble = unready(health.as_ref(), lease.as_ref());
+    let mut lease = admin.cluster.lease_status().await.ok();
+    let mut trouble = unready(health.as_ref(), lease.as_ref());
+    if trouble.is_none() {
+        let probed = admin.probe().await;
+        // Read last, since the lease changes without an event.
+        lease = admin.cluster.lease_status().await.ok();
+        trouble = unready(health.as_ref(), lease.as_ref()).or_else(|| undelivered(probed).map(str::to_owned));
+    }
     let body = serde_json::json!({
         "ready": trouble.is_none(),
         "why": trouble.clone().unwrap_or_default(),
@@ -212,6 +245,18 @@ async fn readyz(State(admin): State<Admin>) -> Response {
 fn unready(health: Option<&Health>, lease: Option<&LeaseStatus>) -> Option<String> {
     let (Some(health), Some(lease)) = (health, lease) else { return Some("unknown".to_owned()) };
     health_trouble(health).map(str::to_owned).or_else(|| lease.not_ready_reason())
+}
+
+const fn undelivered(probed: Option<Probed>) -> Option<&'static str> {
+    match probed {
+        Some(Probed::Delivered | Probed::Unavailable) => None,
+        Some(Probed::NotThroughOthers) => {
+            Some("messages are not delivered through partitions of other nodes")
+        }
+        Some(Probed::NotThroughOwn) => Some("messages are not delivered through partitions of this node"),
+        Some(Probed::NoLeader) => Some("the partitions of the probe have no leader"),
+        None => Some("shards not responding"),
+    }
 }
 
 async fn metrics(State(admin): State<Admin>) -> Response {

@@ -5,12 +5,14 @@
 //!                                                      └─► HTTP server
 //! ```
 
+use crate::config::NodeConfig;
 use crate::link_tls::read_pem;
 use crate::runtime::Control;
 use multibeam_token::{KEYS_MAX, Key, Policy};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// Interval at which the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,11 +52,11 @@ impl Auth {
     }
 
     /// Runs as long as the node, on a thread that may wait for a disk.
-    pub(crate) async fn watch(self, control: Control) {
+    pub(crate) async fn watch(mut config: watch::Receiver<Arc<NodeConfig>>, control: Control) {
         let mut last = Ok(control.policy());
-        loop {
+        while config.wait_for(|config| config.auth.has_keys()).await.is_ok() {
             tokio::time::sleep(RELOAD_INTERVAL).await;
-            let loaded = self.load();
+            let loaded = config.borrow().auth.load();
             match &loaded {
                 _ if loaded == last => {}
                 Ok(policy) => tracing::info!(keys = ?policy.keys, "keys for tokens loaded"),

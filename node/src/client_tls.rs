@@ -105,6 +105,12 @@ impl ClientTls {
         Ok(Self { settings: settings.clone(), config, tickets, certificate })
     }
 
+    /// Reads the certificate again at once.
+    pub(crate) fn reload(&self) -> Result<(), String> {
+        self.certificate.replace(self.settings.source.parse(&self.settings.source.read()?)?);
+        Ok(())
+    }
+
     /// For HTTPS on the admin port.
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
         let mut config = ServerConfig::clone(&self.config);

@@ -23,6 +23,7 @@ mod requests;
 mod revocations;
 mod routes;
 mod status;
+mod survey;
 mod tickets;
 
 pub use bootstrap::BootstrapError;
@@ -39,6 +40,7 @@ pub use status::{
     AbandonError, ClusterStatus, ControllerError, LinkStatus, MemberStatus, PartitionCounts, PartitionStatus,
     RemoveError, VoterStatus,
 };
+pub use survey::Survey;
 
 use crate::client_tls::ClientTls;
 use crate::config::ClusterSettings;
@@ -54,14 +56,14 @@ use links::outbox::StateToSend;
 use multibeam_consensus::{Consensus, Rpc, Setup, Store};
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_proto::cluster::{Agent, Balance, ClusterConfig, FenceTarget, NodeIdentity};
-use multibeam_proto::{Replica, Time};
+use multibeam_proto::{Class, Replica, Time};
 use multibeam_wire::link::DiskId;
 use routes::WaitingChanges;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc};
 
 /// RPCs of the consensus that wait for the link task: up to seven voters with a few each.
 const RPCS_MAX: usize = 64;
@@ -104,6 +106,9 @@ struct Inner<P: Platform> {
     draining: Cell<Option<Time>>,
     /// Numbers of clients, for the controller.
     balance: RefCell<Balance>,
+    surveys: Semaphore,
+    /// Those of the configuration.
+    configured_classes: Vec<Class>,
     metrics: Arc<[Arc<ShardMetrics>]>,
     /// Number of reports of the consensus about itself, and when the last one was noticed.
     consensus_reported: Cell<(u64, Time)>,
@@ -176,6 +181,7 @@ impl<P: Platform> Cluster<P> {
         addresses: Addresses,
     ) -> Result<(Self, mpsc::Receiver<Rpc>), ClusterError> {
         let Opened { store, identity } = opened;
+        let configured_classes = config.classes.clone();
         let mut seed = [0; 8];
         platform.entropy(&mut seed);
         let (rpcs, rpcs_receiver) = mpsc::channel(RPCS_MAX);
@@ -233,6 +239,8 @@ impl<P: Platform> Cluster<P> {
             waiting_changes: RefCell::default(),
             draining: Cell::default(),
             balance: RefCell::default(),
+            surveys: Semaphore::new(survey::SURVEYS_MAX),
+            configured_classes,
             metrics: threads.metrics,
             consensus_reported: Cell::default(),
             links: RefCell::default(),

@@ -10,6 +10,7 @@ mod file;
 mod keys;
 mod layers;
 mod limits;
+mod reload;
 mod transports;
 
 pub use classes::{ClassSetting, class_settings, overflow_word, route_word};
@@ -17,6 +18,7 @@ pub use cluster::{ClusterSetting, ClusterSettings, SEEDS_MAX, can_vote, cluster_
 pub use keys::{Key, keys};
 pub use layers::{Origin, Overrides, unknown_variables};
 pub use limits::{Limit, LimitsFile};
+pub use reload::{Change, Reload};
 
 use crate::auth::Auth;
 use crate::client_tls::TlsSettings;
@@ -74,6 +76,10 @@ pub struct NodeConfig {
     pub cluster: ClusterSettings,
     /// Where the keys come from that do not have their default.
     pub sources: BTreeMap<String, Origin>,
+    /// `None` if the settings can't be read again.
+    pub reload: Option<Reload>,
+    /// Reloads since the start.
+    pub reloads: u64,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -173,6 +179,8 @@ impl NodeConfig {
             origins: Origins::default(),
             cluster: ClusterSettings::default(),
             sources: BTreeMap::new(),
+            reload: None,
+            reloads: 0,
         }
     }
 }

@@ -11,11 +11,11 @@
 //! registered wake-up source: an edge, the doorbell or a timer.
 
 mod accepting;
-mod client_address;
 mod closing;
 mod connections;
 mod inspect;
 mod memory;
+mod network;
 mod newcomers;
 mod opening;
 mod parked;
@@ -24,9 +24,9 @@ mod sending;
 mod timers;
 mod transporting;
 
-pub use client_address::{Network, NetworkError};
 pub use connections::{Footprint, footprint};
 pub use inspect::{Asleep, Sleeper};
+pub use network::{Network, NetworkError};
 
 use crate::close::CloseReason;
 use crate::gateway::GatewaySecret;
@@ -35,12 +35,14 @@ use crate::lease::LeaseCell;
 use crate::metrics::ShardMetrics;
 use crate::refusal_log::RefusalLog;
 use accepting::LimitLog;
-pub(crate) use client_address::ClientAddress;
 use connections::{Connections, Flags};
 use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
-use multibeam_proto::{Command, FrameRange, Redirect, Shard, ShardId, Staged, Stat, Time, TurnQueue};
+use multibeam_proto::{
+    ClientAddress, Command, FrameRange, Redirect, Shard, ShardId, Staged, Stat, Time, TurnQueue,
+};
 use multibeam_transport::HELD_BYTES_MAX;
+use multibeam_transport::websocket::Origins;
 use multibeam_wire::HEADER_BYTES;
 use multibeam_wire::limits::PAYLOAD_BYTES_MAX;
 use parked::ParkedInput;
@@ -132,6 +134,13 @@ impl LoopLimits {
         self.connections_max = self.connections_max.min(sockets_max - self.refusals_max);
         self
     }
+}
+
+/// What a reload changes in a loop.
+#[derive(Debug)]
+pub struct LoopSettings {
+    pub limits: LoopLimits,
+    pub origins: Origins,
 }
 
 /// What the driver does after a turn.
@@ -288,7 +297,7 @@ impl<K: Kernel> Loop<K> {
 
     /// First half of a turn: handles input.
     pub fn turn(&mut self, now: Time) {
-        self.shard.turn_started();
+        self.shard.turn_started(now);
         self.shard.stats().add(Stat::Turns, 1);
         self.kernel.disarm();
         for to in self.others() {
@@ -363,10 +372,20 @@ impl<K: Kernel> Loop<K> {
             let Some((from, command)) = self.kernel.pop() else { break };
             popped = true;
             self.log_redirect(&command);
+            self.configure(&command);
             self.shard.command(ShardId(from as u16), command, now);
         }
         if popped {
             self.kernel.drained();
+        }
+    }
+
+    fn configure(&mut self, command: &Command) {
+        if let Command::Configure(settings) = command
+            && let Some(LoopSettings { limits, origins }) = settings.driver.downcast_ref()
+        {
+            self.limits = limits.clone().within(self.kernel.sockets_max());
+            self.transports.origins = origins.clone();
         }
     }
 
@@ -548,6 +567,7 @@ impl<K: Kernel> Loop<K> {
             let awake = self.turns_awake;
             let stats = self.shard.refresh_stats();
             stats.set(Stat::ParkedBytes, parked);
+            stats.set(Stat::ConnectionsMax, self.limits.connections_max as u64);
             stats.set(Stat::TurnsAwakeMax, stats.load(Stat::TurnsAwakeMax).max(awake));
             self.metrics.publish(stats, &self.closed);
         }

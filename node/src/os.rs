@@ -80,6 +80,16 @@ pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(
     let files_max = raise_descriptor_limit();
     let sockets_max = descriptors::sockets_per_shard(files_max, &config)?;
     config.http_connections_max = descriptors::http_connections(files_max, &config);
+    if let Some(reload) = &mut config.reload {
+        let load = Arc::clone(&reload.load);
+        // Otherwise each reload would report this as a change.
+        reload.load = Arc::new(move || {
+            load().map(|new| NodeConfig {
+                http_connections_max: descriptors::http_connections(files_max, &new),
+                ..new
+            })
+        });
+    }
     let pause = Arc::<InputPause>::default();
     let (idle, own) = (Arc::clone(&pause), Arc::clone(&pause));
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -93,6 +103,10 @@ pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(
         let platform = OsPlatform::open_with(&config.data_dir, own).map_err(|error| error.to_string())?;
         platform.inner.sockets_max.set(sockets_max);
         platform.handle_signals().map_err(|error| format!("can't catch signals: {error}"))?;
+        if let Some(reload) = &config.reload {
+            signals::forward_hangups(Arc::clone(&reload.requested))
+                .map_err(|error| format!("can't catch SIGHUP: {error}"))?;
+        }
         run(platform, config, |started, _| ready(started)).await.map_err(|error| error.to_string())
     });
     runtime

@@ -30,7 +30,7 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 /// Time for a shard to end after `stop_deadline`, before the node exits without it.
 const STOP_GRACE: Duration = Duration::from_secs(5);
@@ -141,8 +141,8 @@ pub async fn run<P: Platform>(
             gateway,
             config.http_connections_max,
         )),
-        auth: Arc::new(config.auth.clone()),
-        origins: Arc::new(config.origins.clone()),
+        config: watch::Sender::new(Arc::new(config.clone())),
+        probed: Arc::default(),
         is_local: admin.ip().is_loopback(),
         connections_max: config.http_connections_max,
         clock: platform.certificate_clock(),

@@ -5,15 +5,21 @@
 //! call it through [`Control`]. A probe uses the same ring and doorbell as all commands, so an answer shows
 //! that both work. Each shard has at most one unanswered request, so one reply slot is enough.
 
+mod inquiries;
+
 use crate::kernel::Mailbox;
 use crate::platform::{Platform, RuntimeMailbox};
+use inquiries::Inquiry;
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::replication::Proposal;
 use multibeam_proto::{
-    Access, ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Routes, ShardId, Stored,
+    Access, ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Room, Routes, Settings,
+    ShardId, Stored,
 };
 use multibeam_token::Policy;
 use multibeam_wire::ProducerId;
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -56,6 +62,7 @@ impl Health {
 #[derive(Debug)]
 pub(crate) enum Request {
     Health(oneshot::Sender<Health>),
+    Inquiry(Inquiry),
 }
 
 type PublishResult = Result<Stored, PublishRefusal>;
@@ -80,6 +87,8 @@ pub struct Control {
     balance: watch::Sender<Surplus>,
     routes: watch::Sender<Arc<Routes>>,
     policy: watch::Sender<Arc<Policy>>,
+    room: watch::Sender<Room>,
+    settings: watch::Sender<Option<Arc<Settings>>>,
     served: watch::Receiver<u64>,
     stop: mpsc::Sender<()>,
 }
@@ -99,6 +108,8 @@ pub struct Requests {
     balance: watch::Receiver<Surplus>,
     routes: watch::Receiver<Arc<Routes>>,
     policy: watch::Receiver<Arc<Policy>>,
+    room: watch::Receiver<Room>,
+    settings: watch::Receiver<Option<Arc<Settings>>>,
     /// What the shards have.
     access: Access,
     served: watch::Sender<u64>,
@@ -116,6 +127,8 @@ pub fn control(access: Access) -> (Control, Requests, Proposals) {
     let (balance, balance_out) = watch::channel(Surplus::default());
     let (routes, routes_out) = watch::channel(Arc::default());
     let (policy, policy_out) = watch::channel(Arc::clone(&access.policy));
+    let (room, room_out) = watch::channel(Room::default());
+    let (settings, settings_out) = watch::channel(None);
     let (served, served_out) = watch::channel(0);
     let (proposals, proposals_out) = mpsc::channel(PROPOSALS_MAX);
     let requests_out = Requests {
@@ -125,13 +138,25 @@ pub fn control(access: Access) -> (Control, Requests, Proposals) {
         balance: balance_out,
         routes: routes_out,
         policy: policy_out,
+        room: room_out,
+        settings: settings_out,
         access,
         served,
         proposals,
         stop: stop_out,
     };
-    let control =
-        Control { requests, publishes, redirect, balance, routes, policy, served: served_out, stop };
+    let control = Control {
+        requests,
+        publishes,
+        redirect,
+        balance,
+        routes,
+        policy,
+        room,
+        settings,
+        served: served_out,
+        stop,
+    };
     (control, requests_out, proposals_out)
 }
 
@@ -161,6 +186,15 @@ impl Control {
     /// Asks some clients to use another node.
     pub fn balance(&self, surplus: Surplus) {
         self.balance.send_replace(surplus);
+    }
+
+    /// Tells every shard which other nodes have room for clients. An idle shard is not woken without a change.
+    pub fn set_room(&self, room: Room) {
+        self.room.send_if_modified(|known| std::mem::replace(known, Arc::clone(&room)) != room);
+    }
+
+    pub fn configure(&self, settings: Settings) {
+        self.settings.send_replace(Some(Arc::new(settings)));
     }
 
     /// Gives every shard the newest cluster metadata.
@@ -216,6 +250,8 @@ pub async fn serve_mailbox<P: Platform>(
         mut balance,
         mut routes,
         mut policy,
+        mut room,
+        mut settings,
         access,
         served,
         proposals,
@@ -264,10 +300,19 @@ pub async fn serve_mailbox<P: Platform>(
                 let policy = Arc::clone(&policy.borrow_and_update());
                 task.set_access(Access::new(policy, platform.wall_ms(), platform.now()));
             }
+            Ok(()) = room.changed() => {
+                let room = Arc::clone(&room.borrow_and_update());
+                task.tell_all(&Command::Room(room));
+            }
+            Ok(()) = settings.changed() => {
+                let settings = settings.borrow_and_update().clone();
+                settings.into_iter().for_each(|settings| task.tell_all(&Command::Configure(settings)));
+            }
             () = timed_out => task.end_round(),
             Some(publish) = publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
             request = requests.recv() => match request {
                 Some(Request::Health(answer)) => task.enqueue(answer),
+                Some(Request::Inquiry(inquiry)) => task.begin_inquiry(inquiry),
                 None => return,
             },
         }
@@ -283,15 +328,14 @@ enum InFlight {
 }
 
 /// Commands to one shard that wait for room in its ring, and its state in the round of probes.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct ShardState {
     probe_pending: bool,
     in_flight: Option<InFlight>,
     /// The shard answered in this round.
     answered: bool,
-    redirect_pending: bool,
-    balance_pending: bool,
-    access_pending: bool,
+    /// The latest value of each kind, and the open questions.
+    unsent: VecDeque<Command>,
     routes_pending: bool,
     /// The shard acts by the metadata of this epoch.
     served: u64,
@@ -308,8 +352,9 @@ struct MailboxTask<M> {
     /// The unanswered publish; others wait in the channel.
     publish: Option<Publish>,
     redirect: Redirect,
-    /// Clients that each shard asks to use another node.
-    surplus: Surplus,
+    /// By their numbers.
+    inquiries: BTreeMap<u64, Inquiry>,
+    inquiries_begun: u64,
     access: Access,
     routes: Arc<Routes>,
     served: watch::Sender<u64>,
@@ -338,7 +383,8 @@ impl<M: Mailbox> MailboxTask<M> {
             publishes: 0,
             publish: None,
             redirect: Redirect::None,
-            surplus: Surplus::default(),
+            inquiries: BTreeMap::new(),
+            inquiries_begun: 0,
             access: Access::default(),
             routes: Arc::default(),
             served,
@@ -375,6 +421,9 @@ impl<M: Mailbox> MailboxTask<M> {
             let _ = self.proposals.try_send(proposals);
             return;
         }
+        if let Command::Answer(id, finding) = command {
+            return self.handle_answer(id, *finding);
+        }
         let shard = &mut self.shards[from];
         let asked = shard.in_flight.take();
         shard.probe_pending = false;
@@ -397,14 +446,13 @@ impl<M: Mailbox> MailboxTask<M> {
 
     fn send(&mut self, to: usize) {
         loop {
-            let shard = self.shards[to];
+            let shard = &self.shards[to];
             let may_ask = shard.in_flight.is_none();
             let probe = may_ask && shard.probe_pending;
             let publish =
                 may_ask && self.publish.as_ref().is_some_and(|it| it.home == to && it.request.is_some());
             let routes = may_ask && shard.routes_pending;
-            let values = shard.redirect_pending || shard.balance_pending || shard.access_pending;
-            if !(shard.stop_pending || values || routes || probe || publish) {
+            if !(shard.stop_pending || !shard.unsent.is_empty() || routes || probe || publish) {
                 return;
             }
             if self.mailbox.room(to) == 0 {
@@ -418,16 +466,8 @@ impl<M: Mailbox> MailboxTask<M> {
             if shard.stop_pending {
                 shard.stop_pending = false;
                 self.mailbox.push(to, Command::Stop);
-            } else if shard.redirect_pending {
-                shard.redirect_pending = false;
-                self.mailbox.push(to, Command::Redirect(self.redirect));
-            } else if shard.balance_pending {
-                shard.balance_pending = false;
-                let Surplus { clients, ref to_nodes } = self.surplus;
-                self.mailbox.push(to, Command::Balance { clients, to: Arc::clone(to_nodes) });
-            } else if shard.access_pending {
-                shard.access_pending = false;
-                self.mailbox.push(to, Command::Access(self.access.clone()));
+            } else if let Some(command) = shard.unsent.pop_front() {
+                self.mailbox.push(to, command);
             } else if routes {
                 shard.routes_pending = false;
                 shard.in_flight = Some(InFlight::Routes);
@@ -467,24 +507,31 @@ impl<M: Mailbox> MailboxTask<M> {
         }
     }
 
+    /// Sends a value to all shards, in place of an unsent one of its kind.
+    fn tell_all(&mut self, value: &Command) {
+        for shard in &mut self.shards {
+            shard.unsent.retain(|unsent| discriminant(unsent) != discriminant(value));
+            shard.unsent.push_back(value.clone());
+        }
+    }
+
     fn set_redirect(&mut self, redirect: Redirect) {
         if self.redirect != redirect {
             self.redirect = redirect;
-            self.shards.iter_mut().for_each(|shard| shard.redirect_pending = true);
+            self.tell_all(&Command::Redirect(redirect));
         }
     }
 
     fn balance(&mut self, surplus: Surplus) {
         let clients = surplus.clients.div_ceil(u32::try_from(self.shards.len()).unwrap_or(u32::MAX));
-        self.surplus = Surplus { clients, ..surplus };
-        self.shards.iter_mut().for_each(|shard| shard.balance_pending = clients > 0);
+        self.tell_all(&Command::Balance { clients, to: surplus.to_nodes });
     }
 
     fn set_access(&mut self, access: Access) {
         let is_stepped = access.wall_offset_ms.abs_diff(self.access.wall_offset_ms) > CLOCK_STEP_MS;
         if is_stepped || access.policy != self.access.policy {
             self.access = access;
-            self.shards.iter_mut().for_each(|shard| shard.access_pending = true);
+            self.tell_all(&Command::Access(self.access.clone()));
         }
     }
 
@@ -528,7 +575,6 @@ mod tests {
     use super::*;
     use multibeam_proto::PartitionId;
     use multibeam_wire::{Generation, Offset, Position};
-    use std::collections::VecDeque;
 
     const PRODUCER: ProducerId = ProducerId(7);
 

@@ -62,7 +62,6 @@ fn others() -> Vec<Term> {
             event_loop.parked,
             "`parked_bytes_max`, together with the buffers",
         ),
-        ("address of a client behind a load balancer", event_loop.proxied, "`connections_max`"),
         ("WebSocket or TLS, without the state of rustls", event_loop.transport, "`connections_max`"),
         ("close in progress, or a send to be repeated", event_loop.rare, "one per connection"),
         ("publisher: tables of requests and receipts", shard.tables, "freed at the first heartbeat"),

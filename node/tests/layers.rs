@@ -73,6 +73,7 @@ fn proto_and_consensus_have_only_the_listed_dependencies() {
         "postcard",
         "serde",
         "serde_bytes",
+        "serde_json",
         "smallvec",
         "smol_str",
         "thiserror",

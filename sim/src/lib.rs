@@ -30,6 +30,7 @@ pub mod platform;
 pub mod random;
 pub mod report;
 pub mod run;
+pub mod scenarios;
 pub mod trace;
 pub mod transport;
 pub mod workload;

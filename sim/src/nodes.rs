@@ -252,6 +252,9 @@ impl World {
         times.voters = plan.voters;
         cluster.consensus =
             Settings { snapshot_entries: plan.snapshot_entries, kept_entries: 3, ..Settings::default() };
+        if let Some(scenario) = self.plan.scenario {
+            scenario.configure(&mut config);
+        }
         config
     }
 

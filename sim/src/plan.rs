@@ -9,6 +9,7 @@ pub(crate) mod tokens;
 mod transports;
 
 use crate::cluster::plan::ClusterPlan;
+use crate::scenarios::Scenario;
 use multibeam_testkit::core::Time;
 use multibeam_wire::Position;
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,7 @@ pub struct Plan {
     pub heal_at_ms: u64,
     /// The nodes. Every third seed has only one.
     pub cluster: ClusterPlan,
+    pub scenario: Option<Scenario>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

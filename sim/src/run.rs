@@ -15,7 +15,7 @@ use crate::plan::{GOOD_HOSTS, Plan, QUIET_MS};
 use crate::platform::Incarnation;
 use crate::report::Outcome;
 use crate::world::{Phase, World};
-use crate::{hostile, nodes, workload};
+use crate::{hostile, nodes, scenarios, workload};
 use multibeam_testkit::core::mutations::{self, Mutation};
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -174,6 +174,16 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
                 } else {
                     hostile::run_host(world).await;
                 }
+                Ok(())
+            }
+        });
+    }
+    if let Some(scenario) = world.plan.scenario {
+        let shared = Rc::clone(world);
+        sim.host(scenarios::HOST, move || {
+            let world = Rc::clone(&shared);
+            async move {
+                scenarios::run_host(world, scenario).await;
                 Ok(())
             }
         });

@@ -144,10 +144,17 @@ async fn is_answered(node: &str) -> bool {
     healthy && numbers
 }
 
-async fn get(node: &str, path: &str) -> Option<String> {
+pub(crate) async fn get(node: &str, path: &str) -> Option<String> {
+    request(node, "GET", path).await
+}
+
+/// The response of an admin server, with its head.
+pub(crate) async fn request(node: &str, method: &str, path: &str) -> Option<String> {
     let ask = async {
         let mut stream = turmoil::net::TcpStream::connect((node, crate::plan::ADMIN_PORT)).await.ok()?;
-        let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+        let content = if method == "GET" { "" } else { "Content-Type: application/json\r\n" };
+        let request =
+            format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\n{content}Connection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.ok()?;
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await.ok()?;

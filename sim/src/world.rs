@@ -108,6 +108,8 @@ pub struct World {
     pub hits: RefCell<BTreeMap<&'static str, u64>>,
     /// The admin server answered correctly after the last fault.
     pub admin_answered: Cell<bool>,
+    /// That of the plan's scenario.
+    pub is_story_over: Cell<bool>,
     pub hostile_deliveries: Cell<u64>,
     pub deliveries: Cell<u64>,
     /// Deliveries by nodes without an in-sync replica of the partition.
@@ -163,6 +165,7 @@ impl World {
             disturbed: Cell::new(0),
             hits: RefCell::default(),
             admin_answered: Cell::new(false),
+            is_story_over: Cell::new(false),
             hostile_deliveries: Cell::new(0),
             deliveries: Cell::new(0),
             proxied: Cell::new(0),

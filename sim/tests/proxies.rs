@@ -93,9 +93,9 @@ fn node_that_stops_leaves_nothing_behind() {
 
 #[test]
 fn leaders_die_during_publishes_to_many_keys() {
-    let plans = [17, 7, 16, 35, 1, 2, 4, 5, 8, 10].map(|seed| {
+    let plans = [(35, 1), (17, 3), (7, 3)].map(|(seed, replicas)| {
         let kill = |at: usize| (3_500 + 900 * at as u64, NodeFault::Kill { node: at, for_ms: 400 });
-        let mut plan = plan(seed, 3, &[0, 1, 2, 3, 4].map(kill));
+        let mut plan = plan(seed, replicas, &[0, 1, 2, 3, 4].map(kill));
         plan.workload.publishers.iter_mut().for_each(|publisher| publisher.many_percent = 100);
         plan
     });

@@ -51,6 +51,8 @@ impl AdminArgs {
 pub enum Question {
     /// GET this path.
     Look(&'static str),
+    /// GET this path with these parameters.
+    Query(&'static str, Vec<(&'static str, String)>),
     /// POST this JSON to this path.
     Change(&'static str, Value),
 }
@@ -104,6 +106,14 @@ pub(super) fn ask(args: &AdminArgs, question: &Question) -> Result<String, Failu
     let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
     let answer = runtime.block_on(args.request(question))?;
     Ok(answer.good(args.admin)?)
+}
+
+/// Prints a JSON answer as it is, or in words.
+pub(super) fn print_answer(answer: &str, is_json: bool, in_words: impl FnOnce(&Value) -> String) {
+    let text =
+        if is_json { answer.to_owned() } else { in_words(&serde_json::from_str(answer).unwrap_or_default()) };
+    // A closed output is no failure.
+    let _ = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
 }
 
 /// Sends one request on a new connection.
@@ -199,12 +209,16 @@ fn strange(node: SocketAddr, error: &dyn std::fmt::Display) -> String {
 impl Question {
     fn request(&self, node: SocketAddr) -> Request<Body> {
         let (method, path, body) = match self {
-            Self::Look(path) => (Method::GET, path, Body::empty()),
-            Self::Change(path, body) => (Method::POST, path, Body::from(body.to_string())),
+            Self::Look(path) => (Method::GET, path.to_string(), Body::empty()),
+            Self::Query(path, pairs) => {
+                let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
+                (Method::GET, format!("{path}?{query}"), Body::empty())
+            }
+            Self::Change(path, body) => (Method::POST, path.to_string(), Body::from(body.to_string())),
         };
         let mut request = Request::new(body);
         *request.method_mut() = method;
-        *request.uri_mut() = hyper::Uri::from_static(path);
+        *request.uri_mut() = path.parse().unwrap_or_default();
         let headers = request.headers_mut();
         headers.insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static("application/json"));
         // An address is made of digits and punctuation.

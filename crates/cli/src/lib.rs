@@ -20,11 +20,13 @@ mod progress;
 mod publish;
 mod ready;
 mod serve;
+mod settings;
 pub mod stop;
 mod subscribe;
 mod table;
 pub mod token;
 mod values;
+mod why;
 
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
@@ -78,6 +80,14 @@ enum Command {
     Dev(dev::DevArgs),
     /// Put load on running nodes and check every delivery.
     Bench(bench::BenchArgs),
+    /// Tell what became of the last messages of a topic for one client.
+    Why(why::WhyArgs),
+    /// Print who subscribes to a topic, at all nodes.
+    Presence(why::PresenceArgs),
+    /// Print the settings that a node would start with, where each comes from, and what will hurt.
+    CheckConfig(settings::CheckConfigArgs),
+    /// Let a running node read its settings again, and print what has changed.
+    Reload(settings::ReloadArgs),
     /// Check this machine: how many connections fit, and what to change.
     Doctor(doctor::DoctorArgs),
     /// Exit with 0 if a node is ready; for health checks of containers.
@@ -141,6 +151,10 @@ pub fn run() -> ExitCode {
         Some(Command::Cluster(args)) => cluster::cluster(&args),
         Some(Command::Dev(args)) => dev::dev(&args),
         Some(Command::Bench(args)) => bench::bench(&args),
+        Some(Command::Why(args)) => why::why(&args),
+        Some(Command::Presence(args)) => why::presence(&args),
+        Some(Command::CheckConfig(args)) => settings::check_config(&args),
+        Some(Command::Reload(args)) => settings::reload(&args),
         Some(Command::Doctor(args)) => doctor::doctor(&args),
         Some(Command::Ready(args)) => ready::ready(&args),
         Some(Command::Completions(args)) => completions::completions(&args),

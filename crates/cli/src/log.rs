@@ -52,7 +52,9 @@ fn targets(level: Option<Level>, directives: Option<&str>) -> Result<Targets, St
         }
         (level, _) => {
             let own = level.unwrap_or(Level::INFO);
-            Ok(Targets::new().with_target("multibeam", own))
+            Ok(Targets::new()
+                .with_target("multibeam", own)
+                .with_target(multibeam_node::admin::AUDIT_TARGET, Level::INFO))
         }
     }
 }

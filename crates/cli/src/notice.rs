@@ -1,11 +1,10 @@
 //! `multibeam notice`: sends a message to all clients of a node, through its admin server.
 
 use super::Failure;
-use super::admin_client::{AdminArgs, Question, ask};
+use super::admin_client::{AdminArgs, Question, ask, print_answer};
 use super::values::topic;
 use clap::Args;
-use serde_json::{Value, json};
-use std::io::Write;
+use serde_json::json;
 
 const EXAMPLES: &str = "Examples:
   multibeam notice sys.news 'maintenance at 22:00'
@@ -29,13 +28,8 @@ pub(super) struct NoticeArgs {
 pub(super) fn notice(args: &NoticeArgs) -> Result<(), Failure> {
     let NoticeArgs { topic, text, admin, json } = args;
     let answer = ask(admin, &Question::Change("/publish", json!({ "topic": topic, "text": text })))?;
-    let text = if *json {
-        answer
-    } else {
-        let stored: Value = serde_json::from_str(&answer).unwrap_or_default();
+    print_answer(&answer, *json, |stored| {
         format!("stored in {topic} at {}:{}\n", stored["generation"], stored["offset"])
-    };
-    // A closed output is no failure.
-    let _ = std::io::stdout().write_all(text.as_bytes());
+    });
     Ok(())
 }

@@ -5,13 +5,14 @@ use super::values;
 use clap::Args;
 use multibeam_node::Ready;
 use multibeam_node::client_tls::{CertificateSource, TlsSettings, self_signed};
-use multibeam_node::config::{LISTEN_DEFAULT, NodeConfig, Overrides, SHARDS, unknown_variables};
+use multibeam_node::config::{LISTEN_DEFAULT, NodeConfig, Overrides, Reload, SHARDS, unknown_variables};
 use multibeam_node::os::{self, is_shard};
 use multibeam_node::run::reachable;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 #[derive(Debug, Args)]
 pub(super) struct ServeArgs {
@@ -110,7 +111,8 @@ pub(super) fn serve(args: ServeArgs) -> Result<(), String> {
     for warning in unknown_variables(std::env::vars_os().map(|(name, _)| name)) {
         tracing::warn!("{warning}");
     }
-    let config = args.node_config()?;
+    let mut config = args.node_config()?;
+    config.reload = Some(Reload { load: Arc::new(move || args.node_config()), requested: Arc::default() });
     end_on_panic();
     let announced = config.clone();
     let announce = move |ready: &Ready| {

@@ -180,7 +180,10 @@ fn readme_commands_parse_and_cover_all_subcommands() {
     let readme = read("README.md");
     let code: String = readme.split("```").skip(1).step_by(2).collect();
     let shown = parsed(&code);
-    let all = ["bench", "classes", "cluster", "dev", "history", "notice", "pub", "serve", "sub"];
+    let all = [
+        "bench", "classes", "cluster", "dev", "history", "notice", "presence", "pub", "reload", "serve",
+        "sub", "why",
+    ];
     assert_eq!(shown, all.map(str::to_owned).into());
     // Its options are those of the file, which the operations tell.
     for subcommand in shown.into_iter().filter(|subcommand| subcommand != "serve") {

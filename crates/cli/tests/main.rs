@@ -15,6 +15,7 @@ mod cluster_upgraded;
 mod command_line;
 mod doctor;
 mod documents;
+mod groups;
 mod growing;
 mod history;
 mod hostile;
@@ -35,7 +36,9 @@ mod python_client;
 mod raw_client;
 #[path = "support/sdk.rs"]
 mod sdk;
+mod settings;
 mod subscribe;
 mod tls;
+mod why;
 #[path = "support/wire_client.rs"]
 mod wire_client;

@@ -2,7 +2,7 @@
 
 use crate::node_process::NodeProcess;
 use crate::wire_client;
-use multibeam_wire::{Bye, CloseCode, Direction, Inbound, Payload};
+use multibeam_wire::{Bye, CloseCode, Direction, Inbound, Payload, Reject};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
@@ -37,7 +37,7 @@ fn first_word(stream: &mut TcpStream) -> Result<(), Option<u16>> {
         }
         inbound.push(&buffer[..count]);
         while let Some(frame) = inbound.next_frame().unwrap() {
-            if let Payload::Bye(Bye { code, .. }) = frame.payload {
+            if let Payload::Bye(Bye { code, .. }) | Payload::Reject(Reject { code, .. }) = frame.payload {
                 return Err(Some(code));
             }
             // The system's subscription may begin at any time behind WELCOME.

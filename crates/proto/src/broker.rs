@@ -1,5 +1,6 @@
 //! Data plane of a node: sessions, topic logs and partitions.
 
+mod client;
 mod columns;
 mod command;
 mod config;
@@ -10,6 +11,7 @@ mod lagging;
 mod partition;
 mod partitions;
 mod peer_message;
+mod record;
 pub mod replication;
 mod ring_quota;
 mod routes;
@@ -21,17 +23,23 @@ mod topic_log;
 mod topics;
 mod turn_queue;
 mod upstream;
+pub mod why;
 mod work;
 
+pub use client::{ClientAddress, ClientId, ClientInfo, ClientName};
 pub use columns::{Column, Table};
 pub use command::{
     Command, Message, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PublishRefusal,
     PublishRequest, Redirect, Stored, TopicLogName, TopicLogState,
 };
-pub use config::{Access, ShardConfig};
+pub use config::{Access, Settings, ShardConfig};
 pub use footprint::{Footprint, footprint};
+pub use record::RECORD_ENTRY_BYTES;
 pub use routes::Routes;
 pub use session::{FrameRange, Output, Staged, Stall};
-pub use shard::{Denial, Received, Shard, ShardSetup};
+pub use shard::{
+    CONNECTIONS_UNCOUNTED, Denial, Finding, LISTED_MAX, PROBE_MAX, Probed, Question, Received, Room, Shard,
+    ShardSetup, Subscriber,
+};
 pub use stats::{Stat, StatKind, Stats};
 pub use turn_queue::TurnQueue;

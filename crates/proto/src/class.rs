@@ -123,6 +123,21 @@ pub const RETAIN_MESSAGES_MAX: u32 = 65_536;
 /// MiB.
 pub const RETAIN_BYTES_MAX: u32 = 64 << 20;
 
+/// Messages that the log of a filter refers to at least in a unicast class. A topic of such a class may retain a single
+/// message, and the filter has those of many topics.
+pub(crate) const UNICAST_FILTER_MESSAGES: u32 = 4096;
+
+/// Pattern of the class for the topics through which nodes run groups and probes.
+pub const OWN_PATTERN: &str = "$.{key}.>";
+
+impl Class {
+    /// The limits of the log of a filter.
+    pub(crate) fn retain_of_filter(&self) -> Retention {
+        let least = if self.route == Route::Unicast { UNICAST_FILTER_MESSAGES } else { 0 };
+        Retention { messages: self.retain.messages.max(least), ..self.retain }
+    }
+}
+
 /// Why a list of classes is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClassError {
@@ -326,6 +341,44 @@ impl ClassSet {
             .flat_map(|(id, class)| (0..class.partitions).map(move |index| PartitionId { class: id, index }))
     }
 
+    /// The same for a group or a node, whose filter may also lie within a unicast class.
+    pub fn partitions_with_unicast(&self, filter: &str) -> impl Iterator<Item = PartitionId> {
+        let covering = self.classes.iter().position(|class| class.pattern.covers(filter));
+        let is_unicast = covering.is_some_and(|at| self.classes[at].route == Route::Unicast);
+        let of_class = move |(id, class): (ClassId, &Class)| {
+            let key = class
+                .pattern
+                .key(filter)
+                .filter(|key| class.route == Route::Unicast && !key.contains(['*', '>']));
+            let only = key.map(|key| (stable_hash(key.as_bytes()) % u64::from(class.partitions)) as u16);
+            only.map_or(0..class.partitions, |only| only..only + 1)
+                .map(move |index| PartitionId { class: id, index })
+        };
+        self.iter()
+            .take(covering.map_or(self.classes.len(), |at| at + 1))
+            .filter(move |(_, class)| {
+                (is_unicast || class.route == Route::Broadcast) && class.pattern.overlaps(filter)
+            })
+            .flat_map(of_class)
+    }
+
+    /// Whether all topics of [`OWN_PATTERN`] are in a unicast class with that pattern.
+    #[must_use]
+    pub fn has_own_class(&self) -> bool {
+        let first = self.classes.iter().find(|class| class.pattern.overlaps(OWN_FILTER));
+        first.is_some_and(|class| class.pattern.as_str() == OWN_PATTERN && class.route == Route::Unicast)
+    }
+
+    /// These classes and that of `other` for [`OWN_PATTERN`], if only `other` has one.
+    #[must_use]
+    pub fn with_own_class(&self, other: &[Class]) -> Option<Vec<Class>> {
+        let is_own = |class: &&Class| class.pattern.as_str() == OWN_PATTERN;
+        let own = other.iter().find(is_own).filter(|_| !self.classes.iter().any(|class| is_own(&class)))?;
+        let mut classes = self.classes.clone();
+        insert_own(&mut classes, own.clone());
+        Some(classes)
+    }
+
     /// The class with [`Class::on_connect`].
     #[must_use]
     pub fn on_connect(&self) -> Option<ClassId> {
@@ -338,10 +391,20 @@ fn add_missing(classes: &mut Vec<Class>) {
         let known = classes.iter().any(|other| other.pattern == class.pattern);
         // Only one class may have `on_connect`.
         let second = class.on_connect && classes.iter().any(|other| other.on_connect);
-        if !(known || second) {
+        if !known && class.pattern.as_str() == OWN_PATTERN {
+            insert_own(classes, class);
+        } else if !(known || second) {
             classes.push(class);
         }
     }
+}
+
+const OWN_FILTER: &str = "$.*.>";
+
+/// It comes before all classes that would take its topics.
+fn insert_own(classes: &mut Vec<Class>, own: Class) {
+    let at = classes.iter().position(|class| class.pattern.overlaps(OWN_FILTER));
+    classes.insert(at.unwrap_or(classes.len()), own);
 }
 
 /// The classes without configuration.
@@ -370,6 +433,7 @@ pub fn built_in() -> Vec<Class> {
             clients_publish: false,
             ..class("sys.>", 1, broadcast, Overflow::Gap, 64, None)
         },
+        Class { clients_publish: false, ..class(OWN_PATTERN, 8, unicast, Overflow::Gap, 1, None) },
         class(">", 16, broadcast, Overflow::Gap, 256, Some(10 * MINUTE)),
     ]
 }
@@ -422,7 +486,7 @@ mod tests {
         let patterns: Vec<_> = classes.iter().map(|(_, class)| class.pattern.as_str().to_owned()).collect();
         assert_eq!(
             patterns,
-            ["chat.{room}.>", "alarm.*", "user.{id}.msg", "device.{sn}.telem", "sys.>", ">"]
+            ["chat.{room}.>", "alarm.*", "user.{id}.msg", "device.{sn}.telem", "sys.>", OWN_PATTERN, ">"]
         );
         assert_eq!(classes.class_of("chat.7.x.y").1, "7");
         assert_eq!(classes.class(classes.class_of("anything").0).partitions, 2);
@@ -478,5 +542,20 @@ mod tests {
         // `alarm.a.b` belongs to the catch-all class, not to alarm.*.
         assert_eq!(count("alarm.>"), 1 + 16);
         assert_eq!(count(">"), 1 + 1 + 16);
+        let filters = ["device.*.telem", "$.a.shard.*", "$.*.>", ">", "device.*.*"];
+        assert_eq!(filters.map(|filter| classes.partitions_with_unicast(filter).count()), [64, 1, 8, 18, 16]);
+        assert!(classes.partitions_with_unicast("$.a.shard.*").eq([classes.partition_of("$.a.cursor.1")]));
+    }
+
+    #[test]
+    fn own_class_precedes_those_that_would_take_its_topics() {
+        let everything = built_in().pop().unwrap();
+        let tenants = Class { pattern: Pattern::new("{tenant}.>").unwrap(), ..everything.clone() };
+        assert!(ClassSet::new(vec![tenants.clone()]).unwrap().has_own_class());
+        let earlier = ClassSet::complete(vec![tenants, everything]).unwrap();
+        let later = earlier.replaced_by(earlier.with_own_class(&built_in()).unwrap()).unwrap();
+        assert!(!earlier.has_own_class() && later.has_own_class());
+        assert_eq!(ids(&later), [(OWN_PATTERN, 2), ("{tenant}.>", 0), (">", 1)]);
+        assert_eq!(later.with_own_class(&built_in()), None);
     }
 }

@@ -34,3 +34,11 @@ pub struct Replica {
     pub node: NodeId,
     pub incarnation: Incarnation,
 }
+
+impl Replica {
+    /// Id and incarnation of the node, as presence names it.
+    #[must_use]
+    pub fn label(&self) -> String {
+        format!("{:016x}-{}", self.node.0, self.incarnation.0)
+    }
+}

@@ -14,16 +14,17 @@ mod ids;
 pub mod mutations;
 mod time;
 
-pub use broker::replication;
 pub use broker::{
-    Access, Column, Command, Denial, Footprint, FrameRange, Message, Output, PEER_MESSAGE_BYTES_MAX,
-    PEER_PREFIX_BYTES, PeerMessages, PublishRefusal, PublishRequest, Received, Redirect, Routes, Shard,
-    ShardConfig, ShardSetup, Staged, Stall, Stat, StatKind, Stats, Stored, Table, TopicLogName,
-    TopicLogState, TurnQueue, footprint,
+    Access, CONNECTIONS_UNCOUNTED, ClientAddress, ClientId, ClientInfo, ClientName, Column, Command, Denial,
+    Finding, Footprint, FrameRange, LISTED_MAX, Message, Output, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES,
+    PROBE_MAX, PeerMessages, Probed, PublishRefusal, PublishRequest, Question, RECORD_ENTRY_BYTES, Received,
+    Redirect, Room, Routes, Settings, Shard, ShardConfig, ShardSetup, Staged, Stall, Stat, StatKind, Stats,
+    Stored, Subscriber, Table, TopicLogName, TopicLogState, TurnQueue, footprint,
 };
+pub use broker::{replication, why};
 pub use class::{
-    CLASSES_MAX, Class, ClassError, ClassId, ClassSet, Overflow, PARTITIONS_MAX, PartitionId, Pattern,
-    PatternError, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Route, built_in,
+    CLASSES_MAX, Class, ClassError, ClassId, ClassSet, OWN_PATTERN, Overflow, PARTITIONS_MAX, PartitionId,
+    Pattern, PatternError, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Route, built_in,
     stable_hash,
 };
 pub use ids::{ConnectionId, Replica, ShardId, TopicLogId};

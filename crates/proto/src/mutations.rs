@@ -295,6 +295,42 @@ mutations! {
     RightsIgnored "rights-ignored",
     /// A leader stores a first attempt from a node that was removed before its generation began.
     RemovedNodeBelieved "removed-node-believed",
+    /// Each HELLO is admitted at once.
+    BucketIgnored "bucket-ignored",
+    /// All clients that are refused get the same slot.
+    SameSlotForAll "same-slot-for-all",
+    /// A client that returns at its slot queues with the new ones.
+    SlotNotKept "slot-not-kept",
+    /// An address that is refused again and again postpones the slots of all others.
+    SlotsNotShared "slots-not-shared",
+    /// All clients that are refused are sent to a node that has room for some.
+    RoomUnlimited "room-unlimited",
+    /// The progress of a group includes what a member was sent before it left.
+    ProgressOfSent "progress-of-sent",
+    /// A member that gets a partition begins with its oldest message.
+    ProgressNotRead "progress-not-read",
+    /// A partition goes to the next member before the last one has acknowledged its messages.
+    AcksNotAwaited "acks-not-awaited",
+    /// A member gets a partition that another shard still claims.
+    ClaimsIgnored "claims-ignored",
+    /// A member still gets the messages of a partition that it has lost.
+    RevokedPartKept "revoked-part-kept",
+    /// The members of a group at a node that is gone keep their partitions.
+    DeadMembersKept "dead-members-kept",
+    /// The stream of presence lacks those that leave.
+    LeaveOmitted "leave-omitted",
+    /// A leave that follows its join within one message is dropped, and the join is not.
+    LeaveNotMerged "leave-not-merged",
+    /// Changes of presence replace earlier ones that are not stored yet.
+    UnstoredChangesReplaced "unstored-changes-replaced",
+    /// The stream of presence does not say that a node is gone.
+    GoneNodeOmitted "gone-node-omitted",
+    /// The probe of readiness uses no partition of another node.
+    ProbeStaysLocal "probe-stays-local",
+    /// `why` calls a message acknowledged that was only sent.
+    SentCalledAcknowledged "sent-called-acknowledged",
+    /// Shards keep their settings after a reload.
+    ReloadIgnored "reload-ignored",
 }
 
 /// Mutations of replicated partitions and their records.
@@ -361,6 +397,26 @@ pub const OF_TOKENS: &[Mutation] = &[
     Mutation::RenewalIgnored,
     Mutation::RevokedSessionsKept,
     Mutation::RightsIgnored,
+];
+
+/// Mutations of surge control, groups, presence, readiness and reloads.
+pub const OF_SCENARIOS: &[Mutation] = &[
+    Mutation::BucketIgnored,
+    Mutation::SameSlotForAll,
+    Mutation::SlotNotKept,
+    Mutation::RoomUnlimited,
+    Mutation::ProgressOfSent,
+    Mutation::ProgressNotRead,
+    Mutation::AcksNotAwaited,
+    Mutation::ClaimsIgnored,
+    Mutation::RevokedPartKept,
+    Mutation::DeadMembersKept,
+    Mutation::LeaveOmitted,
+    Mutation::LeaveNotMerged,
+    Mutation::UnstoredChangesReplaced,
+    Mutation::GoneNodeOmitted,
+    Mutation::ProbeStaysLocal,
+    Mutation::ReloadIgnored,
 ];
 
 /// Mutations of nodes without a replica.

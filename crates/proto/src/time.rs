@@ -16,6 +16,12 @@ impl Time {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
+    /// As [`Time::since`], in milliseconds.
+    #[must_use]
+    pub const fn ms_since(self, earlier: Self) -> u64 {
+        self.0.saturating_sub(earlier.0) / 1000
+    }
+
     /// The next multiple of `interval`, at most that long after `self`. Periodic work that is due at such times shares
     /// one wake-up with other work, also with that of other nodes if the driver has aligned the clocks.
     ///

@@ -91,7 +91,8 @@ pub fn check_sleep(
         }
         // A lease or another node ends the requests that wait for it.
         let is_awaited = state.awaits_lease || state.awaits_peers || mailboxes.will_wake(own);
-        if asleep.stalled && !asleep.has_output && !is_awaited {
+        let is_queued = until.is_some() && until <= state.admission_at;
+        if asleep.stalled && !asleep.has_output && !is_awaited && !is_queued {
             return Err(Violation::LostResume(asleep));
         }
         if asleep.has_deadline && until.is_none() {

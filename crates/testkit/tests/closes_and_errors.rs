@@ -134,7 +134,10 @@ const CLOSES: &[(CloseCode, Action)] = &[
     (CloseCode::WrongDirection, |node| raw(node, b"MB\x01\x05\0\0\0\0\0\0\0\0\0\0\0\0")),
     (CloseCode::ConnectionsMax, |node| {
         let _first: Vec<Peer> = (0..3).map(|_| node.client()).collect();
-        node.connect()
+        // With a HELLO it would get REJECT.
+        let peer = node.connect();
+        node.advance(Duration::from_millis(1100));
+        peer
     }),
     (CloseCode::MemoryMax, |node| {
         let mut peer = node.client();
@@ -192,7 +195,7 @@ fn each_close_code_can_be_caused_and_ends_the_stream() {
     }
     let expected = CloseCode::ALL.iter().copied().filter(|code| {
         !OTHER_CODES.contains(code)
-            && ![CloseCode::Surge, CloseCode::AddressMax, CloseCode::SubjectMax].contains(code)
+            && !crate::admission::ADMISSION_CODES.contains(code)
             && !TRANSPORT_CODES.contains(code)
             && !crate::tokens::TOKEN_CODES.contains(code)
     });
@@ -286,6 +289,17 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
         node.command(Command::Access(Access { policy: Arc::new(policy), wall_offset_ms: 0 }));
         peer.send(node, &publish(1, "a", b""));
     }),
+    (ErrorCode::GroupInvalid, |node, peer| peer.send(node, &subscribe(1, "a", Start::Group("a.b")))),
+    (ErrorCode::GroupsMax, |node, peer| {
+        // Without a lease they get no partition, for which the node has no room.
+        node.lease.set(Time(0));
+        (1..=17).for_each(|id| peer.send(node, &subscribe(id, "a", Start::Group("g"))));
+    }),
+    (ErrorCode::GroupsUnavailable, |node, peer| {
+        node.set_classes(ClassSet::complete(vec![built_in().pop().unwrap()]).unwrap());
+        *peer = node.client();
+        peer.send(node, &subscribe(1, "a", Start::Group("g")));
+    }),
     (ErrorCode::Offline, |node, peer| {
         // Without a lease nothing is committed. When the tail is full, further publishes wait for a while.
         node.lease.set(Time(0));
@@ -320,7 +334,6 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     }
     // Needs a shard that never answers; see `publish_without_answer_times_out_with_unknown_outcome`.
     seen.insert(ErrorCode::Deadline);
-    seen.extend([ErrorCode::GroupInvalid, ErrorCode::GroupsMax, ErrorCode::GroupsUnavailable]);
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), ErrorCode::ALL);
 }
 

@@ -87,7 +87,8 @@ fn connections_beyond_the_descriptors_for_clients_are_rejected_with_a_reason() {
     let mut served: Vec<Peer> = (0..14).map(|_| node.client()).collect();
     for _ in 0..20 {
         let mut rejected = node.connect();
-        assert_eq!(rejected.bye(&mut node), Some(CloseCode::ConnectionsMax as u16));
+        rejected.send(&mut node, &crate::support::hello());
+        assert_eq!(rejected.reject(&mut node).unwrap().0, CloseCode::ConnectionsMax as u16);
         node.sockets.borrow_mut().end(rejected.socket);
         node.run();
     }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod admission;
 mod closes_and_errors;
 mod conformance;
 mod connection_limits;
@@ -17,3 +18,4 @@ mod scripts;
 mod support;
 mod tokens;
 mod transports;
+mod why;

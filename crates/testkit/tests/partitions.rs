@@ -113,7 +113,7 @@ impl Nodes {
     fn turn(&mut self, at: usize) {
         let home = &mut self.homes[at];
         for _ in 0..3 {
-            home.shard.turn_started();
+            home.shard.turn_started(self.now);
             home.shard.commit_publishes(true, self.now);
             while let Some((to, command)) = home.shard.poll_command() {
                 if let Command::SendToPeer(messages) = command {

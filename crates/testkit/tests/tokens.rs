@@ -31,7 +31,11 @@ fn access(secret: &[u8], wall_s: u64) -> Access {
 }
 
 fn node_with(limits: LoopLimits) -> Node {
-    let config = ShardConfig { access: access(SECRET, START_S), ..ShardConfig::default() };
+    let config = ShardConfig {
+        access: access(SECRET, START_S),
+        subject_connections_max: 4096,
+        ..ShardConfig::default()
+    };
     Node::new(config, limits, Caps { backlog: 4096, descriptors: 4096, ..Caps::default() })
 }
 
@@ -215,4 +219,32 @@ fn address_with_the_most_waiting_connections_is_refused_at_the_limit() {
     let welcomed = byes.iter().filter(|bye| bye.is_none()).count();
     assert!((100..150).contains(&welcomed), "{welcomed}");
     assert!(byes.iter().flatten().all(|code| *code == CloseCode::HandshakesMax as u16));
+}
+
+#[test]
+fn subject_has_a_limit_of_connections() {
+    let config =
+        ShardConfig { access: access(SECRET, START_S), subject_connections_max: 1, ..ShardConfig::default() };
+    let mut node = Node::new(config, LoopLimits::default(), Caps::default());
+    let [first, _] = ["1", "2"].map(|subject| client(&mut node, &claims(subject)));
+    let refused = connect(&mut node, &sign(&claims("1"))).reject(&mut node);
+    assert_eq!(refused.unwrap().0, CloseCode::SubjectMax as u16);
+    node.sockets.borrow_mut().reset(first.socket);
+    node.run();
+    assert_eq!(connect(&mut node, &sign(&claims("1"))).reject(&mut node), None);
+}
+
+#[test]
+fn member_of_a_group_needs_the_right_to_its_name() {
+    let mut node = node();
+    let of_group = Claims { subscribe: vec!["chat.>".to_owned(), "$group.a".to_owned()], ..claims("1") };
+    let mut peer = client(&mut node, &of_group);
+    for (id, filter, group, answer) in
+        [(1, "chat.*", "b", "Error"), (2, "news.*", "a", "Error"), (3, "chat.*", "a", "Subscribed")]
+    {
+        peer.send(&mut node, &subscribe(id, filter, Start::Group(group)));
+        assert!(peer.receive(&mut node)[0].starts_with(answer), "{filter} {group}");
+    }
+    peer.send(&mut node, &Payload::Token(&sign(&claims("1"))));
+    assert_eq!(peer.bye(&mut node), Some(CloseCode::RightsReduced as u16));
 }

@@ -10,7 +10,7 @@ use crate::websocket::{
     self, Decoder, Opcode, Origins, Piece, REQUEST_BYTES_MAX, SUBPROTOCOL, Upgrade, Violation, status,
 };
 use crate::{Kind, Settings, sniff};
-use multibeam_wire::{CloseCode, FrameType, HEADER_BYTES, MAGIC};
+use multibeam_wire::{CloseClass, CloseCode, FrameType, HEADER_BYTES, MAGIC};
 use rustls::AlertDescription::{BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA};
 use rustls::{Error, HandshakeKind};
 use std::sync::Arc;
@@ -288,8 +288,15 @@ impl Transport {
         match std::mem::replace(&mut self.framing, Framing::Closed) {
             Framing::Upgrading => websocket::refuse(code, code.sentence(), out.scratch),
             Framing::WebSocket(_) => {
-                let status =
-                    if code == CloseCode::Normal { status::NORMAL } else { status::PRIVATE + code as u16 };
+                let status = match code.class() {
+                    CloseClass::Normal => status::NORMAL,
+                    CloseClass::Overloaded => status::TRY_AGAIN_LATER,
+                    CloseClass::Malformed
+                    | CloseClass::Incompatible
+                    | CloseClass::Misbehaved
+                    | CloseClass::Node
+                    | CloseClass::Token => status::PRIVATE + code as u16,
+                };
                 websocket::encode_close(status, code.label(), out.scratch);
             }
             Framing::Violated(status) => websocket::encode_close(status, code.label(), out.scratch),

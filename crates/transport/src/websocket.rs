@@ -43,6 +43,7 @@ pub mod status {
     pub const UNSUPPORTED_DATA: u16 = 1003;
     pub const INVALID_DATA: u16 = 1007;
     pub const POLICY_VIOLATION: u16 = 1008;
+    pub const TRY_AGAIN_LATER: u16 = 1013;
     /// The first one that applications may define.
     pub const PRIVATE: u16 = 4000;
 }

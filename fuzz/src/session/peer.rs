@@ -128,6 +128,10 @@ impl Peer {
             | Command::Redirect(_)
             | Command::Balance { .. }
             | Command::Access(_)
+            | Command::Room(_)
+            | Command::Configure(_)
+            | Command::Ask(..)
+            | Command::Answer(..)
             | Command::Reachable { .. }
             | Command::Stop) => Err(format!("{command:?} to another shard")),
         }

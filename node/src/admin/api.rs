@@ -10,6 +10,7 @@
 mod clients;
 mod events;
 mod history;
+mod presence;
 mod publish;
 mod shares;
 mod subscribe;
@@ -24,6 +25,7 @@ use crate::cluster::RevokeError;
 use axum::body::Body;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
+use axum::handler::Handler;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
@@ -41,13 +43,15 @@ const _: () = assert!(BODY_TIMEOUT.as_secs() + ANSWER_MAX.as_secs() < LIMITS.ans
 
 pub(super) fn routes(admin: &Admin) -> Router<Admin> {
     let document = || async { ([(header::CONTENT_TYPE, JSON)], include_str!("api/openapi.json")) };
+    let audited = middleware::from_fn_with_state((admin.clone(), Manage::Revoke), super::audit::record);
     Router::new()
         .route("/v1/openapi.json", get(document))
         .route("/v1/publish", post(publish::many))
         .route("/v1/publish/{topic}", post(publish::one))
         .route("/v1/history", get(history::history))
         .route("/v1/subscribe", get(subscribe::subscribe))
-        .route("/v1/disconnect", post(disconnect))
+        .route("/v1/presence", get(presence::presence))
+        .route("/v1/disconnect", post(disconnect.layer(audited)))
         .route_layer(middleware::from_fn_with_state(admin.clone(), check_origin))
 }
 
@@ -61,7 +65,7 @@ async fn check_origin(
     let Some(origin) = request.headers().get(header::ORIGIN).cloned() else {
         return Ok(next.run(request).await);
     };
-    if !admin.origins.allow(origin.as_bytes()) {
+    if !admin.config().origins.allow(origin.as_bytes()) {
         let detail = multibeam_transport::websocket::Origins::refusal(origin.as_bytes());
         return Err(admin.log_refusal(peer.address, Problem::closed(CloseCode::OriginRefused, detail)));
     }
@@ -79,7 +83,7 @@ async fn check_origin(
     Ok(response)
 }
 
-fn query<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, Problem> {
+pub(super) fn query<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, Problem> {
     query.map(|query| query.0).map_err(|rejection| Problem::malformed(rejection.body_text()))
 }
 
@@ -90,7 +94,6 @@ struct Disconnect {
 }
 
 async fn disconnect(State(admin): State<Admin>, caller: Caller, body: Body) -> Result<Response, Problem> {
-    caller.require(&admin, Manage::Revoke)?;
     let _share = admin.api.requests.take(&caller)?;
     let subject = read_json(body, 8 * SUBJECT_BYTES_MAX).await.map(|Disconnect { sub }| sub);
     let Some(subject) = subject.filter(|subject| (1..=SUBJECT_BYTES_MAX).contains(&subject.len())) else {

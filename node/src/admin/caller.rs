@@ -3,12 +3,12 @@
 use super::http_server::Peer;
 use super::problem::{Code, Problem};
 use super::{Admin, lock};
-use crate::event_loop::ClientAddress;
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
 use axum::response::Response;
+use multibeam_proto::ClientAddress;
 use multibeam_proto::Time;
 use multibeam_token::{Authorization, Manage, Token, TokenError};
 use multibeam_wire::{CloseCode, ErrorCode};
@@ -49,7 +49,7 @@ fn authenticate(
     // A browser sends cookies for any page. With `*`, the list of origins does not tell which of them may use one.
     let takes_cookie = parts.method == Method::GET
         && parts.uri.path().starts_with("/v1/")
-        && !(admin.origins.allow_all() && parts.headers.contains_key(header::ORIGIN));
+        && !(admin.config().origins.allow_all() && parts.headers.contains_key(header::ORIGIN));
     let text = bearer(&parts.headers).or_else(|| cookie(&parts.headers).filter(|_| takes_cookie));
     let Some(text) = text.filter(|_| !policy.keys.is_empty()) else {
         return if policy.anonymous.is_some() { Ok(None) } else { Err(TokenError::Missing.into()) };

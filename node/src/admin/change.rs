@@ -15,7 +15,7 @@ use serde::Deserialize;
 const BODY_BYTES_MAX: usize = 1024;
 
 /// A list of all classes with the longest patterns.
-const CLASSES_BYTES_MAX: usize = CLASSES_MAX * 1024;
+pub(super) const CLASSES_BYTES_MAX: usize = CLASSES_MAX * 1024;
 
 const _: () = assert!(BODY_TIMEOUT.as_secs() + CHANGE_MAX.as_secs() < LIMITS.answer.as_secs());
 

@@ -20,7 +20,7 @@ use std::net::IpAddr;
 
 /// Middleware for all requests. One with a token may have come through a reverse proxy, and is judged by that.
 pub(super) async fn check_host(State(admin): State<Admin>, request: Request, next: Next) -> Response {
-    let has_token = admin.auth.has_keys() && bearer(request.headers()).is_some();
+    let has_token = admin.config().auth.has_keys() && bearer(request.headers()).is_some();
     if !admin.is_local || has_token || is_local(request.headers()) {
         return next.run(request).await;
     }

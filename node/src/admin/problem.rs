@@ -20,6 +20,9 @@ pub(super) struct Problem {
     /// Of a publish: `definite` if the message is not stored, `unknown` if it may be.
     #[serde(skip_serializing_if = "Option::is_none")]
     outcome: Option<&'static str>,
+    /// The slot of a caller that the surge control has refused.
+    #[serde(skip)]
+    retry_after_s: u64,
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -30,7 +33,7 @@ pub(super) struct Code {
 
 impl Problem {
     pub(super) fn new(status: StatusCode, error: impl ToString) -> Self {
-        Self { status, error: error.to_string(), code: None, outcome: None }
+        Self { status, error: error.to_string(), code: None, outcome: None, retry_after_s: 1 }
     }
 
     pub(super) fn malformed(error: impl ToString) -> Self {
@@ -91,13 +94,13 @@ impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let mut response = json(self.status, &self);
         let advice = match self.status {
-            StatusCode::UNAUTHORIZED => Some((header::WWW_AUTHENTICATE, "Bearer")),
+            StatusCode::UNAUTHORIZED => Some((header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
-                Some((header::RETRY_AFTER, "1"))
+                Some((header::RETRY_AFTER, self.retry_after_s.into()))
             }
             _ => None,
         };
-        response.headers_mut().extend(advice.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        response.headers_mut().extend(advice);
         response
     }
 }
@@ -149,6 +152,14 @@ impl From<ConnectionError> for Problem {
             && let Some(code) = CloseCode::from_number((*number).into())
         {
             return Self::closed(code, detail);
+        }
+        if let ConnectionError::Rejected { number, detail, retry_after_ms, .. } = &error
+            && let Some(code) = CloseCode::from_number((*number).into())
+        {
+            return Self {
+                retry_after_s: retry_after_ms.div_ceil(1000).max(1).into(),
+                ..Self::closed(code, detail)
+            };
         }
         Self::unavailable(error)
     }

@@ -1,10 +1,12 @@
-//! Reports the number of clients to the controller, and asks those to leave that exceed this node's share.
+//! Reports the load of this node to the controller. The answer says how many clients exceed its share, and which other nodes
+//! have room for those that it can't admit.
 
 use super::Cluster;
 use super::requests::{self, Leaving, Load};
 use crate::platform::Platform;
-use multibeam_proto::NodeId;
 use multibeam_proto::cluster::{REPORT_INTERVAL, Surplus};
+use multibeam_proto::{NodeId, Room, Stat};
+use smol_str::SmolStr;
 use std::convert::Infallible;
 use std::io;
 
@@ -13,14 +15,18 @@ impl<P: Platform> Cluster<P> {
     pub(super) async fn balance_clients(&self) -> io::Result<Infallible> {
         let mut wait_until = self.inner.platform.timer()?;
         let heartbeat = self.inner.settings.times.heartbeat.min(REPORT_INTERVAL);
+        let mut counted = (0, 0);
         loop {
             // Together with a heartbeat, but not with the reports of all other nodes: each answer builds on the earlier ones.
             wait_until((self.now() + (REPORT_INTERVAL - heartbeat / 2)).next_multiple(heartbeat)).await?;
+            self.add_own_class();
+            let room = self.room(&mut counted);
             let is_alone = self.metadata().members().len() < 2;
-            if is_alone || self.is_isolated() || self.inner.draining.get().is_some() {
-                continue;
-            }
-            if let Some(surplus) = self.report_clients().await.filter(|surplus| surplus.clients > 0) {
+            let is_quiet = is_alone || self.is_isolated() || self.inner.draining.get().is_some();
+            let answer = if is_quiet { None } else { self.report_clients(room).await };
+            let (surplus, room) = answer.unwrap_or_default();
+            self.inner.control.set_room(room);
+            if surplus.clients > 0 {
                 let (node, clients) = (self.id(), surplus.clients);
                 tracing::debug!(%node, clients, "redirecting clients to nodes that have fewer");
                 self.inner.control.balance(surplus);
@@ -28,24 +34,36 @@ impl<P: Platform> Cluster<P> {
         }
     }
 
+    /// Further clients that this node could admit in a second. `counted`: those admitted and delayed at the last call.
+    fn room(&self, counted: &mut (u64, u64)) -> u32 {
+        let sum = |stat| self.inner.metrics.iter().map(|shard| shard.load(stat)).sum::<u64>();
+        let before = std::mem::replace(counted, (sum(Stat::Admitted), sum(Stat::AdmissionsDelayed)));
+        let by_rate = sum(Stat::AdmissionsMax).saturating_sub(counted.0 - before.0);
+        let by_limit = sum(Stat::ConnectionsMax).saturating_sub(sum(Stat::Connections));
+        let room = if counted.1 == before.1 { by_rate.min(by_limit) } else { 0 };
+        // A power of two changes seldom, and each change wakes the shards of all nodes.
+        room.checked_ilog2().map_or(0, |bits| 1 << bits.min(u32::BITS - 1))
+    }
+
     /// `None` if the controller is unknown or of an earlier version.
-    async fn report_clients(&self) -> Option<Surplus> {
+    async fn report_clients(&self, room: u32) -> Option<(Surplus, Room)> {
         let (node, clients) = (self.own().node, self.clients());
         let is_controller = self.inner.agent.borrow().facts().is_controller;
         if is_controller {
-            return Some(self.weigh_clients(node, clients));
+            return Some(self.weigh_clients(node, clients, room));
         }
-        let bytes = requests::encode(&Load { clients });
+        let bytes = requests::encode(&(Load { clients }, room));
         // Only the controller's answer has content.
-        let Leaving { clients, to_nodes } =
-            self.ask_controller(requests::LOAD, &bytes, requests::decode).await?;
-        Some(Surplus { clients, to_nodes: to_nodes.into_iter().map(Into::into).collect() })
+        let (Leaving { clients, to_nodes }, room): (_, Vec<(SmolStr, u32)>) =
+            self.ask_controller(requests::LOAD, &bytes, requests::decode_extended).await?;
+        Some((Surplus { clients, to_nodes: to_nodes.into_iter().map(Into::into).collect() }, room.into()))
     }
 
-    /// As controller: how many clients of that node should leave.
-    pub(super) fn weigh_clients(&self, node: NodeId, clients: u64) -> Surplus {
-        let rate = self.inner.settings.redirect_rate;
+    /// As controller: how many clients of that node should leave, and which other nodes have room.
+    pub(super) fn weigh_clients(&self, node: NodeId, clients: u64, room: u32) -> (Surplus, Room) {
+        let (rate, metadata, now) = (self.inner.settings.redirect_rate, self.metadata(), self.now());
         let mut balance = self.inner.balance.borrow_mut();
-        balance.report(&self.metadata(), node, clients, rate, self.now())
+        let surplus = balance.report(&metadata, node, clients, rate, now);
+        (surplus, balance.report_room(&metadata, node, room, now))
     }
 }

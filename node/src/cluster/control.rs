@@ -8,11 +8,13 @@
 //!
 //! Reads are answered at once. Changes run one at a time, with a timeout; revocations run side by side.
 
+use super::Survey;
 use super::{
     AbandonError, BootstrapError, ClassesError, Cluster, ClusterReadings, ClusterStatus, DrainError,
     LeaseStatus, RemoveError, RevokeError,
 };
 use crate::platform::Platform;
+use multibeam_proto::Question;
 use multibeam_proto::{Class, NodeId};
 use multibeam_wire::link::ClusterId;
 use std::cell::Cell;
@@ -59,6 +61,7 @@ enum Request {
     ApplyClasses(Vec<Class>, oneshot::Sender<ChangeResult<(), ClassesError>>),
     Revoke(String, oneshot::Sender<Result<(), RevokeError>>),
     ClusterId(oneshot::Sender<ClusterId>),
+    Survey(Question, oneshot::Sender<Survey>),
 }
 
 /// Sends requests to the cluster of this process, from any thread.
@@ -144,6 +147,14 @@ impl ClusterControl {
         self.request(|reply| Request::Revoke(subject, reply)).await
     }
 
+    /// Asks all members.
+    ///
+    /// # Errors
+    /// [`ControlError::Overloaded`].
+    pub async fn survey(&self, question: Question) -> Result<Survey, ControlError> {
+        self.request(|reply| Request::Survey(question, reply)).await
+    }
+
     /// 0 while the node belongs to no cluster.
     ///
     /// # Errors
@@ -173,16 +184,13 @@ pub async fn serve_cluster<P: Platform>(cluster: Cluster<P>, requests: ClusterRe
             Request::Status(reply) => drop(reply.send(cluster.status())),
             Request::Readings(reply) => drop(reply.send(cluster.readings())),
             Request::ClusterId(reply) => drop(reply.send(cluster.own().cluster)),
-            Request::Revoke(subject, mut reply) => {
+            Request::Revoke(subject, reply) => {
                 let own = cluster.clone();
-                // It ends with its request, so that there are no more tasks than requests.
-                cluster.inner.platform.spawn(async move {
-                    tokio::select! {
-                        biased;
-                        revoked = own.revoke(&subject) => drop(reply.send(revoked)),
-                        () = reply.closed() => {}
-                    }
-                });
+                answer_later(&cluster, async move { own.revoke(&subject).await }, reply);
+            }
+            Request::Survey(question, reply) => {
+                let own = cluster.clone();
+                answer_later(&cluster, async move { own.survey(&question).await }, reply);
             }
             Request::Bootstrap(reply) => {
                 let cluster = cluster.clone();
@@ -206,6 +214,21 @@ pub async fn serve_cluster<P: Platform>(cluster: Cluster<P>, requests: ClusterRe
             }
         }
     }
+}
+
+/// The task ends with its request, so that there are no more tasks than requests.
+fn answer_later<P: Platform, T: 'static>(
+    cluster: &Cluster<P>,
+    work: impl Future<Output = T> + 'static,
+    mut reply: oneshot::Sender<T>,
+) {
+    cluster.inner.platform.spawn(async move {
+        tokio::select! {
+            biased;
+            answer = work => drop(reply.send(answer)),
+            () = reply.closed() => {}
+        }
+    });
 }
 
 /// Runs changes, one at a time.

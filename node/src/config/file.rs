@@ -8,7 +8,9 @@ use super::limits::LimitsFile;
 use super::transports::{TlsFile, WebSocketFile};
 use super::{ConfigError, NodeConfig, SHARDS, TRUSTED_PROXIES_MAX};
 use crate::event_loop::Network;
+use multibeam_wire::TopicFilter;
 use serde::{Deserialize, Deserializer};
+use smol_str::SmolStr;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,6 +27,8 @@ pub(super) struct ConfigFile {
     data_dir: Option<PathBuf>,
     #[serde(deserialize_with = "networks")]
     trusted_proxies: Vec<Network>,
+    #[serde(deserialize_with = "filters")]
+    presence: Vec<SmolStr>,
     limits: LimitsFile,
     auth: AuthFile,
     tls: Option<TlsFile>,
@@ -59,6 +63,18 @@ fn networks<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Network>, 
     texts.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(serde::de::Error::custom)
 }
 
+/// Filters for presence. Each subscription is compared with all of them.
+const PRESENCE_FILTERS_MAX: usize = 64;
+
+fn filters<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<SmolStr>, D::Error> {
+    let filters = Vec::<SmolStr>::deserialize(deserializer)?;
+    let invalid =
+        filters.iter().find_map(|text| Some(format!("{text:?}: {}", TopicFilter::check(text).err()?)));
+    let excess = (filters.len() > PRESENCE_FILTERS_MAX)
+        .then(|| format!("the limit is {PRESENCE_FILTERS_MAX} filters"));
+    invalid.or(excess).map_or(Ok(filters), |error| Err(serde::de::Error::custom(error)))
+}
+
 /// Applies the values of all layers to `config`.
 pub(super) fn apply(layers: &Layers, config: &mut NodeConfig) -> Result<(), ConfigError> {
     let table = layers.merge()?;
@@ -78,6 +94,7 @@ impl ConfigFile {
         config.shards = self.shards.unwrap_or(config.shards);
         config.data_dir = self.data_dir.unwrap_or_else(|| config.data_dir.clone());
         config.limits.trusted_proxies = self.trusted_proxies;
+        config.shard.presence = self.presence.into();
         config.tls = self.tls.map(|tls| tls.settings(source)).transpose()?;
         config.origins = self.websocket.origins;
         if !self.class.is_empty() {

@@ -13,6 +13,9 @@ const RINGS: Option<&str> = Some("threads and their rings are created at the sta
 const LOCKED: Option<&str> = Some("the directory is open and locked");
 const DESCRIPTORS: Option<&str> = Some("descriptors are reserved at the start");
 const TICKETS: Option<&str> = Some("session tickets in use depend on it");
+const ANNOUNCED: Option<&str> = Some("connected clients were told the present value");
+const MEMORY: Option<&str> = Some("memory in use may exceed a new value");
+const FILES: Option<&str> = Some("the node reads the files that it was started with, whenever they change");
 const CLUSTER: Option<&str> = Some("the node joins its cluster with it");
 const CLASSES: Option<&str> =
     Some("classes are cluster metadata; 'multibeam classes apply' changes them now");
@@ -79,15 +82,16 @@ pub fn keys() -> Vec<Key> {
         key("trusted_proxies", List, None, |it| {
             it.limits.trusted_proxies.iter().map(ToString::to_string).collect()
         }),
+        key("presence", List, None, |it| json!(it.shard.presence[..])),
         key("class", Toml, CLASSES, |it| it.shard.classes.iter().map(|(_, class)| json!(class)).collect()),
         key("auth.keys", List, None, |it| it.auth.key_files.iter().map(|file| path(file)).collect()),
         key("auth.anonymous", Text, None, |it| json!(it.auth.policy.anonymous.as_ref().map(rights))),
         key("auth.issuer", Text, None, |it| json!(it.auth.policy.issuer)),
         key("auth.audience", Text, None, |it| json!(it.auth.policy.audience)),
         key("auth.lifetime_max_ms", Toml, None, |it| json!(it.auth.policy.lifetime_max.as_millis())),
-        key("tls.certificate", Text, None, |it| json!(tls_files(it).map(|[certificate, _]| certificate))),
-        key("tls.key", Text, None, |it| json!(tls_files(it).map(|[_, key]| key))),
-        key("tls.required", Toml, None, |it| json!(it.tls.as_ref().map(|tls| tls.is_required))),
+        key("tls.certificate", Text, FILES, |it| json!(tls_files(it).map(|[certificate, _]| certificate))),
+        key("tls.key", Text, FILES, |it| json!(tls_files(it).map(|[_, key]| key))),
+        key("tls.required", Toml, BOUND, |it| json!(it.tls.as_ref().map(|tls| tls.is_required))),
         key("tls.early_data", Toml, TICKETS, |it| json!(it.tls.as_ref().map(|tls| tls.early_data))),
         key("tls.ticket_rotation_ms", Toml, TICKETS, |it| {
             json!(it.tls.as_ref().map(|tls| tls.ticket_rotation.as_millis()))
@@ -98,6 +102,11 @@ pub fn keys() -> Vec<Key> {
         let restart = match limit.key {
             "ring_commands" | "ring_replies" => RINGS,
             "http_connections_max" => DESCRIPTORS,
+            "heartbeat_interval_ms" | "publish_window_bytes" | "requests_in_flight_max" => ANNOUNCED,
+            "messages_bytes_max"
+            | "dedup_bytes_per_shard_max"
+            | "parked_bytes_per_shard_max"
+            | "record_entries_per_shard" => MEMORY,
             _ => None,
         };
         key(&format!("limits.{}", limit.key), Toml, restart, |it| json!(limit.value(it)))

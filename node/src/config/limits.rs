@@ -24,6 +24,10 @@ impl Limit {
     pub fn value(&self, config: &NodeConfig) -> u64 {
         (self.read)(config)
     }
+
+    pub(super) fn set(&self, config: &mut NodeConfig, value: u64) {
+        (self.write)(config, value);
+    }
 }
 
 /// Converts between numbers in the file and the type of a setting.
@@ -154,6 +158,16 @@ limits! {
     ring_replies: 1 to 65_536 => shard.ring_replies;
     /// Client connections per shard.
     connections_per_shard_max: 1 to 16_777_216 => limits.connections_max;
+    /// New clients that the node admits in a second. As many may wait; further ones are told when to come back.
+    admissions_per_second: 1 to 10_000_000 => shard.admissions_per_second;
+    /// Connections of one address per shard. With the highest value they are not counted.
+    address_connections_per_shard_max: 1 to 16_777_216 => shard.address_connections_max;
+    /// Connections per shard whose tokens have the same subject.
+    subject_connections_per_shard_max: 1 to 16_777_216 => shard.subject_connections_max;
+    /// Consumer groups with members per shard.
+    groups_per_shard_max: 1 to 4_096 => shard.groups_max;
+    /// Sends that each shard remembers for `multibeam why`, besides a quarter as many other events. Each takes 64 bytes.
+    record_entries_per_shard: 16 to 1_048_576 => shard.record_entries;
     /// Connections of the admin server and the HTTP API; fewer if that is more than a 64th of the files that the process
     /// may open. Half of them may be streams of server-sent events.
     http_connections_max: 32 to 65_536 => http_connections_max;

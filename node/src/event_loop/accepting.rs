@@ -1,12 +1,11 @@
-//! Accepts new connections within a budget, and rejects them with BYE at the limit of connections.
+//! Accepts new connections within a budget, and marks those beyond the limit of connections, which get REJECT.
 
 use super::Loop;
 use super::connections::Flags;
 use crate::close::CloseReason;
 use crate::kernel::{Errno, Kernel};
 use multibeam_proto::mutations::{self, Mutation};
-use multibeam_proto::{Stat, Time};
-use multibeam_wire::CloseCode;
+use multibeam_proto::{ClientAddress, Stat, Time};
 use std::time::Duration;
 
 /// A limit counts as left when it was not reached for this long, so that a node at its limit does not log
@@ -96,7 +95,10 @@ impl<K: Kernel> Loop<K> {
             return;
         }
         let full = self.connections.open() >= self.limits.connections_max;
-        let is_proxied = self.is_load_balancer(&sock);
+        let address = self.kernel.peer_address(&sock);
+        let trusted = &self.limits.trusted_proxies;
+        let is_proxied =
+            address.is_some_and(|address| trusted.iter().any(|network| network.contains(address)));
         let is_newcomer = self.has_costly_handshakes();
         self.connections.occupy(token, sock);
         if let Some(connection) = self.connections.at_mut(token.slot()) {
@@ -110,21 +112,12 @@ impl<K: Kernel> Loop<K> {
         }
         let id = self.connections.id(token.slot());
         self.shard.opened(id, now);
+        self.shard.set_address(id, address.map_or(ClientAddress::UNKNOWN, ClientAddress::from));
         if full {
-            self.shard.close(id, CloseCode::ConnectionsMax);
+            self.shard.mark_surplus(id);
         }
         self.log_connection_limit(full, now);
         self.refresh(token.slot(), now);
-    }
-
-    fn is_load_balancer(&self, sock: &K::Sock) -> bool {
-        let trusted = &self.limits.trusted_proxies;
-        // Without load balancers, a connection costs no further system call.
-        !trusted.is_empty()
-            && self
-                .kernel
-                .peer_address(sock)
-                .is_some_and(|address| trusted.iter().any(|network| network.contains(address)))
     }
 
     fn log_connection_limit(&mut self, full: bool, now: Time) {

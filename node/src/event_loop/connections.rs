@@ -1,11 +1,9 @@
 //! Connection table of the event loop. Slots are reused; a generation in each token tells connections apart.
 
-use super::client_address::ClientAddress;
 use super::parked::{ENTRY_BYTES, ParkedId};
 use crate::kernel::Token;
 use multibeam_proto::{Column, ConnectionId, Table, Time};
 use multibeam_transport::Transport;
-use std::net::IpAddr;
 
 /// State flags of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -105,8 +103,6 @@ pub struct Footprint {
     pub tail: usize,
     /// A half-received frame, besides its buffer.
     pub parked: usize,
-    /// The address of a client behind a load balancer.
-    pub proxied: usize,
     /// Its WebSocket and TLS, without the state of rustls.
     pub transport: usize,
     /// A close in progress, or a send to be repeated.
@@ -122,7 +118,6 @@ pub const fn footprint() -> Footprint {
         socket: size_of::<Option<std::os::fd::OwnedFd>>(),
         tail: size_of::<Tail>(),
         parked: ENTRY_BYTES,
-        proxied: size_of::<Option<ClientAddress>>(),
         transport: size_of::<Option<Transport>>(),
         rare: size_of::<Rare>(),
         lists: 2 * size_of::<u32>() + size_of::<ConnectionId>(),
@@ -202,19 +197,12 @@ impl Connection {
 pub(super) struct Connections<S> {
     table: Table<Connection>,
     socks: Column<S>,
-    /// Addresses from PROXY headers.
-    proxied: Column<ClientAddress>,
     transports: Column<Transport>,
 }
 
 impl<S> Connections<S> {
     pub(super) fn new() -> Self {
-        Self {
-            table: Table::default(),
-            socks: Column::default(),
-            proxied: Column::default(),
-            transports: Column::default(),
-        }
+        Self { table: Table::default(), socks: Column::default(), transports: Column::default() }
     }
 
     /// Number of open connections.
@@ -243,18 +231,8 @@ impl<S> Connections<S> {
     /// Removes the connection and returns its socket.
     pub(super) fn vacate(&mut self, slot: u32) -> Option<S> {
         self.table.remove(slot)?;
-        self.proxied.take(slot);
         self.transports.take(slot);
         self.socks.take(slot)
-    }
-
-    /// A load balancer has sent its header, maybe with the address of the client.
-    pub(super) fn read_proxy_header(&mut self, slot: u32, client: Option<IpAddr>) {
-        let Some(connection) = self.table.at_mut(slot) else { return };
-        connection.flags.clear(Flags::PROXY_HEADER);
-        if let Some(client) = client {
-            self.proxied.put(slot, client.into());
-        }
     }
 
     pub(super) fn set_transport(&mut self, slot: u32, transport: Transport) {
@@ -265,11 +243,6 @@ impl<S> Connections<S> {
 
     pub(super) fn transport(&mut self, slot: u32) -> Option<&mut Transport> {
         self.transports.at_mut(slot)
-    }
-
-    /// The address of a client behind a load balancer.
-    pub(super) fn proxied(&self, slot: u32) -> Option<ClientAddress> {
-        self.proxied.at(slot).copied()
     }
 
     pub(super) fn at(&self, slot: u32) -> Option<&Connection> {

@@ -32,6 +32,8 @@ pub struct Sleeper {
     pub awaits_lease: bool,
     /// Requests wait for another node, which wakes the shard by a message.
     pub awaits_peers: bool,
+    /// When the next session that waits for its admission is resumed.
+    pub admission_at: Option<Time>,
     /// When the loop checks for a lease.
     pub lease_at: Option<Time>,
     /// The listener is closed.
@@ -70,6 +72,7 @@ impl<K: Kernel> Loop<K> {
             accept_at: if self.acceptable { self.accept_at } else { None },
             awaits_lease: self.shard.awaits_lease(),
             awaits_peers: self.shard.awaits_peers(),
+            admission_at: self.shard.next_admission(),
             lease_at: self.lease_at,
             stopping: self.stop_at.is_some(),
             connections: self.connections.open(),

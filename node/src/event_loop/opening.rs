@@ -7,6 +7,7 @@ use crate::kernel::Kernel;
 use multibeam_proto::{Denial, Received, Time};
 use multibeam_transport::{Kind, Transport, sniff};
 use multibeam_wire::{CloseCode, Rejection, Step, proxy_header};
+use std::net::IpAddr;
 use std::ops::ControlFlow;
 
 impl<K: Kernel> Loop<K> {
@@ -24,7 +25,7 @@ impl<K: Kernel> Loop<K> {
             Start::Other => {}
             Start::Incomplete => return ControlFlow::Break(Received { used: 0, needed: end + 1 }),
             Start::Gateway(client) => {
-                self.connections.read_proxy_header(slot, Some(client));
+                self.handle_proxy_header(slot, Some(client));
                 if let Some(connection) = self.connections.at_mut(slot) {
                     connection.flags.clear(Flags::OPENING);
                 }
@@ -36,7 +37,7 @@ impl<K: Kernel> Loop<K> {
                 Ok(Step::Partial(needed)) => return ControlFlow::Break(Received { used: 0, needed }),
                 Ok(Step::Frame(client, length)) => {
                     header = length;
-                    self.connections.read_proxy_header(slot, client);
+                    self.handle_proxy_header(slot, client);
                     if flags.has(Flags::NEWCOMER) {
                         // The rest waits for the turn of that address.
                         return ControlFlow::Break(Received { used: header, needed: 1 });
@@ -58,6 +59,16 @@ impl<K: Kernel> Loop<K> {
             connection.flags.clear(Flags::OPENING);
         }
         ControlFlow::Continue(header)
+    }
+
+    /// A load balancer or the HTTP API has sent its header, maybe with the address of the client.
+    fn handle_proxy_header(&mut self, slot: u32, client: Option<IpAddr>) {
+        if let Some(connection) = self.connections.at_mut(slot) {
+            connection.flags.clear(Flags::PROXY_HEADER);
+        }
+        if let Some(client) = client {
+            self.shard.set_address(self.connections.id(slot), client.into());
+        }
     }
 
     pub(super) fn refuse(&mut self, slot: u32, code: CloseCode, now: Time) {

@@ -4,7 +4,7 @@
 //! go, and its connection with it; first that of an address above its share. So a client that begins many frames and
 //! completes none displaces itself, and a frame that arrives in several pieces finds room.
 
-use super::client_address::ClientAddress;
+use multibeam_proto::ClientAddress;
 use multibeam_proto::mutations::{self, Mutation};
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;

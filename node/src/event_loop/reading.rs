@@ -1,12 +1,12 @@
 //! Reads sockets into a shared scratch buffer and passes the bytes to sessions. Incomplete frames are parked.
 
 use super::Loop;
-use super::client_address::ClientAddress;
 use super::connections::{Connection, Flags};
 use super::parked::{ParkedId, Progress};
 use super::transporting;
 use crate::close::CloseReason;
 use crate::kernel::{Errno, Kernel, Read};
+use multibeam_proto::ClientAddress;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Received, Stat, Time};
 use multibeam_wire::CloseCode;
@@ -238,14 +238,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// The address whose share of the memory the connection uses. Asked for only when it uses some, so that
-    /// connections without parked bytes do not pay for it.
     pub(super) fn client_address(&self, slot: u32) -> ClientAddress {
-        if let Some(address) = self.connections.proxied(slot) {
-            return address;
-        }
-        let peer = self.connections.sock(slot).and_then(|sock| self.kernel.peer_address(sock));
-        peer.map_or(ClientAddress::UNKNOWN, ClientAddress::from)
+        self.shard.address(self.connections.id(slot))
     }
 
     fn peer_ended(&mut self, slot: u32, now: Time) {

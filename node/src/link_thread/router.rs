@@ -164,6 +164,10 @@ impl<M: Mailbox> Router<M> {
             | Command::Redirect(_)
             | Command::Balance { .. }
             | Command::Access(_)
+            | Command::Room(_)
+            | Command::Configure(_)
+            | Command::Ask(..)
+            | Command::Answer(..)
             | Command::Stop) => debug_assert!(false, "{from:?} sent {command:?} to the link thread"),
         }
     }

@@ -1,7 +1,9 @@
-//! Handlers for SIGTERM and SIGINT.
+//! Handlers for SIGTERM, SIGINT and SIGHUP.
 
 use std::io;
+use std::sync::Arc;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::Notify;
 
 /// As for a process ended by SIGINT in a shell: 128 + 2.
 const EXIT_CODE_SECOND_SIGNAL: i32 = 130;
@@ -38,4 +40,14 @@ impl Signals {
             _ = self.interrupt.recv() => {}
         }
     }
+}
+
+pub(super) fn forward_hangups(to: Arc<Notify>) -> io::Result<()> {
+    let mut hangups = signal(SignalKind::hangup())?;
+    tokio::task::spawn_local(async move {
+        while hangups.recv().await.is_some() {
+            to.notify_one();
+        }
+    });
+    Ok(())
 }

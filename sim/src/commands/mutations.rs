@@ -4,7 +4,7 @@ use super::sweep_with;
 use crate::plan::Plan;
 use crate::run::Options;
 use multibeam_testkit::core::mutations::{
-    Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_TOKENS, OF_TRANSPORTS,
+    Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_SCENARIOS, OF_TOKENS, OF_TRANSPORTS,
 };
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -68,6 +68,11 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
     (Mutation::FirstGenerationIgnored, PARTITIONS),
     (Mutation::EarlierErrorBelieved, PARTITIONS),
     (Mutation::RemovedNodeBelieved, PARTITIONS),
+    (Mutation::SlotsNotShared, "needs many addresses; detected by crates/testkit/tests/admission.rs"),
+    (
+        Mutation::SentCalledAcknowledged,
+        "simulated clients do not ask why; detected by crates/testkit/tests/why.rs",
+    ),
     (Mutation::LeaseBeforeRoutes, PARTITIONS),
     (
         Mutation::NumbersNotSent,
@@ -87,6 +92,8 @@ const PARTITIONS: &str = "too rare with whole nodes; detected by crates/testkit/
 const PROXY: &str =
     "plans fill no node with topics; detected by the tests of crates/proto/src/broker/shard/proxy.rs";
 
+const SCENARIOS: &str = "few seeds have its scenario; detected by sim/tests/scenarios.rs";
+
 const REPLICAS: &str = "too rare with whole nodes; detected by crates/testkit/tests/replicas";
 
 /// Why the simulator does not look for a mutation, and which test does.
@@ -94,7 +101,7 @@ const REPLICAS: &str = "too rare with whole nodes; detected by crates/testkit/te
 pub fn tested_elsewhere(mutation: Mutation) -> Option<&'static str> {
     let listed = TESTED_ELSEWHERE.iter().find(|(listed, _)| *listed == mutation).map(|(_, why)| *why);
     let is_rare = OF_REPLICATION.contains(&mutation) && !CLUSTER_MUTATIONS.contains(&mutation);
-    listed.or(is_rare.then_some(REPLICAS))
+    listed.or(is_rare.then_some(REPLICAS)).or(OF_SCENARIOS.contains(&mutation).then_some(SCENARIOS))
 }
 
 /// Mutations that need several nodes. All others run in single-node plans.

@@ -6,8 +6,8 @@ use crate::plan::{CLIENT_PORT, TransportKind};
 use crate::transport::{TransportStream, Transports};
 use crate::world::World;
 use multibeam_wire::{
-    ChannelId, Direction, Encoder, Features, Frame, Hello, Inbound, Payload, ProducerId, Seq, Start,
-    Subscribe, SubscriptionId, SystemStart,
+    Bye, ChannelId, Direction, Encoder, Features, Frame, Hello, Inbound, Payload, ProducerId, Reject, Seq,
+    Start, Subscribe, SubscriptionId, SystemStart,
 };
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -181,8 +181,10 @@ impl Raw {
                 Ok(Some(frame)) => {
                     let checked = check(&frame, self.received, self.seq, self.sent_invalid)
                         .and_then(|()| check_topic(&frame, &self.topics, &self.channels));
-                    if let Payload::Bye(bye) = frame.payload {
-                        self.end.byes.push(bye.code);
+                    if let Payload::Bye(Bye { code, .. }) | Payload::Reject(Reject { code, .. }) =
+                        frame.payload
+                    {
+                        self.end.byes.push(code);
                     }
                     if let Payload::Subscribed(told) = frame.payload {
                         self.channels.extend(told.parts.iter().map(|part| (part.channel, told.subscription)));
@@ -229,7 +231,7 @@ fn reduce(frame: &Frame<'_>) -> Received {
             Received::Delivery { seq: frame.header.seq, payload_bytes: u32::from(frame.header.len) }
         }
         Payload::Error(refusal) => Received::Refused(refusal.ref_seq),
-        Payload::Bye(_) => Received::Bye,
+        Payload::Bye(_) | Payload::Reject(_) => Received::Bye,
         Payload::Welcome(_)
         | Payload::Subscribed(_)
         | Payload::Gap(_)
@@ -240,7 +242,6 @@ fn reduce(frame: &Frame<'_>) -> Received {
         | Payload::Hello(_)
         | Payload::Subscribe(_)
         | Payload::GoAway(_)
-        | Payload::Reject(_)
         | Payload::Results(_)
         | Payload::Receipts(_)
         | Payload::Token(_)

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A class. Each plan has one for every built-in pattern of the node, so that both have the same list.
+/// A class. Only plans with a scenario have that of groups and probes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClassPlan {
     pub pattern: String,
@@ -54,7 +54,7 @@ impl ClassPlan {
 
 #[must_use]
 pub(super) fn class_set(classes: &[ClassPlan]) -> Arc<ClassSet> {
-    let set = ClassSet::new(classes.iter().map(ClassPlan::class).collect());
+    let set = ClassSet::complete(classes.iter().map(ClassPlan::class).collect());
     Arc::new(set.unwrap_or_else(|error| unreachable!("a plan's classes: {error}")))
 }
 

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::cluster::plan::ClusterPlan;
 use crate::random::Random;
+use crate::scenarios::Scenario;
 use multibeam_testkit::Fault;
 
 impl Plan {
@@ -32,10 +33,15 @@ impl Plan {
             workload,
             heal_at_ms: times.quiet_ms + times.faults_ms,
             cluster,
+            scenario: None,
         };
         plan.hostile.extend(crowd(&mut Random::new(seed, "crowd"), times));
         if plan.cluster.nodes > 1 {
             plan.adapt_to_cluster(&mut Random::new(seed, "several nodes"));
+        }
+        if let Some(scenario) = Scenario::of(seed) {
+            scenario.adapt(&mut plan);
+            return plan;
         }
         if Self::has_transports(seed) {
             plan.add_transports(&mut Random::new(seed, "transports"));

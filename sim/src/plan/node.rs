@@ -58,7 +58,7 @@ const ALL_MESSAGES: u32 = 60_000;
 
 impl NodeKnobs {
     /// Lets the node evict and replace no messages.
-    pub(super) fn keep_messages(&mut self) {
+    pub(crate) fn keep_messages(&mut self) {
         (self.messages_bytes_max, self.topics_max) = (1 << 30, 1 << 20);
         for class in &mut self.classes {
             (class.messages, class.bytes, class.age_ms) = (ALL_MESSAGES, 64 << 20, None);
@@ -100,6 +100,8 @@ impl NodeKnobs {
         shard.messages_bytes_max = self.messages_bytes_max;
         shard.classes = class_set(&self.classes);
         shard.command_batch = self.command_batch;
+        // So that its entries are displaced.
+        shard.record_entries = 64;
         let limits = &mut config.limits;
         limits.read_budget = self.read_budget;
         limits.read_chunk = self.read_chunk;

@@ -164,7 +164,16 @@ impl Layout {
         }
         // Links that leave a host need them.
         issue_certificates(&self.folder.join("certificates"), certificates)?;
-        (self.network, self.more) = (Some(network), more.to_owned());
+        self.network = Some(network);
+        self.with_settings(more)
+    }
+
+    /// Adds lines to the configurations, for the section `[cluster]` and later ones.
+    ///
+    /// # Errors
+    /// The files can't be written.
+    pub fn with_settings(mut self, more: &str) -> Result<Self, String> {
+        more.clone_into(&mut self.more);
         self.write_all()?;
         Ok(self)
     }

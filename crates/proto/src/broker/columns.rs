@@ -19,10 +19,14 @@ use std::num::NonZeroU32;
 /// few connections stay cheap.
 const CHUNK: usize = 1024;
 
+/// A slot that takes no chunk, and that [`Column::iter`] leaves out.
+pub(crate) const EXTRA_SLOT: u32 = u32::MAX;
+
 /// Values by slot.
 #[derive(Debug)]
 pub struct Column<T> {
     chunks: Vec<Option<Chunk<T>>>,
+    extra: Option<Box<T>>,
 }
 
 #[derive(Debug)]
@@ -33,7 +37,7 @@ struct Chunk<T> {
 
 impl<T> Default for Column<T> {
     fn default() -> Self {
-        Self { chunks: Vec::new() }
+        Self { chunks: Vec::new(), extra: None }
     }
 }
 
@@ -42,14 +46,20 @@ impl<T> Column<T> {
     #[inline]
     pub fn at(&self, slot: u32) -> Option<&T> {
         let (chunk, place) = split(slot);
-        self.chunks.get(chunk)?.as_ref()?.places[place].as_ref()
+        let Some(chunk) = self.chunks.get(chunk) else {
+            return self.extra.as_deref().filter(|_| slot == EXTRA_SLOT);
+        };
+        chunk.as_ref()?.places[place].as_ref()
     }
 
     #[must_use]
     #[inline]
     pub fn at_mut(&mut self, slot: u32) -> Option<&mut T> {
         let (chunk, place) = split(slot);
-        self.chunks.get_mut(chunk)?.as_mut()?.places[place].as_mut()
+        let Some(chunk) = self.chunks.get_mut(chunk) else {
+            return self.extra.as_deref_mut().filter(|_| slot == EXTRA_SLOT);
+        };
+        chunk.as_mut()?.places[place].as_mut()
     }
 
     /// Stores `value` in `slot`.
@@ -57,6 +67,9 @@ impl<T> Column<T> {
     /// # Panics
     /// If the slot is in use.
     pub fn put(&mut self, slot: u32, value: T) {
+        if slot == EXTRA_SLOT {
+            return assert!(self.extra.replace(Box::new(value)).is_none(), "slot {slot} is taken");
+        }
         let (chunk, place) = split(slot);
         if self.chunks.len() <= chunk {
             self.chunks.resize_with(chunk + 1, || None);
@@ -70,6 +83,9 @@ impl<T> Column<T> {
 
     /// Removes the value in `slot`.
     pub fn take(&mut self, slot: u32) -> Option<T> {
+        if slot == EXTRA_SLOT {
+            return self.extra.take().map(|value| *value);
+        }
         let (at, place) = split(slot);
         let chunk = self.chunks.get_mut(at)?.as_mut()?;
         let value = chunk.places[place].take()?;

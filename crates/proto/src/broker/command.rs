@@ -8,12 +8,14 @@
 //!   cursor in the home shard's log waits; if messages are evicted meanwhile, the `prev` of the next message
 //!   shows it.
 //! * *latest value*: [`Command::Unfollow`], [`Command::Reachable`], [`Command::PublishedLate`], [`Command::PeerLink`],
-//!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::Access`], [`Command::Stop`]. Kept as state of the sender until the ring has space.
+//!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::Room`], [`Command::Access`],
+//!   [`Command::Configure`], [`Command::Ask`], [`Command::Answer`], [`Command::Stop`]. Kept as state of the sender until the ring has space.
 //!   [`Command::UseTurns`] needs no state: the next [`Command::Append`] shows that it is still due.
 
-use crate::broker::config::Access;
+use crate::broker::config::{Access, Settings};
 use crate::broker::replication::Proposal;
 use crate::broker::routes::Routes;
+use crate::broker::shard::{Finding, Question, Room};
 use crate::broker::topic_log::frames::Entry;
 use crate::broker::work;
 use crate::class::PartitionId;
@@ -127,6 +129,14 @@ pub enum Command {
     Balance { clients: u32, to: Arc<[SmolStr]> },
     /// Runtime → shard: the keys for tokens have changed, or the wall clock was set.
     Access(Access),
+    /// Runtime → shard: the other nodes that have room for clients.
+    Room(Room),
+    /// Runtime → shard: the settings were reloaded.
+    Configure(Arc<Settings>),
+    /// Runtime → shard: a question with its number.
+    Ask(u64, Arc<Question>),
+    /// Shard → runtime: the answer to the question of that number.
+    Answer(u64, Box<Finding>),
     /// Runtime → shard: stop accepting clients, send BYE to all, then exit.
     Stop,
 }
@@ -175,6 +185,10 @@ impl Command {
             | Self::Redirect(_)
             | Self::Balance { .. }
             | Self::Access(_)
+            | Self::Room(_)
+            | Self::Configure(_)
+            | Self::Ask(..)
+            | Self::Answer(..)
             | Self::Stop => false,
         }
     }

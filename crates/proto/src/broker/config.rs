@@ -3,6 +3,9 @@
 use crate::class::ClassSet;
 use crate::time::Time;
 use multibeam_token::Policy;
+use smol_str::SmolStr;
+use std::any::Any;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,6 +53,18 @@ pub struct ShardConfig {
     pub ring_replies: usize,
     /// Commands written to a ring before they are published as a batch.
     pub command_batch: usize,
+    /// New sessions of the node in a second; each shard admits an equal share.
+    pub admissions_per_second: u32,
+    /// Sessions of one address on this shard.
+    pub address_connections_max: u32,
+    /// Sessions of one subject on this shard.
+    pub subject_connections_max: u32,
+    /// Groups with members on this shard.
+    pub groups_max: usize,
+    /// Sends in the record of deliveries.
+    pub record_entries: usize,
+    /// Filters of the topics whose joins and leaves are published.
+    pub presence: Arc<[SmolStr]>,
 }
 
 impl Default for ShardConfig {
@@ -74,7 +89,40 @@ impl Default for ShardConfig {
             search_step: 4096,
             ring_replies: 256,
             command_batch: 16,
+            // Half a core without TLS, and three cores with it.
+            admissions_per_second: 10_000,
+            // Any number of clients may be behind one address.
+            address_connections_max: super::CONNECTIONS_UNCOUNTED,
+            subject_connections_max: 1024,
+            groups_max: 256,
+            record_entries: 64 * 1024,
+            presence: Arc::default(),
         }
+    }
+}
+
+/// The settings after a reload.
+#[derive(Debug)]
+pub struct Settings {
+    /// Counts the reloads.
+    pub version: u64,
+    /// Its classes and access do not count: they have commands of their own.
+    pub shard: ShardConfig,
+    /// Those of the event loop.
+    pub driver: Box<dyn Any + Send + Sync>,
+}
+
+impl PartialEq for Settings {
+    fn eq(&self, other: &Self) -> bool {
+        self.version == other.version
+    }
+}
+
+impl Eq for Settings {}
+
+impl Hash for Settings {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.version.hash(state);
     }
 }
 

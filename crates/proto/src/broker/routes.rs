@@ -6,6 +6,7 @@ use crate::ids::Replica;
 use multibeam_token::Revocations;
 use multibeam_wire::Generation;
 use multibeam_wire::limits::{ADDRESS_BYTES_MAX, ADDRESSES_MAX};
+use multibeam_wire::link::NodeId;
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -23,6 +24,10 @@ pub struct Routes {
     /// `None` until the cluster has set them. Then the node's configuration applies.
     pub classes: Option<Arc<ClassSet>>,
     pub revoked: Arc<Revocations>,
+    /// Ordered by node.
+    pub members: Vec<Replica>,
+    /// All members support [`crate::cluster::metadata::OWN_TOPICS`].
+    pub has_own_topics: bool,
     /// Former members, each with the epoch in which it was removed.
     pub removed: BTreeMap<Replica, u64>,
     partitions: BTreeMap<PartitionId, PartitionFacts>,
@@ -55,7 +60,16 @@ impl Routes {
     /// Routes of a node that leads all partitions, without other replicas.
     #[must_use]
     pub fn alone(own: Replica, generation: Generation) -> Self {
-        Self { alone: Some(generation), ..Self::new(own, generation.0, None, BTreeMap::new()) }
+        let routes = Self::new(own, generation.0, None, BTreeMap::new());
+        Self { alone: Some(generation), members: vec![own], has_own_topics: true, ..routes }
+    }
+
+    pub(crate) fn is_member(&self, node: Replica) -> bool {
+        self.members.binary_search(&node).is_ok()
+    }
+
+    pub(crate) fn leader(&self, id: PartitionId) -> Option<NodeId> {
+        if self.alone.is_some() { Some(self.own.node) } else { self.partitions.get(&id)?.leader }
     }
 
     /// The records of all partitions.

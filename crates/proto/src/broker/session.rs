@@ -21,7 +21,9 @@ pub use output::{FrameRange, Output, Staged};
 pub(crate) use requests::{Answer, REQUEST_BYTES, Requests, TABLES_BYTES};
 pub(crate) use subscriptions::{StartKind, Sub, SubState, Subscriptions};
 
+use crate::broker::client::{ClientAddress, ClientInfo};
 use crate::broker::config::ShardConfig;
+use crate::broker::why::Ending;
 use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -29,7 +31,7 @@ use multibeam_token::{Authorization, TokenError};
 use multibeam_wire::{CloseCode, Decoder, Direction, Header, ProducerId, Rejection, Seq, WindowUnit, flow};
 use std::time::Duration;
 
-/// Why the input of a session is not read. Never resumed by a timer.
+/// Why the input of a session is not read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stall {
     /// The ring to this thread is full; resumed when it has a free place.
@@ -38,7 +40,31 @@ pub enum Stall {
     Requests,
     /// Its input has caused enough work in this turn; resumed by the next turn.
     Turn,
+    /// Its HELLO waits for the surge control; resumed by a token of the bucket.
+    Admission,
 }
+
+/// How far a session has come in the admission.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Gate {
+    New,
+    /// Its connection exceeds the limit of the shard.
+    Full,
+    Queued,
+    Admitted,
+    /// Admitted, and counted for its address.
+    Counted,
+}
+
+/// Bytes in flight to a session with groups. The shard remembers each of these frames, and the next member of a partition
+/// waits for them.
+const MEMBER_WINDOW_MAX: u32 = 64 * 1024;
+
+/// Longest wait for admission: clients give up after 5 s.
+const QUEUED_MAX: Duration = Duration::from_secs(3);
+
+/// Time for the HELLO of a client that will be refused. Few sockets are kept for those.
+const FULL_HELLO_MAX: Duration = Duration::from_secs(1);
 
 /// Phase of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +111,9 @@ pub(crate) struct Session {
     pub(crate) receipts: bool,
     /// A missing right was logged.
     pub(crate) was_forbidden: bool,
+    pub(crate) is_in_group: bool,
+    pub(crate) gate: Gate,
+    pub(crate) address: ClientAddress,
     pub(crate) unit: WindowUnit,
     pub(crate) stalled: Option<Stall>,
     pub(crate) phase: Phase,
@@ -121,6 +150,9 @@ impl Session {
             compact: false,
             receipts: false,
             was_forbidden: false,
+            is_in_group: false,
+            gate: Gate::New,
+            address: ClientAddress::UNKNOWN,
             unit: WindowUnit::DEFAULT,
             stalled: None,
             phase: Phase::Hello,
@@ -144,6 +176,30 @@ impl Session {
         self.producer = producer.0.to_ne_bytes();
     }
 
+    pub(crate) fn client(&self) -> ClientInfo {
+        let subject = self.authorization.as_ref().map(|authorization| authorization.subject.clone());
+        ClientInfo { id: self.producer().into(), subject, address: self.address }
+    }
+
+    /// `None` while it is open.
+    pub(crate) const fn ending(&self) -> Option<Ending> {
+        match self.phase {
+            Phase::Hello | Phase::Open => None,
+            Phase::Ending => Some(Ending::Closed),
+            Phase::Closing(code) => Some(Ending::Code(code as u16)),
+        }
+    }
+
+    fn hello_deadline(&self, config: &ShardConfig) -> Time {
+        self.last_in
+            + match self.gate {
+                Gate::Full => config.hello_timeout.min(FULL_HELLO_MAX),
+                Gate::Queued => QUEUED_MAX,
+                Gate::Admitted | Gate::Counted => QUEUED_MAX + config.hello_timeout,
+                Gate::New => config.hello_timeout,
+            }
+    }
+
     /// Whether frames of the peer are still handled.
     pub(crate) fn accepts_frames(&self) -> bool {
         matches!(self.phase, Phase::Hello | Phase::Open)
@@ -157,7 +213,8 @@ impl Session {
         now: Time,
     ) -> Result<(), Rejection> {
         flow::in_order(self.requests.last(), header)?;
-        self.credit.acknowledged(runs, header, self.unit.bytes(header.window), now)?;
+        let window_max = if self.is_in_group { MEMBER_WINDOW_MAX } else { u32::MAX };
+        self.credit.acknowledged(runs, header, self.unit.bytes(header.window).min(window_max), now)?;
         self.blocked = false;
         self.last_in = now;
         Ok(())
@@ -230,7 +287,7 @@ impl Session {
     /// Next time at which the session has to be checked.
     pub(crate) fn next_deadline(&self, config: &ShardConfig) -> Option<Time> {
         match self.phase {
-            Phase::Hello => Some(self.last_in + config.hello_timeout),
+            Phase::Hello => Some(self.hello_deadline(config)),
             Phase::Open => {
                 let silent = self.silent_at(config);
                 let heartbeat = if self.heartbeat_owed { silent } else { self.heartbeat_at };
@@ -253,7 +310,11 @@ impl Session {
     /// The close code if a timeout has expired at `now`.
     pub(crate) fn overdue(&self, now: Time, config: &ShardConfig) -> Option<CloseCode> {
         match self.phase {
-            Phase::Hello if now >= self.last_in + config.hello_timeout => Some(CloseCode::HelloTimeout),
+            Phase::Hello if now >= self.hello_deadline(config) => Some(match self.gate {
+                Gate::Full => CloseCode::ConnectionsMax,
+                Gate::Queued => CloseCode::Surge,
+                Gate::New | Gate::Admitted | Gate::Counted => CloseCode::HelloTimeout,
+            }),
             Phase::Open if now >= self.silent_at(config) => Some(CloseCode::HeartbeatTimeout),
             Phase::Open
                 if self.credit.waits_since().is_some_and(|since| now >= since + ack_timeout(config)) =>

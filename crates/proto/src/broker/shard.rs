@@ -12,11 +12,16 @@
 //! further input.
 
 mod access;
+mod admission;
 mod classes;
 mod commit;
 mod followers;
 mod frames;
+mod groups;
+mod inquiry;
+mod own_client;
 mod peers;
+mod presence;
 mod proxy;
 mod publish;
 pub(crate) mod redirect;
@@ -24,20 +29,24 @@ mod replicate;
 mod state;
 mod subscribe;
 
+use crate::broker::client::ClientAddress;
 use crate::broker::columns::Column;
 use crate::broker::command::{Command, MessagePool, PeerMessages, PublishRequest, TopicLogName};
 use crate::broker::config::ShardConfig;
 use crate::broker::dedup::Producers;
 use crate::broker::entry_pool::EntryPool;
 use crate::broker::lagging::LaggingQueue;
+use crate::broker::record::{self, Event, Record};
 use crate::broker::replication::{Proposal, Replication};
 use crate::broker::ring_quota::RingQuotas;
 use crate::broker::routes::Routes;
+use crate::broker::session::Gate;
 use crate::broker::session::{Context, FrameRange, NodeStatus, Output, Phase, Runs, Session, Staged, Stall};
 use crate::broker::stats::{Stat, StatKind, Stats};
 use crate::broker::topics::Topics;
 use crate::broker::topics::reading::FilterFrames;
 use crate::broker::turn_queue::TurnQueue;
+use crate::broker::why::Ending;
 use crate::broker::work;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, ShardId, TopicLogId};
@@ -45,11 +54,20 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use access::AccessChecks;
 pub use access::Denial;
+use admission::Admission;
+pub use admission::{CONNECTIONS_UNCOUNTED, Room};
+use groups::Groups;
+use inquiry::Inquiries;
+pub use inquiry::{Finding, LISTED_MAX, PROBE_MAX, Probed, Question};
 use multibeam_random::Random;
 use multibeam_wire::{CloseCode, Offset, Part, ProducerId, Rejection, SubscriptionId};
+use own_client::OwnClient;
 use peers::{Peer, PeerInput};
+use presence::Presence;
+pub use presence::Subscriber;
 use publish::PendingRequests;
 use redirect::Redirects;
+use smol_str::SmolStr;
 use state::CatchUp;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -95,6 +113,17 @@ pub struct Received {
     pub used: usize,
     /// Bytes needed from `used` on for the next frame; 0 if unknown, because the session stalled.
     pub needed: usize,
+}
+
+/// The last frame of a session, if its close code does not say all.
+#[derive(Debug)]
+pub(crate) enum Farewell {
+    /// With this detail.
+    Bye(String),
+    Reject {
+        retry_after_ms: u32,
+        addresses: Vec<SmolStr>,
+    },
 }
 
 /// See the module's documentation for the contract.
@@ -189,8 +218,18 @@ pub struct Shard {
     work: u64,
     /// The connection whose input is handled, and the work at which it has to wait for the next turn.
     reading: Option<(ConnectionId, u64)>,
-    /// By slot: why a session that is closing was rejected, for its BYE.
-    rejections: BTreeMap<u32, String>,
+    /// By the slot of a session that is closing.
+    farewells: BTreeMap<u32, Farewell>,
+    admission: Admission,
+    own: OwnClient,
+    groups: Groups,
+    /// Buffer for the frames that a session with groups has sent.
+    sent_to_member: Vec<record::Send>,
+    presence: Presence,
+    inquiries: Inquiries,
+    record: Record,
+    /// Start of this turn, for what needs no exact time.
+    now: Time,
     stats: Stats,
 }
 
@@ -264,7 +303,15 @@ impl Shard {
             publish_bytes: 0,
             work: 0,
             reading: None,
-            rejections: BTreeMap::new(),
+            farewells: BTreeMap::new(),
+            admission: Admission::default(),
+            own: OwnClient::default(),
+            groups: Groups::default(),
+            sent_to_member: Vec::new(),
+            presence: Presence::default(),
+            inquiries: Inquiries::default(),
+            record: Record::new(config.record_entries),
+            now: Time::default(),
             stats: Stats::default(),
             config,
             setup,
@@ -282,7 +329,11 @@ impl Shard {
     pub fn refresh_stats(&mut self) -> &mut Stats {
         let topics = &self.topics;
         let evictions = topics.evictions();
+        let (shards, rate) = (u64::from(self.setup.shards), u64::from(self.config.admissions_per_second));
         let current = [
+            (Stat::AdmissionsMax, (rate + u64::from(self.setup.id.0)) / shards),
+            (Stat::AdmissionsWaiting, self.admission.waiting() as u64),
+            (Stat::Groups, self.groups.len() as u64),
             (Stat::Topics, topics.len() as u64),
             (Stat::TopicsForgotten, topics.forgotten()),
             (Stat::Messages, topics.messages() as u64),
@@ -323,11 +374,15 @@ impl Shard {
     }
 
     /// Called first in each turn of the event loop: the limits on work per turn begin anew.
-    pub fn turn_started(&mut self) {
+    pub fn turn_started(&mut self, now: Time) {
+        self.now = now;
         self.stats.set(Stat::TurnWorkMax, self.stats.load(Stat::TurnWorkMax).max(self.work));
         self.work = 0;
         self.reading = None;
         self.continue_revocation_check();
+        if self.admission.waiting() > 0 {
+            self.admit_waiting(now);
+        }
         for id in std::mem::take(&mut self.next_turn) {
             if let Some(session) = session_mut(&mut self.sessions, id)
                 && session.stalled == Some(Stall::Turn)
@@ -367,6 +422,8 @@ impl Shard {
             || !self.awaiting_search.is_empty()
             || !self.next_turn.is_empty()
             || self.checks.has_backlog()
+            || self.own.is_due
+            || self.inquiries.has_backlog()
             || self.commits_cut
             || self.is_input_cut
             || self.deliveries_cut
@@ -385,6 +442,25 @@ impl Shard {
         }
     }
 
+    /// The connection exceeds the limit of the shard: its HELLO will be refused.
+    pub fn mark_surplus(&mut self, id: ConnectionId) {
+        if let Some(session) = session_mut(&mut self.sessions, id) {
+            session.gate = Gate::Full;
+        }
+    }
+
+    /// Sets the address of the client, before its HELLO.
+    pub fn set_address(&mut self, id: ConnectionId, address: ClientAddress) {
+        if let Some(session) = session_mut(&mut self.sessions, id).filter(|session| !session.welcomed) {
+            session.address = address;
+        }
+    }
+
+    #[must_use]
+    pub fn address(&self, id: ConnectionId) -> ClientAddress {
+        self.session(id).map_or(ClientAddress::UNKNOWN, |session| session.address)
+    }
+
     /// Closes the session: sends the queued answers, then BYE with `code`.
     pub fn close(&mut self, id: ConnectionId, code: CloseCode) {
         let Some(session) = session_mut(&mut self.sessions, id) else { return };
@@ -400,7 +476,7 @@ impl Shard {
     /// Closes the session because of an invalid frame. BYE says what is wrong with it.
     fn reject(&mut self, id: ConnectionId, rejection: &Rejection) {
         self.close(id, rejection.close_code());
-        self.rejections.insert(id.slot, rejection.to_string());
+        self.farewells.insert(id.slot, Farewell::Bye(rejection.to_string()));
     }
 
     /// The peer has shut down its sending direction. Its requests are still answered.
@@ -418,21 +494,29 @@ impl Shard {
 
     /// The connection is gone.
     pub fn closed(&mut self, id: ConnectionId) {
-        if session_mut(&mut self.sessions, id).is_none() {
-            return;
+        self.uncount_client(id);
+        let Some(session) = self.remove_session(id) else { return };
+        self.stats.sub(Stat::Connections, 1);
+        self.stats.add(Stat::Closed, 1);
+        if session.welcomed {
+            self.stats.sub(Stat::Sessions, 1);
         }
+    }
+
+    fn remove_session(&mut self, id: ConnectionId) -> Option<Session> {
+        session_mut(&mut self.sessions, id)?;
         self.leave_all(id);
         self.search_requests.iter_mut().for_each(|queue| queue.forget(id.slot));
         self.topics.forget_client(id.slot);
-        self.rejections.remove(&id.slot);
-        if let Some(mut session) = self.sessions.take(id.slot) {
-            session.credit.end(&mut self.runs);
-            self.stats.sub(Stat::Connections, 1);
-            self.stats.add(Stat::Closed, 1);
-            if session.welcomed {
-                self.stats.sub(Stat::Sessions, 1);
-            }
+        let is_refused = self.farewells.remove(&id.slot).is_some();
+        let mut session = self.sessions.take(id.slot)?;
+        if session.welcomed || is_refused {
+            let (client, ending) = (session.client(), session.ending().unwrap_or(Ending::Broken));
+            let (sent, acked) = (session.credit.sent(), session.credit.acked());
+            self.record.events.push(id, self.now, Event::Closed { client, ending, sent, acked });
         }
+        session.credit.end(&mut self.runs);
+        Some(session)
     }
 
     /// The close code, if the session is closing.
@@ -503,6 +587,9 @@ impl Shard {
             return false;
         }
         if let Some(code) = session.overdue(now, &self.config) {
+            if code == CloseCode::Surge {
+                self.refuse_in_surge(id, false, now);
+            }
             self.close(id, code);
             return false;
         }
@@ -531,9 +618,12 @@ impl Shard {
             status: self.status,
             redirects: &self.redirects,
             slot_key: u64::from(id.slot) << 32 ^ u64::from(id.generation) ^ self.setup.seed,
-            rejection: self.rejections.get(&id.slot).map(String::as_str),
+            farewell: self.farewells.get(&id.slot),
+            connection: id,
+            record: &mut self.record,
+            sent_to_member: &mut self.sent_to_member,
             session: u64::from(self.setup.id.0) << 32 | u64::from(id.generation),
-            stats: &mut self.stats,
+            stats: if id.is_own() { &mut self.own.stats } else { &mut self.stats },
             parts: &mut self.parts,
             filter_frames: &mut self.filter_frames,
             now,
@@ -578,18 +668,25 @@ impl Shard {
             status: self.status,
             redirects: &self.redirects,
             slot_key: 0,
-            rejection: None,
+            farewell: None,
+            connection: id,
+            record: &mut self.record,
+            sent_to_member: &mut self.sent_to_member,
             session: u64::from(self.setup.id.0) << 32 | u64::from(id.generation),
-            stats: &mut self.stats,
+            stats: if id.is_own() { &mut self.own.stats } else { &mut self.stats },
             parts: &mut self.parts,
             filter_frames: &mut self.filter_frames,
             now,
             too_slow: false,
         };
         let end = session.commit(taken, staged, heartbeat_in, &mut self.runs, &mut context);
+        let is_in_group = session.is_in_group;
         if session.stalled == Some(Stall::Requests) && !session.requests.are_full(&self.config) {
             session.stalled = None;
             self.touch(id);
+        }
+        if is_in_group {
+            self.note_sent_to_member(id, now);
         }
         end
     }
@@ -606,7 +703,10 @@ impl Shard {
         while let Some(id) = self.touched.pop_front() {
             if let Some(session) = session_mut(&mut self.sessions, id) {
                 session.touched = false;
-                return Some(id);
+                if !id.is_own() {
+                    return Some(id);
+                }
+                self.handle_own_touched(id);
             }
         }
         None
@@ -625,11 +725,22 @@ impl Shard {
         self.sessions.at(id.slot).filter(|session| session.generation == id.generation)
     }
 
-    /// When [`Shard::tick`] has to be called.
+    /// When [`Shard::tick`] has to be called, or a turn has to run.
     #[must_use]
     pub fn next_tick(&self) -> Option<Time> {
-        let partitions = Time::earliest(self.timers.first().map(|(at, _)| *at), self.catch_up.next_tick());
-        Time::earliest(self.topics.next_expiry(), Time::earliest(partitions, self.requests.next_check()))
+        let ticks = [
+            self.timers.first().map(|(at, _)| *at),
+            self.catch_up.next_tick(),
+            self.topics.next_expiry(),
+            self.requests.next_check(),
+            // These are handled in each turn.
+            self.next_admission(),
+            self.next_own_tick(),
+            self.groups.next_tick(),
+            self.presence.next_tick(),
+            self.inquiries.next_tick(),
+        ];
+        ticks.into_iter().flatten().min()
     }
 
     /// Evicts expired messages, and checks partitions that wait for something.

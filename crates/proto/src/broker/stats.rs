@@ -63,6 +63,22 @@ stats! {
     TurnWorkMax "turn_work_max" Gauge,
     /// Bytes reserved for incomplete frames.
     ParkedBytes "parked_bytes" Gauge,
+    /// Connections that the node may have.
+    ConnectionsMax "connections_max" Gauge,
+    /// Clients that the node admits in a second.
+    AdmissionsMax "admissions_max" Gauge,
+    /// Clients that wait for their admission.
+    AdmissionsWaiting "admissions_waiting" Gauge,
+    /// Groups with members, counted at each shard that has some.
+    Groups "groups" Gauge,
+    /// Clients that the surge control has admitted.
+    Admitted "admitted" Count,
+    /// Clients that found no token in the bucket of the surge control.
+    AdmissionsDelayed "admissions_delayed" Count,
+    /// Clients refused with a slot, in a surge or at a limit of connections.
+    Rejected "rejected" Count,
+    /// Times that a shard has divided the partitions of a group among its members.
+    GroupAssignments "group_assignments" Count,
     /// Connections accepted.
     Accepted "accepted" Count,
     /// Connections upgraded to WebSocket.

@@ -253,7 +253,8 @@ impl Topics {
         let is_moved = |filter: &str| {
             let is_system = before.on_connect() != self.classes.on_connect()
                 && before.on_connect().is_some_and(|id| before.class(id).pattern.as_filter() == filter);
-            is_system || !before.partitions_of_filter(filter).eq(self.classes.partitions_of_filter(filter))
+            is_system
+                || !before.partitions_with_unicast(filter).eq(self.classes.partitions_with_unicast(filter))
         };
         let mut is_affected = |topic_log: &TopicLog| match (&*topic_log.text, topic_log.filter) {
             // The messages that another shard relays for filters.

@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 /// [`TurnQueue::tidy`] leaves queues with fewer items alone.
 const TIDY_MIN: usize = 1024;
 
+/// Clients without an item that are remembered. A queue that never gets empty would keep all that it has ever served.
+const SERVED_MAX: usize = 64 * 1024;
+
 /// `C` tells clients apart.
 #[derive(Debug)]
 pub struct TurnQueue<T, C = u32> {
@@ -29,6 +32,9 @@ impl<T, C> Default for TurnQueue<T, C> {
 
 impl<T, C: Ord> TurnQueue<T, C> {
     pub fn push(&mut self, client: C, item: T) {
+        if self.clients.len() > self.items.len() + SERVED_MAX {
+            self.clients.clear();
+        }
         let turn = self.clients.get(&client).map_or(self.turn, |last| last + 1);
         self.clients.insert(client, turn);
         self.items.insert((turn, self.next_number), item);
@@ -75,6 +81,12 @@ impl<T, C: Ord> TurnQueue<T, C> {
             self.clients.clear();
         }
         Some(item)
+    }
+
+    /// By how many turns the last item is ahead of the first.
+    pub(crate) fn lead_of_last(&self) -> u64 {
+        let turns = self.items.first_key_value().zip(self.items.last_key_value());
+        turns.map_or(0, |(((first, _), _), ((last, _), _))| last - first)
     }
 
     /// Removes the item that would come last, which is one of the client with the most.

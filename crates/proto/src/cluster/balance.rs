@@ -8,7 +8,7 @@
 
 use super::metadata::{ClusterMetadata, MemberState};
 use crate::time::Time;
-use multibeam_wire::limits::ADDRESSES_MAX;
+use multibeam_wire::limits::{ADDRESS_BYTES_MAX, ADDRESSES_MAX};
 use multibeam_wire::link::NodeId;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -42,6 +42,8 @@ struct Report {
     at: Time,
     /// Clients that were sent to it since.
     promised: u64,
+    /// Further clients that it could admit in a second.
+    room: u32,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -59,7 +61,7 @@ impl Balance {
         rate: u32,
         now: Time,
     ) -> Surplus {
-        self.reports.insert(node, Report { clients, at: now, promised: 0 });
+        self.reports.insert(node, Report { clients, at: now, promised: 0, room: 0 });
         let members = metadata.members();
         self.reports.retain(|node, _| members.contains_key(node));
         let is_up = |node: &NodeId| members.get(node).is_some_and(|member| member.state == MemberState::Up);
@@ -92,6 +94,28 @@ impl Balance {
         let to_nodes = others.iter().filter_map(address).filter(|address| !address.is_empty());
         let to_nodes = to_nodes.take(ADDRESSES_MAX).collect();
         Surplus { clients: u32::try_from(leaving).unwrap_or(u32::MAX), to_nodes }
+    }
+
+    /// Adds the room of a member to its report. Returns the addresses of others with room, each with the clients per second
+    /// that the member may send there. All members together get half of the room, since they learn late that it is used up.
+    pub fn report_room(
+        &mut self,
+        metadata: &ClusterMetadata,
+        node: NodeId,
+        room: u32,
+        now: Time,
+    ) -> Arc<[(SmolStr, u32)]> {
+        self.reports.entry(node).and_modify(|report| report.room = room);
+        let senders = 2 * self.reports.len().saturating_sub(1).clamp(1, ADDRESSES_MAX) as u32;
+        let with_room = |(other, report): (&NodeId, &Report)| {
+            let member = metadata.members().get(other).filter(|member| member.state == MemberState::Up)?;
+            let is_usable = now.since(report.at) < REPORT_AGE_MAX
+                && (1..=ADDRESS_BYTES_MAX).contains(&member.clients.len());
+            (is_usable && report.room >= senders).then(|| (member.clients.clone(), report.room / senders))
+        };
+        // Each member begins with another one.
+        let others = self.reports.range(node..).skip(1).chain(self.reports.range(..node));
+        others.take(ADDRESSES_MAX).filter_map(with_room).collect()
     }
 }
 
@@ -132,6 +156,17 @@ mod tests {
             [15, 0, 0, 0],
             "no more than there is room"
         );
+    }
+
+    #[test]
+    fn members_share_half_of_the_room_of_another() {
+        let (metadata, mut balance, now) = (members(3), Balance::default(), Time(1_000_000));
+        surplus(&mut balance, &metadata, &[0; 3], now);
+        let mut report = |node, room, now| balance.report_room(&metadata, NodeId(node), room, now).to_vec();
+        assert_eq!([report(1, 400, now), report(2, 0, now)], [vec![], vec![("n1:2".into(), 100)]]);
+        assert_eq!(report(3, 800, now), [("n1:2".into(), 100)]);
+        assert_eq!(report(2, 0, now), [("n3:2".into(), 200), ("n1:2".into(), 100)]);
+        assert_eq!(report(2, 0, now + REPORT_AGE_MAX), []);
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub struct Member {
 
 /// Formats and rules that this build supports: of messages between nodes, of the metadata, and of what applying a batch
 /// does. A change needs the next level, and is only used once the cluster has that level.
-pub const FEATURE_LEVEL: u16 = REVOCATIONS;
+pub const FEATURE_LEVEL: u16 = OWN_TOPICS;
 
 /// From this level on, members without a vote send each other no heartbeats.
 pub const HEARTBEATS_OF_VOTERS: u16 = 2;
@@ -88,6 +88,9 @@ pub const TICKET_KEYS: u16 = 6;
 
 /// From this level on, the metadata may have revoked tokens.
 pub const REVOCATIONS: u16 = 7;
+
+/// From this level on, nodes use the topics that begin with `$.`, and follow filters in unicast classes.
+pub const OWN_TOPICS: u16 = 8;
 
 /// The agreed facts of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]

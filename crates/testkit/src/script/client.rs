@@ -10,8 +10,8 @@ use crate::sockets::SocketId;
 use multibeam_proto::Time;
 use multibeam_wire::{
     Bye, CloseCode, Direction, ErrorCode, Features, Frame, FrameType, Gap, Generation, GoAwayReason, Hello,
-    Inbound, Offset, Outcome, Payload, Position, ProducerId, Publish, Seq, Start, Subscribe, Subscribed,
-    SubscriptionId, SystemStart, flow,
+    Inbound, Offset, Outcome, Payload, Position, ProducerId, Publish, Reject, Seq, Start, Subscribe,
+    Subscribed, SubscriptionId, SystemStart, flow,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -267,7 +267,7 @@ impl Client {
         if connection.bye.is_some() {
             return Err(format!("{:?} came after BYE", frame.header.frame_type));
         }
-        if let Payload::Bye(Bye { code, .. }) = frame.payload {
+        if let Payload::Bye(Bye { code, .. }) | Payload::Reject(Reject { code, .. }) = frame.payload {
             connection.bye = Some(code);
             return self.check_bye(code);
         }

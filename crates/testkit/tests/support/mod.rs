@@ -241,6 +241,13 @@ impl Peer {
         code.parse().ok()
     }
 
+    /// Code and slot of a received REJECT.
+    pub(crate) fn reject(&mut self, node: &mut Node) -> Option<(u16, u32)> {
+        let last = self.receive(node).pop()?;
+        let (code, rest) = last.strip_prefix("Reject(Reject { code: ")?.split_once(", retry_after_ms: ")?;
+        code.parse().ok().zip(rest.split(',').next()?.parse().ok())
+    }
+
     pub(crate) fn ended(&self, node: &Node) -> bool {
         node.sockets.borrow().ended(self.socket)
     }

@@ -99,7 +99,9 @@ pub fn refuse(code: CloseCode, detail: &str, out: &mut Vec<u8>) {
         _ if code == CloseCode::HelloTimeout => "408 Request Timeout",
         CloseClass::Normal | CloseClass::Malformed | CloseClass::Misbehaved => "400 Bad Request",
         CloseClass::Incompatible => "403 Forbidden",
-        CloseClass::Overloaded | CloseClass::Node => "503 Service Unavailable",
+        // A client that gets as far as HELLO is told its slot.
+        CloseClass::Overloaded => "503 Service Unavailable\r\nRetry-After: 5",
+        CloseClass::Node => "503 Service Unavailable",
         CloseClass::Token => "401 Unauthorized",
     };
     let body = format!("{} {}: {detail}\n", code as u16, code.label());

@@ -6,8 +6,8 @@
 use super::super::caller::Caller;
 use super::super::lock;
 use super::super::problem::Problem;
-use crate::event_loop::ClientAddress;
 use axum::http::StatusCode;
+use multibeam_proto::ClientAddress;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

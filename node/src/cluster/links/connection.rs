@@ -517,15 +517,22 @@ async fn handle_request<P: Platform>(
             }
             Some(_) | None => Reply::Close,
         },
-        requests::LOAD => match requests::decode::<Load>(bytes) {
-            Some(Load { clients }) if cluster.inner.agent.borrow().facts().is_controller => {
-                let Surplus { clients, to_nodes } = cluster.weigh_clients(peer.node, clients);
+        requests::LOAD => match requests::decode_extended(bytes) {
+            Some((Load { clients }, room)) if cluster.inner.agent.borrow().facts().is_controller => {
+                let (Surplus { clients, to_nodes }, room) = cluster.weigh_clients(peer.node, clients, room);
                 let to_nodes = to_nodes.iter().map(ToString::to_string).collect();
-                Reply::Bytes(requests::encode(&Leaving { clients, to_nodes }))
+                Reply::Bytes(requests::encode(&(Leaving { clients, to_nodes }, &room[..])))
             }
             // The node asks another voter then.
             Some(_) => Reply::Bytes(Vec::new()),
             None => Reply::Close,
+        },
+        requests::QUESTION => match requests::decode(bytes) {
+            // It may be a question of a later build.
+            None | Some(multibeam_proto::Question::Probe) => Reply::Bytes(Vec::new()),
+            Some(question) => Reply::Bytes(
+                cluster.ask_shards(question).await.map(|it| requests::encode(&it)).unwrap_or_default(),
+            ),
         },
         _ => match cluster.inner.consensus.handle_rpc(kind, bytes).await {
             Ok(bytes) => Reply::Bytes(bytes),

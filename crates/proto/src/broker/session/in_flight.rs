@@ -99,6 +99,11 @@ impl Credit {
         self.sent
     }
 
+    /// Last frame that the client has acknowledged.
+    pub(crate) fn acked(&self) -> Seq {
+        Seq(self.sent.0.wrapping_sub(self.frames))
+    }
+
     pub(crate) fn bytes(&self) -> u32 {
         self.bytes
     }
@@ -111,8 +116,7 @@ impl Credit {
         window: u32,
         now: Time,
     ) -> Result<(), Rejection> {
-        let acked = Seq(self.sent.0.wrapping_sub(self.frames));
-        let step = flow::newly_acked(acked, header, self.sent)?;
+        let step = flow::newly_acked(self.acked(), header, self.sent)?;
         self.release(runs, step);
         if step > 0 {
             self.since = now;

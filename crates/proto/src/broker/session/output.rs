@@ -22,6 +22,8 @@ use staged::{Effect, OutputBuilder, varint_bytes};
 use super::{Answer, BALANCED, NodeStatus, Phase, Session, SubState};
 use crate::broker::command::Redirect;
 use crate::broker::config::ShardConfig;
+use crate::broker::record::{self, Record};
+use crate::broker::shard::Farewell;
 use crate::broker::shard::redirect::Redirects;
 use crate::broker::stats::{Stat, Stats};
 use crate::broker::topic_log::frames::{StoredFrame, payload_bytes};
@@ -29,13 +31,14 @@ use crate::broker::topic_log::{NextStep, TopicLog};
 use crate::broker::topics::Topics;
 use crate::broker::topics::reading::FilterFrames;
 use crate::class::Overflow;
+use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::mix;
 use multibeam_wire::limits::{ADDRESSES_MAX, RECEIPT_RANGES_MAX};
 use multibeam_wire::{
     Addresses, Authorized, Bye, Features, Gap, GapReason, Generation, GoAway, GoAwayReason, HEADER_BYTES,
-    Part, Parts, Payload, Position, Receipts, Refusal, Results, Subscribed, Welcome, flow,
+    Part, Parts, Payload, Position, Receipts, Refusal, Reject, Results, Subscribed, Welcome, flow,
 };
 use smallvec::SmallVec;
 use smol_str::SmolStr;
@@ -72,8 +75,11 @@ pub(crate) struct Context<'a> {
     pub(crate) redirects: &'a Redirects,
     /// Determines when the client may connect to another node.
     pub(crate) slot_key: u64,
-    /// Why the session was rejected, for its BYE.
-    pub(crate) rejection: Option<&'a str>,
+    pub(crate) farewell: Option<&'a Farewell>,
+    pub(crate) connection: ConnectionId,
+    pub(crate) record: &'a mut Record,
+    /// Gets each sequenced frame of a session with groups.
+    pub(crate) sent_to_member: &'a mut Vec<record::Send>,
     /// Number of the session in WELCOME, for logs.
     pub(crate) session: u64,
     pub(crate) stats: &'a mut Stats,
@@ -159,8 +165,22 @@ impl Session {
         }
         match self.phase {
             Phase::Closing(code) if !output.full() => {
-                let detail = context.rejection.unwrap_or(code.sentence());
-                output.frame(&Payload::Bye(Bye { code: code as u16, detail }), Effect::Bye);
+                let (detail, code) = (code.sentence(), code as u16);
+                let listed: Vec<&str>;
+                let last = match context.farewell {
+                    None => Payload::Bye(Bye { code, detail }),
+                    Some(Farewell::Bye(detail)) => Payload::Bye(Bye { code, detail }),
+                    Some(&Farewell::Reject { retry_after_ms, ref addresses }) => {
+                        listed = addresses.iter().map(SmolStr::as_str).collect();
+                        Payload::Reject(Reject {
+                            code,
+                            retry_after_ms,
+                            addresses: Addresses::new(&listed),
+                            detail,
+                        })
+                    }
+                };
+                output.frame(&last, Effect::Bye);
             }
             Phase::Open => self.stage_deliveries(&mut output, direct, context),
             Phase::Hello | Phase::Ending | Phase::Closing(_) => {}
@@ -363,7 +383,10 @@ impl Session {
             }
             for (at, gap) in gaps.iter().enumerate().filter_map(|(at, gap)| Some((at, (*gap)?))) {
                 let joined = step.message.is_some() || (at == 0 && gaps[1].is_some());
-                output.frame(&Payload::Gap(gap), Effect::Gap { sub: place, to: gap.to, joined });
+                output.frame(
+                    &Payload::Gap(gap),
+                    Effect::Gap { sub: place, to: gap.to, reason: gap.reason, joined },
+                );
             }
             cursor = step.expired.or(step.gap.map(|(to, _)| to)).unwrap_or(cursor);
             let Some(first) = step.message else {
@@ -454,7 +477,7 @@ impl Session {
                 }
             }
         }
-        let effect = Effect::Deliveries { sub: place, first, count };
+        let effect = Effect::Deliveries { sub: place, first, count, skipped };
         output.staged.push(Staged { bytes, ack: output.sent_ack, effect });
         count
     }

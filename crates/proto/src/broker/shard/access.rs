@@ -3,7 +3,7 @@
 //! A revocation names a subject or a key, and no session. So after each one the shard checks all its sessions, some in
 //! each turn.
 
-use super::{Shard, session_mut};
+use super::{Farewell, Shard, session_mut};
 use crate::broker::config::Access;
 use crate::broker::session::Phase;
 use crate::broker::stats::Stat;
@@ -98,11 +98,12 @@ impl Shard {
         let Some(session) = session_mut(&mut self.sessions, id) else { return true };
         let (policy, authorization) = (&self.config.access.policy, session.authorization.as_deref());
         let own = session.subscriptions.iter().filter(|(_, sub)| sub.id != SubscriptionId::SYSTEM);
-        own.filter_map(|(_, sub)| self.topics.at(sub.topic_log)).all(|topic_log| {
+        let texts = own.filter_map(|(_, sub)| Some(&self.topics.at(sub.topic_log)?.text));
+        texts.chain(&self.groups.rights_needed(id.slot)).all(|text| {
             self.work += work::of_parsed(
                 authorization.map_or(0, |authorization| authorization.rights.subscribe.bytes()),
             );
-            policy.allows(authorization, |rights| rights.subscribe.allow(&topic_log.text))
+            policy.allows(authorization, |rights| rights.subscribe.allow(text))
         })
     }
 
@@ -127,7 +128,9 @@ impl Shard {
         topic: &str,
         filters: impl Fn(&Rights) -> &Filters,
     ) -> Result<(), ErrorCode> {
-        let Some(session) = session_mut(&mut self.sessions, id) else { return Ok(()) };
+        let Some(session) = session_mut(&mut self.sessions, id).filter(|_| !id.is_own()) else {
+            return Ok(());
+        };
         let authorization = session.authorization.as_deref();
         self.work +=
             work::of_parsed(authorization.map_or(0, |authorization| filters(&authorization.rights).bytes()));
@@ -155,7 +158,11 @@ impl Shard {
         let (code, mut detail) = (error.close_code(), error.to_string());
         detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
         self.close(id, code);
-        self.rejections.insert(id.slot, detail.clone());
+        self.farewells.insert(id.slot, Farewell::Bye(detail.clone()));
+        self.report_refusal(id, code, detail);
+    }
+
+    pub(super) fn report_refusal(&mut self, id: ConnectionId, code: CloseCode, detail: String) {
         self.checks.denials.push_back(Denial { connection: id, code: (code as u16, code.label()), detail });
     }
 
@@ -183,14 +190,18 @@ impl Shard {
             let Some(session) = self.sessions.at(slot).filter(|it| it.phase == Phase::Open) else { continue };
             let (policy, revoked) = (&self.config.access.policy, &self.topics.routes().revoked);
             self.work += work::SUBSCRIPTION;
-            if let Some(Err(error)) = session
-                .authorization
-                .as_ref()
-                .map(|authorization| policy.check_revocation(authorization, revoked))
-            {
-                self.work += work::FRAME;
-                self.deny(ConnectionId { slot, generation: session.generation }, &error);
+            let id = ConnectionId { slot, generation: session.generation };
+            let checked = match &session.authorization {
+                Some(authorization) => policy.check_revocation(authorization, revoked).map(|()| true),
+                None if policy.anonymous.is_none() => Err(TokenError::Missing),
+                None => Ok(self.may_keep_subscriptions(id)),
+            };
+            match checked {
+                Ok(true) => continue,
+                Ok(false) => self.close(id, CloseCode::RightsReduced),
+                Err(error) => self.deny(id, &error),
             }
+            self.work += work::FRAME;
         }
     }
 }

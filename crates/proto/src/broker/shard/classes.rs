@@ -19,10 +19,15 @@ impl Shard {
     pub(super) fn is_placed(&self, name: &TopicLogName) -> bool {
         let classes = &self.config.classes;
         if name.filter {
-            classes.partitions_of_filter(&name.text).any(|partition| partition == name.partition)
+            classes.partitions_with_unicast(&name.text).any(|partition| partition == name.partition)
         } else {
             classes.partition_of(&name.text) == name.partition
         }
+    }
+
+    /// Whether groups and probes can be used.
+    pub(super) fn has_own_topics(&self) -> bool {
+        self.topics.routes().has_own_topics && self.config.classes.has_own_class()
     }
 
     pub(super) fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {
@@ -52,6 +57,7 @@ impl Shard {
             self.refuse_moved(partition, now);
         }
         self.topics.remove_partitions();
+        self.groups.reassign_all(now);
     }
 
     fn close_members(&mut self, id: TopicLogId) {

@@ -77,6 +77,7 @@ impl Shard {
         if self.is_input_cut && !self.commits_cut {
             self.handle_peer_input(now);
         }
+        self.run_own_client(now);
         self.commits_cut = false;
         let mut are_commits_due = false;
         for _ in 0..self.uncommitted.len() {
@@ -320,7 +321,8 @@ impl Shard {
         let content = Some(entry.content());
         self.producers.stored(history, entry.producer, entry.number, offset, content);
         self.add_to_topic(partition, offset, None, entry);
-        self.stats.add(Stat::Stored, 1);
+        // Not those of probes and groups, so that an idle node shows none.
+        self.stats.add(Stat::Stored, u64::from(!entry.topic.starts_with("$.")));
     }
 
     /// Adds a committed message to the logs of its topic and of matching filters. `prev` is the message before it in
@@ -469,7 +471,7 @@ mod tests {
         let start = Time(1_000_000);
         shard.command(ShardId(1), Command::Routes(routes), start);
         for now in (0..10).map(|seconds| start + Duration::from_secs(seconds)) {
-            shard.turn_started();
+            shard.turn_started(Time(0));
             shard.tick(now);
             shard.commit_publishes(true, now);
             assert!(shard.next_tick().is_none_or(|at| at > now), "the shard never sleeps");
@@ -521,7 +523,7 @@ mod tests {
         let (publisher, runtime) = (ShardId(1), ShardId(2));
         shard.command(runtime, Command::Routes(routes(1, other)), now);
         let mut turn = |command: Option<(ShardId, Command)>, ring_places| {
-            shard.turn_started();
+            shard.turn_started(Time(0));
             shard.set_quota(publisher, ring_places);
             command.into_iter().for_each(|(from, command)| shard.command(from, command, now));
             shard.commit_publishes(true, now);
@@ -568,7 +570,7 @@ mod tests {
         let request = PublishRequest { number: 1, topic, ..PublishRequest::default() };
         shard.command(publisher, Command::Publish(Box::new(request)), start);
         let mut is_freed = |now| {
-            shard.turn_started();
+            shard.turn_started(Time(0));
             [publisher, links].into_iter().for_each(|thread| shard.set_quota(thread, 10));
             shard.tick(now);
             shard.commit_publishes(true, now);
@@ -595,7 +597,7 @@ mod tests {
             shard.command(reader, Command::Follow { topic_log, name, client: 0 }, now);
         }
         let mut turn = |number: Option<u64>, ring_places| {
-            shard.turn_started();
+            shard.turn_started(Time(0));
             shard.set_quota(reader, ring_places);
             if let Some(number) = number {
                 let entry = Arc::new(Entry { number, topic: (&*topic).into(), ..Entry::default() });

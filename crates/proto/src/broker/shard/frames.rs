@@ -1,6 +1,6 @@
 //! Input of clients: handles each complete frame, or leaves it for later if the session stalls.
 
-use super::{Received, Shard, session_mut};
+use super::{Farewell, Received, Shard, session_mut};
 use crate::broker::command::Redirect;
 use crate::broker::session::{Answer, Phase, Stall};
 use crate::broker::stats::Stat;
@@ -80,7 +80,8 @@ impl Shard {
                 Handled::Deny(error) => self.deny(id, &error),
                 Handled::BeforeHello(frame_type) => {
                     self.close(id, CloseCode::HelloExpected);
-                    self.rejections.insert(id.slot, format!("{} came before HELLO", frame_type.label()));
+                    self.farewells
+                        .insert(id.slot, Farewell::Bye(format!("{} came before HELLO", frame_type.label())));
                 }
                 Handled::Stall(stall) => {
                     self.stall(id, stall);
@@ -188,6 +189,9 @@ impl Shard {
         let Some(unit) = WindowUnit::from_number(hello.window_unit_log2) else {
             return Incompatible::WindowUnit(hello.window_unit_log2).into();
         };
+        if let Some(handled) = self.admit(id, hello.features.has(Features::RETURNING), now) {
+            return handled;
+        }
         let authorization = match self.authenticate(hello.token, now) {
             Ok(authorization) => authorization.map(Box::new),
             Err(error) => return Handled::Deny(Box::new(error)),
@@ -199,6 +203,10 @@ impl Shard {
             return rejection.into();
         }
         session.set_producer(hello.producer);
+        if let Some(handled) = self.count_client(id, authorization.as_deref(), now) {
+            return handled;
+        }
+        let Some(session) = session_mut(&mut self.sessions, id) else { return Handled::Done };
         let features = hello.features.both(FEATURES);
         session.receipts = features.has(Features::RECEIPTS);
         session.compact = features.has(Features::COMPACT);

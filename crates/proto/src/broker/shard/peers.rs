@@ -444,7 +444,7 @@ mod tests {
         let mut shard = Shard::new(ShardConfig::default(), setup);
         let (runtime, links) = (ShardId(1), ShardId(2));
         let turn = |shard: &mut Shard, commands: Vec<(ShardId, Command)>| {
-            shard.turn_started();
+            shard.turn_started(Time(0));
             for to in [runtime, links] {
                 shard.set_quota(to, 100);
             }

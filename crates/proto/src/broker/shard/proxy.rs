@@ -505,7 +505,7 @@ mod tests {
             let mut sent = Vec::new();
             self.now = self.now + TURN;
             for (node, shard) in &mut self.shards {
-                shard.turn_started();
+                shard.turn_started(Time(0));
                 (1..4).for_each(|thread| shard.set_quota(ShardId(thread), 1000));
                 shard.tick(self.now);
                 shard.commit_publishes(true, self.now);

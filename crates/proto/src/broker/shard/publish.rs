@@ -55,6 +55,8 @@ impl Shard {
         let producer = session.producer();
         let placed = if publish.body.len() > limits::BODY_BYTES_MAX {
             Err(ErrorCode::BodyTooLong)
+        } else if id.is_own() {
+            Ok(Some(self.target(publish.topic)))
         } else if publish.keys.is_empty() {
             self.place(publish.topic)
                 .and_then(|target| self.check_publish(id, publish.topic).map(|()| Some(target)))
@@ -89,7 +91,7 @@ impl Shard {
             None if TopicName::check(topic).is_err() => return Err(ErrorCode::TopicInvalid),
             None => self.new_target(topic),
         };
-        if self.is_reserved(target.partition) { Err(ErrorCode::TopicReserved) } else { Ok(target) }
+        if self.is_reserved(topic, target.partition) { Err(ErrorCode::TopicReserved) } else { Ok(target) }
     }
 
     /// Checks the topics of a publish with keys.
@@ -97,16 +99,16 @@ impl Shard {
         let mut topic = std::mem::take(&mut self.topic);
         let checked = publish.keys.iter().try_for_each(|key| {
             fill_template(publish.topic, key, &mut topic).map_err(|_| ErrorCode::KeysInvalid)?;
-            let is_reserved = self.is_reserved(self.config.classes.partition_of(&topic));
+            let is_reserved = self.is_reserved(&topic, self.config.classes.partition_of(&topic));
             if is_reserved { Err(ErrorCode::TopicReserved) } else { self.check_publish(id, &topic) }
         });
         self.topic = topic;
         checked
     }
 
-    /// Whether only the admin server may publish there.
-    fn is_reserved(&self, partition: PartitionId) -> bool {
-        !self.config.classes.class(partition.class).clients_publish
+    /// Whether only nodes and their admin servers may publish there.
+    fn is_reserved(&self, topic: &str, partition: PartitionId) -> bool {
+        topic.starts_with('$') || !self.config.classes.class(partition.class).clients_publish
     }
 
     fn publish_one(

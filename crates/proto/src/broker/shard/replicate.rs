@@ -3,6 +3,7 @@
 use super::subscribe::Follow;
 use super::{Shard, session_mut, touch};
 use crate::broker::command::{Command, Message, TopicLogName, TopicLogState};
+use crate::broker::config::ShardConfig;
 use crate::broker::peer_message::PeerMessage;
 use crate::broker::routes::Routes;
 use crate::broker::session::Stall;
@@ -59,6 +60,7 @@ impl Shard {
             Command::SendToPeer(_)
             | Command::HandledFromPeer(_)
             | Command::RoutesApplied { .. }
+            | Command::Answer(..)
             | Command::Propose(_) => {}
             Command::Routes(routes) => {
                 let epoch = routes.epoch;
@@ -70,7 +72,17 @@ impl Shard {
             Command::Redirect(redirect) => self.set_redirect(redirect),
             Command::Balance { clients, to } => self.balance(clients, to),
             Command::Access(access) => self.set_access(access),
+            Command::Room(room) => self.set_room(&room),
+            Command::Configure(settings) => self.configure(&settings.shard),
+            Command::Ask(id, question) => self.handle_question(id, question),
             Command::Stop => self.stop(),
+        }
+    }
+
+    fn configure(&mut self, config: &ShardConfig) {
+        if !mutations::on(Mutation::ReloadIgnored) {
+            let (classes, access) = (Arc::clone(&self.config.classes), self.config.access.clone());
+            self.config = ShardConfig { classes, access, ..config.clone() };
         }
     }
 
@@ -210,6 +222,10 @@ impl Shard {
         partitions.extend(self.topics.partition_ids());
         if routes.revoked != self.topics.routes().revoked {
             self.begin_revocation_check();
+        }
+        if routes.members != self.topics.routes().members {
+            self.note_gone_nodes(&routes, now);
+            self.groups.reassign_all(now);
         }
         self.topics.set_routes(routes);
         for partition in partitions {
@@ -499,19 +515,19 @@ mod tests {
                 Command::Follow { topic_log: TopicLogId { slot, generation: 1 }, name, client },
                 now,
             );
-            shard.turn_started();
+            shard.turn_started(Time(0));
             shard.commit_publishes(true, now);
         }
         for (number, topic) in (1..).zip([&flooded, &flooded, &quiet]) {
             let entry = Arc::new(Entry { number, topic: topic.into(), ..Entry::default() });
             shard.topics.partition_mut(partition, now).replication.append(entry, now).unwrap();
             shard.queue_commit(partition);
-            shard.turn_started();
+            shard.turn_started(Time(0));
             shard.commit_publishes(true, now);
         }
         let mut sent = Vec::new();
         for _ in 0..50 {
-            shard.turn_started();
+            shard.turn_started(Time(0));
             shard.set_quota(reader, 100);
             while let Some((_, command)) = shard.poll_command() {
                 if let Command::Append { topic_log, .. } = command {

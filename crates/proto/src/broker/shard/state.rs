@@ -321,7 +321,7 @@ mod tests {
             // The first topic has one message.
             let topic = &topics[if number == 50 { 0 } else { 1 + number as usize % (topics.len() - 1) }];
             leader.store(leader.target(topic), &storing, origin, now);
-            leader.turn_started();
+            leader.turn_started(Time(0));
             leader.commit_publishes(true, now);
         }
         leader.topics.partition_mut(partition, now).forget(forgotten);

@@ -7,6 +7,7 @@
 use super::frames::Handled;
 use super::{Shard, session_mut};
 use crate::broker::command::{Command, TopicLogName, TopicLogState};
+use crate::broker::record::Event;
 use crate::broker::session::{Answer, StartKind, Sub, SubState};
 use crate::broker::stats::Stat;
 use crate::broker::topic_log::{Member, Source, TopicLog};
@@ -62,21 +63,25 @@ impl Shard {
     pub(super) fn subscribe(&mut self, id: ConnectionId, subscribe: &Subscribe<'_>) -> Handled {
         let Some(session) = session_mut(&mut self.sessions, id) else { return Handled::Done };
         let request = session.requests.open(0, None);
-        let taken = session.subscriptions.named(subscribe.subscription).next().is_some();
+        let taken = session.subscriptions.named(subscribe.subscription).next().is_some()
+            || self.groups.has_member(id.slot, subscribe.subscription);
         let own = |(_, sub): &(u32, &Sub)| sub.id != SubscriptionId::SYSTEM;
         let count = session.subscriptions.iter().filter(own).count();
         let result = if taken || subscribe.subscription == SubscriptionId::SYSTEM {
             Err(ErrorCode::SubscriptionTaken)
+        } else if let Start::Group(name) = subscribe.start {
+            self.join_group((id, subscribe.subscription, request), name, subscribe.topic)
         } else {
-            self.subscription_parts(subscribe).and_then(|parts| {
+            self.subscription_parts(subscribe, id.is_own()).and_then(|parts| {
                 self.check_subscribe(id, subscribe.topic)?;
-                if count + parts.len() > self.config.subscriptions_max {
+                if count + parts.len() > self.config.subscriptions_max && !id.is_own() {
                     return Err(ErrorCode::SubscriptionsMax);
                 }
                 self.follow_all(id, subscribe.subscription, Some(request), parts)
             })
         };
         if let Err(code) = result {
+            self.record.events.push(id, self.now, Event::Refused { text: subscribe.topic.into(), code });
             self.refuse(id, request, code, Outcome::Definite);
         }
         Handled::Done
@@ -105,50 +110,48 @@ impl Shard {
         }
     }
 
-    /// The topic logs for a SUBSCRIBE.
-    fn subscription_parts(&self, subscribe: &Subscribe<'_>) -> Result<Vec<SubscriptionPart>, ErrorCode> {
-        let text = subscribe.topic;
+    /// The partitions of a topic or filter.
+    pub(super) fn partitions_of(
+        &self,
+        text: &str,
+        with_unicast: bool,
+    ) -> Result<Vec<PartitionId>, ErrorCode> {
+        let classes = &self.config.classes;
         if !TopicFilter::has_wildcard(text) {
             TopicName::check(text).map_err(|_| ErrorCode::TopicInvalid)?;
-            let (start, cursor) = match subscribe.start {
-                Start::New => (StartKind::New, Position::default()),
-                Start::Last => (StartKind::Last, Position::default()),
-                Start::First => (StartKind::First, Position::default()),
-                Start::After(position) => (StartKind::After, position),
-                Start::AfterEach(_) => return Err(ErrorCode::CursorMismatch),
-                Start::Group(_) => return Err(ErrorCode::GroupsUnavailable),
-            };
-            let name = match self.topics.find_topic(text).and_then(|slot| self.topics.at(slot)) {
-                Some(topic_log) => TopicLogName {
-                    text: topic_log.text.clone(),
-                    partition: topic_log.partition,
-                    filter: false,
-                },
-                None => {
-                    let partition = self.config.classes.partition_of(text);
-                    TopicLogName { text: SmolStr::new(text), partition, filter: false }
-                }
-            };
-            return Ok(vec![SubscriptionPart { name, start, cursor }]);
+            return Ok(vec![classes.partition_of(text)]);
         }
         TopicFilter::check(text).map_err(|_| ErrorCode::FilterInvalid)?;
-        let partitions: Vec<PartitionId> =
-            self.config.classes.partitions_of_filter(text).take(limits::PARTS_MAX + 1).collect();
-        if partitions.is_empty() {
-            return Err(ErrorCode::FilterMatchesNothing);
+        let partitions: Vec<PartitionId> = if with_unicast {
+            classes.partitions_with_unicast(text).take(limits::PARTS_MAX + 1).collect()
+        } else {
+            classes.partitions_of_filter(text).take(limits::PARTS_MAX + 1).collect()
+        };
+        match partitions.len() {
+            0 => Err(ErrorCode::FilterMatchesNothing),
+            1..=limits::PARTS_MAX => Ok(partitions),
+            _ => Err(ErrorCode::FilterTooWide),
         }
-        if partitions.len() > limits::PARTS_MAX {
-            return Err(ErrorCode::FilterTooWide);
-        }
-        let text = SmolStr::new(text);
+    }
+
+    /// The topic logs for a SUBSCRIBE without a group.
+    fn subscription_parts(
+        &self,
+        subscribe: &Subscribe<'_>,
+        with_unicast: bool,
+    ) -> Result<Vec<SubscriptionPart>, ErrorCode> {
+        let partitions = self.partitions_of(subscribe.topic, with_unicast)?;
+        let filter = TopicFilter::has_wildcard(subscribe.topic);
+        // A long name is shared with the log of its topic.
+        let known = self.topics.find_topic(subscribe.topic).and_then(|slot| self.topics.at(slot));
+        let text = known.map_or_else(|| SmolStr::new(subscribe.topic), |topic_log| topic_log.text.clone());
         let begin = |partition: PartitionId| {
             let (start, cursor) = match subscribe.start {
                 Start::New => (StartKind::New, Position::default()),
                 Start::Last => (StartKind::Last, Position::default()),
                 Start::First => (StartKind::First, Position::default()),
-                Start::After(_) => return Err(ErrorCode::CursorMismatch),
-                Start::Group(_) => return Err(ErrorCode::GroupsUnavailable),
-                Start::AfterEach(cursors) => {
+                Start::After(position) if !filter => (StartKind::After, position),
+                Start::AfterEach(cursors) if filter => {
                     let known = cursors.iter().find(|cursor| cursor.partition == partition.number());
                     let mut cursor = known.map(|known| known.position).unwrap_or_default();
                     if mutations::on(Mutation::FilterCursorAhead) {
@@ -156,14 +159,53 @@ impl Shard {
                     }
                     (StartKind::After, cursor)
                 }
+                Start::After(_) | Start::AfterEach(_) | Start::Group(_) => {
+                    return Err(ErrorCode::CursorMismatch);
+                }
             };
             Ok(SubscriptionPart {
-                name: TopicLogName { text: text.clone(), partition, filter: true },
+                name: TopicLogName { text: text.clone(), partition, filter },
                 start,
                 cursor,
             })
         };
         partitions.into_iter().map(begin).collect()
+    }
+
+    /// Adds a partition to the subscription of a member of a group: after `cursor`, or from its oldest message.
+    pub(super) fn follow_part(
+        &mut self,
+        (id, subscription, request): (ConnectionId, SubscriptionId, Seq),
+        text: SmolStr,
+        partition: PartitionId,
+        cursor: Option<Position>,
+    ) {
+        let name = TopicLogName { filter: TopicFilter::has_wildcard(&text), text, partition };
+        let start = if cursor.is_some() { StartKind::After } else { StartKind::First };
+        let part = SubscriptionPart { name, start, cursor: cursor.unwrap_or_default() };
+        if let Err(code) = self.follow_all(id, subscription, Some(request), vec![part]) {
+            self.refuse(id, request, code, Outcome::Definite);
+        }
+    }
+
+    /// Takes a partition from a member of a group.
+    pub(super) fn leave_part(
+        &mut self,
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        partition: PartitionId,
+    ) {
+        let Some(session) = session_mut(&mut self.sessions, id) else { return };
+        let is_meant = |(_, sub): &(u32, &Sub)| {
+            self.topics.at(sub.topic_log).is_some_and(|it| it.partition == partition)
+        };
+        let Some(place) = session.subscriptions.named(subscription).find(is_meant).map(|(place, _)| place)
+        else {
+            return;
+        };
+        session.requests.answer_again(subscription);
+        self.leave(id, place, false);
+        self.touch(id);
     }
 
     /// Makes the session a member of all these topic logs, or of none.
@@ -181,7 +223,12 @@ impl Shard {
                 self.leave_named(id, subscription);
                 return Err(ErrorCode::TopicsMax);
             };
-            let place = self.join(id, Sub::new(subscription, request, start, cursor), slot);
+            let mut sub = Sub::new(subscription, request, start, cursor);
+            if self.groups.has_member(id.slot, subscription) {
+                // Its SUBSCRIBE is answered, and its other partitions do not wait for this one.
+                sub.state = SubState::OutOfReach(start);
+            }
+            let place = self.join(id, sub, slot);
             let answers = self.follow_if_needed(slot, name, start, cursor);
             let session = session_mut(&mut self.sessions, id);
             if let Some(sub) = session.zip(place).and_then(|(it, place)| it.subscriptions.at_mut(place)) {
@@ -208,7 +255,8 @@ impl Shard {
         let place = session.subscriptions.add(sub, slot, topic_log.members.len() as u32);
         topic_log.members.push(Member { slot: id.slot, sub: place });
         self.waiting.insert((slot, id.slot, place));
-        self.stats.add(Stat::Subscriptions, 1);
+        self.stats.add(Stat::Subscriptions, u64::from(!id.is_own()));
+        self.note_presence(slot, Member { slot: id.slot, sub: place }, true);
         Some(place)
     }
 
@@ -533,6 +581,7 @@ impl Shard {
             session.subscriptions.begin(place, cursor, index);
             self.waiting.remove(&(sub.topic_log, id.slot, place));
             session.subscriptions.push_pending(place);
+            self.record.events.push(id, self.now, Event::Began { place, from: cursor });
         }
         let Some(session) = session_mut(&mut self.sessions, id) else { return Ok(()) };
         for (place, _) in rest {
@@ -557,12 +606,14 @@ impl Shard {
         let request = session.requests.open(0, None);
         let first = session.subscriptions.named(subscription).next().map(|(_, sub)| *sub);
         match first {
-            None => self.refuse(id, request, ErrorCode::SubscriptionUnknown, Outcome::Definite),
-            Some(sub) => {
+            None if !self.groups.has_member(id.slot, subscription) => {
+                self.refuse(id, request, ErrorCode::SubscriptionUnknown, Outcome::Definite);
+            }
+            None | Some(_) => {
                 self.leave_named(id, subscription);
                 let Some(session) = session_mut(&mut self.sessions, id) else { return Handled::Done };
                 // An UNSUBSCRIBE also completes an unanswered SUBSCRIBE.
-                if let Some(request) = sub.request() {
+                if let Some(request) = first.and_then(|sub| sub.request()) {
                     session.requests.finish(request);
                 }
                 session.requests.finish(request);
@@ -574,24 +625,37 @@ impl Shard {
 
     /// Ends a subscription: removes the session from all its topic logs.
     fn leave_named(&mut self, id: ConnectionId, subscription: SubscriptionId) {
+        self.leave_groups(id, Some(subscription));
         if let Some(session) = session_mut(&mut self.sessions, id) {
             session.requests.withdraw(Some(subscription));
         }
         while let Some(session) = session_mut(&mut self.sessions, id)
             && let Some(place) = session.subscriptions.first_named(subscription)
         {
-            self.leave(id, place);
+            self.leave(id, place, false);
         }
     }
 
     /// Removes the session from one topic log.
-    fn leave(&mut self, id: ConnectionId, place: u32) {
+    fn leave(&mut self, id: ConnectionId, place: u32, is_by_close: bool) {
+        if let Some(sub) = self.session(id).and_then(|session| session.subscriptions.at(place)) {
+            self.note_presence(sub.topic_log, Member { slot: id.slot, sub: place }, false);
+        }
         let Some(session) = session_mut(&mut self.sessions, id) else { return };
         let Some(sub) = session.subscriptions.remove(place) else { return };
+        let seq = session.credit.sent();
         self.work += work::SUBSCRIPTION;
         self.waiting.remove(&(sub.topic_log, id.slot, place));
-        self.stats.sub(Stat::Subscriptions, 1);
+        self.stats.sub(Stat::Subscriptions, u64::from(!id.is_own()));
         let Some(topic_log) = self.topics.at_mut(sub.topic_log) else { return };
+        if !sub.is_waiting() {
+            let (text, partition, to) = (topic_log.text.clone(), topic_log.partition, sub.cursor);
+            self.record.events.push(
+                id,
+                self.now,
+                Event::Left { place, text, partition, to, seq, is_by_close },
+            );
+        }
         let left = topic_log.members.swap_remove(sub.member as usize);
         assert_eq!((left.slot, left.sub), (id.slot, place), "inconsistent members of {}", topic_log.text);
         if let Some(moved) = topic_log.members.get(sub.member as usize).copied()
@@ -633,6 +697,7 @@ impl Shard {
     }
 
     pub(super) fn leave_all(&mut self, id: ConnectionId) {
+        self.leave_groups(id, None);
         if let Some(session) = session_mut(&mut self.sessions, id) {
             session.requests.withdraw(None);
             session.subscriptions.unlink_all();
@@ -643,7 +708,7 @@ impl Shard {
             if let Some(request) = sub.request() {
                 session.requests.finish(request);
             }
-            self.leave(id, place);
+            self.leave(id, place, true);
         }
     }
 }

@@ -107,7 +107,7 @@ impl Topics {
         let Some((relay, log)) = self.relays.get_mut(&partition).zip(self.table.at(relay_slot)) else {
             return;
         };
-        let retain = relay.retention(&self.classes.class(partition.class).retain);
+        let retain = relay.retention(&self.classes.class(partition.class).retain_of_filter());
         // Publishers can choose which offsets a filter matches.
         let hash = mix(offset.0 ^ self.secret);
         let known = relay.find(log, offset, hash).filter(|index| !is_near_eviction(log, *index, &retain));
@@ -194,7 +194,8 @@ mod tests {
     fn message_near_its_eviction_is_renewed_once_for_late_filters() {
         let (mut topics, slots) = with_filters(3);
         let partition = PartitionId::default();
-        let retain = topics.relays[&partition].retention(&topics.classes.class(partition.class).retain);
+        let retain =
+            topics.relays[&partition].retention(&topics.classes.class(partition.class).retain_of_filter());
         (0..retain.messages - 5).for_each(|_| relay_next(&mut topics, slots[0]));
         slots[1..].iter().for_each(|slot| relay_next(&mut topics, *slot));
         let stored = topics.messages();

@@ -70,7 +70,9 @@ impl Topics {
         let class = topic_log.partition.class;
         let pool = Self::pool(topic_log);
         let (memory, stored) = (topic_log.memory(), stored(topic_log));
-        let evicted = change(topic_log, &self.classes.class(class).retain);
+        let class = self.classes.class(class);
+        let evicted =
+            change(topic_log, &if topic_log.filter { class.retain_of_filter() } else { class.retain });
         debug_assert!(added > 0 || evicted > 0 || stored == self::stored(topic_log));
         self.messages = self.messages + self::stored(topic_log) - stored;
         self.pools.resized(pool, slot, memory, topic_log.memory());
@@ -145,7 +147,7 @@ impl Topics {
 
     /// How many messages the log of a filter refers to at most.
     pub(super) fn matches_max(&self, class: ClassId) -> usize {
-        self.classes.class(class).retain.messages as usize
+        self.classes.class(class).retain_of_filter().messages as usize
     }
 }
 

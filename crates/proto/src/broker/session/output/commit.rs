@@ -2,9 +2,10 @@
 
 use super::Context;
 use super::staged::{Effect, Staged};
+use crate::broker::record::{Event, Send};
 use crate::broker::session::{Phase, Runs, Session, SubState};
 use crate::broker::stats::Stat;
-use multibeam_wire::{Position, flow};
+use multibeam_wire::{GapReason, Position, flow};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -34,7 +35,10 @@ impl Session {
             }
             self.sent_ack = part.ack;
             match part.effect {
-                Effect::Deliveries { sub, first, count } => {
+                Effect::Deliveries { sub, first, count, skipped } => {
+                    if skipped {
+                        self.record_conflated(sub, first, context);
+                    }
                     let enough = taken.saturating_sub(end);
                     let (frames, bytes) =
                         self.begun(sub, first..first + u64::from(count), part.bytes, enough, context);
@@ -107,11 +111,40 @@ impl Session {
         for index in first..first + u64::from(frames) {
             let credit = flow::credit(self.payload_bytes(topic_log, place, index, context));
             self.credit.took(runs, credit, context.now);
+            if self.is_in_group
+                && let Some(offset) = topic_log.offset(index)
+            {
+                context.sent_to_member.push(Send {
+                    place,
+                    seq: self.credit.sent(),
+                    to: topic_log.position(offset),
+                });
+            }
         }
         context.stats.add(Stat::Delivered, frames.into());
         let next = first + u64::from(frames);
         let Some(last) = topic_log.offset(next - 1) else { return };
-        self.moved(place, topic_log.position(last), next);
+        let to = topic_log.position(last);
+        self.moved(place, to, next);
+        context.record.sends.push(
+            context.connection,
+            context.now,
+            Send { place, seq: self.credit.sent(), to },
+        );
+    }
+
+    fn record_conflated(&self, place: u32, index: u64, context: &mut Context<'_>) {
+        let topic_log = self.subscriptions.at(place).and_then(|sub| context.topics.at(sub.topic_log));
+        if let Some((_, delivery)) = topic_log.and_then(|topic_log| context.topics.message(topic_log, index))
+        {
+            let to = Position { offset: delivery.prev, ..delivery.position };
+            self.record_gap(place, to, GapReason::Conflated, context);
+        }
+    }
+
+    fn record_gap(&self, place: u32, to: Position, reason: GapReason, context: &mut Context<'_>) {
+        let Some(from) = self.subscriptions.at(place).map(|sub| sub.cursor) else { return };
+        context.record.events.push(context.connection, context.now, Event::Gap { place, from, to, reason });
     }
 
     fn apply(&mut self, effect: Effect, runs: &mut Runs, context: &mut Context<'_>) {
@@ -121,9 +154,13 @@ impl Session {
             Effect::Bye => self.bye_sent = true,
             Effect::Receipts(count) => self.requests.receipts_taken(count),
             Effect::Answer => self.requests.answer_sent(),
-            Effect::Gap { sub, to, .. } => {
+            Effect::Gap { sub, to, reason, .. } => {
+                self.record_gap(sub, to, reason, context);
                 context.stats.add(Stat::Gaps, 1);
                 self.credit.took(runs, 0, context.now);
+                if self.is_in_group {
+                    context.sent_to_member.push(Send { place: sub, seq: self.credit.sent(), to });
+                }
                 let topic_log = self.subscriptions.at(sub).and_then(|sub| context.topics.at(sub.topic_log));
                 self.moved(sub, to, topic_log.map_or(0, |topic_log| topic_log.index_after(to)));
             }

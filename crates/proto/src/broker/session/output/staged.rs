@@ -2,7 +2,7 @@
 
 use super::FrameRange;
 use crate::broker::topic_log::frames::StoredFrame;
-use multibeam_wire::{ChannelId, Encoder, FrameType, Header, Payload, Position, Seq};
+use multibeam_wire::{ChannelId, Encoder, FrameType, GapReason, Header, Payload, Position, Seq};
 
 /// A part of the staged output with its effect.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +28,7 @@ pub(super) enum Effect {
     Gap {
         sub: u32,
         to: Position,
+        reason: GapReason,
         joined: bool,
     },
     /// Moves the cursor past `count` messages from index `first` on.
@@ -35,6 +36,8 @@ pub(super) enum Effect {
         sub: u32,
         first: u64,
         count: u32,
+        /// The first one replaces others.
+        skipped: bool,
     },
     Bye,
 }

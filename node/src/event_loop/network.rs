@@ -1,43 +1,8 @@
-//! Addresses of clients, as far as they tell clients apart, and networks of load balancers.
+//! Networks of load balancers.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::num::NonZeroU64;
 use std::str::FromStr;
-
-/// Marks an IPv4 address. No IPv6 network in use begins like that.
-const V4: u64 = 0xffff_0000_0000;
-
-/// An IPv4 address, or the /64 network of an IPv6 address, in which a host chooses its addresses itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ClientAddress(NonZeroU64);
-
-impl ClientAddress {
-    /// For connections that broke before the node asked for their address.
-    pub(super) const UNKNOWN: Self = Self(NonZeroU64::MAX);
-}
-
-impl From<IpAddr> for ClientAddress {
-    fn from(address: IpAddr) -> Self {
-        let bits = match address.to_canonical() {
-            IpAddr::V4(address) => V4 | u64::from(u32::from(address)),
-            IpAddr::V6(address) => (u128::from(address) >> 64) as u64,
-        };
-        // Only the network of the loopback address is 0.
-        Self(NonZeroU64::new(bits).unwrap_or(NonZeroU64::MIN))
-    }
-}
-
-impl fmt::Display for ClientAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0.get() {
-            u64::MAX => f.write_str("unknown"),
-            1 => Ipv6Addr::LOCALHOST.fmt(f),
-            bits if bits >> 32 == V4 >> 32 => Ipv4Addr::from(bits as u32).fmt(f),
-            bits => write!(f, "{}/64", Ipv6Addr::from(u128::from(bits) << 64)),
-        }
-    }
-}
 
 /// A network such as `10.0.0.0/8`, or a single address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,19 +76,6 @@ mod tests {
 
     fn address(text: &str) -> IpAddr {
         text.parse().unwrap()
-    }
-
-    #[test]
-    fn addresses_that_one_client_can_have_are_equal() {
-        let of = |text| ClientAddress::from(address(text));
-        assert_eq!(of("2001:db8:1:2::3"), of("2001:db8:1:2:ffff::4"));
-        assert_eq!(of("192.0.2.7"), of("::ffff:192.0.2.7"));
-        let different = ["192.0.2.7", "192.0.2.8", "2001:db8:1:2::", "2001:db8:1:3::", "::1"].map(of);
-        for (at, address) in different.iter().enumerate() {
-            assert!(!different[..at].contains(address), "{address:?}");
-        }
-        let shown = different.map(|address| address.to_string());
-        assert_eq!(shown[1..], ["192.0.2.8", "2001:db8:1:2::/64", "2001:db8:1:3::/64", "::1"]);
     }
 
     #[test]

@@ -1,0 +1,148 @@
+//! `multibeam check-config` and `multibeam reload`: the settings that a node would start with, and changing them while it runs.
+
+use super::Failure;
+use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::serve::ServeArgs;
+use super::table::table;
+use clap::Args;
+use multibeam_node::client_tls::ClientTls;
+use multibeam_node::config::{NodeConfig, keys, unknown_variables};
+use multibeam_node::link_tls::LinkTls;
+use rustls::time_provider::DefaultTimeProvider;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A certificate with fewer days left gets a warning.
+const DAYS_MIN: f64 = 14.0;
+
+/// Longer values, such as the list of classes, are cut in the table.
+const VALUE_CHARS_MAX: usize = 48;
+
+#[derive(Debug, Args)]
+pub(super) struct CheckConfigArgs {
+    #[command(flatten)]
+    node: ServeArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ReloadArgs {
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn check_config(args: &CheckConfigArgs) -> Result<(), Failure> {
+    let config = args.node.settings()?;
+    config.auth.load()?;
+    let clock = Arc::new(DefaultTimeProvider);
+    config
+        .cluster
+        .tls
+        .as_ref()
+        .map(|files| LinkTls::load(files, clock.clone()))
+        .transpose()
+        .map_err(|error| error.to_string())?;
+    let tls = config.tls.as_ref().map(|tls| ClientTls::load(tls, clock)).transpose()?;
+    let cores = std::thread::available_parallelism().map_or(usize::MAX, std::num::NonZero::get);
+    let mut warnings = warnings(&config, cores, tls.as_ref().map(ClientTls::days_left));
+    warnings.extend(unknown_variables(std::env::vars_os().map(|(name, _)| name)));
+    let setting = |key: multibeam_node::config::Key| {
+        let source = config.sources.get(&key.name).map_or("default".to_owned(), ToString::to_string);
+        json!({ "key": key.name, "value": key.value(&config), "source": source, "restart": key.restart })
+    };
+    let answer =
+        json!({ "settings": keys().into_iter().map(setting).collect::<Value>(), "warnings": warnings });
+    print_answer(&format!("{answer}\n"), args.json, |answer| {
+        let row = |setting: &Value| {
+            let [key, source] =
+                ["key", "source"].map(|field| setting[field].as_str().unwrap_or_default().to_owned());
+            [
+                key,
+                short(&setting["value"]),
+                if setting["restart"].is_null() { "reload" } else { "restart" }.to_owned(),
+                source,
+            ]
+        };
+        let mut rows = vec![["key", "value", "changed by", "from"].map(str::to_owned)];
+        rows.extend(answer["settings"].as_array().into_iter().flatten().map(row));
+        warnings.iter().fold(table(&rows), |text, warning| text + "warning: " + warning + "\n")
+    });
+    Ok(())
+}
+
+fn short(value: &Value) -> String {
+    let text = if value.is_null() { "not set".to_owned() } else { value.to_string() };
+    text.char_indices().nth(VALUE_CHARS_MAX).map_or(text.clone(), |(end, _)| format!("{}…", &text[..end]))
+}
+
+/// `days_left`: of the certificate for clients.
+fn warnings(config: &NodeConfig, cores: usize, days_left: Option<f64>) -> Vec<String> {
+    let NodeConfig { shard, cluster, auth, .. } = config;
+    let is_public = !config.listen.ip().is_loopback();
+    let is_open = auth.policy.anonymous.as_ref().is_some_and(|rights| rights.publish.allow(">"));
+    let requires_tls = config.tls.as_ref().is_some_and(|tls| tls.is_required);
+    let all = [
+        (
+            is_public && is_open,
+            "anybody who reaches this node may publish to all topics; set auth.keys, or narrow auth.anonymous",
+        ),
+        (
+            is_public && auth.has_keys() && !requires_tls && config.limits.trusted_proxies.is_empty(),
+            "tokens may cross the network unencrypted; set tls.certificate and tls.key, and keep tls.required",
+        ),
+        (
+            days_left.is_some_and(|days| days < DAYS_MIN),
+            "the certificate for clients expires within 14 days; replace its files",
+        ),
+        (
+            cluster.initial_voters.len() == 2,
+            "two voters stop when either of them fails; name three in cluster.initial_voters",
+        ),
+        (
+            config.shards > cores.max(2),
+            "shards wait for each other, since there are more than processors; lower shards",
+        ),
+        (
+            shard.publish_deadline < Duration::from_secs(3),
+            "publishes fail during a takeover, which may take 2 s; raise limits.publish_deadline_ms to 3000",
+        ),
+        (
+            shard.ack_timeout < Duration::from_secs(3),
+            "a short stall of a client's network closes its connection; raise limits.ack_timeout_ms to 3000",
+        ),
+        (
+            cluster.is_configured() && shard.admissions_per_second < 2 * cluster.redirect_rate,
+            "other nodes redirect clients faster than this one admits them; raise limits.admissions_per_second to twice cluster.redirect_rate",
+        ),
+    ];
+    all.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()).collect()
+}
+
+pub(super) fn reload(args: &ReloadArgs) -> Result<(), Failure> {
+    print_answer(&ask(&args.admin, &Question::Change("/reload", json!({})))?, args.json, |answer| {
+        let line = |change: &Value| {
+            let pending =
+                change["restart"].as_str().map(|why| format!(" (not applied, needs a restart: {why})"));
+            let key = change["key"].as_str().unwrap_or_default();
+            format!(
+                "{key}: {} -> {}{}\n",
+                short(&change["from"]),
+                short(&change["to"]),
+                pending.unwrap_or_default()
+            )
+        };
+        let lines: String = answer["changes"].as_array().into_iter().flatten().map(line).collect();
+        if lines.is_empty() {
+            "no setting has changed; keys and certificate were read again\n".to_owned()
+        } else {
+            lines
+        }
+    });
+    Ok(())
+}

@@ -1,0 +1,115 @@
+//! `multibeam why` and `multibeam presence`: ask all nodes about their clients, through the admin server of one.
+
+use super::Failure;
+use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::table::table;
+use super::values::topic;
+use clap::Args;
+use serde_json::Value;
+
+const EXAMPLES: &str = "Examples:
+  multibeam why 42 user.42.msg
+  multibeam why 10.0.0.7 alarm.fire --last 50 --json";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct WhyArgs {
+    /// The subject of its token, its IP address, or its id as 'multibeam presence' prints it.
+    client: String,
+    /// A topic name.
+    #[arg(value_parser = topic)]
+    topic: String,
+    /// Number of messages, at most 100.
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    last: usize,
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct PresenceArgs {
+    /// A topic name.
+    #[arg(value_parser = topic)]
+    topic: String,
+    /// Subscribers to list, at most 1000.
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    limit: usize,
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn why(args: &WhyArgs) -> Result<(), Failure> {
+    let query =
+        vec![("client", args.client.clone()), ("topic", args.topic.clone()), ("last", args.last.to_string())];
+    print_answer(&ask(&args.admin, &Question::Query("/why", query))?, args.json, |answer| {
+        let sessions =
+            items(&answer["sessions"]).iter().enumerate().map(|(at, session)| describe(at, session));
+        let more = if answer["more_sessions"] == true { "further connections are left out\n" } else { "" };
+        let row = |message: &Value| {
+            let position = text(&message["position"]);
+            let position = message["after"]
+                .as_str()
+                .map_or(position.clone(), |after| format!("after {after} to {position}"));
+            let connection = message["session"].as_u64().map_or(String::new(), |at| (at + 1).to_string());
+            [position, ago(&message["age_ms"]), connection, text(&message["text"])]
+        };
+        let mut rows = vec![["position", "published", "connection", "verdict"].map(str::to_owned)];
+        rows.extend(items(&answer["messages"]).iter().map(row));
+        let messages =
+            if rows.len() > 1 { table(&rows) } else { format!("{} has no retained messages\n", args.topic) };
+        format!("{}{more}{messages}{}", sessions.collect::<String>(), silent(answer))
+    });
+    Ok(())
+}
+
+fn describe(at: usize, session: &Value) -> String {
+    let [client, address, node] = ["client", "address", "node"].map(|key| text(&session[key]));
+    let subject =
+        if session["sub"].is_null() { String::new() } else { format!(" with sub {}", session["sub"]) };
+    let ended = &session["ended"];
+    let state = if ended.is_null() {
+        "open".to_owned()
+    } else {
+        format!("ended {} ({})", ago(&ended["ago_ms"]), text(&ended["how"]))
+    };
+    format!("connection {}: client {client}{subject} from {address} at node {node}, {state}\n", at + 1)
+}
+
+pub(super) fn presence(args: &PresenceArgs) -> Result<(), Failure> {
+    let query = vec![("topic", args.topic.clone()), ("limit", args.limit.to_string())];
+    print_answer(&ask(&args.admin, &Question::Query("/v1/presence", query))?, args.json, |answer| {
+        let columns = ["client", "sub", "node"];
+        let mut rows = vec![columns.map(str::to_owned)];
+        rows.extend(
+            items(&answer["subscribers"]).iter().map(|subscriber| columns.map(|key| text(&subscriber[key]))),
+        );
+        let listed = if rows.len() > 1 { table(&rows) } else { String::new() };
+        format!("subscribers of {}: {}\n{listed}{}", args.topic, answer["count"], silent(answer))
+    });
+    Ok(())
+}
+
+fn silent(answer: &Value) -> String {
+    let line = |node: &Value| format!("node {} did not answer; its clients are missing here\n", text(node));
+    items(&answer["silent_nodes"]).iter().map(line).collect()
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// A subject is chosen by a user, so control characters are escaped.
+fn text(value: &Value) -> String {
+    let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
+    value.as_str().unwrap_or_default().chars().map(escape).collect()
+}
+
+fn ago(ms: &Value) -> String {
+    ms.as_f64().map_or(String::new(), |ms| format!("{:.1} s ago", ms / 1000.0))
+}

@@ -1,0 +1,110 @@
+//! A consumer group of five members over three nodes, while members and a node are killed.
+
+use crate::command_line::{multibeam, wait_until};
+use crate::processes::{status, three};
+use multibeam_client::{Client, Config, TcpConnector};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+const DEVICES: u64 = 1000;
+
+/// The built-in class keeps only the last message of a device.
+const CLASS: &str = "[[class]]\npattern = 'device.{sn}.telem'\nretain_messages = 4096\noverflow = 'gap'\n";
+
+/// Publishes that are sent together, every 10 ms.
+const BURST: u64 = 30;
+
+/// `multibeam sub --group`; dropping it kills the process.
+struct Member(Child);
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The numbers that each member has printed.
+type Printed = Arc<Mutex<Vec<Vec<u64>>>>;
+
+fn member(servers: &str, printed: &Printed) -> Member {
+    let mut command = multibeam(&["sub", "device.*.telem", "--group", "archive", "--server", servers]);
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let (lines, printed) = (BufReader::new(child.stdout.take().unwrap()).lines(), Arc::clone(printed));
+    let own = {
+        let mut printed = printed.lock().unwrap();
+        printed.push(Vec::new());
+        printed.len() - 1
+    };
+    std::thread::spawn(move || {
+        for line in lines.map_while(Result::ok) {
+            // The last line of a killed member may be incomplete.
+            let number =
+                line.rsplit_once('<').and_then(|(_, rest)| rest.strip_suffix('>')?.parse::<u64>().ok());
+            printed.lock().unwrap()[own].extend(number);
+        }
+    });
+    Member(child)
+}
+
+#[test]
+fn each_message_is_handled_although_members_and_a_leader_are_killed() {
+    const MESSAGES: u64 = 100_000;
+    let mut nodes = three(CLASS);
+    let addresses: Vec<String> = nodes.iter().map(|node| node.clients().to_string()).collect();
+    let servers = |first: usize| [0, 1, 2].map(|at| &*addresses[(first + at) % 3]).join(",");
+    let printed = Printed::default();
+    let mut members: VecDeque<Member> = (0..5).map(|at| member(&servers(at), &printed)).collect();
+    assert!(
+        status(&nodes[0])["members"].as_array().unwrap().iter().all(|it| it["leader_of"].as_u64() > Some(0))
+    );
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let mut stored = BTreeSet::new();
+    runtime.block_on(async {
+        let client = Client::connect(Config::new(&addresses[0], 1), TcpConnector);
+        let mut open = VecDeque::new();
+        for number in 0..MESSAGES {
+            open.push_back((
+                number,
+                client.publish(format!("device.{}.telem", number % DEVICES), format!("<{number}>")),
+            ));
+            if number % BURST == 0 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            while let Some((number, publish)) =
+                (open.len() > 256 || number + 1 == MESSAGES).then(|| open.pop_front()).flatten()
+            {
+                stored.extend(publish.await.is_ok().then_some(number));
+            }
+            if number == MESSAGES / 2 {
+                nodes.pop();
+            } else if number % (MESSAGES / 4) == MESSAGES / 8 {
+                members.pop_front();
+                members.push_back(member(&servers(number as usize / 10_000), &printed));
+            }
+        }
+    });
+    let handled = || printed.lock().unwrap().iter().flatten().copied().collect::<BTreeSet<u64>>();
+    wait_until("all stored messages are handled", || stored.is_subset(&handled()));
+    let (distinct, printed) = (handled(), printed.lock().unwrap());
+    let repeated = printed.iter().map(Vec::len).sum::<usize>() - distinct.len();
+    println!(
+        "{} stored, {repeated} repeated; by member: {:?}",
+        stored.len(),
+        printed.iter().map(Vec::len).collect::<Vec<_>>()
+    );
+    let mut times = BTreeMap::<u64, usize>::new();
+    printed.iter().flatten().for_each(|number| *times.entry(*number).or_default() += 1);
+    for numbers in printed.iter() {
+        let mut last = BTreeMap::new();
+        for number in numbers.iter().filter(|number| times[number] == 1) {
+            assert!(last.insert(number % DEVICES, number) < Some(number), "{number} is out of order");
+        }
+    }
+    assert!(stored.len() as u64 > MESSAGES * 9 / 10 && printed.iter().all(|numbers| !numbers.is_empty()));
+    // How much is repeated depends on the speed of the machine; without stored progress it would be most.
+    assert!(repeated < stored.len() / 10);
+}

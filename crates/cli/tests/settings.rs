@@ -1,0 +1,128 @@
+//! `check-config`, reloads under load, and the audit log.
+
+use crate::command_line::{PROGRAM, Subscriber, client, fails, multibeam, output, scratch, wait_until};
+use crate::node_process::NodeProcess;
+use crate::sdk::User;
+use multibeam_node::config::{LimitsFile, NodeConfig, keys};
+use rustix::process::Signal;
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::sync::mpsc;
+
+fn write_config(node: &NodeProcess, text: &str) {
+    std::fs::write(node.data_dir().join("node.toml"), text).unwrap();
+}
+
+fn reload(node: &NodeProcess, text: &str) -> String {
+    write_config(node, text);
+    output(multibeam(&["reload", "--json", "--admin", &node.admin().to_string()])).good().stdout
+}
+
+#[test]
+fn check_config_prints_values_sources_and_warnings() {
+    let file = scratch("check-config").join("node.toml");
+    std::fs::write(&file, "listen = '0.0.0.0:1'\n[auth]\nanonymous = 'all'\n[limits]\nlinger_ms = 5\n")
+        .unwrap();
+    let mut command = multibeam(&[
+        "check-config",
+        "--config",
+        file.to_str().unwrap(),
+        "--set",
+        "limits.ack_timeout_ms=1000",
+    ]);
+    command.env("MULTIBEAM_LIMITS_LINGER_MS", "7");
+    let printed = output(command).good().stdout;
+    for parts in [
+        &["limits.linger_ms ", " 7 ", "reload", "MULTIBEAM_LIMITS_LINGER_MS"][..],
+        &["listen ", "restart", "node.toml, line 1"],
+        &["limits.ring_commands ", "256", "default"],
+        &["warning: anybody"],
+        &["warning: ", "limits.ack_timeout_ms"],
+    ] {
+        assert!(
+            printed.lines().any(|line| parts.iter().all(|part| line.contains(part))),
+            "{parts:?} in {printed}"
+        );
+    }
+    fails(&["check-config", "--token-key", "missing.pem"], 1, &["missing.pem"]);
+}
+
+/// A line of the file that changes this key.
+fn changed(key: &str, secret: &str) -> String {
+    let limit = LimitsFile::ALL.iter().find(|limit| key.strip_prefix("limits.") == Some(limit.key));
+    let value = match key {
+        "trusted_proxies" => "['10.0.0.0/8']".to_owned(),
+        "presence" => "['load']".to_owned(),
+        "auth.keys" => format!("['{secret}']"),
+        "auth.anonymous" => "'publish load, subscribe load, manage admin'".to_owned(),
+        "auth.issuer" | "auth.audience" => "'x'".to_owned(),
+        "auth.lifetime_max_ms" => "60000".to_owned(),
+        "websocket.origins" => "['https://example.org']".to_owned(),
+        _ => (limit.expect(key).value(&NodeConfig::with_data_dir("x".into())) / 10 * 9).to_string(),
+    };
+    format!("{key} = {value}\n")
+}
+
+#[test]
+fn each_setting_that_can_change_is_changed_under_load() {
+    let secret = scratch("reload").join("secret.key");
+    output(multibeam(&["token", "--key", secret.to_str().unwrap(), "anybody"])).good();
+    let node = NodeProcess::start(Command::new(PROGRAM), "");
+    let user = User::start(&node.clients().to_string(), "load");
+    let mut reloadable: Vec<String> =
+        keys().into_iter().filter(|key| key.restart.is_none()).map(|key| key.name).collect();
+    // With keys, the admin server needs the right that it has for anonymous callers.
+    reloadable.sort_by_key(|key| key == "auth.keys");
+    let (stop, stopped) = mpsc::channel::<()>();
+    let user = &user;
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            for number in (0..).take_while(|_| stopped.try_recv() == Err(mpsc::TryRecvError::Empty)) {
+                user.publish(&format!("{number}"));
+                assert_eq!(user.message(), format!("{number}").as_bytes());
+            }
+        });
+        let (mut text, mut applied, _stop) = (String::new(), BTreeSet::new(), stop);
+        for key in &reloadable {
+            let before = user.stats().messages;
+            wait_until("messages flow", || user.stats().messages > before);
+            text += &changed(key, secret.to_str().unwrap());
+            let answer: Value = serde_json::from_str(&reload(&node, &text)).unwrap();
+            for change in answer["changes"].as_array().unwrap() {
+                assert!(change["restart"].is_null() && applied.insert(change["key"].to_string()), "{answer}");
+            }
+        }
+        assert_eq!(applied.len(), reloadable.len());
+    });
+    wait_until("the shards have it", || node.metric("multibeam_admissions_max", "") == 9000);
+    assert_eq!(node.metric("multibeam_accepted_total", ""), 1, "the client has reconnected");
+}
+
+#[test]
+fn reload_ends_only_subscriptions_without_a_right_and_is_audited() {
+    let log = scratch("audit").join("log");
+    let mut command = multibeam(&["--log-level", "warn"]);
+    command.stderr(std::fs::File::create(&log).unwrap());
+    let node = NodeProcess::start(command, "");
+    let (user, mut other) =
+        (User::start(&node.clients().to_string(), "a"), Subscriber::start(node.clients(), &["b"], &[]));
+    write_config(&node, "shards = 0");
+    fails(&["reload", "--admin", &node.admin().to_string()], 1, &["shards = 0"]);
+    write_config(&node, "shards = 7\n[auth]\nanonymous = 'publish a, subscribe a'");
+    node.signal(Signal::HUP);
+    other.error_line("RIGHTS_REDUCED");
+    user.publish("1");
+    assert_eq!((user.message(), user.stats().connects), (b"1".to_vec(), 1));
+    assert!(output(client("pub", node.clients(), &["b", "1"])).stderr.contains("FORBIDDEN"));
+    output(multibeam(&["notice", "sys.news", "hello", "--admin", &node.admin().to_string()])).good();
+    let log = std::fs::read_to_string(log).unwrap();
+    for parts in [
+        &["audit", "from=127.0.0.1", "action=/reload", "status=409"][..],
+        &["audit", "from=SIGHUP", "status=200"],
+        &["needs a restart", "shards"],
+        &["audit", "action=/publish", "sys.news", "status=200"],
+    ] {
+        assert!(log.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{parts:?} in {log}");
+    }
+}

@@ -1,0 +1,110 @@
+//! What tells clients apart: their addresses, ids and subjects.
+
+use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use multibeam_random::mix;
+use multibeam_wire::ProducerId;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use std::fmt;
+use std::num::NonZeroU64;
+
+/// Marks an IPv4 address. No IPv6 network in use begins like that.
+const V4: u64 = 0xffff_0000_0000;
+
+/// An IPv4 address, or the /64 network of an IPv6 address, in which a host chooses its addresses itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ClientAddress(NonZeroU64);
+
+impl ClientAddress {
+    /// For connections that broke before the node asked for their address.
+    pub const UNKNOWN: Self = Self(NonZeroU64::MAX);
+}
+
+impl From<IpAddr> for ClientAddress {
+    fn from(address: IpAddr) -> Self {
+        let bits = match address.to_canonical() {
+            IpAddr::V4(address) => V4 | u64::from(u32::from(address)),
+            IpAddr::V6(address) => (u128::from(address) >> 64) as u64,
+        };
+        // Only the network of the loopback address is 0.
+        Self(NonZeroU64::new(bits).unwrap_or(NonZeroU64::MIN))
+    }
+}
+
+impl fmt::Display for ClientAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.get() {
+            u64::MAX => f.write_str("unknown"),
+            1 => Ipv6Addr::LOCALHOST.fmt(f),
+            bits if bits >> 32 == V4 >> 32 => Ipv4Addr::from(bits as u32).fmt(f),
+            bits => write!(f, "{}/64", Ipv6Addr::from(u128::from(bits) << 64)),
+        }
+    }
+}
+
+/// Public name of a client, which it keeps over reconnects. Its producer id has to stay secret: a publish under it
+/// would make a partition refuse those of the client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ClientId(pub u64);
+
+impl From<ProducerId> for ClientId {
+    fn from(producer: ProducerId) -> Self {
+        Self(mix(producer.0 as u64) ^ mix(!(producer.0 >> 64) as u64))
+    }
+}
+
+impl fmt::Display for ClientId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// The client of a session.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ClientInfo {
+    pub id: ClientId,
+    /// `None` without a token.
+    pub subject: Option<SmolStr>,
+    pub address: ClientAddress,
+}
+
+/// What an operator calls a client: the subject of its token, its id, or its address.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ClientName {
+    subject: SmolStr,
+    id: Option<ClientId>,
+    address: Option<ClientAddress>,
+}
+
+impl ClientName {
+    #[must_use]
+    pub fn new(text: &str) -> Self {
+        let id = u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(ClientId);
+        Self { subject: text.into(), id, address: text.parse::<IpAddr>().ok().map(ClientAddress::from) }
+    }
+
+    pub(crate) fn matches(&self, client: &ClientInfo) -> bool {
+        client.subject.as_ref() == Some(&self.subject)
+            || self.id == Some(client.id)
+            || self.address == Some(client.address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::str::FromStr;
+
+    #[test]
+    fn addresses_that_one_client_can_have_are_equal() {
+        let of = |text| ClientAddress::from(IpAddr::from_str(text).unwrap());
+        assert_eq!(of("2001:db8:1:2::3"), of("2001:db8:1:2:ffff::4"));
+        assert_eq!(of("192.0.2.7"), of("::ffff:192.0.2.7"));
+        let different = ["192.0.2.7", "192.0.2.8", "2001:db8:1:2::", "2001:db8:1:3::", "::1"].map(of);
+        for (at, address) in different.iter().enumerate() {
+            assert!(!different[..at].contains(address), "{address:?}");
+        }
+        let shown = different.map(|address| address.to_string());
+        assert_eq!(shown[1..], ["192.0.2.8", "2001:db8:1:2::/64", "2001:db8:1:3::/64", "::1"]);
+    }
+}

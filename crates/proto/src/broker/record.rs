@@ -1,0 +1,120 @@
+//! Record of deliveries: what a shard has recently sent to which session, and how subscriptions and sessions began and
+//! ended. `multibeam why` reads it.
+//!
+//! There are two rings, so that one broadcast to many clients does not displace the rarer events. Consecutive messages of a
+//! subscription that are sent together take one entry.
+
+use crate::broker::client::ClientInfo;
+use crate::broker::why::Ending;
+use crate::class::PartitionId;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_wire::{ErrorCode, GapReason, Position, Seq};
+use smol_str::SmolStr;
+use std::collections::VecDeque;
+
+/// Entries of sends for each one of events.
+const SENDS_PER_EVENT: usize = 4;
+
+/// Memory for each of [`crate::ShardConfig::record_entries`].
+pub const RECORD_ENTRY_BYTES: usize = size_of::<Entry<Send>>() + size_of::<Entry<Event>>() / SENDS_PER_EVENT;
+
+#[derive(Debug)]
+pub(crate) struct Record {
+    pub(crate) sends: Ring<Send>,
+    pub(crate) events: Ring<Event>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Ring<T> {
+    entries: VecDeque<Entry<T>>,
+    entries_max: usize,
+    /// Time of the last entry that was displaced.
+    displaced_at: Option<Time>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Entry<T> {
+    pub(crate) connection: ConnectionId,
+    pub(crate) at: Time,
+    pub(crate) what: T,
+}
+
+/// The socket has accepted messages of the subscription at `place`.
+#[derive(Debug)]
+pub(crate) struct Send {
+    pub(crate) place: u32,
+    /// Frame and position of the last one.
+    pub(crate) seq: Seq,
+    pub(crate) to: Position,
+}
+
+#[derive(Debug)]
+pub(crate) enum Event {
+    Began {
+        place: u32,
+        from: Position,
+    },
+    Gap {
+        place: u32,
+        from: Position,
+        to: Position,
+        reason: GapReason,
+    },
+    /// `seq` is the last frame that the session had sent. `is_by_close`: the subscription ended with its session.
+    Left {
+        place: u32,
+        text: SmolStr,
+        partition: PartitionId,
+        to: Position,
+        seq: Seq,
+        is_by_close: bool,
+    },
+    Refused {
+        text: SmolStr,
+        code: ErrorCode,
+    },
+    Closed {
+        client: ClientInfo,
+        ending: Ending,
+        sent: Seq,
+        acked: Seq,
+    },
+}
+
+impl Record {
+    pub(crate) fn new(entries: usize) -> Self {
+        Self { sends: Ring::new(entries), events: Ring::new(entries / SENDS_PER_EVENT) }
+    }
+}
+
+impl<T> Ring<T> {
+    fn new(entries_max: usize) -> Self {
+        Self {
+            entries: VecDeque::with_capacity(entries_max),
+            entries_max: entries_max.max(1),
+            displaced_at: None,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, connection: ConnectionId, at: Time, what: T) {
+        if connection.is_own() {
+            return;
+        }
+        if self.entries.len() >= self.entries_max {
+            self.displaced_at = self.entries.pop_front().map(|entry| entry.at);
+        }
+        self.entries.push_back(Entry { connection, at, what });
+    }
+
+    /// Oldest first.
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &Entry<T>> + ExactSizeIterator {
+        self.entries.iter()
+    }
+
+    /// For how long nothing is missing.
+    pub(crate) fn reach_ms(&self, now: Time) -> u64 {
+        self.displaced_at.map_or(u64::MAX, |at| now.ms_since(at))
+    }
+}

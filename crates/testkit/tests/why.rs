@@ -1,0 +1,55 @@
+//! Verdicts of `why` that need exact control of frames, or a record that is full. `crates/cli/tests/why.rs` has the others.
+
+use crate::support::{Node, Peer, publish, subscribe};
+use multibeam_node::event_loop::LoopLimits;
+use multibeam_node::kernel::Mailbox;
+use multibeam_proto::mutations::Mutation;
+use multibeam_proto::why::Verdict::{self, Acknowledged, InFlight, NotSubscribed, Unknown};
+use multibeam_proto::{ClientName, Command, Finding, Question, ShardConfig};
+use multibeam_testkit::detects;
+use multibeam_testkit::sockets::Caps;
+use multibeam_wire::{Payload, Seq, Start};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+fn verdicts(node: &mut Node) -> Vec<Verdict> {
+    node.command(Command::Ask(
+        1,
+        Arc::new(Question::Why { client: ClientName::new("10.0.0.1"), topic: "a".into(), last: 9 }),
+    ));
+    let Some((_, Command::Answer(1, finding))) = node.mailbox_of(1).pop() else { panic!("no answer") };
+    let Finding::Why(report) = *finding else { panic!("{finding:?}") };
+    report.verdicts().iter().map(|line| line.verdict).collect()
+}
+
+/// The first message is before the subscription, and the other three are sent together.
+fn reader(record_entries: usize) -> (Node, Peer) {
+    let config = ShardConfig { record_entries, ..ShardConfig::default() };
+    let mut node = Node::new(config, LoopLimits::default(), Caps::default());
+    let (mut writer, mut reader) = (node.client(), node.client_from(IpAddr::from([10, 0, 0, 1])));
+    (1..=4).for_each(|number| writer.send(&mut node, &publish(number, "a", b"")));
+    reader.send(&mut node, &subscribe(1, "a", Start::After(multibeam_wire::Position::new(3, 1))));
+    (node, reader)
+}
+
+#[test]
+fn acknowledgement_within_a_send_divides_its_messages() {
+    detects(Mutation::SentCalledAcknowledged, || {
+        let (mut node, mut reader) = reader(1024);
+        assert_eq!(verdicts(&mut node), [NotSubscribed, InFlight, InFlight, InFlight]);
+        reader.ack = Seq(2);
+        reader.send(&mut node, &Payload::Ack);
+        assert_eq!(verdicts(&mut node), [NotSubscribed, Acknowledged, Acknowledged, InFlight]);
+    });
+}
+
+#[test]
+fn message_before_the_reach_of_the_record_is_not_judged() {
+    let (mut node, mut reader) = reader(16);
+    reader.ack = Seq(3);
+    reader.send(&mut node, &Payload::Ack);
+    node.advance(Duration::from_millis(40));
+    let _others: Vec<Peer> = (0..4).map(|_| node.client()).collect();
+    assert_eq!(verdicts(&mut node), [Unknown; 4]);
+}

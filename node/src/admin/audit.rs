@@ -1,0 +1,61 @@
+//! Audit log: one line for each request that may change the node or the cluster, with its caller and its result.
+//!
+//! A caller without the right is logged as a refusal instead, at a limited rate.
+
+use super::caller::Caller;
+use super::change::CLASSES_BYTES_MAX;
+use super::problem::Problem;
+use super::{Admin, BODY_TIMEOUT};
+use axum::body::to_bytes;
+use axum::extract::{FromRequestParts, Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use multibeam_token::Manage;
+
+/// Target of these lines in the log.
+pub const TARGET: &str = "audit";
+
+/// Logs when it is dropped, so that a caller that disconnects during its command also leaves a line.
+pub(super) struct Line {
+    pub(super) subject: Option<String>,
+    /// An address, or the name of a signal.
+    pub(super) from: String,
+    pub(super) action: String,
+    pub(super) arguments: String,
+    /// HTTP status; `None` if the result is unknown.
+    pub(super) status: Option<u16>,
+}
+
+impl Drop for Line {
+    fn drop(&mut self) {
+        let Self { subject, from, action, arguments, status } = self;
+        tracing::info!(target: TARGET, sub = subject.as_deref(), from = %from, action = %action, arguments = arguments.as_str(), status = *status, "audit");
+    }
+}
+
+/// Middleware for routes that change something: requires a right, and logs the request.
+pub(super) async fn record(
+    State((admin, right)): State<(Admin, Manage)>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let (mut parts, body) = request.into_parts();
+    let caller = Caller::from_request_parts(&mut parts, &admin).await?;
+    caller.require(&admin, right)?;
+    let body = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await;
+    // The handler says what it expects instead.
+    let body = body.ok().and_then(Result::ok).unwrap_or_default();
+    let mut line = Line {
+        subject: caller.authorization().map(|authorization| authorization.subject.to_string()),
+        from: caller.address.to_string(),
+        action: parts.uri.path().to_owned(),
+        arguments: String::from_utf8_lossy(&body[..body.len().min(CLASSES_BYTES_MAX)]).into_owned(),
+        status: None,
+    };
+    let response = next.run(Request::from_parts(parts, body.into())).await;
+    line.status = Some(response.status().as_u16());
+    Ok(response)
+}
+
+/// The longest notice, in which JSON may take six bytes for one.
+const BODY_BYTES_MAX: usize = 8 * multibeam_wire::limits::BODY_BYTES_MAX;

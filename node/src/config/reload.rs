@@ -1,0 +1,88 @@
+//! What a reload changes of the settings in force.
+
+use super::{LimitsFile, NodeConfig, keys};
+use serde_json::Value;
+use std::fmt;
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+/// The source of a node's settings.
+#[derive(Clone)]
+pub struct Reload {
+    /// Reads them again. It may wait for a disk.
+    pub load: Arc<dyn Fn() -> Result<NodeConfig, String> + Send + Sync>,
+    /// Notified by SIGHUP.
+    pub requested: Arc<Notify>,
+}
+
+impl fmt::Debug for Reload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Reload")
+    }
+}
+
+/// A setting whose new value differs from that in force.
+#[derive(Clone, Debug, serde::Serialize)]
+pub struct Change {
+    pub key: String,
+    pub from: Value,
+    pub to: Value,
+    /// Why it was not applied.
+    pub restart: Option<&'static str>,
+}
+
+impl NodeConfig {
+    /// These settings with those of `new` that need no restart, and all differences.
+    ///
+    /// # Errors
+    /// The new rights are not meant for the addresses that the node keeps.
+    pub fn reloaded(&self, new: &Self) -> Result<(Self, Vec<Change>), String> {
+        let is_closer = |present: std::net::SocketAddr, new: std::net::SocketAddr| {
+            new.ip().is_loopback() && !present.ip().is_loopback()
+        };
+        if !new.auth.has_keys() && (is_closer(self.listen, new.listen) || is_closer(self.admin, new.admin)) {
+            return Err("the new settings have no keys because of a loopback address, and the node keeps its public one; \
+                        restart it"
+                .to_owned());
+        }
+        let change = |key: super::Key| {
+            let (from, to) = (key.value(self), key.value(new));
+            (from != to).then_some(Change { key: key.name, from, to, restart: key.restart })
+        };
+        let changes: Vec<Change> = keys().into_iter().filter_map(change).collect();
+        let mut config = Self {
+            auth: new.auth.clone(),
+            origins: new.origins.clone(),
+            reloads: self.reloads + 1,
+            ..self.clone()
+        };
+        config.limits.trusted_proxies.clone_from(&new.limits.trusted_proxies);
+        config.shard.presence = Arc::clone(&new.shard.presence);
+        for limit in LimitsFile::ALL {
+            let is_applied = |change: &Change| {
+                change.restart.is_none() && change.key.strip_prefix("limits.") == Some(limit.key)
+            };
+            if changes.iter().any(is_applied) {
+                limit.set(&mut config, limit.value(new));
+            }
+        }
+        Ok((config, changes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::file::tests::parse;
+
+    #[test]
+    fn public_admin_server_is_not_opened_by_settings_for_a_local_one() {
+        let present = parse("admin = '0.0.0.0:1'\n[auth]\nkeys = ['a.pem']").unwrap();
+        assert!(present.reloaded(&parse("").unwrap()).unwrap_err().contains("restart"));
+        let (config, changes) = present.reloaded(&parse("[auth]\nkeys = ['b.pem']").unwrap()).unwrap();
+        let changes: Vec<_> = changes.iter().map(|change| (&*change.key, change.restart.is_some())).collect();
+        assert_eq!(
+            (config.admin, &changes[..]),
+            (present.admin, &[("admin", true), ("auth.keys", false)][..])
+        );
+    }
+}

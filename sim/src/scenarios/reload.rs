@@ -1,0 +1,64 @@
+//! Reload: all limits that can change at run time are changed at each node, again and again.
+//!
+//! The shards use the new values, and no connection ends. The oracles of the workload show that no message is lost.
+
+use super::{Stage, connected, eventually};
+use crate::workload::{get, request};
+use multibeam_node::config::{NodeConfig, Reload};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The rate of admissions after the first reload, and after every second one.
+const RATE: u32 = 777;
+
+pub(super) fn add_source(config: &mut NodeConfig) {
+    let mut changed = config.clone();
+    let (shard, limits) = (&mut changed.shard, &mut changed.limits);
+    (shard.admissions_per_second, shard.address_connections_max, shard.subject_connections_max) =
+        (RATE, 500, 500);
+    (shard.subscriptions_max, shard.topics_max, shard.groups_max) = (500, 50_000, 5);
+    (shard.hello_timeout, shard.ack_timeout) = (shard.hello_timeout / 2, shard.ack_timeout * 2);
+    (shard.publish_deadline, shard.goaway_spread) =
+        (shard.publish_deadline / 10 * 9, shard.goaway_spread / 2);
+    (limits.connections_max, limits.newcomers_max, limits.linger_bytes_max) = (500, 100, 1000);
+    (limits.linger, limits.stop_deadline) = (limits.linger / 2, limits.stop_deadline / 2);
+    let versions = Mutex::new([config.clone(), changed]);
+    let load = move || {
+        let mut versions = versions.lock().unwrap_or_else(PoisonError::into_inner);
+        versions.reverse();
+        Ok(versions[0].clone())
+    };
+    config.reload = Some(Reload { load: Arc::new(load), requested: Arc::default() });
+}
+
+pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
+    let clients = [0, 1, 2].map(|node| stage.client(node));
+    for (client, _) in &clients {
+        connected(client).await;
+    }
+    for _ in 0..30 {
+        stage.pause(0..=400).await;
+        request(stage.world.name(stage.draw(0..=2) as usize), "POST", "/reload").await;
+    }
+    for node in (0..3).map(|node| stage.world.name(node)) {
+        eventually(async || {
+            let answer = request(node, "POST", "/reload").await.unwrap_or_default();
+            stage.pause(50..=50).await;
+            let metrics = get(node, "/metrics").await.unwrap_or_default();
+            let rates = metrics.lines().filter(|line| line.starts_with("multibeam_admissions_max"));
+            let rate: u32 = rates.filter_map(|line| line.rsplit(' ').next()?.parse::<u32>().ok()).sum();
+            if rate == RATE {
+                Ok(())
+            } else {
+                Err(format!("{node} admits {rate} clients a second after {answer:?}"))
+            }
+        })
+        .await?;
+    }
+    let reconnected = clients.iter().filter(|(_, attempts)| attempts.count() > 1).count();
+    if reconnected > usize::from(stage.is_rough) {
+        Err(format!("{reconnected} clients had to reconnect"))
+    } else {
+        Ok(())
+    }
+}
