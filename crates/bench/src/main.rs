@@ -31,6 +31,7 @@ mod replication;
 mod report;
 mod rolling;
 mod statistics;
+mod storm;
 mod transports;
 
 use cases::{Case, Setting};
@@ -69,6 +70,8 @@ enum Bench {
     During(during::DuringArgs),
     /// A cluster that grows from one node to three and five, and shrinks again, under load: balance and lost messages.
     Growth(growth::GrowthArgs),
+    /// Many clients that lose their node at once: time until they are back, refusals, and the latency of the others.
+    Storm(storm::StormArgs),
     /// Idle clusters of several sizes: CPU time, and time until the partitions of a killed node are led again.
     Members(members::MembersArgs),
     /// Publishes to a cluster of three nodes, beside NATS with JetStream: CPU time and latency.
@@ -168,6 +171,7 @@ fn bench(bench: Bench) -> Result<(), String> {
         Bench::Failover(args) => failover::failover(&args),
         Bench::Rolling(args) => rolling::rolling(&args),
         Bench::During(args) => during::during(&args),
+        Bench::Storm(args) => storm::storm(&args),
         Bench::Growth(args) => growth::growth(&args),
         Bench::Members(args) => members::members(&args),
         Bench::Replication(args) => replication::replication(&args),
