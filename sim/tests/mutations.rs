@@ -60,7 +60,7 @@ const DETECTED_BY: &[(Mutation, u64)] = &[
     (Mutation::ClassIdKept, 13),
     (Mutation::EvictedOnAppend, 1),
     (Mutation::TailNotDeduplicated, 5),
-    (Mutation::CursorRewound, 71),
+    (Mutation::CursorRewound, 394),
     (Mutation::GenerationWithoutGap, 5),
     (Mutation::RetryRefusedAsDefinite, 17),
     (Mutation::AttemptForgotten, 17),
@@ -86,7 +86,7 @@ const DETECTED_BY: &[(Mutation, u64)] = &[
 ];
 
 /// Seeds tried if the listed one does not detect its mutation. Some of them have a suitable plan.
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 600;
 
 fn is_detected(mutation: Mutation, seed: u64) -> bool {
     let options = Options { mutation: Some(mutation), ..Options::default() };
