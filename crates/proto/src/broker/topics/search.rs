@@ -248,7 +248,7 @@ impl Topics {
         let Some(topic_log) = self.table.at_mut(slot) else { return };
         let partition = topic_log.partition;
         let forgotten = self.partitions.get(partition).map_or(Offset(0), |partition| partition.forgotten());
-        let matches_max = self.classes.class(partition.class).retain.messages as usize;
+        let matches_max = self.classes.class(partition.class).retain_of_filter().messages as usize;
         if topic_log.first_prev().offset > found.last {
             // More was published since than the log of the filter holds.
             (found.matches, found.lost) = (Vec::new(), topic_log.first_prev().offset);
@@ -267,10 +267,11 @@ mod tests {
     use super::*;
     use crate::broker::command::TopicLogName;
     use crate::broker::routes::Routes;
-    use crate::broker::topic_log::Member;
+    use crate::broker::topic_log::{Arrival, Member};
     use crate::class::{ClassSet, built_in};
     use crate::ids::{Replica, ShardId};
-    use multibeam_wire::Generation;
+    use crate::time::Time;
+    use multibeam_wire::{Generation, Position};
     use std::sync::Arc;
 
     #[test]
@@ -296,6 +297,31 @@ mod tests {
         }
         assert_eq!(finished.len(), 100);
         assert_eq!(passes[0], PASS_BYTES_MAX / (2 * 65_536 * MATCH_BYTES), "{passes:?}");
+    }
+
+    #[test]
+    fn filter_in_a_unicast_class_finds_the_last_message_of_each_topic() {
+        let classes = ClassSet::default();
+        let partition = classes.partition_of("$.group.a");
+        let routes = Arc::new(Routes::alone(Replica::default(), Generation(1)));
+        let mut topics = Topics::new(1, Arc::new(classes), routes, 1 << 30);
+        let open = |topics: &mut Topics, text: &str| {
+            let name = TopicLogName { text: text.into(), partition, filter: text.ends_with('*') };
+            topics.open_home(&name, ShardId(0), 1000).unwrap()
+        };
+        for offset in 1..=3 {
+            let (slot, position) =
+                (open(&mut topics, &format!("$.group.{offset}")), Position::new(1, offset));
+            topics.at_mut(slot).unwrap().restart(position.generation);
+            topics.append(
+                slot,
+                &Arrival { position, prev: Offset(0), ingress: Time(0), ttl_ms: 0, topic: None, body: b"" },
+            );
+        }
+        let filter = open(&mut topics, "$.group.*");
+        topics.search_for(filter, Offset(3));
+        topics.search(u32::MAX, &mut Vec::new());
+        assert_eq!(topics.at(filter).unwrap().len(), 3);
     }
 
     #[test]
