@@ -8,7 +8,7 @@
 //!                          └─► REJECT: another node that has room, or a slot at this one
 //! ```
 //!
-//! Slots are given at seven eighths of the rate, and the queue of returning clients gets that much of it. So a client that
+//! Slots are given at seven eighths of the rate, and the queue of returning clients gets at least that. So a client that
 //! keeps its slot is admitted, however many new ones arrive. Within a queue the addresses take turns, and the one with the
 //! most is refused first. That also limits a client that claims to return although it has no slot.
 
@@ -90,8 +90,11 @@ impl Admission {
         self.new.len() + self.returning.len()
     }
 
-    fn next_queue(&mut self) -> &mut Queue {
-        let is_turn_of_new = self.admitted.is_multiple_of(NEW_EACH) || mutations::on(Mutation::SlotNotKept);
+    fn next_queue(&mut self, interval_ns: u64) -> &mut Queue {
+        // Returning clients come as fast as their share serves them, so chance alone would fill their queue.
+        let is_behind = self.returning.len() as u64 > SECOND_NS / interval_ns;
+        let is_turn_of_new =
+            (self.admitted.is_multiple_of(NEW_EACH) && !is_behind) || mutations::on(Mutation::SlotNotKept);
         if self.returning.is_empty() || (is_turn_of_new && !self.new.is_empty()) {
             &mut self.new
         } else {
@@ -152,7 +155,7 @@ impl Shard {
         let work_max = self.work + self.config.connection_work_max;
         while self.work < work_max
             && self.admission.bucket.next_token(interval_ns) <= now
-            && let Some(id) = self.admission.next_queue().pop()
+            && let Some(id) = self.admission.next_queue(interval_ns).pop()
         {
             self.work += work::SUBSCRIPTION;
             if let Some(session) = session_mut(&mut self.sessions, id)
