@@ -114,7 +114,12 @@ impl Scenario {
         let own = [class(OWN_PATTERN, own_partitions, 1), class(groups::PATTERN, groups::PARTITIONS, 4096)];
         node.classes.splice(last..last, own);
         plan.workload.subscribers.truncate(2);
-        plan.workload.subscribers.iter_mut().for_each(|subscriber| subscriber.client.server %= nodes);
+        for subscriber in &mut plan.workload.subscribers {
+            // They have to read all that is published during the story, since nothing is evicted.
+            (subscriber.handle_ms, subscriber.client.window_bytes) =
+                (0, subscriber.client.window_bytes.max(16_384));
+            subscriber.client.server %= nodes;
+        }
         plan.workload.publishers.iter_mut().for_each(|publisher| publisher.client.server %= nodes);
         let fault = match self.story {
             Story::Readiness => readiness::FAULT,
