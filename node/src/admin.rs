@@ -8,35 +8,42 @@ mod api;
 mod audit;
 mod caller;
 mod change;
+mod connections;
+mod console;
 mod exposition;
+mod flame;
 mod http_server;
 mod notice;
 mod origin;
 mod page;
 mod problem;
 mod reload;
+mod stations;
 mod why;
 
 pub use api::Api;
 pub use audit::TARGET as AUDIT_TARGET;
+pub use console::Console;
 pub use exposition::Exposition;
 
 use crate::auth::Auth;
 use crate::client_tls::ClientTls;
 use crate::cluster::{ClusterControl, ControlError, LeaseStatus};
 use crate::config::NodeConfig;
+use crate::monitor::Monitor;
 use crate::refusal_log::RefusalLog;
 use crate::runtime::{Control, Health, PROBE_TIMEOUT};
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::serve::Listener;
 use multibeam_proto::{Class, Finding, PROBE_MAX, Probed, Question};
 use multibeam_token::Manage;
+use problem::Problem;
 use rustls::time_provider::TimeProvider;
 use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
@@ -47,7 +54,7 @@ use tokio::time::Instant;
 
 const INDEX: &str = "Multibeam node
 
-/                   in a browser: a page to publish, to follow topics and to see the nodes
+/                   in a browser: the console, which also publishes and follows topics
 /multibeam.min.js   the JavaScript SDK, as a module that any page may import
 /v1/openapi.json    the HTTP API: publish, history, server-sent events, presence, and the end of a client's connections
 /healthz            200 if all shards respond, otherwise 503; JSON lists the shards that do not
@@ -55,6 +62,11 @@ const INDEX: &str = "Multibeam node
 /metrics            metrics for Prometheus
 /cluster            cluster status as known to this node, as JSON
 /why                ?client=…&topic=…: what became of the last messages for a client, like 'multibeam why'
+/why/message        ?partition=…&position=…: the stations of a message, like 'multibeam why --message'
+/why/slowest        the slowest messages of each second, like 'multibeam why --slowest'
+/connections        the connections of this node as the kernel sees them, like 'multibeam connections'
+/flame              the flame graph of the slowest turns, as JSON, like 'multibeam flame'
+/console            the topic on which this node publishes the state of the cluster for the next 30 s
 /reload             POST: read the settings again, like 'multibeam reload'
 /cluster/bootstrap  POST: bootstrap the cluster, like 'multibeam cluster bootstrap'
 /cluster/remove     POST {\"node\": \"ID or address\"}: remove a node, like 'multibeam cluster remove'
@@ -66,6 +78,7 @@ const INDEX: &str = "Multibeam node
 ";
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 const JSON: &str = "application/json";
 
 /// Time to receive the body of a command.
@@ -86,6 +99,10 @@ pub struct Admin {
     pub api: Arc<Api>,
     /// The settings in force. The files of the keys are watched here, too.
     pub config: watch::Sender<Arc<NodeConfig>>,
+    pub monitor: Option<Monitor>,
+    pub console: Arc<Console>,
+    /// Held during work that would stall the server.
+    pub(crate) background: Arc<tokio::sync::Mutex<()>>,
     pub(crate) probed: Arc<tokio::sync::Mutex<LastProbe>>,
     /// The server has a loopback address.
     pub is_local: bool,
@@ -118,6 +135,27 @@ impl Admin {
         last.and_then(|(_, probed)| probed)
     }
 
+    /// Asks the shards of this node.
+    async fn ask(&self, question: Question) -> Option<Finding> {
+        tokio::time::timeout(2 * PROBE_TIMEOUT, self.control.ask(question)).await.ok()?
+    }
+
+    fn monitor(&self) -> Result<&Monitor, Problem> {
+        self.monitor
+            .as_ref()
+            .ok_or_else(|| Problem::unavailable("this node runs without an operating system"))
+    }
+
+    /// Runs `work` on another thread, one at a time.
+    async fn in_background<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        let turn = Arc::clone(&self.background).lock_owned().await;
+        let done = tokio::task::spawn_blocking(move || (work(), drop(turn))).await;
+        done.map(|(result, ())| result).map_err(Problem::unavailable)
+    }
+
     fn wall_ms(&self) -> u64 {
         self.clock.current_time().map_or(0, |now| now.as_secs() * 1000)
     }
@@ -130,11 +168,17 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, st
     }
     tokio::task::spawn_local(Auth::watch(admin.config.subscribe(), admin.control.clone()));
     tokio::task::spawn_local(reload::on_signal(admin.clone()));
+    tokio::task::spawn_local(console::feed(admin.clone()));
     let readings = Router::new()
         .route("/metrics", get(metrics))
         .route("/cluster", get(status))
         .route("/classes", get(classes))
         .route("/why", get(why::why))
+        .route("/why/message", get(stations::message))
+        .route("/why/slowest", get(stations::slowest))
+        .route("/connections", get(connections::list))
+        .route("/flame", get(flame::flame))
+        .route("/console", get(console::request))
         .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Monitor), caller::require));
     let commands = Router::new()
         .route("/cluster/bootstrap", post(change::bootstrap))
@@ -259,10 +303,22 @@ const fn undelivered(probed: Option<Probed>) -> Option<&'static str> {
     }
 }
 
-async fn metrics(State(admin): State<Admin>) -> Response {
+async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
     // Without an answer of the cluster task, the metrics of the shards are still returned.
     let cluster = admin.cluster.readings().await.ok();
-    ([(header::CONTENT_TYPE, OPENMETRICS)], admin.exposition.text(cluster)).into_response()
+    let latencies = if let Some(Finding::Load { latencies, .. }) = admin.ask(Question::Load).await {
+        Some(latencies)
+    } else {
+        None
+    };
+    let text = admin.exposition.text(cluster, latencies.zip(admin.control.classes()));
+    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let (kind, text) = if accept.contains("openmetrics") {
+        (OPENMETRICS, text)
+    } else {
+        (PROMETHEUS, exposition::prometheus_text(&text))
+    };
+    ([(header::CONTENT_TYPE, kind)], text).into_response()
 }
 
 async fn classes(State(admin): State<Admin>) -> Response {

@@ -18,6 +18,7 @@ mod drive;
 mod events;
 mod identity;
 mod links;
+mod overview;
 mod readings;
 mod requests;
 mod revocations;
@@ -34,6 +35,7 @@ pub use control::{
 };
 pub use drain::DrainError;
 pub use identity::{IdentityError, STORE_FILE, StoredIdentity};
+pub use overview::{Overview, Overviews};
 pub use readings::{ClusterMetric, ClusterReadings, LeaseStatus};
 pub use revocations::RevokeError;
 pub use status::{
@@ -48,6 +50,7 @@ use crate::lease::LeaseCell;
 use crate::link_thread::DataLinks;
 use crate::link_tls::{self, LinkTls};
 use crate::metrics::ShardMetrics;
+use crate::monitor::Monitor;
 use crate::platform::Platform;
 use crate::runtime::{Control, Proposals};
 use events::EventLog;
@@ -110,6 +113,7 @@ struct Inner<P: Platform> {
     /// Those of the configuration.
     configured_classes: Vec<Class>,
     metrics: Arc<[Arc<ShardMetrics>]>,
+    monitor: Option<Monitor>,
     /// Number of reports of the consensus about itself, and when the last one was noticed.
     consensus_reported: Cell<(u64, Time)>,
     links: RefCell<Links>,
@@ -242,6 +246,7 @@ impl<P: Platform> Cluster<P> {
             surveys: Semaphore::new(survey::SURVEYS_MAX),
             configured_classes,
             metrics: threads.metrics,
+            monitor: threads.monitor,
             consensus_reported: Cell::default(),
             links: RefCell::default(),
             state: RefCell::default(),
@@ -365,6 +370,7 @@ pub struct OtherThreads<S> {
     /// Leads to the shards.
     pub control: Control,
     pub metrics: Arc<[Arc<ShardMetrics>]>,
+    pub monitor: Option<Monitor>,
     /// Gets the keys of session tickets, which the shards use.
     pub client_tls: Option<ClientTls>,
 }

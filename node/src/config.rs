@@ -23,6 +23,7 @@ pub use reload::{Change, Reload};
 use crate::auth::Auth;
 use crate::client_tls::TlsSettings;
 use crate::event_loop::LoopLimits;
+use crate::monitor::MonitorSettings;
 use multibeam_proto::ShardConfig;
 use multibeam_rings::mpsc::CAPACITY_MAX;
 use multibeam_transport::websocket::Origins;
@@ -68,6 +69,7 @@ pub struct NodeConfig {
     pub limits: LoopLimits,
     /// Connections of the admin server and the HTTP API.
     pub http_connections_max: usize,
+    pub monitor: MonitorSettings,
     pub auth: Auth,
     /// TLS for clients.
     pub tls: Option<TlsSettings>,
@@ -174,6 +176,7 @@ impl NodeConfig {
             shard: ShardConfig::default(),
             limits: LoopLimits::default(),
             http_connections_max: 4096,
+            monitor: MonitorSettings::default(),
             auth: Auth::default(),
             tls: None,
             origins: Origins::default(),

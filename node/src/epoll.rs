@@ -12,7 +12,7 @@ mod clock;
 mod doorbell;
 mod driver;
 mod errno;
-mod heap;
+pub(crate) mod heap;
 mod io;
 mod listen;
 mod timer;

@@ -7,6 +7,7 @@
 use multibeam_proto::Command;
 use std::io::IoSlice;
 use std::net::IpAddr;
+use std::num::NonZeroU32;
 
 /// Why a socket call failed. Each call site matches every variant and decides when to try again: at once, on
 /// the next edge, after a pause, or never.
@@ -118,6 +119,11 @@ pub trait Io {
     /// Address of the peer; `None` if the connection is broken.
     fn peer_address(&self, sock: &Self::Sock) -> Option<IpAddr>;
 
+    /// The number under which the system's tables have the socket, if there are any.
+    fn socket_id(&self, _sock: &Self::Sock) -> Option<NonZeroU32> {
+        None
+    }
+
     /// Starts reporting events of `sock` as `token`. If the socket is ready now, that is reported as well.
     ///
     /// # Errors
@@ -214,6 +220,10 @@ impl<I: Io, M> Io for Joined<I, M> {
 
     fn peer_address(&self, sock: &Self::Sock) -> Option<IpAddr> {
         self.io.peer_address(sock)
+    }
+
+    fn socket_id(&self, sock: &Self::Sock) -> Option<NonZeroU32> {
+        self.io.socket_id(sock)
     }
 
     fn register(&mut self, sock: &Self::Sock, token: Token) -> Result<(), Errno> {

@@ -22,6 +22,7 @@ pub mod lease;
 pub mod link_thread;
 pub mod link_tls;
 pub mod metrics;
+pub mod monitor;
 pub mod os;
 pub mod platform;
 mod refusal_log;

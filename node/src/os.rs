@@ -21,6 +21,7 @@ pub use signals::Signals;
 use crate::config::NodeConfig;
 use crate::epoll::{Clock, EpollKernel, Timer};
 use crate::event_loop::Loop;
+use crate::monitor::{Monitor, MonitorSetup, Profile, Tracker};
 use crate::platform::{Platform, ShardsSetup, Started};
 use crate::{Ready, run};
 use input_pause::InputPause;
@@ -50,6 +51,7 @@ pub struct OsPlatform {
 #[derive(Debug)]
 struct Inner {
     clock: Clock,
+    profile: Arc<Profile>,
     data_dir: DataDir,
     signals: RefCell<Option<Signals>>,
     stop: Arc<Notify>,
@@ -126,8 +128,10 @@ impl OsPlatform {
 
     fn open_with(data_dir: &Path, pause: Arc<InputPause>) -> io::Result<Self> {
         let data_dir = DataDir::open(data_dir)?;
+        let clock = Clock::start();
         let inner = Inner {
-            clock: Clock::start(),
+            clock,
+            profile: Arc::new(Profile::new(clock)),
             data_dir,
             signals: RefCell::new(None),
             stop: Arc::new(Notify::new()),
@@ -287,7 +291,13 @@ impl Platform for OsPlatform {
     where
         F: Fn(usize, Self::Kernel) -> Loop<Self::Kernel> + Clone + Send + 'static,
     {
-        shards::start(self.inner.clock, setup, self.inner.sockets_max.get(), make)
+        shards::start((self.inner.clock, &self.inner.profile), setup, self.inner.sockets_max.get(), make)
+    }
+
+    fn start_monitor(&self, setup: MonitorSetup) -> io::Result<Option<Monitor>> {
+        let profile = Arc::clone(&self.inner.profile);
+        let tracker = Tracker::start(setup, Arc::clone(&profile), self.inner.clock)?;
+        Ok(Some(Monitor { tracker, profile }))
     }
 
     fn shutdown(&self) -> impl Future<Output = ()> {

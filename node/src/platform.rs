@@ -6,6 +6,7 @@
 
 use crate::event_loop::Loop;
 use crate::kernel::{Kernel, Mailbox};
+use crate::monitor::{Monitor, MonitorSetup};
 use multibeam_client::Connector;
 use multibeam_consensus::Disk;
 use multibeam_proto::Time;
@@ -160,6 +161,14 @@ pub trait Platform: Clone + 'static {
     ) -> impl Future<Output = io::Result<Started<Self::RuntimeMailbox, Self::Ended>>>
     where
         F: Fn(usize, Self::Kernel) -> Loop<Self::Kernel> + Clone + std::marker::Send + 'static;
+
+    /// Starts to watch the node through the operating system, if there is one.
+    ///
+    /// # Errors
+    /// The system has no room for another thread.
+    fn start_monitor(&self, _setup: MonitorSetup) -> io::Result<Option<Monitor>> {
+        Ok(None)
+    }
 
     /// Completes when shutdown is requested. Requests are noticed from this call on, not only from the first
     /// poll.

@@ -8,7 +8,7 @@
 //!
 //! All I/O goes through [`Platform`]. Nothing here handles clients, topics or messages.
 
-use crate::admin::{self, Admin, Api, Exposition};
+use crate::admin::{self, Admin, Api, Console, Exposition};
 use crate::client_tls::ClientTls;
 use crate::cluster::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
 use crate::config::NodeConfig;
@@ -18,6 +18,7 @@ use crate::lease::LeaseCell;
 use crate::link_thread::{self, DataLinks, LinkSetup};
 use crate::link_tls::LinkTls;
 use crate::metrics::ShardMetrics;
+use crate::monitor::MonitorSetup;
 use crate::platform::{Platform, ShardsSetup, Started};
 use crate::runtime::{self, Control, Proposals};
 use axum::serve::Listener;
@@ -115,7 +116,16 @@ pub async fn run<P: Platform>(
         spawn_links(&platform, &config, opened.node(), links_mailbox).map_err(RunError::Links)?;
     let (control, requests, proposals) = runtime::control(config.shard.access.clone());
     platform.spawn(runtime::serve_mailbox(platform.clone(), mailbox, config.shards, requests));
+    let settings = watch::Sender::new(Arc::new(config.clone()));
+    let watched = MonitorSetup {
+        listening,
+        control: control.clone(),
+        metrics: Arc::clone(&metrics),
+        config: settings.subscribe(),
+    };
+    let monitor = platform.start_monitor(watched).map_err(RunError::Admin)?;
     let threads = OtherThreads {
+        monitor: monitor.clone(),
         lease,
         data_links,
         control: control.clone(),
@@ -130,7 +140,9 @@ pub async fn run<P: Platform>(
         control: control.clone(),
         cluster: cluster_control,
         exposition: Arc::new(
-            Exposition::new(metrics, platform.wall_ms()).with_certificate(client_tls.clone()),
+            Exposition::new(metrics, platform.wall_ms())
+                .with_certificate(client_tls.clone())
+                .with_tracker(monitor.as_ref().map(|it| Arc::clone(&it.tracker))),
         ),
         client_tls,
         clients: cluster.own().clients.to_string(),
@@ -141,7 +153,10 @@ pub async fn run<P: Platform>(
             gateway,
             config.http_connections_max,
         )),
-        config: watch::Sender::new(Arc::new(config.clone())),
+        config: settings,
+        monitor,
+        console: Arc::new(Console::new(gateway)),
+        background: Arc::default(),
         probed: Arc::default(),
         is_local: admin.ip().is_loopback(),
         connections_max: config.http_connections_max,

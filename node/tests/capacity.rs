@@ -25,6 +25,11 @@ fn idle_connection() -> Vec<Term> {
             "`connections_max`",
         ),
         ("descriptor", event_loop.socket, "`connections_max`"),
+        (
+            "number of its socket in the kernel",
+            size_of::<Option<multibeam_proto::SocketId>>(),
+            "`connections_max`",
+        ),
         ("timer", 4, "`connections_max`"),
         (
             "entries in the queues of the event loop",

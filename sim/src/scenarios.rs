@@ -7,6 +7,7 @@ mod groups;
 mod presence;
 mod readiness;
 mod reload;
+mod stations;
 mod storm;
 
 use crate::cluster::plan::ClusterPlan;
@@ -51,6 +52,7 @@ pub enum Story {
     Presence,
     Reload,
     Readiness,
+    Stations,
 }
 
 impl Scenario {
@@ -59,7 +61,11 @@ impl Scenario {
     pub fn of(seed: u64) -> Option<Self> {
         let stories = [Story::Storm, Story::Groups, Story::Presence, Story::Reload, Story::Readiness];
         let number = seed / SEEDS_EACH;
-        let scenario = Self { story: stories[number as usize % stories.len()], is_rough: number % 2 == 1 };
+        let scenario = match (stories[number as usize % stories.len()], number % 2 == 1) {
+            // These two have no rough form.
+            (Story::Readiness, true) => Self { story: Story::Stations, is_rough: false },
+            (story, is_rough) => Self { story, is_rough },
+        };
         (seed % SEEDS_EACH == SEEDS_EACH - 1).then_some(scenario)
     }
 
@@ -126,7 +132,7 @@ impl Scenario {
             Story::Groups | Story::Presence | Story::Reload if self.is_rough => {
                 NodeFault::Kill { node: random.length(0..=2), for_ms: 2_500 }
             }
-            Story::Storm | Story::Groups | Story::Presence | Story::Reload => {
+            Story::Storm | Story::Groups | Story::Presence | Story::Reload | Story::Stations => {
                 NodeFault::SlowLink { a: 0, b: 1, latency_ms: 20, for_ms: 1_000 }
             }
         };
@@ -141,6 +147,7 @@ impl Scenario {
             Story::Storm => config.shard.admissions_per_second = storm::RATE,
             Story::Presence => config.shard.presence = [presence::TOPIC.into()].into(),
             Story::Reload => reload::add_source(config),
+            Story::Stations => config.shard.record_entries = 65_536,
             Story::Groups | Story::Readiness => {}
         }
     }
@@ -158,6 +165,7 @@ pub(crate) async fn run_host(world: Rc<World>, scenario: Scenario) {
         Story::Presence => ("presence", presence::run(stage).await),
         Story::Reload => ("reload", reload::run(stage).await),
         Story::Readiness => ("readiness", readiness::run(stage).await),
+        Story::Stations => ("stations", stations::run(stage).await),
     };
     if let Err(detail) = result {
         world.fail(oracle, detail);

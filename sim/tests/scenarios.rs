@@ -64,3 +64,8 @@ fn settings_are_reloaded_under_load() {
 fn node_without_a_link_to_the_leader_is_not_ready() {
     check(Story::Readiness, false, &[Mutation::ProbeStaysLocal]);
 }
+
+#[test]
+fn stations_and_latencies_agree_with_the_clients() {
+    check(Story::Stations, false, &[Mutation::PublishNotTimed, Mutation::OtherTopicsCounted]);
+}

@@ -91,7 +91,8 @@ pub(crate) fn run(case: &IdleCase, setting: &Setting<'_>) -> Result<CaseReport, 
 /// Memory of one node as clients connect and disconnect.
 fn memory_of_node(case: &IdleCase, shards: usize, setting: &Setting<'_>) -> Result<Memory, String> {
     let name = node_name(shards);
-    let server = Server::node(setting.cores, shards, &[])?;
+    // Loading eBPF takes memory and descriptors some time after the start, and none for each connection.
+    let server = Server::node(setting.cores, shards, &[("trouble_after_ms", 0)])?;
     let mut node = Contender::new(&name, server, None, Pattern::Idle, setting.cores)?;
     node.order(Order::Connect { subscribers: WARM_UP_CLIENTS.min(case.clients) }, |_| {})?;
     node.order(Order::Disconnect, |_| {})?;

@@ -7,8 +7,10 @@ mod bench;
 mod classes;
 mod cluster;
 mod completions;
+mod connections;
 mod dev;
 mod doctor;
+mod flame;
 mod follow;
 mod format;
 mod history;
@@ -80,10 +82,14 @@ enum Command {
     Dev(dev::DevArgs),
     /// Put load on running nodes and check every delivery.
     Bench(bench::BenchArgs),
-    /// Tell what became of the last messages of a topic for one client.
+    /// Tell what became of the last messages of a topic for one client, or the way of one message.
     Why(why::WhyArgs),
     /// Print who subscribes to a topic, at all nodes.
     Presence(why::PresenceArgs),
+    /// List and filter the connections of a node, as its kernel sees them.
+    Connections(connections::ConnectionsArgs),
+    /// Write a flame graph of where the slowest percent of a node's work spends its time.
+    Flame(flame::FlameArgs),
     /// Print the settings that a node would start with, where each comes from, and what will hurt.
     CheckConfig(settings::CheckConfigArgs),
     /// Let a running node read its settings again, and print what has changed.
@@ -153,6 +159,8 @@ pub fn run() -> ExitCode {
         Some(Command::Bench(args)) => bench::bench(&args),
         Some(Command::Why(args)) => why::why(&args),
         Some(Command::Presence(args)) => why::presence(&args),
+        Some(Command::Connections(args)) => connections::connections(&args),
+        Some(Command::Flame(args)) => flame::flame(&args),
         Some(Command::CheckConfig(args)) => settings::check_config(&args),
         Some(Command::Reload(args)) => settings::reload(&args),
         Some(Command::Doctor(args)) => doctor::doctor(&args),

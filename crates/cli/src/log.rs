@@ -2,8 +2,8 @@
 
 use clap::{Args, ValueEnum};
 use tracing::Level;
-use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// Directives that replace the default filter, such as `info,multibeam_node::cluster=debug`.
@@ -33,7 +33,10 @@ impl LogArgs {
     pub(super) fn install(self) -> Result<(), String> {
         let directives = std::env::var(VARIABLE).ok().filter(|text| !text.is_empty());
         let targets = targets(self.log_level, directives.as_deref())?;
-        let registry = tracing_subscriber::registry().with(targets);
+        let warnings = tracing_subscriber::fmt::layer().with_ansi(false).with_target(false).with_level(false);
+        let warnings = warnings.with_writer(multibeam_node::monitor::warnings::Writer::default);
+        let registry =
+            tracing_subscriber::registry().with(targets).with(warnings.with_filter(LevelFilter::WARN));
         let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(std::io::stderr);
         let installed = match self.log_format {
             Format::Text => registry.with(lines.with_target(false)).try_init(),

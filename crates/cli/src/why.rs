@@ -9,16 +9,25 @@ use serde_json::Value;
 
 const EXAMPLES: &str = "Examples:
   multibeam why 42 user.42.msg
-  multibeam why 10.0.0.7 alarm.fire --last 50 --json";
+  multibeam why 10.0.0.7 alarm.fire --last 50 --json
+  multibeam why --slowest
+  multibeam why --message 4/17 1767225600000:42";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct WhyArgs {
     /// The subject of its token, its IP address, or its id as 'multibeam presence' prints it.
-    client: String,
+    #[arg(required_unless_present_any = ["message", "slowest"], requires = "topic")]
+    client: Option<String>,
     /// A topic name.
     #[arg(value_parser = topic)]
-    topic: String,
+    topic: Option<String>,
+    /// Tell each station of one message instead.
+    #[arg(long, num_args = 2, value_names = ["PARTITION", "POSITION"], conflicts_with_all = ["client", "slowest"])]
+    message: Option<Vec<String>>,
+    /// List the slowest messages of the last minute at this node instead, at most one of each second and stage.
+    #[arg(long, conflicts_with = "client")]
+    slowest: bool,
     /// Number of messages, at most 100.
     #[arg(long, value_name = "N", default_value_t = 10)]
     last: usize,
@@ -45,8 +54,18 @@ pub(super) struct PresenceArgs {
 }
 
 pub(super) fn why(args: &WhyArgs) -> Result<(), Failure> {
-    let query =
-        vec![("client", args.client.clone()), ("topic", args.topic.clone()), ("last", args.last.to_string())];
+    if let Some([partition, position, ..]) = args.message.as_deref() {
+        let query = vec![("partition", partition.clone()), ("position", position.clone())];
+        print_answer(&ask(&args.admin, &Question::Query("/why/message", query))?, args.json, stations);
+        return Ok(());
+    }
+    let (Some(client), Some(topic)) = (&args.client, &args.topic) else {
+        print_answer(&ask(&args.admin, &Question::Look("/why/slowest"))?, args.json, |it| {
+            slowest(it, args.last)
+        });
+        return Ok(());
+    };
+    let query = vec![("client", client.clone()), ("topic", topic.clone()), ("last", args.last.to_string())];
     print_answer(&ask(&args.admin, &Question::Query("/why", query))?, args.json, |answer| {
         let sessions =
             items(&answer["sessions"]).iter().enumerate().map(|(at, session)| describe(at, session));
@@ -62,10 +81,70 @@ pub(super) fn why(args: &WhyArgs) -> Result<(), Failure> {
         let mut rows = vec![["position", "published", "connection", "verdict"].map(str::to_owned)];
         rows.extend(items(&answer["messages"]).iter().map(row));
         let messages =
-            if rows.len() > 1 { table(&rows) } else { format!("{} has no retained messages\n", args.topic) };
+            if rows.len() > 1 { table(&rows) } else { format!("{topic} has no retained messages\n") };
         format!("{}{more}{messages}{}", sessions.collect::<String>(), silent(answer))
     });
     Ok(())
+}
+
+fn stations(answer: &Value) -> String {
+    let mut rows = vec![["after", "node", "station"].map(str::to_owned)];
+    rows.extend(
+        items(&answer["stations"])
+            .iter()
+            .map(|it| [millis(&it["after_us"]), text(&it["node"]), text(&it["text"])]),
+    );
+    let (topic, age, wait) = (text(&answer["topic"]), ago(&answer["age_ms"]), &answer["longest_wait"]);
+    let mut out = format!(
+        "message of {topic}, accepted {age}; subscribers that it was sent to: {}\n{}",
+        answer["sent"],
+        table(&rows)
+    );
+    if !wait.is_null() {
+        out += &format!(
+            "it waited longest at node {}, {} {}\n",
+            text(&wait["node"]),
+            millis(&wait["us"]),
+            text(&wait["text"])
+        );
+    }
+    for node in items(&answer["incomplete_nodes"]) {
+        out += &format!(
+            "the record of node {} does not reach back so far; stations may be missing\n",
+            text(node)
+        );
+    }
+    out + &silent(answer)
+}
+
+fn slowest(answer: &Value, last: usize) -> String {
+    let mut messages: Vec<&Value> = items(&answer["slowest"]).iter().collect();
+    messages.sort_by_key(|message| (message["stage"].as_str(), std::cmp::Reverse(message["us"].as_u64())));
+    let mut rows =
+        vec![["stage", "took", "ended", "client", "topic", "partition", "position"].map(str::to_owned)];
+    for message in
+        messages.chunk_by(|a, b| a["stage"] == b["stage"]).flat_map(|stage| stage.iter().take(last))
+    {
+        let [stage, client, topic, partition, position] =
+            ["stage", "client", "topic", "partition", "position"].map(|key| text(&message[key]));
+        rows.push([
+            stage,
+            millis(&message["us"]),
+            ago(&message["ago_ms"]),
+            client,
+            topic,
+            partition,
+            position,
+        ]);
+    }
+    if messages.is_empty() {
+        return "this node had no messages in the last minute\n".to_owned();
+    }
+    table(&rows) + "'multibeam why --message PARTITION POSITION' and 'multibeam why CLIENT TOPIC' tell more\n"
+}
+
+pub(super) fn millis(us: &Value) -> String {
+    us.as_f64().map_or(String::new(), |us| format!("{:.3} ms", us / 1000.0))
 }
 
 fn describe(at: usize, session: &Value) -> String {
@@ -100,12 +179,12 @@ fn silent(answer: &Value) -> String {
     items(&answer["silent_nodes"]).iter().map(line).collect()
 }
 
-fn items(value: &Value) -> &[Value] {
+pub(super) fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// A subject is chosen by a user, so control characters are escaped.
-fn text(value: &Value) -> String {
+pub(super) fn text(value: &Value) -> String {
     let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
     value.as_str().unwrap_or_default().chars().map(escape).collect()
 }

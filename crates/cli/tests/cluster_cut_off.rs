@@ -119,7 +119,7 @@ fn isolated_node_redirects_clients_and_recovers() {
     user.publish("during");
     assert_eq!(metadata(2), before, "a node that is cut off changes nothing");
     assert!(metadata(0).0 > before.0);
-    assert!(on(2, &|node| node.metric("multibeam_cluster_lease_ms", "") == 0));
+    assert!(on(2, &|node| node.metric("multibeam_cluster_lease_seconds", "") == 0));
     assert!(on(2, &isolated) && on(0, &is_ready) && on(1, &is_ready));
     assert!(lone.end(during).is_err(), "node-3 has no lease, so it acknowledges nothing");
     assert_eq!(lone.state(), State::Stale);

@@ -63,7 +63,7 @@ fn stopped_process_acknowledges_nothing_after_its_lease_expired() {
     assert!(at_stopped.is_pending(&mut during), "a publish has ended");
     assert!(at_stopped.has_no_news(), "something was delivered");
     assert_eq!(stored(), 2, "something was committed");
-    assert_eq!(stopped.metric("multibeam_cluster_lease_ms", ""), 0);
+    assert_eq!(stopped.metric("multibeam_cluster_lease_seconds", ""), 0);
     assert_eq!(stopped.metric("multibeam_leases_lost_total", ""), lost + 1, "its shard has noticed");
 
     others.iter().for_each(|other| other.signal(Signal::CONT));

@@ -181,8 +181,20 @@ fn readme_commands_parse_and_cover_all_subcommands() {
     let code: String = readme.split("```").skip(1).step_by(2).collect();
     let shown = parsed(&code);
     let all = [
-        "bench", "classes", "cluster", "dev", "history", "notice", "presence", "pub", "reload", "serve",
-        "sub", "why",
+        "bench",
+        "classes",
+        "cluster",
+        "connections",
+        "dev",
+        "flame",
+        "history",
+        "notice",
+        "presence",
+        "pub",
+        "reload",
+        "serve",
+        "sub",
+        "why",
     ];
     assert_eq!(shown, all.map(str::to_owned).into());
     // Its options are those of the file, which the operations tell.

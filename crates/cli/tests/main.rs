@@ -21,6 +21,7 @@ mod history;
 mod hostile;
 mod http_api;
 mod links;
+mod monitor;
 #[path = "support/node_process.rs"]
 mod node_process;
 #[path = "support/ports.rs"]

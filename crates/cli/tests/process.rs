@@ -107,12 +107,12 @@ fn health_checks_are_answered_while_clients_use_all_connections() {
             }
         }
     }
-    // Of 200 files, 134 are reserved. Each shard has 33 sockets, 4 of them to reject others.
-    assert_eq!((served.len(), rejected), (58, 62));
+    // Of 200 files, 138 are reserved. Each shard has 31 sockets, 3 of them to reject others.
+    assert_eq!((served.len(), rejected), (56, 64));
     node.get("/healthz");
     assert_eq!(node.metric("multibeam_out_of_descriptors_total", ""), 0);
     // Connected clients notice nothing, and a free place is used again.
-    served.drain(29..).for_each(leave);
+    served.drain(28..).for_each(leave);
     eventually("a new client is served", || first_word(&mut greet(&node)) == Ok(()));
     assert_eq!(node.metric("multibeam_closed_by_reason_total", "PEER_RESET"), 0);
 }

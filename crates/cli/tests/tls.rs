@@ -44,7 +44,8 @@ fn certificate_is_replaced_without_a_restart_and_refusals_are_logged() {
     fs::copy(&certificate, &first).unwrap();
     assert_eq!(publish(&node, &first), "");
     logged(&["WARN", "expires soon", "days_left=3"]);
-    assert!(node.get("/metrics").contains("\nmultibeam_tls_certificate_days_left 3."));
+    let days_left = || node.metric("multibeam_tls_certificate_left_seconds", "") / 86_400;
+    assert_eq!(days_left(), 3);
 
     let plain = output(client("pub", node.clients(), &["a.b", "x"]));
     assert!(plain.stderr.contains("TLS_REQUIRED") && plain.stderr.contains("--tls-ca FILE"), "{plain:?}");
@@ -54,7 +55,7 @@ fn certificate_is_replaced_without_a_restart_and_refusals_are_logged() {
     logged(&["WARN", "not reloaded", "tls.key"]);
     assert_eq!(publish(&node, &first), "");
     issue(&folder, 90);
-    wait_until("it is reloaded", || node.get("/metrics").contains("days_left 90."));
+    wait_until("it is reloaded", || days_left() == 90);
     assert_eq!(publish(&node, &certificate), "");
     let error = publish(&node, &first);
     assert!(error.contains("invalid peer certificate") && error.contains("does --tls-ca name it"), "{error}");

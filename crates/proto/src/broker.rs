@@ -8,6 +8,7 @@ mod dedup;
 mod entry_pool;
 mod footprint;
 mod lagging;
+pub mod latency;
 mod partition;
 mod partitions;
 mod peer_message;
@@ -18,6 +19,7 @@ mod routes;
 mod session;
 mod shard;
 mod slot_index;
+pub mod stations;
 mod stats;
 mod topic_log;
 mod topics;
@@ -38,8 +40,8 @@ pub use record::RECORD_ENTRY_BYTES;
 pub use routes::Routes;
 pub use session::{FrameRange, Output, Staged, Stall};
 pub use shard::{
-    CONNECTIONS_UNCOUNTED, Denial, Finding, LISTED_MAX, PROBE_MAX, Probed, Question, Received, Room, Shard,
-    ShardSetup, Subscriber,
+    CONNECTIONS_UNCOUNTED, CONSOLE_PREFIX, ConnectionFilter, ConnectionList, ConnectionRow, Denial, Finding,
+    LISTED_MAX, PROBE_MAX, Probed, Question, Received, Room, Shard, ShardSetup, SocketId, Subscriber,
 };
 pub use stats::{Stat, StatKind, Stats};
 pub use turn_queue::TurnQueue;

@@ -15,13 +15,14 @@ pub mod mutations;
 mod time;
 
 pub use broker::{
-    Access, CONNECTIONS_UNCOUNTED, ClientAddress, ClientId, ClientInfo, ClientName, Column, Command, Denial,
-    Finding, Footprint, FrameRange, LISTED_MAX, Message, Output, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES,
-    PROBE_MAX, PeerMessages, Probed, PublishRefusal, PublishRequest, Question, RECORD_ENTRY_BYTES, Received,
-    Redirect, Room, Routes, Settings, Shard, ShardConfig, ShardSetup, Staged, Stall, Stat, StatKind, Stats,
-    Stored, Subscriber, Table, TopicLogName, TopicLogState, TurnQueue, footprint,
+    Access, CONNECTIONS_UNCOUNTED, CONSOLE_PREFIX, ClientAddress, ClientId, ClientInfo, ClientName, Column,
+    Command, ConnectionFilter, ConnectionList, ConnectionRow, Denial, Finding, Footprint, FrameRange,
+    LISTED_MAX, Message, Output, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PROBE_MAX, PeerMessages, Probed,
+    PublishRefusal, PublishRequest, Question, RECORD_ENTRY_BYTES, Received, Redirect, Room, Routes, Settings,
+    Shard, ShardConfig, ShardSetup, SocketId, Staged, Stall, Stat, StatKind, Stats, Stored, Subscriber,
+    Table, TopicLogName, TopicLogState, TurnQueue, footprint,
 };
-pub use broker::{replication, why};
+pub use broker::{latency, replication, stations, why};
 pub use class::{
     CLASSES_MAX, Class, ClassError, ClassId, ClassSet, OWN_PATTERN, Overflow, PARTITIONS_MAX, PartitionId,
     Pattern, PatternError, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Route, built_in,

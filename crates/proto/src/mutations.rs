@@ -331,6 +331,12 @@ mutations! {
     SentCalledAcknowledged "sent-called-acknowledged",
     /// Shards keep their settings after a reload.
     ReloadIgnored "reload-ignored",
+    /// The latency of a publish is not recorded.
+    PublishNotTimed "publish-not-timed",
+    /// A message counts as sent to the subscribers of other topics of its partition.
+    OtherTopicsCounted "other-topics-counted",
+    /// The descriptor of a closed connection stays open.
+    CloseLeaks "close-leaks",
 }
 
 /// Mutations of replicated partitions and their records.
@@ -399,7 +405,7 @@ pub const OF_TOKENS: &[Mutation] = &[
     Mutation::RightsIgnored,
 ];
 
-/// Mutations of surge control, groups, presence, readiness and reloads.
+/// Mutations of surge control, groups, presence, readiness, reloads and stamps.
 pub const OF_SCENARIOS: &[Mutation] = &[
     Mutation::BucketIgnored,
     Mutation::SameSlotForAll,
@@ -417,6 +423,8 @@ pub const OF_SCENARIOS: &[Mutation] = &[
     Mutation::GoneNodeOmitted,
     Mutation::ProbeStaysLocal,
     Mutation::ReloadIgnored,
+    Mutation::PublishNotTimed,
+    Mutation::OtherTopicsCounted,
 ];
 
 /// Mutations of nodes without a replica.

@@ -101,6 +101,8 @@ const SIMULATOR_ONLY: &[Mutation] = &[
     Mutation::SentCalledAcknowledged,
     // See `partitions/earlier_attempt.rs`.
     Mutation::RemovedNodeBelieved,
+    // See `node/tests/planted.rs`.
+    Mutation::CloseLeaks,
 ];
 
 #[test]

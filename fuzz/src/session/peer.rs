@@ -365,6 +365,7 @@ impl Peer {
             partition: name.0,
             position: Position::new(GENERATION, logged.offset),
             ingress: logged.ingress,
+            lent_at: logged.ingress,
             ttl_ms: logged.ttl_ms,
             topic,
             body: logged.body.clone(),

@@ -7,9 +7,11 @@ use crate::client_tls::ClientTls;
 use crate::close::CloseReason;
 use crate::cluster::{ClusterMetric, ClusterReadings};
 use crate::metrics::ShardMetrics;
-use multibeam_proto::{Stat, StatKind};
+use crate::monitor::{KernelCounts, Source, Tracker, Trouble};
+use multibeam_proto::latency::{LatencyReport, Stage};
+use multibeam_proto::{ClassSet, Stat, StatKind};
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, text};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -38,7 +40,7 @@ impl Exposition {
         Self(registry)
     }
 
-    /// Adds the days until the certificate for clients expires, if there is one.
+    /// Adds the time until the certificate for clients expires, if there is one.
     #[must_use]
     pub fn with_certificate(mut self, tls: Option<ClientTls>) -> Self {
         if let Some(tls) = tls {
@@ -47,12 +49,29 @@ impl Exposition {
         self
     }
 
-    /// The current values. Without `cluster`, those of the cluster are left out.
     #[must_use]
-    pub fn text(&self, cluster: Option<ClusterReadings>) -> String {
+    pub fn with_tracker(mut self, tracker: Option<Arc<Tracker>>) -> Self {
+        if let Some(tracker) = tracker {
+            self.0.register_collector(Box::new(Tcp(tracker)));
+        }
+        self
+    }
+
+    /// The current values. Those of the cluster and the latencies are left out if their threads did not answer.
+    #[must_use]
+    pub fn text(
+        &self,
+        cluster: Option<ClusterReadings>,
+        latencies: Option<(LatencyReport, Arc<ClassSet>)>,
+    ) -> String {
         let mut out = String::new();
         // Writing to a string can't fail.
         let mut written = text::encode_registry(&mut out, &self.0);
+        if let Some((report, classes)) = latencies {
+            let mut registry = Registry::with_prefix("multibeam");
+            registry.register_collector(Box::new(Latencies(report, classes)));
+            written = written.and_then(|()| text::encode_registry(&mut out, &registry));
+        }
         if let Some(readings) = cluster {
             let mut registry = Registry::with_prefix("multibeam_cluster");
             registry.register_collector(Box::new(ClusterMetrics(readings)));
@@ -62,6 +81,146 @@ impl Exposition {
         debug_assert!(written.is_ok());
         out
     }
+}
+
+/// Converts OpenMetrics to the older text format, in which the comments of a counter have the name of its series.
+pub(super) fn prometheus_text(open_metrics: &str) -> String {
+    let (mut out, mut help) = (String::new(), "");
+    for line in open_metrics.split_inclusive('\n') {
+        if let Some((_, text)) = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' ')) {
+            help = text;
+        } else if let Some((name, kind)) =
+            line.strip_prefix("# TYPE ").and_then(|rest| rest.trim_end().split_once(' '))
+        {
+            let (suffix, kind) = match kind {
+                "counter" => ("_total", kind),
+                "info" => ("_info", "gauge"),
+                _ => ("", kind),
+            };
+            out += &format!("# HELP {name}{suffix} {help}# TYPE {name}{suffix} {kind}\n");
+        } else {
+            out += line;
+        }
+    }
+    out
+}
+
+/// `buckets`: upper bounds, and counts that are not cumulative.
+fn encode_histogram(
+    sum: f64,
+    buckets: impl Iterator<Item = (Option<f64>, u64)>,
+    mut series: MetricEncoder<'_>,
+) -> Result<(), fmt::Error> {
+    let buckets: Vec<_> = buckets.map(|(bound, count)| (bound.unwrap_or(f64::INFINITY), count)).collect();
+    series.encode_histogram::<NoLabelSet>(sum, buckets.iter().map(|(_, count)| count).sum(), &buckets, None)
+}
+
+fn seconds(us: u64) -> f64 {
+    us as f64 / 1e6
+}
+
+#[derive(Debug)]
+struct Latencies(LatencyReport, Arc<ClassSet>);
+
+impl Collector for Latencies {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let help = "Time that messages spend in a stage, by class";
+        let mut family = encoder.encode_descriptor("latency_seconds", help, None, MetricType::Histogram)?;
+        for (id, class) in self.1.iter() {
+            // The encoder does not escape.
+            let pattern = class.pattern.as_str().replace('\\', "\\\\").replace('"', "\\\"");
+            for (stage, histogram) in
+                Stage::ALL.into_iter().zip(self.0.classes.get(&id).into_iter().flatten())
+            {
+                let labels = [("class", pattern.as_str()), ("stage", stage.label())];
+                let buckets = histogram.buckets().map(|(bound, count)| (bound.map(seconds), count));
+                encode_histogram(seconds(histogram.sum_us), buckets, family.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What the kernel tells of the connections of clients.
+#[derive(Debug)]
+struct Tcp(Arc<Tracker>);
+
+/// A family with one series for each value of `label`; without one if that is empty.
+fn encode_family<'a>(
+    encoder: &mut DescriptorEncoder<'_>,
+    (name, kind, help): (&str, StatKind, &str),
+    label: &str,
+    series: impl IntoIterator<Item = (&'a str, u64)>,
+) -> Result<(), fmt::Error> {
+    let mut family = encoder.encode_descriptor(name, help, None, metric_type(kind))?;
+    for (value, number) in series {
+        if label.is_empty() {
+            return encode_number(kind, number, family);
+        }
+        encode_number(kind, number, family.encode_family(&[(label, value)])?)?;
+    }
+    Ok(())
+}
+
+impl Collector for Tcp {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        use StatKind::{Count, Gauge};
+        let (tracked, out) = (self.0.tracked(), &mut encoder);
+        let sources = Source::ALL.map(|source| (source.label(), u64::from(source == tracked.source)));
+        encode_family(
+            out,
+            ("tcp_tracking", Gauge, "1 for the source of connection tracking"),
+            "source",
+            sources,
+        )?;
+        encode_family(
+            out,
+            ("tcp_sockets", Gauge, "Connections of clients in the table of the kernel"),
+            "",
+            [("", tracked.sockets)],
+        )?;
+        let count = |trouble| tracked.troubled.values().filter(|it| it.trouble == trouble).count() as u64;
+        let troubled = Trouble::ALL.map(|trouble| (trouble.label(), count(trouble)));
+        encode_family(out, ("tcp_troubled", Gauge, "Connections in trouble"), "trouble", troubled)?;
+        let reported = Trouble::ALL.map(Trouble::label).into_iter().zip(tracked.reported);
+        encode_family(
+            out,
+            ("tcp_troubles", Count, "Connections that got into trouble"),
+            "trouble",
+            reported,
+        )?;
+        self.0.counts().map_or(Ok(()), |counts| encode_kernel_counts(out, &counts))
+    }
+}
+
+fn encode_kernel_counts(out: &mut DescriptorEncoder<'_>, counts: &KernelCounts) -> Result<(), fmt::Error> {
+    use StatKind::Count;
+    encode_family(
+        out,
+        ("tcp_state_changes", Count, "Changes of connections to a state of TCP"),
+        "state",
+        counts.states(),
+    )?;
+    encode_family(
+        out,
+        ("tcp_retransmits", Count, "Retransmissions to clients"),
+        "",
+        [("", counts.retransmits())],
+    )?;
+    encode_family(
+        out,
+        ("tcp_untracked", Count, "Events that found a map of the eBPF programs full"),
+        "",
+        [("", counts.untracked())],
+    )?;
+    let (sum, buckets) = counts.lifetimes();
+    let family = out.encode_descriptor(
+        "tcp_lifetime_seconds",
+        "Lifetimes of closed connections",
+        None,
+        MetricType::Histogram,
+    )?;
+    encode_histogram(sum, buckets, family)
 }
 
 const fn metric_type(kind: StatKind) -> MetricType {
@@ -80,9 +239,10 @@ fn encode_number(kind: StatKind, number: u64, series: MetricEncoder<'_>) -> Resu
 
 impl Collector for ClientTls {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let help = "Days until the certificate for clients expires";
-        let family = encoder.encode_descriptor("tls_certificate_days_left", help, None, MetricType::Gauge)?;
-        ConstGauge::new(self.days_left()).encode(family)
+        let help = "Time until the certificate for clients expires";
+        let family =
+            encoder.encode_descriptor("tls_certificate_left_seconds", help, None, MetricType::Gauge)?;
+        ConstGauge::new((self.days_left() * 86_400.0).round()).encode(family)
     }
 }
 
@@ -96,14 +256,21 @@ impl Collector for ClusterMetrics {
             let kind = metric_type(metric.kind);
             let mut family = encoder.encode_descriptor(metric.metric, help, None, kind)?;
             let series = metric.read(&self.0);
+            let encode = |value, series: MetricEncoder<'_>| {
+                if metric.metric.ends_with("_seconds") {
+                    ConstGauge::new(seconds(value)).encode(series)
+                } else {
+                    encode_number(metric.kind, value, series)
+                }
+            };
             // A single series has no label, rather than an empty set of labels.
             if let [(None, value)] = series[..] {
-                encode_number(metric.kind, value, family)?;
+                encode(value, family)?;
                 continue;
             }
             for (label, value) in series {
                 let labels: Vec<_> = label.into_iter().collect();
-                encode_number(metric.kind, value, family.encode_family(&labels)?)?;
+                encode(value, family.encode_family(&labels)?)?;
             }
         }
         Ok(())
@@ -157,7 +324,7 @@ mod tests {
         closed[0] = 2;
         shards[0].publish(&stats, &closed);
         shards[1].publish(&stats, &closed);
-        let text = Exposition::new(shards, 1_500).text(None);
+        let text = Exposition::new(shards, 1_500).text(None, None);
         let reason = CloseReason::ALL[0].label();
         for line in [
             "multibeam_start_time_seconds 1.5",
@@ -175,12 +342,12 @@ mod tests {
     #[test]
     fn cluster_metrics_have_the_documented_labels() {
         let shards: Arc<[_]> = [ShardMetrics::new()].into();
-        let text = Exposition::new(shards, 0).text(Some(ClusterReadings::example()));
+        let text = Exposition::new(shards, 0).text(Some(ClusterReadings::example()), None);
         let expected = [
             "epoch 17",
             "members 3",
             "voters 5",
-            "lease_ms 321",
+            "lease_seconds 0.321",
             "leases_lost_total 2",
             "lease_requests_total{result=\"granted\"} 31",
             "lease_requests_total{result=\"refused\"} 6",
@@ -190,7 +357,7 @@ mod tests {
             "peers{contact=\"alive\"} 1",
             "peers{contact=\"degraded\"} 0",
             "peers{contact=\"silent\"} 1",
-            "round_trip_us{peer=\"b\"} 250",
+            "round_trip_seconds{peer=\"b\"} 0.00025",
             "links{link=\"control_dialled\"} 2",
             "links{link=\"control_accepted\"} 3",
             "links{link=\"data_dialled\"} 1",
@@ -215,7 +382,7 @@ mod tests {
             "role{role=\"candidate\"} 0",
             "role{role=\"learner\"} 0",
             "role{role=\"stopped\"} 0",
-            "write_us_max 15",
+            "longest_write_seconds 0.000015",
             "term 8",
             "lag 11",
         ];

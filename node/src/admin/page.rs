@@ -1,4 +1,4 @@
-//! The page at `/`: publishes and follows topics, and shows the state of node and cluster.
+//! The console at `/`: shows the state of node and cluster, and publishes and follows topics.
 //!
 //! Its files are part of the binary. `multibeam.min.js` is the bundle of `clients/js`, whose tests check that the copy
 //! is current. The page only reads from the admin server; for messages it is a client like any other.
@@ -14,7 +14,9 @@ const HTML: &str = "text/html";
 const SCRIPT: &str = "text/javascript";
 
 /// Path, content type and content of the files that the page loads.
-const FILES: [(&str, &str, &str); 7] = [
+const FILES: [(&str, &str, &str); 9] = [
+    ("/page/console.js", SCRIPT, include_str!("page/console.js")),
+    ("/page/picture.js", SCRIPT, include_str!("page/picture.js")),
     ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
     ("/page/style.css", "text/css", include_str!("page/style.css")),
     ("/page/main.js", SCRIPT, include_str!("page/main.js")),
@@ -26,7 +28,7 @@ const FILES: [(&str, &str, &str); 7] = [
 
 /// A WebSocket may go to any host, because the client moves to nodes that join later. Trusted Types without a policy
 /// make the browser refuse any string as HTML.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; \
     connect-src 'self' ws: wss:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 

@@ -8,8 +8,9 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use multibeam_proto::latency::Timed;
 use multibeam_proto::why::{Ending, Line, MESSAGES_MAX, Report, SessionReport, Verdict};
-use multibeam_proto::{ClientName, Finding, NodeId, Question};
+use multibeam_proto::{ClientInfo, ClientName, Finding, NodeId, Question, Time};
 use multibeam_token::SUBJECT_BYTES_MAX;
 use multibeam_wire::{CloseCode, ErrorCode, GapReason, TopicName};
 use serde::Deserialize;
@@ -55,6 +56,19 @@ pub(super) async fn why(
 
 pub(super) fn hex(node: NodeId) -> String {
     format!("{:016x}", node.0)
+}
+
+pub(super) fn client(client: &ClientInfo) -> Value {
+    json!({ "id": client.id.to_string(), "sub": client.subject, "address": client.address.to_string() })
+}
+
+/// Has the arguments for both forms of `multibeam why`.
+pub(super) fn timed(timed: &Timed, now: Time) -> Value {
+    json!({
+        "stage": timed.stage.label(), "us": timed.us, "ago_ms": now.ms_since(timed.ended), "client": timed.client.to_string(),
+        "topic": timed.topic, "partition": format!("{}/{}", timed.partition.class.0, timed.partition.index),
+        "position": timed.position.to_string(),
+    })
 }
 
 fn session(session: &SessionReport) -> Value {

@@ -184,6 +184,7 @@ mod tests {
                 crate::runtime::control(multibeam_proto::Access::default());
             let threads = OtherThreads {
                 client_tls: None,
+                monitor: None,
                 lease: LeaseCell::none(),
                 data_links,
                 control,

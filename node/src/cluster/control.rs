@@ -62,6 +62,7 @@ enum Request {
     Revoke(String, oneshot::Sender<Result<(), RevokeError>>),
     ClusterId(oneshot::Sender<ClusterId>),
     Survey(Question, oneshot::Sender<Survey>),
+    Overviews(oneshot::Sender<super::Overviews>),
 }
 
 /// Sends requests to the cluster of this process, from any thread.
@@ -155,6 +156,12 @@ impl ClusterControl {
         self.request(|reply| Request::Survey(question, reply)).await
     }
 
+    /// # Errors
+    /// [`ControlError::Overloaded`].
+    pub async fn overviews(&self) -> Result<super::Overviews, ControlError> {
+        self.request(Request::Overviews).await
+    }
+
     /// 0 while the node belongs to no cluster.
     ///
     /// # Errors
@@ -191,6 +198,10 @@ pub async fn serve_cluster<P: Platform>(cluster: Cluster<P>, requests: ClusterRe
             Request::Survey(question, reply) => {
                 let own = cluster.clone();
                 answer_later(&cluster, async move { own.survey(&question).await }, reply);
+            }
+            Request::Overviews(reply) => {
+                let own = cluster.clone();
+                answer_later(&cluster, async move { own.overviews().await }, reply);
             }
             Request::Bootstrap(reply) => {
                 let cluster = cluster.clone();

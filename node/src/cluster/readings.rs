@@ -1,7 +1,7 @@
 //! Metrics of the cluster for `/metrics`, and the lease status for `/readyz`.
 
 use super::Cluster;
-use super::status::{PartitionCounts, millis, role};
+use super::status::{PartitionCounts, role};
 use crate::link_thread::LinkTraffic;
 use crate::platform::Platform;
 use multibeam_consensus::Role;
@@ -85,7 +85,7 @@ pub struct ClusterReadings {
     lag: u64,
 }
 
-/// Label (if the metric has one) and value.
+/// Label (if the metric has one) and value; microseconds for a metric in seconds.
 type Series = (Option<(&'static str, String)>, u64);
 
 /// A metric of `/metrics`, and its row in the documents.
@@ -137,8 +137,8 @@ impl ClusterMetric {
         gauge("voters", "Voters of the consensus, including those being removed.", |now| {
             one(now.voters as u64)
         }),
-        gauge("lease_ms", "Milliseconds until the lease of this node ends; 0 without one.", |now| {
-            one(millis(now.lease_status.remaining))
+        gauge("lease_seconds", "Time until the lease of this node ends; 0 without one.", |now| {
+            one(now.lease_status.remaining.as_micros() as u64)
         }),
         counter("leases_lost", "Times that this node lost its lease.", |now| one(now.leases_lost)),
         counter("lease_requests", "Lease requests of other nodes to this voter, by result.", |now| {
@@ -160,7 +160,7 @@ impl ClusterMetric {
             let count = |contact| now.peers.iter().filter(|peer| peer.contact == contact).count() as u64;
             CONTACTS.map(|contact| (Some(("contact", contact.label().to_owned())), count(contact))).to_vec()
         }),
-        gauge("round_trip_us", "Microseconds from the last heartbeat to its answer, by peer.", |now| {
+        gauge("round_trip_seconds", "Time from the last heartbeat to its answer, by peer.", |now| {
             let trip = |peer: &PeerReading| {
                 let micros = u64::try_from(peer.round_trip?.as_micros()).unwrap_or(u64::MAX);
                 Some((Some(("peer", peer.node.clone())), micros))
@@ -209,8 +209,8 @@ impl ClusterMetric {
             ROLES.map(|each| (Some(("role", role(each).to_owned())), u64::from(each == now.role))).to_vec()
         }),
         gauge(
-            "write_us_max",
-            "Microseconds of the longest durable write of the consensus since the start. The node casts no votes meanwhile.",
+            "longest_write_seconds",
+            "Duration of the longest durable write of the consensus since the start. The node casts no votes meanwhile.",
             |now| one(now.write_us_max),
         ),
         gauge("term", "Term of the consensus.", |now| one(now.term)),

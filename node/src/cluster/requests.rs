@@ -28,6 +28,9 @@ pub(super) const LOAD: u16 = OWN_KINDS + 3;
 /// by nothing.
 pub(super) const QUESTION: u16 = OWN_KINDS + 4;
 
+/// A node asks another one for its [`super::Overview`], with no bytes. The answer is that, or nothing.
+pub(super) const OVERVIEW: u16 = OWN_KINDS + 5;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Load {
     pub(super) clients: u64,

@@ -166,7 +166,7 @@ limits! {
     subject_connections_per_shard_max: 1 to 16_777_216 => shard.subject_connections_max;
     /// Consumer groups with members per shard.
     groups_per_shard_max: 1 to 4_096 => shard.groups_max;
-    /// Sends that each shard remembers for `multibeam why`, besides a quarter as many other events. Each takes 64 bytes.
+    /// Sends that each shard remembers for `multibeam why`, besides a quarter as many messages and other events. Each takes 96 bytes.
     record_entries_per_shard: 16 to 1_048_576 => shard.record_entries;
     /// Connections of the admin server and the HTTP API; fewer if that is more than a 64th of the files that the process
     /// may open. Half of them may be streams of server-sent events.
@@ -183,6 +183,12 @@ limits! {
     linger_ms: 1 to 60_000 => limits.linger;
     /// Time for all connections to end when the node stops.
     stop_deadline_ms: 1 to 600_000 => limits.stop_deadline;
+    /// Time after which a connection is reported that is half-closed, unanswered or has a zero window. 0 turns tracking off.
+    trouble_after_ms: 0 to 600_000 => monitor.trouble_after;
+    /// CPU time between two stack samples of a shard, for flame graphs. 0 turns sampling off.
+    sample_interval_ms: 0 to 1_000 => monitor.sample_interval;
+    /// 99th percentile of the turns of a second above which waits are sampled too, for a minute. With 0, only on request.
+    off_cpu_above_ms: 0 to 60_000 => monitor.off_cpu_above;
 }
 
 impl LimitsFile {
@@ -207,7 +213,9 @@ mod tests {
         for (changed, limit) in LimitsFile::ALL.iter().enumerate() {
             let before = limit.value(&default);
             assert!((limit.low..=limit.high).contains(&before), "{}: default {before}", limit.key);
-            assert!(limit.low > 0, "{}", limit.key);
+            let can_be_off =
+                ["trouble_after_ms", "sample_interval_ms", "off_cpu_above_ms"].contains(&limit.key);
+            assert!(limit.low > 0 || can_be_off, "{}", limit.key);
             for value in [limit.low, limit.high] {
                 let mut config = default.clone();
                 (limit.write)(&mut config, value);

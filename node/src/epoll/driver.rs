@@ -5,23 +5,29 @@ use super::clock::Clock;
 use super::heap;
 use crate::event_loop::{Loop, Next};
 use crate::kernel::Mailbox;
+use crate::monitor::Sampler;
 use std::time::Duration;
 
 /// Runs a shard on the current thread until it stops.
 ///
 /// # Errors
 /// The shard's epoll instance is broken. Its connections are closed with the loop.
-pub fn drive_epoll<M: Mailbox>(event_loop: &mut Loop<EpollKernel<M>>, clock: Clock) -> std::io::Result<()> {
+pub fn drive_epoll<M: Mailbox>(
+    event_loop: &mut Loop<EpollKernel<M>>,
+    clock: Clock,
+    mut sampler: Sampler,
+) -> std::io::Result<()> {
     loop {
-        event_loop.turn(clock.now());
-        match event_loop.release(clock.now()) {
+        let began = clock.now();
+        event_loop.turn(began);
+        let next = event_loop.release(clock.now());
+        if matches!(next, Next::Sleep(_)) && event_loop.should_trim_heap() {
+            heap::trim();
+        }
+        sampler.end_turn(began);
+        match next {
             Next::Again => event_loop.kernel().wait(Some(Duration::ZERO))?,
-            Next::Sleep(until) => {
-                if event_loop.should_trim_heap() {
-                    heap::trim();
-                }
-                event_loop.kernel().wait_until(until, &clock)?;
-            }
+            Next::Sleep(until) => event_loop.kernel().wait_until(until, &clock)?,
             Next::Done => return Ok(()),
         }
     }

@@ -10,6 +10,7 @@ use rustix::io::Errno as Os;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, SocketFlags};
 use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU32;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
@@ -127,6 +128,10 @@ impl Io for EpollIo {
     fn peer_address(&self, sock: &OwnedFd) -> Option<IpAddr> {
         let address = rustix::net::getpeername(sock).ok()??;
         SocketAddr::try_from(address).ok().map(|address| address.ip())
+    }
+
+    fn socket_id(&self, sock: &OwnedFd) -> Option<NonZeroU32> {
+        NonZeroU32::new(rustix::net::sockopt::socket_cookie(sock).ok()? as u32)
     }
 
     fn register(&mut self, sock: &OwnedFd, token: Token) -> Result<(), Errno> {

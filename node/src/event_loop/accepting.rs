@@ -95,7 +95,7 @@ impl<K: Kernel> Loop<K> {
             return;
         }
         let full = self.connections.open() >= self.limits.connections_max;
-        let address = self.kernel.peer_address(&sock);
+        let (address, socket) = (self.kernel.peer_address(&sock), self.kernel.socket_id(&sock));
         let trusted = &self.limits.trusted_proxies;
         let is_proxied =
             address.is_some_and(|address| trusted.iter().any(|network| network.contains(address)));
@@ -113,6 +113,9 @@ impl<K: Kernel> Loop<K> {
         let id = self.connections.id(token.slot());
         self.shard.opened(id, now);
         self.shard.set_address(id, address.map_or(ClientAddress::UNKNOWN, ClientAddress::from));
+        if let Some(socket) = socket {
+            self.shard.set_socket(id, socket);
+        }
         if full {
             self.shard.mark_surplus(id);
         }

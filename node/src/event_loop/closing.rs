@@ -48,8 +48,9 @@ impl<K: Kernel> Loop<K> {
         self.closed[reason.index()] += 1;
         self.timers.clear(slot);
         self.shard.closed(id);
-        if let Some(sock) = self.connections.vacate(slot) {
-            self.kernel.close(sock);
+        match self.connections.vacate(slot) {
+            Some(sock) if !mutations::on(Mutation::CloseLeaks) => self.kernel.close(sock),
+            sock => std::mem::forget(sock),
         }
         // A descriptor is free now, so end the pause.
         self.accept_at = None;

@@ -8,7 +8,7 @@ use crate::event_loop::LoopLimits;
 use multibeam_proto::cluster::MEMBERS_MAX;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Standard streams, data directory, signals and timers: about 20 are open. The rest is for files that are open for a
+/// Standard streams, data directory, signals, timers and eBPF: about 35 are open. The rest is for files that are open for a
 /// moment.
 const FILES: usize = 64;
 
@@ -22,8 +22,8 @@ const HTTP_PART: usize = 64;
 /// handshakes.
 const LINKS: usize = 6 * MEMBERS_MAX + 64;
 
-/// Epoll instance, listener and doorbell of a shard.
-const SHARD: usize = 3;
+/// Epoll instance, listener, doorbell and two perf events of a shard.
+const SHARD: usize = 5;
 
 /// A shard needs one socket for a client and one to reject others.
 const SOCKETS_MIN: usize = 2;
@@ -108,15 +108,15 @@ mod tests {
 
     #[test]
     fn clients_get_what_the_reserve_leaves() {
-        assert_eq!(sockets_per_shard(1024, &config(2)), Ok((1024 - 134) / 2));
-        assert_eq!(sockets_per_shard(usize::MAX, &config(1)), Ok(usize::MAX - 67 - 2 * 4096));
+        assert_eq!(sockets_per_shard(1024, &config(2)), Ok((1024 - 138) / 2));
+        assert_eq!(sockets_per_shard(usize::MAX, &config(1)), Ok(usize::MAX - 69 - 2 * 4096));
         let mut member = config(2);
         member.cluster.listen = Some("127.0.0.1:7401".parse().unwrap());
-        assert_eq!(sockets_per_shard(1024, &member), Ok((1024 - 134 - 664) / 2));
-        assert_eq!(sockets_per_shard(138, &config(2)), Ok(2));
-        let error = sockets_per_shard(137, &config(2)).unwrap_err();
+        assert_eq!(sockets_per_shard(1024, &member), Ok((1024 - 138 - 664) / 2));
+        assert_eq!(sockets_per_shard(142, &config(2)), Ok(2));
+        let error = sockets_per_shard(141, &config(2)).unwrap_err();
         assert!(
-            error.contains("137 files") && error.contains("at least 138") && error.contains("ulimit -n"),
+            error.contains("141 files") && error.contains("at least 142") && error.contains("ulimit -n"),
             "{error}"
         );
     }

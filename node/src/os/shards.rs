@@ -3,12 +3,14 @@
 use super::mailbox::{Mailboxes, RingMailbox};
 use crate::epoll::{Clock, EpollIo, EpollKernel, ShardSockets, drive_epoll, listen_shards};
 use crate::event_loop::Loop;
+use crate::monitor::{Profile, Sampler};
 use crate::platform::{ShardsSetup, Started};
 use std::any::Any;
 use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::thread;
 use tokio::sync::mpsc;
@@ -43,7 +45,7 @@ const SHARD_THREAD: &str = "shard-";
 
 /// Binds all listeners, then starts one thread per shard, each with at most `sockets_max` connections.
 pub(super) fn start<F>(
-    clock: Clock,
+    (clock, profile): (Clock, &Arc<Profile>),
     setup: &ShardsSetup,
     sockets_max: usize,
     make: F,
@@ -60,11 +62,12 @@ where
     // Each shard sends one result, so the channel is never full.
     let (result, results) = mpsc::channel(setup.shards);
     for (index, (sockets, mailbox)) in sockets.into_iter().zip(mailboxes).enumerate() {
-        let (make, result) = (make.clone(), result.clone());
+        let (make, result, profile) = (make.clone(), result.clone(), Arc::clone(profile));
         thread::Builder::new().name(format!("{SHARD_THREAD}{index}")).spawn(move || {
             let shard = || {
                 let kernel = EpollKernel::new(EpollIo::new(sockets), mailbox);
-                drive_epoll(&mut make(index, kernel), clock)
+                tracing::debug!(shard = index, "shard started");
+                drive_epoll(&mut make(index, kernel), clock, Sampler::new(profile, clock))
             };
             // Unwind safe: the loop is dropped here and not used again.
             let end = match catch_unwind(AssertUnwindSafe(shard)) {
@@ -103,7 +106,9 @@ mod tests {
         let listen = "127.0.0.1:0".parse().expect("an address");
         let setup = ShardsSetup { listen, shards: 2, ring_commands: 1, ring_replies: 1 };
         let make = |index, _| -> Loop<Kernel> { panic!("injected in {index}\nand more") };
-        let started = start(Clock::start(), &setup, usize::MAX, make).expect("the system has descriptors");
+        let clock = Clock::start();
+        let started = start((clock, &Arc::new(Profile::new(clock))), &setup, usize::MAX, make)
+            .expect("the system has descriptors");
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let error = runtime.block_on(started.ended).expect_err("both have panicked");
         assert!(

@@ -11,6 +11,7 @@ use std::ops::Range;
 
 /// Mutations that hardly any seed shows, and the tests that catch them.
 const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
+    (Mutation::CloseLeaks, "for the comparison with the table of Linux; detected by node/tests/planted.rs"),
     (Mutation::DrainingPlaced, "other faults follow too soon after a stop; detected by sim/tests/proxies.rs"),
     (
         Mutation::LevelIgnored,

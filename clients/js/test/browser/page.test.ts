@@ -67,6 +67,25 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
     await page.getByText("gives no status").waitFor();
   },
 
+  async "console shows flows, latencies and warnings of other nodes, and a flame graph"(t, browser) {
+    const [node, other] = await cluster(t);
+    const page = await openPage(t, browser, node!);
+    await page.locator("#picture .node").nth(2).waitFor();
+    const publisher = open(t, other!);
+    const load = setInterval(() => publisher.publish(TOPIC, "x".repeat(5000)).catch(() => {}), 20);
+    t.after(() => clearInterval(load));
+    await page.locator("#picture .flow").first().waitFor({ state: "attached" });
+    await page
+      .locator("#latencies td", { hasText: /\d (µs|ms)/ })
+      .first()
+      .waitFor();
+    await page.locator("#slowest li", { hasText: TOPIC }).getByText("multibeam why --message").waitFor();
+    await fetch(`http://${other!.clients}/`, { headers: { origin: "https://other.example" } });
+    await page.locator("#warnings li", { hasText: other!.clients }).getByText("client refused").waitFor();
+    await page.getByRole("button", { name: "Slowest 1 %" }).click();
+    await page.getByAltText("The slowest 1 %").or(page.getByText("perf_event_open failed")).waitFor();
+  },
+
   async "page publishes and follows by keyboard, and shows markup as text"(t, browser) {
     const page = await openPage(t, browser, await serve(t));
     const type = async (...keys: (string | [string])[]) => {

@@ -93,7 +93,7 @@ impl NodeProcess {
     pub(crate) fn metric(&self, name: &str, label: &str) -> u64 {
         let text = self.get("/metrics");
         let series = text.lines().filter(|line| line.starts_with(name) && line.contains(label));
-        series.filter_map(|line| line.rsplit_once(' ')?.1.parse::<u64>().ok()).sum()
+        series.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum::<f64>().ceil() as u64
     }
 
     /// Generation of its partitions. In a cluster of one, they all began with the start of the node.
@@ -101,9 +101,11 @@ impl NodeProcess {
         self.metric("multibeam_cluster_epoch", "")
     }
 
-    /// Open descriptors.
+    /// Open descriptors of sockets. The monitor opens others some time after the start.
     pub(crate) fn descriptors(&self) -> usize {
-        std::fs::read_dir(self.proc("fd")).map_or(0, Iterator::count)
+        let targets =
+            std::fs::read_dir(self.proc("fd")).into_iter().flatten().flat_map(|it| it?.path().read_link());
+        targets.filter(|target| target.to_string_lossy().starts_with("socket:")).count()
     }
 
     /// Sends SIGTERM and waits. The files stay.

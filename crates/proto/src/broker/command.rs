@@ -256,6 +256,8 @@ pub struct PublishRequest {
     pub ttl_ms: u32,
     /// At most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes.
     pub body: Vec<u8>,
+    /// When the shard of the publisher has read it; `None` for the admin server.
+    pub accepted_at: Option<Time>,
     /// Results, filled by the home shard: one per key, or one.
     pub results: Vec<Result<Stored, PublishRefusal>>,
 }
@@ -300,6 +302,8 @@ pub struct Message {
     pub position: Position,
     /// Start of the event loop iteration that received it from the publisher.
     pub ingress: Time,
+    /// When the home shard passed it on.
+    pub lent_at: Time,
     /// Time to live after `ingress` in milliseconds; 0 for no limit.
     pub ttl_ms: u32,
     /// Topic name if the topic log is that of a filter, else empty.
@@ -325,6 +329,7 @@ impl MessagePool {
         with_topic: bool,
         entry: Entry,
         delivery: &Delivery<'_>,
+        now: Time,
     ) -> Arc<Message> {
         let is_same = |lent: &&Arc<Message>| {
             (lent.partition, lent.position) == (partition, delivery.position)
@@ -336,7 +341,7 @@ impl MessagePool {
         }
         let fill = |message: &mut Message| {
             (message.partition, message.position) = (partition, delivery.position);
-            (message.ingress, message.ttl_ms) = (entry.ingress, entry.ttl_ms());
+            (message.ingress, message.lent_at, message.ttl_ms) = (entry.ingress, now, entry.ttl_ms());
             message.topic.clear();
             message.topic.push_str(delivery.topic.unwrap_or_default());
             message.body.clear();

@@ -57,7 +57,10 @@ pub(crate) struct Publish {
     pub(crate) retry_of: Option<Generation>,
     /// Epoch in which this home shard has received it.
     pub(crate) received_in: Generation,
+    /// When the shard of the publisher has read it.
+    pub(crate) accepted_at: Time,
     pub(crate) received_at: Time,
+    pub(crate) progressed_at: Time,
     pub(crate) origin: Origin,
     pub(crate) progress: Progress,
     /// No leader could take it when it came, or later.
@@ -256,7 +259,7 @@ impl Partition {
         retry_of: Option<Generation>,
         origin: Origin,
         received_in: Generation,
-        now: Time,
+        (accepted_at, now): (Time, Time),
     ) {
         self.next_number += 1;
         self.publishes.push_back(Publish {
@@ -265,7 +268,9 @@ impl Partition {
             topic_log,
             retry_of,
             received_in,
+            accepted_at,
             received_at: now,
+            progressed_at: now,
             origin,
             progress: Progress::Waiting,
             has_waited: false,
@@ -302,9 +307,9 @@ impl Partition {
     }
 
     /// Records the progress of [`Partition::next_waiting`].
-    pub(crate) fn progressed(&mut self, progress: Progress) {
+    pub(crate) fn progressed(&mut self, progress: Progress, now: Time) {
         if let Some(publish) = self.publishes.get_mut(self.in_progress) {
-            publish.progress = progress;
+            (publish.progress, publish.progressed_at) = (progress, now);
             self.in_progress += 1;
         }
     }
@@ -416,11 +421,11 @@ mod tests {
         let (mut partition, now) = (Partition::new(Replica::default()), Time(1_000_000));
         for seq in 1..=3 {
             let origin = Origin::Session(ConnectionId::default(), Seq(seq));
-            partition.publish(Arc::default(), 0, None, origin, Generation(1), now);
+            partition.publish(Arc::default(), 0, None, origin, Generation(1), (now, now));
         }
         let forward = |partition: &mut Partition, now| {
             let number = partition.next_to_forward(now)?.number;
-            partition.progressed(Progress::Forwarded);
+            partition.progressed(Progress::Forwarded, now);
             Some(number)
         };
         assert_eq!([(); 2].map(|()| forward(&mut partition, now)), [Some(1), None]);

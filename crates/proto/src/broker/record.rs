@@ -1,28 +1,32 @@
 //! Record of deliveries: what a shard has recently sent to which session, and how subscriptions and sessions began and
 //! ended. `multibeam why` reads it.
 //!
-//! There are two rings, so that one broadcast to many clients does not displace the rarer events. Consecutive messages of a
+//! Sends, the passages of messages through partitions, and other events have a ring each, so that one broadcast to many clients does not displace the rarer events. Consecutive messages of a
 //! subscription that are sent together take one entry.
 
 use crate::broker::client::ClientInfo;
+use crate::broker::stations::Station;
 use crate::broker::why::Ending;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use multibeam_wire::{ErrorCode, GapReason, Position, Seq};
+use multibeam_wire::{ErrorCode, GapReason, Offset, Position, Seq};
 use smol_str::SmolStr;
 use std::collections::VecDeque;
 
-/// Entries of sends for each one of events.
+/// Entries of sends for each one of events, and of passages.
 const SENDS_PER_EVENT: usize = 4;
 
 /// Memory for each of [`crate::ShardConfig::record_entries`].
-pub const RECORD_ENTRY_BYTES: usize = size_of::<Entry<Send>>() + size_of::<Entry<Event>>() / SENDS_PER_EVENT;
+pub const RECORD_ENTRY_BYTES: usize =
+    size_of::<Entry<Send>>() + (size_of::<Entry<Event>>() + size_of::<Entry<Passed>>()) / SENDS_PER_EVENT;
 
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) sends: Ring<Send>,
     pub(crate) events: Ring<Event>,
+    /// Its entries have no connection.
+    pub(crate) passages: Ring<Passed>,
 }
 
 #[derive(Debug)]
@@ -47,6 +51,20 @@ pub(crate) struct Send {
     /// Frame and position of the last one.
     pub(crate) seq: Seq,
     pub(crate) to: Position,
+    pub(crate) partition: PartitionId,
+    /// Distance between the offsets of the first and the last one.
+    pub(crate) span: u32,
+}
+
+/// The position is that of the last message.
+pub(crate) type Passed = (PartitionId, Position, Passage);
+
+#[derive(Debug)]
+pub(crate) enum Passage {
+    /// A publish is stored. Without `accepted` it came from another node.
+    Publish { topic: SmolStr, accepted: Option<Time>, received: Time, progressed: Time, is_forwarded: bool },
+    /// The messages after `before` have reached a station of a replica.
+    Range { before: Offset, station: Station },
 }
 
 #[derive(Debug)]
@@ -84,7 +102,17 @@ pub(crate) enum Event {
 
 impl Record {
     pub(crate) fn new(entries: usize) -> Self {
-        Self { sends: Ring::new(entries), events: Ring::new(entries / SENDS_PER_EVENT) }
+        let fewer = entries / SENDS_PER_EVENT;
+        Self { sends: Ring::new(entries), events: Ring::new(fewer), passages: Ring::new(fewer) }
+    }
+
+    /// Nothing is missing after this time.
+    pub(crate) fn complete_since(&self) -> Time {
+        self.sends
+            .displaced_at
+            .max(self.events.displaced_at)
+            .max(self.passages.displaced_at)
+            .unwrap_or_default()
     }
 }
 

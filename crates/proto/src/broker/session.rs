@@ -112,6 +112,8 @@ pub(crate) struct Session {
     /// A missing right was logged.
     pub(crate) was_forbidden: bool,
     pub(crate) is_in_group: bool,
+    /// It has a [`crate::broker::latency::Trace`].
+    pub(crate) is_traced: bool,
     pub(crate) gate: Gate,
     pub(crate) address: ClientAddress,
     pub(crate) unit: WindowUnit,
@@ -151,6 +153,7 @@ impl Session {
             receipts: false,
             was_forbidden: false,
             is_in_group: false,
+            is_traced: false,
             gate: Gate::New,
             address: ClientAddress::UNKNOWN,
             unit: WindowUnit::DEFAULT,

@@ -26,6 +26,7 @@ mod proxy;
 mod publish;
 pub(crate) mod redirect;
 mod replicate;
+mod stamps;
 mod state;
 mod subscribe;
 
@@ -36,6 +37,7 @@ use crate::broker::config::ShardConfig;
 use crate::broker::dedup::Producers;
 use crate::broker::entry_pool::EntryPool;
 use crate::broker::lagging::LaggingQueue;
+use crate::broker::latency::Latencies;
 use crate::broker::record::{self, Event, Record};
 use crate::broker::replication::{Proposal, Replication};
 use crate::broker::ring_quota::RingQuotas;
@@ -53,12 +55,15 @@ use crate::ids::{ConnectionId, ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use access::AccessChecks;
-pub use access::Denial;
+pub use access::{CONSOLE_PREFIX, Denial};
 use admission::Admission;
 pub use admission::{CONNECTIONS_UNCOUNTED, Room};
 use groups::Groups;
 use inquiry::Inquiries;
-pub use inquiry::{Finding, LISTED_MAX, PROBE_MAX, Probed, Question};
+pub use inquiry::{
+    ConnectionFilter, ConnectionList, ConnectionRow, Finding, LISTED_MAX, PROBE_MAX, Probed, Question,
+    SocketId,
+};
 use multibeam_random::Random;
 use multibeam_wire::{CloseCode, Offset, Part, ProducerId, Rejection, SubscriptionId};
 use own_client::OwnClient;
@@ -134,6 +139,7 @@ pub struct Shard {
     topics: Topics,
     producers: Producers,
     sessions: Column<Session>,
+    sockets: Column<SocketId>,
     /// Frames in flight to all clients.
     runs: Runs,
     quotas: RingQuotas,
@@ -228,6 +234,7 @@ pub struct Shard {
     presence: Presence,
     inquiries: Inquiries,
     record: Record,
+    latencies: Latencies,
     /// Start of this turn, for what needs no exact time.
     now: Time,
     stats: Stats,
@@ -255,6 +262,7 @@ impl Shard {
             ),
             producers: Producers::new(setup.seed, config.dedup_bytes_max),
             sessions: Column::default(),
+            sockets: Column::default(),
             runs: Runs::default(),
             quotas: RingQuotas::new(threads, config.ring_replies),
             outbox: VecDeque::new(),
@@ -311,6 +319,7 @@ impl Shard {
             presence: Presence::default(),
             inquiries: Inquiries::default(),
             record: Record::new(config.record_entries),
+            latencies: Latencies::default(),
             now: Time::default(),
             stats: Stats::default(),
             config,
@@ -510,6 +519,10 @@ impl Shard {
         self.topics.forget_client(id.slot);
         let is_refused = self.farewells.remove(&id.slot).is_some();
         let mut session = self.sessions.take(id.slot)?;
+        self.sockets.take(id.slot);
+        if session.is_traced {
+            self.latencies.cancel(id, None);
+        }
         if session.welcomed || is_refused {
             let (client, ending) = (session.client(), session.ending().unwrap_or(Ending::Broken));
             let (sent, acked) = (session.credit.sent(), session.credit.acked());
@@ -621,6 +634,7 @@ impl Shard {
             farewell: self.farewells.get(&id.slot),
             connection: id,
             record: &mut self.record,
+            latencies: &mut self.latencies,
             sent_to_member: &mut self.sent_to_member,
             session: u64::from(self.setup.id.0) << 32 | u64::from(id.generation),
             stats: if id.is_own() { &mut self.own.stats } else { &mut self.stats },
@@ -671,6 +685,7 @@ impl Shard {
             farewell: None,
             connection: id,
             record: &mut self.record,
+            latencies: &mut self.latencies,
             sent_to_member: &mut self.sent_to_member,
             session: u64::from(self.setup.id.0) << 32 | u64::from(id.generation),
             stats: if id.is_own() { &mut self.own.stats } else { &mut self.stats },

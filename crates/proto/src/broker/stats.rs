@@ -98,9 +98,9 @@ stats! {
     /// Longest series of iterations without sleep.
     TurnsAwakeMax "turns_awake_max" Gauge,
     /// Bytes received from clients.
-    BytesIn "bytes_in" Count,
+    BytesIn "received_bytes" Count,
     /// Bytes sent to clients.
-    BytesOut "bytes_out" Count,
+    BytesOut "sent_bytes" Count,
     /// Messages stored on their home shard.
     Stored "stored" Count,
     /// Publishes recognised as duplicates.

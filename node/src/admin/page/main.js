@@ -1,6 +1,7 @@
 // Entry point of the page: connects to the node and shows the state of that connection.
 
 import { connect } from "/multibeam.min.js";
+import { showMembers, startConsole, useConsoleClient } from "./console.js";
 import { byId, element, show } from "./dom.js";
 import { startMessages, useClient } from "./messages.js";
 import { watchStatus } from "./status.js";
@@ -15,7 +16,7 @@ const STATES = {
   closed: ["bad", "Refused"],
 };
 
-watchStatus();
+watchStatus(showMembers);
 
 const url = new URL((await (await fetch("/page/settings.json")).json()).url);
 // The node listens on all addresses.
@@ -24,6 +25,7 @@ if (["0.0.0.0", "[::]"].includes(url.hostname)) url.hostname = location.hostname
 let client;
 replaceClient();
 startMessages();
+startConsole();
 onToken(replaceClient);
 
 /** A new token may be of another subject, so it needs a new connection. */
@@ -33,6 +35,7 @@ function replaceClient() {
   next.addEventListener("status", ({ status }) => next === client && showConnection(status));
   showConnection(next.status);
   useClient(next);
+  useConsoleClient(next);
 }
 
 function showConnection({ state, server, failuresInRow, lastError }) {

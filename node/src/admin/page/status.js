@@ -20,7 +20,8 @@ const PARTITION_PROBLEMS = [
 /** The admin server does not accept the token, or needs one. */
 class Refused extends Error {}
 
-export async function watchStatus() {
+/** `onStatus` gets each status of the cluster. */
+export async function watchStatus(onStatus) {
   for (let previous; ; await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS))) {
     if (document.hidden || waitsForToken("status")) continue;
     const tokenSent = token;
@@ -35,6 +36,7 @@ export async function watchStatus() {
       showProblems(problems(cluster, readiness, metrics));
       showNumbers(metrics, previous);
       showNodes(cluster);
+      onStatus(cluster);
       previous = metrics;
       document.body.classList.remove("outdated");
     } catch (error) {
@@ -51,9 +53,9 @@ export async function watchStatus() {
 }
 
 /** The body of a 503 has the reason, so that status code is no error. */
-async function get(path) {
+export async function get(path, timeoutMs = POLL_TIMEOUT_MS) {
   const headers = token ? { authorization: `Bearer ${token}` } : {};
-  const response = await fetch(path, { headers, signal: AbortSignal.timeout(POLL_TIMEOUT_MS) });
+  const response = await fetch(path, { headers, signal: AbortSignal.timeout(timeoutMs) });
   if ([401, 403].includes(response.status)) throw new Refused((await response.json()).error);
   return response.text();
 }
@@ -84,7 +86,7 @@ function problems(cluster, readiness, metrics) {
   for (const [address, error] of cluster.link_errors) found.push(["warn", `Link to ${address}: ${error}`]);
   if (cluster.proposal_error)
     found.push(["warn", `The last proposal was refused: ${cluster.proposal_error}`]);
-  const days = metrics.tls_certificate_days_left;
+  const days = metrics.tls_certificate_left_seconds / 86_400;
   if (days < 0) found.push(["bad", "The certificate for clients has expired."]);
   else if (days < CERTIFICATE_DAYS_MIN) {
     found.push(["warn", `The certificate for clients expires within ${counted(Math.ceil(days), "day")}.`]);

@@ -527,13 +527,18 @@ async fn handle_request<P: Platform>(
             Some(_) => Reply::Bytes(Vec::new()),
             None => Reply::Close,
         },
-        requests::QUESTION => match requests::decode(bytes) {
-            // It may be a question of a later build.
-            None | Some(multibeam_proto::Question::Probe) => Reply::Bytes(Vec::new()),
-            Some(question) => Reply::Bytes(
-                cluster.ask_shards(question).await.map(|it| requests::encode(&it)).unwrap_or_default(),
-            ),
-        },
+        requests::OVERVIEW => {
+            Reply::Bytes(cluster.overview().await.map(|it| requests::encode(&it)).unwrap_or_default())
+        }
+        requests::QUESTION => {
+            match requests::decode(bytes).filter(multibeam_proto::Question::is_for_all_nodes) {
+                // It may be a question of a later build.
+                None => Reply::Bytes(Vec::new()),
+                Some(question) => Reply::Bytes(
+                    cluster.ask_shards(question).await.map(|it| requests::encode(&it)).unwrap_or_default(),
+                ),
+            }
+        }
         _ => match cluster.inner.consensus.handle_rpc(kind, bytes).await {
             Ok(bytes) => Reply::Bytes(bytes),
             Err(RpcError::Malformed(_)) => Reply::Close,

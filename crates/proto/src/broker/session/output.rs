@@ -22,6 +22,7 @@ use staged::{Effect, OutputBuilder, varint_bytes};
 use super::{Answer, BALANCED, NodeStatus, Phase, Session, SubState};
 use crate::broker::command::Redirect;
 use crate::broker::config::ShardConfig;
+use crate::broker::latency::Latencies;
 use crate::broker::record::{self, Record};
 use crate::broker::shard::Farewell;
 use crate::broker::shard::redirect::Redirects;
@@ -78,6 +79,7 @@ pub(crate) struct Context<'a> {
     pub(crate) farewell: Option<&'a Farewell>,
     pub(crate) connection: ConnectionId,
     pub(crate) record: &'a mut Record,
+    pub(crate) latencies: &'a mut Latencies,
     /// Gets each sequenced frame of a session with groups.
     pub(crate) sent_to_member: &'a mut Vec<record::Send>,
     /// Number of the session in WELCOME, for logs.

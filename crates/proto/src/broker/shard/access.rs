@@ -11,10 +11,13 @@ use crate::broker::work;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_token::{Authorization, Filters, Rights, Token, TokenError};
+use multibeam_token::{Authorization, Filters, Manage, Rights, Token, TokenError};
 use multibeam_wire::limits::DETAIL_BYTES_MAX;
 use multibeam_wire::{CloseCode, ErrorCode, SubscriptionId};
 use std::collections::VecDeque;
+
+/// Start of the topic of the console. The rest is a secret that the admin server tells.
+pub const CONSOLE_PREFIX: &str = "$.console-";
 
 /// A client that was refused, for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,6 +120,16 @@ impl Shard {
     /// # Errors
     /// [`ErrorCode::Forbidden`].
     pub(super) fn check_subscribe(&mut self, id: ConnectionId, topic: &str) -> Result<(), ErrorCode> {
+        if topic.starts_with(CONSOLE_PREFIX)
+            && let Some(session) = self.session(id)
+            && self
+                .config
+                .access
+                .policy
+                .allows(session.authorization.as_deref(), |it| it.may(Manage::Monitor))
+        {
+            return Ok(());
+        }
         self.check_right(id, "subscribe", topic, |rights| &rights.subscribe)
     }
 

@@ -9,6 +9,7 @@ use crate::broker::command::{Command, Stored, TopicLogName};
 use crate::broker::dedup::Verdict;
 use crate::broker::partition::{InTail, Origin, Progress, Publish};
 use crate::broker::replication::{Committed, Entry};
+use crate::broker::stations::Station;
 use crate::broker::stats::Stat;
 use crate::broker::topic_log::{Arrival, Match, TopicLog};
 use crate::broker::topics::Full;
@@ -35,14 +36,14 @@ pub(super) const WAITING_BYTES_MAX: usize = 64 << 20;
 impl Shard {
     /// Takes a message for its partition. `origin` gets the result.
     pub(super) fn store(&mut self, target: Target, storing: &Storing<'_>, origin: Origin, now: Time) {
-        let Storing { producer, number, retry_of, ttl_ms, body } = *storing;
+        let Storing { producer, number, retry_of, ttl_ms, body, accepted_at } = *storing;
         self.work += work::of_bytes(body.len());
         let entry = self.entries.fill(|entry| {
             (entry.producer, entry.number, entry.ttl_ms, entry.ingress) = (producer, number, ttl_ms, now);
             entry.topic = target.topic;
             entry.body.extend_from_slice(body);
         });
-        self.publish_entry(target.partition, entry, retry_of, origin, now);
+        self.publish_entry(target.partition, entry, retry_of, origin, (accepted_at, now));
     }
 
     pub(super) fn publish_entry(
@@ -51,12 +52,19 @@ impl Shard {
         entry: Arc<Entry>,
         retry_of: Option<Generation>,
         origin: Origin,
-        now: Time,
+        (accepted_at, now): (Time, Time),
     ) {
         self.publish_bytes += entry.bytes();
         let epoch = Generation(self.topics.routes().epoch);
         let topic_log = self.topics.recent();
-        self.topics.partition_mut(partition, now).publish(entry, topic_log, retry_of, origin, epoch, now);
+        self.topics.partition_mut(partition, now).publish(
+            entry,
+            topic_log,
+            retry_of,
+            origin,
+            epoch,
+            (accepted_at, now),
+        );
         self.queue_commit(partition);
     }
 
@@ -71,6 +79,7 @@ impl Shard {
     /// Commits what can be committed. Called once a turn, after all input was handled; `has_lease` is of a clock that
     /// was read since. What exceeds the work of a turn waits for the next one.
     pub fn commit_publishes(&mut self, has_lease: bool, now: Time) {
+        self.now = now;
         let had_lease = std::mem::replace(&mut self.status.has_lease, has_lease);
         self.stats.add(Stat::LeasesLost, u64::from(had_lease && !has_lease));
         let has_lease = has_lease || (had_lease && mutations::on(Mutation::LeaseReadEarly));
@@ -89,7 +98,7 @@ impl Shard {
                 self.uncommitted.push_front(partition);
                 break;
             }
-            self.acknowledge(partition);
+            self.acknowledge(partition, now);
             let may_hand_over = self.handing_over.len() < HAND_OVERS_MAX;
             if let Some(known) = self.topics.partition(partition)
                 && let Some(proposal) = known.replication.poll_proposal(may_hand_over, now)
@@ -171,7 +180,7 @@ impl Shard {
             match appended {
                 Ok(Some(offset)) => {
                     if let Some(known) = self.topics.partition(partition) {
-                        known.progressed(Progress::Appended(offset));
+                        known.progressed(Progress::Appended(offset), now);
                     }
                     // At once, while the message and its topic log are in the processor's cache.
                     if self.commit_next(partition, has_lease, now) && self.is_work_done() {
@@ -277,12 +286,13 @@ impl Shard {
 
     /// Applies what is committed, as leader only with a lease. Returns false if it stopped at the limit of work.
     pub(super) fn commit_partition(&mut self, partition: PartitionId, has_lease: bool, now: Time) -> bool {
-        while self.commit_next(partition, has_lease, now) {
-            if self.is_work_done() {
-                return false;
-            }
+        let Some(before) = self.topics.partition(partition).map(|known| known.last()) else { return true };
+        let mut is_done = true;
+        while is_done && self.commit_next(partition, has_lease, now) {
+            is_done = !self.is_work_done();
         }
-        true
+        self.stamp_replica(partition, Station::CommitKnown, before, now);
+        is_done
     }
 
     /// Applies the next change that is committed. Returns false if there is none.
@@ -301,12 +311,13 @@ impl Shard {
     }
 
     /// Acknowledges committed publishes.
-    fn acknowledge(&mut self, partition: PartitionId) {
+    fn acknowledge(&mut self, partition: PartitionId, now: Time) {
         while let Some(known) = self.topics.partition(partition)
             && let Some((offset, publish)) = known.pop_acked()
         {
             let position = Position { generation: known.generation(), offset };
             let replicas = known.replication.in_sync() as u8;
+            self.stamp_stored(partition, position, &publish, now);
             self.publish_ended(publish.entry);
             self.publish_settled(partition, publish.origin, Ok(Stored { partition, position, replicas }));
         }
@@ -364,7 +375,8 @@ impl Shard {
             .append(slot, &Arrival { position, prev, ingress, ttl_ms, topic: None, body: &entry.body });
         self.topics.touch(slot);
         self.notify(slot);
-        self.commit_to_filters(slot, offset);
+        self.begin_trace(slot, None, self.now);
+        self.commit_to_filters(slot, &entry.topic, offset);
         self.topics.keep_within_budget();
     }
 
@@ -386,7 +398,7 @@ impl Shard {
     }
 
     /// Adds the last message of a topic to the logs of matching filters.
-    fn commit_to_filters(&mut self, slot: u32, offset: Offset) {
+    fn commit_to_filters(&mut self, slot: u32, topic: &str, offset: Offset) {
         let mut matching = std::mem::take(&mut self.matching);
         self.work += self.topics.find_filters(slot, &mut matching);
         let Some(index) = self.topics.at(slot).map(|topic_log| topic_log.next_index() - 1) else { return };
@@ -405,6 +417,7 @@ impl Shard {
             self.topics.append_match(filter, Match { offset, prev, log, index });
             self.work += work::MATCH;
             self.notify(filter);
+            self.begin_trace(filter, Some(topic), self.now);
         }
         self.matching = matching;
     }

@@ -154,6 +154,7 @@ impl Shard {
         if let Err(rejection) = session.apply_header(&mut self.runs, &frame.header, now) {
             return rejection.into();
         }
+        session.is_traced = session.is_traced && !self.latencies.handle_ack(id, session.credit.acked(), now);
         match &frame.payload {
             Payload::Publish(publish) => {
                 self.publish(id, publish, flow::credit(frame.header.len.into()), now)

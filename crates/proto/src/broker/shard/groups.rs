@@ -164,6 +164,10 @@ impl Shard {
         name: &str,
         text: &str,
     ) -> Result<(), ErrorCode> {
+        // A filter in the class of the nodes would match the secret topic of the console.
+        if text.starts_with("$.") {
+            return Err(ErrorCode::TopicReserved);
+        }
         if name.contains('.') || TopicName::check(name).is_err() {
             return Err(ErrorCode::GroupInvalid);
         }

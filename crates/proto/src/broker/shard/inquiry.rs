@@ -3,22 +3,29 @@
 //! An answer may take many turns, so it has no reply slot: it waits until the ring has a place. The runtime gives up on
 //! a question after a while.
 
+mod connections;
 mod sessions;
+
+pub use connections::{ConnectionFilter, ConnectionList, ConnectionRow, SocketId};
 
 use super::Shard;
 use super::own_client::{Watched, Watcher};
 use super::presence::Subscriber;
 use crate::broker::client::ClientName;
 use crate::broker::command::{Command, TopicLogName};
+use crate::broker::latency::LatencyReport;
+use crate::broker::stations::MessageReport;
 use crate::broker::why::Report;
 use crate::broker::work;
+use crate::class::PartitionId;
 use crate::ids::{ConnectionId, Replica};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::SubscriptionId;
+use multibeam_wire::link::NodeId;
+use multibeam_wire::{Position, SubscriptionId};
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,17 +49,51 @@ pub enum Question {
     /// Whether a message of this shard reaches a subscription of this shard.
     Probe,
     /// The subscribers of a topic by its name. At most `listed` of them are named.
-    Presence { topic: SmolStr, listed: usize },
+    Presence {
+        topic: SmolStr,
+        listed: usize,
+    },
     /// What became of the `last` messages of a topic for a client.
-    Why { client: ClientName, topic: SmolStr, last: usize },
+    Why {
+        client: ClientName,
+        topic: SmolStr,
+        last: usize,
+    },
+    /// The stations of a message. Its sends need its topic, which an earlier answer tells.
+    Message {
+        partition: PartitionId,
+        position: Position,
+        topic: Option<SmolStr>,
+    },
+    /// Latencies, and the bytes that were sent to other nodes.
+    Load,
+    Connections(ConnectionFilter),
 }
 
 /// The answer of a shard, or of several.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Finding {
     Probe(Probed),
-    Presence { count: u64, subscribers: Vec<(Replica, Subscriber)> },
+    Presence {
+        count: u64,
+        subscribers: Vec<(Replica, Subscriber)>,
+    },
     Why(Report),
+    Message(MessageReport),
+    /// `bytes_sent` begins anew with each link.
+    Load {
+        latencies: LatencyReport,
+        bytes_sent: BTreeMap<NodeId, u64>,
+    },
+    Connections(ConnectionList),
+}
+
+impl Question {
+    /// Whether other nodes may ask it.
+    #[must_use]
+    pub const fn is_for_all_nodes(&self) -> bool {
+        matches!(self, Self::Presence { .. } | Self::Why { .. } | Self::Message { .. })
+    }
 }
 
 /// Result of a probe, worst last.
@@ -80,7 +121,17 @@ impl Finding {
                 *count = count.saturating_add(more);
                 subscribers.extend(others.into_iter().take(listed.saturating_sub(subscribers.len())));
             }
-            (Self::Probe(_) | Self::Presence { .. } | Self::Why(_), ..) => {}
+            (Self::Message(own), Self::Message(other), _) => own.merge(other),
+            (Self::Load { latencies, bytes_sent }, Self::Load { latencies: other, bytes_sent: more }, _) => {
+                latencies.merge(other);
+                more.into_iter().for_each(|(node, bytes)| *bytes_sent.entry(node).or_default() += bytes);
+            }
+            (Self::Connections(own), Self::Connections(other), Question::Connections(filter)) => {
+                own.sockets.extend(other.sockets);
+                own.listed.extend(other.listed);
+                own.listed.truncate(filter.listed);
+            }
+            _ => {}
         }
     }
 }
@@ -99,6 +150,7 @@ struct Inquiry {
     /// The search for the sessions of a client has not looked at the slots below this.
     unchecked: u32,
     found: Vec<ConnectionId>,
+    connections: ConnectionList,
 }
 
 #[derive(Debug)]
@@ -140,6 +192,7 @@ impl Shard {
             question,
             unchecked: self.sessions.slots(),
             found: Vec::new(),
+            connections: ConnectionList::default(),
         });
     }
 
@@ -152,7 +205,20 @@ impl Shard {
                 Question::Why { client, topic, last } if self.find_sessions(client, &mut inquiry) => {
                     Some(Finding::Why(self.report(client, topic, *last, &inquiry.found, now)))
                 }
-                Question::Why { .. } => return self.inquiries.open.push_back(inquiry),
+                Question::Message { partition, position, topic } => {
+                    Some(Finding::Message(self.find_stations((*partition, *position), topic.as_deref(), now)))
+                }
+                Question::Load => {
+                    let bytes_sent =
+                        self.peers.iter().map(|peer| (peer.replica.node, peer.bytes_sent)).collect();
+                    Some(Finding::Load { latencies: self.latencies.report(now), bytes_sent })
+                }
+                Question::Connections(filter) if self.find_connections(filter, &mut inquiry) => {
+                    Some(Finding::Connections(inquiry.connections))
+                }
+                Question::Why { .. } | Question::Connections(_) => {
+                    return self.inquiries.open.push_back(inquiry);
+                }
             };
             self.inquiries.answers.extend(finding.map(|finding| (inquiry.id, finding)));
         }

@@ -8,6 +8,7 @@ use super::publish::refused;
 use crate::broker::command::{Command, PeerMessages, Stored};
 use crate::broker::partition::{Origin, Progress};
 use crate::broker::peer_message::{ForwardResult, ForwardedPublish, PeerMessage, split_first};
+use crate::broker::stations::Station;
 use crate::broker::stats::Stat;
 use crate::broker::work;
 use crate::class::PartitionId;
@@ -40,6 +41,7 @@ pub(super) struct Peer {
     link: u64,
     /// Buffers that the link thread has not returned.
     unanswered: usize,
+    pub(super) bytes_sent: u64,
     /// Partitions that may have messages for it.
     partitions: BTreeSet<PartitionId>,
     /// The partition that had its turn last.
@@ -87,6 +89,7 @@ impl Shard {
                     replica,
                     link,
                     unanswered,
+                    bytes_sent: 0,
                     partitions,
                     last,
                     results,
@@ -179,16 +182,17 @@ impl Shard {
                 self.return_result(partition, from.peer.node, from.link, number, refused);
             }
             PeerMessage::Replica(message) => {
-                let leader_epoch = known.replication.leader_epoch();
+                let (leader_epoch, end) = (known.replication.leader_epoch(), known.replication.end());
                 known.replication.handle(from.peer, message, now);
                 if known.replication.leader_epoch() != leader_epoch {
                     known.leader_changed();
                 }
+                self.stamp_replica(partition, Station::Replicated, end, now);
             }
             PeerMessage::Publish(ForwardedPublish { number, retry_of, entry }) => {
                 if known.replication.leader_epoch().is_some() {
                     let origin = Origin::Peer { node: from.peer.node, link: from.link, number };
-                    self.publish_entry(partition, entry, retry_of, origin, now);
+                    self.publish_entry(partition, entry, retry_of, origin, (now, now));
                 } else {
                     self.return_result(
                         partition,
@@ -208,6 +212,7 @@ impl Shard {
                 } else if let Some(publish) = known.remove_forwarded(number, from.peer.node) {
                     let result = match result {
                         ForwardResult::Stored(position, replicas) => {
+                            self.stamp_stored(partition, position, &publish, now);
                             Ok(Stored { partition, position, replicas })
                         }
                         ForwardResult::Refused { code, is_definite } => {
@@ -301,6 +306,7 @@ impl Shard {
                     break;
                 }
                 self.peers[at].unanswered += 1;
+                self.peers[at].bytes_sent += messages.bytes.len() as u64;
                 self.outbox.push_back((link_thread, Command::SendToPeer(messages)));
             }
             self.stats.add(Stat::LinkBusy, u64::from(self.peers[at].has_messages()));
@@ -373,7 +379,7 @@ impl Shard {
         }
         let publish = known.next_to_forward(now)?;
         let (number, retry_of, entry) = (publish.number, publish.retry_of, Arc::clone(&publish.entry));
-        known.progressed(Progress::Forwarded);
+        known.progressed(Progress::Forwarded, now);
         Some(PeerMessage::Publish(ForwardedPublish { number, retry_of, entry }))
     }
 }

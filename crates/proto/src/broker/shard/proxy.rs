@@ -243,6 +243,7 @@ impl Shard {
                     self.appended(
                         topic_log,
                         Arrival { position, prev, ingress, ttl_ms, topic: Some(topic), body },
+                        self.now,
                     );
                 }
                 self.entries.release(entry);
@@ -479,7 +480,7 @@ mod tests {
             let entry = Entry { topic: self.topic().into(), number, ..Entry::default() };
             let origin = Origin::Peer { node: NodeId(99), link: 1, number };
             let shard = self.shards.get_mut(&node).unwrap();
-            shard.publish_entry(self.partition, Arc::new(entry), None, origin, self.now);
+            shard.publish_entry(self.partition, Arc::new(entry), None, origin, (self.now, self.now));
             self.run();
         }
 
@@ -830,7 +831,7 @@ mod tests {
                 let origin = Origin::Peer { node: NodeId(99), link: 1, number };
                 let (partition, now) = (nodes.partition, nodes.now);
                 let shard = nodes.shards.get_mut(&1).unwrap();
-                shard.publish_entry(partition, Arc::new(entry), None, origin, now);
+                shard.publish_entry(partition, Arc::new(entry), None, origin, (now, now));
                 nodes.turn();
             }
             nodes.proposed.contains(&vec![replica(1), replica(2)])
@@ -851,7 +852,7 @@ mod tests {
                     Arc::new(Entry { topic: topic.into(), number, body: vec![7; 400], ..Entry::default() });
                 let origin = Origin::Peer { node: NodeId(99), link: 1, number };
                 let shard = nodes.shards.get_mut(&1).unwrap();
-                shard.publish_entry(nodes.partition, entry, None, origin, NOW);
+                shard.publish_entry(nodes.partition, entry, None, origin, (NOW, NOW));
             }
             nodes.run();
             let before = nodes.now;

@@ -37,6 +37,7 @@ pub(super) struct Storing<'a> {
     pub(super) retry_of: Option<Generation>,
     pub(super) ttl_ms: u32,
     pub(super) body: &'a [u8],
+    pub(super) accepted_at: Time,
 }
 
 pub(super) const fn refused(code: ErrorCode, outcome: Outcome) -> PublishRefusal {
@@ -128,7 +129,14 @@ impl Shard {
         let seq = session.requests.open(credit, Some(now + self.config.publish_deadline));
         if home == self.setup.id {
             let Publish { number, retry_of, body, .. } = *publish;
-            let storing = Storing { producer, number, retry_of, ttl_ms: publish.ttl_ms.unwrap_or(0), body };
+            let storing = Storing {
+                producer,
+                number,
+                retry_of,
+                ttl_ms: publish.ttl_ms.unwrap_or(0),
+                body,
+                accepted_at: now,
+            };
             self.store(target, &storing, Origin::Session(id, seq), now);
         } else {
             let request = self.request(id, seq, publish, producer);
@@ -211,6 +219,7 @@ impl Shard {
         (request.connection, request.seq, request.producer) = (connection, seq, producer);
         (request.number, request.retry_of) = (publish.number, publish.retry_of);
         request.ttl_ms = publish.ttl_ms.unwrap_or(0);
+        request.accepted_at = Some(self.now);
         request.topic.clear();
         request.topic.push_str(publish.topic);
         request.keys.clear();
@@ -237,8 +246,9 @@ impl Shard {
         let PublishRequest { producer, retry_of, ttl_ms, ref body, .. } = *request;
         // Messages whose topic has another home shard now, see [`super::classes`].
         let mut moved = Vec::new();
+        let accepted_at = request.accepted_at.unwrap_or(now);
         let mut store = |topic: &str, number: u64, index: u32| {
-            let storing = Storing { producer, number, retry_of, ttl_ms, body };
+            let storing = Storing { producer, number, retry_of, ttl_ms, body, accepted_at };
             let target = self.target(topic);
             if target.home != self.setup.id {
                 return moved.push((target.partition, index));

@@ -43,9 +43,9 @@ impl Shard {
             }
             Command::Followed { topic_log, result, .. } => self.followed(topic_log, result),
             Command::Append { topic_log, prev, message, waited_for } => {
-                let Message { position, ingress, ttl_ms, ref topic, ref body, .. } = *message;
+                let Message { position, ingress, lent_at, ttl_ms, ref topic, ref body, .. } = *message;
                 let arrival = Arrival { position, prev, ingress, ttl_ms, topic: Some(topic), body };
-                self.appended(topic_log, arrival);
+                self.appended(topic_log, arrival, lent_at);
                 if let Some(client) = waited_for {
                     self.choose_turns(from, topic_log, client);
                 }
@@ -295,7 +295,7 @@ impl Shard {
             let Some(topic_log) = self.topics.at(slot) else { continue };
             let Some((entry, delivery)) = self.topics.message(topic_log, index) else { continue };
             let partition = topic_log.partition;
-            let message = self.message_pool.lend(partition, topic_log.filter, entry, &delivery);
+            let message = self.message_pool.lend(partition, topic_log.filter, entry, &delivery, self.now);
             self.work += work::FOLLOWER;
             let (topic_log, prev, waited_for) = (follower.topic_log, delivery.prev, lagging.waits_for);
             self.outbox.push_back((to, Command::Append { topic_log, prev, message, waited_for }));
@@ -331,7 +331,7 @@ impl Shard {
     }
 
     /// Handles the next message of a followed topic log.
-    pub(super) fn appended(&mut self, id: TopicLogId, arrival: Arrival<'_>) {
+    pub(super) fn appended(&mut self, id: TopicLogId, arrival: Arrival<'_>, stored_at: Time) {
         let Some(slot) = self.topics.slot(id) else {
             return self.stats.add(Stat::StaleCommands, 1);
         };
@@ -358,6 +358,7 @@ impl Shard {
             self.topics.append(slot, &arrival);
         }
         self.work += work::of_bytes(arrival.body.len());
+        self.begin_trace(slot, arrival.topic, stored_at);
         self.topics.keep_within_budget();
         self.notify(slot);
     }
@@ -591,9 +592,10 @@ mod tests {
             shard.appended(
                 id,
                 Arrival { position, prev: Offset(0), ingress: now, ttl_ms: 0, topic: Some("a.1"), body },
+                now,
             );
             let (entry, delivery) = shard.topics.message(shard.topics.at(slot).unwrap(), 0).unwrap();
-            lent.push(shard.message_pool.lend(partition, true, entry, &delivery));
+            lent.push(shard.message_pool.lend(partition, true, entry, &delivery, now));
             assert_eq!(lent.last().unwrap().body, body);
         }
         let copies: BTreeSet<_> = lent.iter().map(Arc::as_ptr).collect();
@@ -621,7 +623,7 @@ mod tests {
             topic: Some("a.1"),
             body: b"x",
         };
-        shard.appended(id, arrival(1));
+        shard.appended(id, arrival(1), now);
         shard.lost(id, arrival(2).position);
         let next = |shard: &Shard, cursor| {
             let topic_log = shard.topics.at(slot).unwrap();
@@ -631,7 +633,7 @@ mod tests {
         };
         assert_eq!(next(&shard, 0), (None, Some(0)));
         assert_eq!(next(&shard, 1), (Some(Offset(2)), None));
-        shard.appended(id, arrival(3));
+        shard.appended(id, arrival(3), now);
         assert_eq!(next(&shard, 1), (Some(Offset(2)), Some(2)));
     }
 }

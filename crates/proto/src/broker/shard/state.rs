@@ -316,7 +316,8 @@ mod tests {
         let topics: Vec<String> = topics.filter(is_there).take(40).collect();
         for number in 1..=NUMBERS {
             let (producer, body) = (ProducerId(u128::from(number % 100)), [7; 500]);
-            let storing = Storing { producer, number, retry_of: None, ttl_ms: 0, body: &body };
+            let storing =
+                Storing { producer, number, retry_of: None, ttl_ms: 0, body: &body, accepted_at: Time(0) };
             let origin = Origin::Peer { node: NodeId(1), link: 1, number };
             // The first topic has one message.
             let topic = &topics[if number == 50 { 0 } else { 1 + number as usize % (topics.len() - 1) }];

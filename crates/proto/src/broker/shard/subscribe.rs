@@ -644,6 +644,7 @@ impl Shard {
         let Some(session) = session_mut(&mut self.sessions, id) else { return };
         let Some(sub) = session.subscriptions.remove(place) else { return };
         let seq = session.credit.sent();
+        session.is_traced = session.is_traced && !self.latencies.cancel(id, Some(place));
         self.work += work::SUBSCRIPTION;
         self.waiting.remove(&(sub.topic_log, id.slot, place));
         self.stats.sub(Stat::Subscriptions, u64::from(!id.is_own()));

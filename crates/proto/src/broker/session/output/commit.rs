@@ -5,6 +5,7 @@ use super::staged::{Effect, Staged};
 use crate::broker::record::{Event, Send};
 use crate::broker::session::{Phase, Runs, Session, SubState};
 use crate::broker::stats::Stat;
+use crate::class::PartitionId;
 use multibeam_wire::{GapReason, Position, flow};
 use std::ops::Range;
 use std::time::Duration;
@@ -108,6 +109,7 @@ impl Session {
         if topic_log.filter {
             context.filter_frames.start(context.topics, topic_log, first);
         }
+        let partition = topic_log.partition;
         for index in first..first + u64::from(frames) {
             let credit = flow::credit(self.payload_bytes(topic_log, place, index, context));
             self.credit.took(runs, credit, context.now);
@@ -118,6 +120,8 @@ impl Session {
                     place,
                     seq: self.credit.sent(),
                     to: topic_log.position(offset),
+                    partition,
+                    span: 0,
                 });
             }
         }
@@ -126,14 +130,15 @@ impl Session {
         let Some(last) = topic_log.offset(next - 1) else { return };
         let to = topic_log.position(last);
         self.moved(place, to, next);
-        context.record.sends.push(
-            context.connection,
-            context.now,
-            Send { place, seq: self.credit.sent(), to },
-        );
+        let first = if frames > 1 { topic_log.offset(first).unwrap_or(last) } else { last };
+        let (seq, span) = (self.credit.sent(), u32::try_from(last.0 - first.0).unwrap_or(u32::MAX));
+        context.record.sends.push(context.connection, context.now, Send { place, seq, to, partition, span });
+        if self.is_traced {
+            context.latencies.handle_sent(context.connection, place, to, seq, context.now);
+        }
     }
 
-    fn record_conflated(&self, place: u32, index: u64, context: &mut Context<'_>) {
+    fn record_conflated(&mut self, place: u32, index: u64, context: &mut Context<'_>) {
         let topic_log = self.subscriptions.at(place).and_then(|sub| context.topics.at(sub.topic_log));
         if let Some((_, delivery)) = topic_log.and_then(|topic_log| context.topics.message(topic_log, index))
         {
@@ -142,7 +147,8 @@ impl Session {
         }
     }
 
-    fn record_gap(&self, place: u32, to: Position, reason: GapReason, context: &mut Context<'_>) {
+    fn record_gap(&mut self, place: u32, to: Position, reason: GapReason, context: &mut Context<'_>) {
+        self.is_traced = self.is_traced && !context.latencies.cancel(context.connection, Some(place));
         let Some(from) = self.subscriptions.at(place).map(|sub| sub.cursor) else { return };
         context.record.events.push(context.connection, context.now, Event::Gap { place, from, to, reason });
     }
@@ -159,7 +165,8 @@ impl Session {
                 context.stats.add(Stat::Gaps, 1);
                 self.credit.took(runs, 0, context.now);
                 if self.is_in_group {
-                    context.sent_to_member.push(Send { place: sub, seq: self.credit.sent(), to });
+                    let (seq, partition) = (self.credit.sent(), PartitionId::default());
+                    context.sent_to_member.push(Send { place: sub, seq, to, partition, span: 0 });
                 }
                 let topic_log = self.subscriptions.at(sub).and_then(|sub| context.topics.at(sub.topic_log));
                 self.moved(sub, to, topic_log.map_or(0, |topic_log| topic_log.index_after(to)));

@@ -1,0 +1,98 @@
+//! `multibeam connections`: the client connections of one node, as its kernel and its shards see them.
+
+use super::Failure;
+use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::table::table;
+use super::values::{span, topic};
+use super::why::{items, millis, text};
+use clap::Args;
+use serde_json::Value;
+use std::net::IpAddr;
+use std::time::Duration;
+
+const EXAMPLES: &str = "Examples:
+  multibeam connections --state half_closed
+  multibeam connections --topic alarm.fire --unread 65536 --json";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct ConnectionsArgs {
+    /// A state of TCP such as established or close_wait; or half_closed, unanswered, zero_window or leaked.
+    #[arg(long)]
+    state: Option<String>,
+    /// The subject of its token, its IP address, or its id.
+    #[arg(long)]
+    client: Option<String>,
+    /// The address of the peer, which may be a load balancer.
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// Subscribers of this topic, by its name or a filter.
+    #[arg(long, value_parser = topic)]
+    topic: Option<String>,
+    /// At least so many bytes wait in the kernel, in one of the directions.
+    #[arg(long, value_name = "BYTES")]
+    unread: Option<u32>,
+    /// The round trip takes at least this long, such as 0.2 or 1s.
+    #[arg(long, value_name = "TIME", value_parser = span)]
+    round_trip: Option<Duration>,
+    /// Connections to list, at most 1000; those in trouble come first.
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    limit: usize,
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn connections(args: &ConnectionsArgs) -> Result<(), Failure> {
+    let query = [
+        ("state", args.state.clone()),
+        ("client", args.client.clone()),
+        ("address", args.address.map(|address| address.to_string())),
+        ("topic", args.topic.clone()),
+        ("unread_min", args.unread.map(|bytes| bytes.to_string())),
+        ("round_trip_us_min", args.round_trip.map(|time| time.as_micros().min(u32::MAX.into()).to_string())),
+        ("limit", Some(args.limit.to_string())),
+    ];
+    let query = query.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+    print_answer(&ask(&args.admin, &Question::Query("/connections", query))?, args.json, |answer| {
+        let head = [
+            "client",
+            "sub",
+            "peer",
+            "state",
+            "age",
+            "unread",
+            "unsent",
+            "round trip",
+            "retransmits",
+            "subscriptions",
+        ];
+        let mut rows = vec![head.map(str::to_owned)];
+        rows.extend(items(&answer["connections"]).iter().map(row));
+        let (count, listed, tracking) = (&answer["count"], rows.len() - 1, text(&answer["tracking"]));
+        format!(
+            "{}{listed} of {count} connections; tracking: {tracking}\n",
+            if listed > 0 { table(&rows) } else { String::new() }
+        )
+    });
+    Ok(())
+}
+
+fn row(connection: &Value) -> [String; 10] {
+    let (session, trouble) = (&connection["session"], connection["trouble"].as_str());
+    let number = |value: &Value| value.as_u64().map_or(String::new(), |number| number.to_string());
+    [
+        text(&session["client"]["id"]),
+        text(&session["client"]["sub"]),
+        text(&connection["peer"]),
+        text(&connection["state"]) + &trouble.map_or(String::new(), |trouble| format!(", {trouble}")),
+        connection["age_ms"].as_u64().map_or(String::new(), |ms| format!("{} s", ms / 1000)),
+        number(&connection["unread_by_node_bytes"]),
+        number(&connection["unsent_bytes"]),
+        millis(&connection["round_trip_us"]),
+        number(&connection["retransmits"]),
+        number(&session["subscriptions"]),
+    ]
+}

@@ -1,0 +1,152 @@
+//! Stations of one message: when which node accepted, forwarded, stored and sent it. `multibeam why --message` prints them.
+
+use crate::time::Time;
+use multibeam_wire::link::NodeId;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use std::collections::BTreeMap;
+
+/// Stations of one node. A message that was published again has some twice.
+const STATIONS_MAX: usize = 64;
+
+/// Clocks of nodes differ by whole minutes if their wall clocks agree.
+const MINUTE_US: i64 = 60_000_000;
+
+/// Nodes answer a question within this time of each other. A larger difference is one of their clocks.
+const ANSWERS_WITHIN_US: i64 = 20_000;
+
+/// In the usual order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Station {
+    /// The shard of the publisher has read it.
+    Accepted,
+    /// The home shard of its partition on that node has it.
+    AtHomeShard,
+    Forwarded,
+    /// The leader has it from another node.
+    AtLeader,
+    Appended,
+    /// A replica has it in its tail.
+    Replicated,
+    /// The leader has committed it.
+    Committed,
+    /// A replica has learned of the commit, and may deliver it.
+    CommitKnown,
+    /// The node of the publisher has the result of the leader.
+    Answered,
+    FirstSent,
+    LastSent,
+}
+
+/// What one node remembers of a message.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct NodeStations {
+    pub now: Time,
+    pub stations: Vec<(Station, Time)>,
+    /// Subscriptions that it was sent to.
+    pub sent: u64,
+    /// The record has all sends since this time.
+    pub complete_since: Time,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct MessageReport {
+    pub topic: Option<SmolStr>,
+    pub nodes: BTreeMap<NodeId, NodeStations>,
+}
+
+/// A station on the common time axis.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stop {
+    /// Before the answers to the question.
+    pub ago_us: i64,
+    pub station: Station,
+    pub node: NodeId,
+}
+
+impl NodeStations {
+    pub(crate) fn add(&mut self, station: Station, at: Time) {
+        let is_room = self.stations.len() < STATIONS_MAX;
+        match (station, self.stations.iter_mut().find(|(known, _)| *known == station)) {
+            (Station::FirstSent, Some((_, known))) => *known = at.min(*known),
+            (Station::LastSent, Some((_, known))) => *known = at.max(*known),
+            _ => self.stations.extend(is_room.then_some((station, at))),
+        }
+    }
+}
+
+impl MessageReport {
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.topic = self.topic.take().or(other.topic);
+        for (node, other) in other.nodes {
+            let own = self.nodes.entry(node).or_default();
+            other.stations.into_iter().for_each(|(station, at)| own.add(station, at));
+            (own.now, own.sent) = (own.now.max(other.now), own.sent.saturating_add(other.sent));
+            own.complete_since = own.complete_since.max(other.complete_since);
+        }
+    }
+
+    /// The time that each node's clock showed when the first node answered.
+    fn nows(&self) -> impl Iterator<Item = (NodeId, &NodeStations, i64)> {
+        let first = self.nodes.values().next().map_or(0, |first| first.now.0.cast_signed());
+        self.nodes.iter().map(move |(node, known)| {
+            let now = known.now.0.cast_signed();
+            let later =
+                now.wrapping_sub(first).wrapping_add(MINUTE_US / 2).rem_euclid(MINUTE_US) - MINUTE_US / 2;
+            (*node, known, now.wrapping_sub(if later.abs() <= ANSWERS_WITHIN_US { later } else { 0 }))
+        })
+    }
+
+    /// All stations, oldest first.
+    #[must_use]
+    pub fn stops(&self) -> Vec<Stop> {
+        let mut stops = Vec::new();
+        for (node, known, now) in self.nows() {
+            let stop = |&(station, at): &(Station, Time)| Stop {
+                ago_us: now.wrapping_sub(at.0.cast_signed()),
+                station,
+                node,
+            };
+            stops.extend(
+                known
+                    .stations
+                    .iter()
+                    .map(stop)
+                    .filter(|it| it.station != Station::LastSent || known.sent > 1),
+            );
+        }
+        stops.sort_by_key(|stop| (std::cmp::Reverse(stop.ago_us), stop.station));
+        stops
+    }
+
+    /// Nodes whose records do not reach back `ago_us`.
+    pub fn incomplete(&self, ago_us: i64) -> impl Iterator<Item = NodeId> {
+        let is_short = move |(node, known, now): (NodeId, &NodeStations, i64)| {
+            (known.complete_since > Time(0)
+                && now.wrapping_sub(known.complete_since.0.cast_signed()) <= ago_us)
+                .then_some(node)
+        };
+        self.nows().filter_map(is_short)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clocks_are_aligned_by_the_minute_unless_they_differ() {
+        // The second node answers 5 ms later, and its clock is three minutes ahead; then also a second.
+        for (ahead, expected) in [(180_000_000, 900), (181_000_000, 5900)] {
+            let node = |now, station, at| NodeStations {
+                now: Time(now),
+                stations: vec![(station, Time(at))],
+                ..NodeStations::default()
+            };
+            let first = (NodeId(1), node(10_000, Station::Forwarded, 9000));
+            let second = (NodeId(2), node(ahead + 15_000, Station::AtLeader, ahead + 9100));
+            let stops = MessageReport { topic: None, nodes: [first, second].into() }.stops();
+            assert_eq!(stops.iter().find(|stop| stop.node == NodeId(2)).unwrap().ago_us, expected);
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Faults that are planted in a running shard show in flame graphs, and in the comparison with the kernel's table.
+//!
+//! They run within the shard's calls to the log. A process has one subscriber of the log, so this test has its own.
+
+use multibeam_client::{Client, Config, TcpConnector};
+use multibeam_node::Ready;
+use multibeam_node::config::NodeConfig;
+use multibeam_proto::mutations::{Mutation, activate};
+use serde_json::Value;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::{Mutex, mpsc};
+use std::time::Duration;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+use tracing_subscriber::util::SubscriberInitExt;
+
+const DELAY: Duration = Duration::from_millis(40);
+
+/// What the shard runs when it logs the next time.
+static PLANTED: Mutex<Option<fn()>> = Mutex::new(None);
+static CONTENDED: Mutex<()> = Mutex::new(());
+
+struct Planter;
+
+impl<S: tracing::Subscriber> Layer<S> for Planter {
+    fn on_event(&self, _: &tracing::Event<'_>, _: Context<'_, S>) {
+        if std::thread::current().name().is_some_and(multibeam_node::os::is_shard) {
+            let planted = PLANTED.lock().expect("no thread panics").take();
+            planted.into_iter().for_each(|fault| fault());
+        }
+    }
+}
+
+fn read_clock(clock: rustix::time::ClockId) -> Duration {
+    rustix::time::clock_gettime(clock).try_into().expect("a positive time")
+}
+
+#[inline(never)]
+fn planted_busy_loop() {
+    let end = read_clock(rustix::time::ClockId::ThreadCPUTime) + DELAY;
+    while read_clock(rustix::time::ClockId::ThreadCPUTime) < end {
+        (0..10_000).for_each(|number| _ = std::hint::black_box(number));
+    }
+}
+
+#[inline(never)]
+fn planted_lock_wait() {
+    let (locked, is_locked) = mpsc::channel();
+    std::thread::spawn(move || {
+        let _guard = CONTENDED.lock();
+        let _ = locked.send(());
+        std::thread::sleep(DELAY);
+    });
+    let _ = is_locked.recv();
+    drop(CONTENDED.lock());
+}
+
+#[inline(never)]
+fn planted_disk_wait() {
+    let mut file = std::fs::File::create(folder().join("synced")).expect("the folder can be written");
+    let end = read_clock(rustix::time::ClockId::Monotonic) + DELAY;
+    while read_clock(rustix::time::ClockId::Monotonic) < end {
+        file.write_all(&[0; 1 << 16]).and_then(|()| file.sync_all()).expect("the disk has room");
+    }
+}
+
+fn folder() -> std::path::PathBuf {
+    std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("planted")
+}
+
+fn get(address: SocketAddr, path: &str, headers: &str) -> String {
+    let mut stream = TcpStream::connect(address).expect("the node accepts");
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\n{headers}Connection: close\r\n\r\n")
+        .expect("the node reads");
+    let mut answer = String::new();
+    let _ = stream.read_to_string(&mut answer);
+    answer.split_once("\r\n\r\n").map(|(_, body)| body.to_owned()).unwrap_or_default()
+}
+
+/// The shard logs that it refuses this request, ten times in ten seconds at most.
+fn plant(node: &Ready, fault: fn()) {
+    *PLANTED.lock().expect("no thread panics") = Some(fault);
+    get(node.listening, "/", "Origin: https://other.example\r\n");
+    assert!(PLANTED.lock().expect("no thread panics").is_none(), "the shard has logged nothing");
+}
+
+#[tokio::test]
+async fn planted_delays_and_a_leaked_descriptor_are_found() {
+    tracing_subscriber::registry().with(Planter).init();
+    let _ = std::fs::remove_dir_all(folder());
+    let (started, ready) = mpsc::channel();
+    std::thread::spawn(move || {
+        let any = SocketAddr::from(([127, 0, 0, 1], 0));
+        let config = NodeConfig { listen: any, admin: any, shards: 1, ..NodeConfig::with_data_dir(folder()) };
+        multibeam_node::os::serve(config, Box::new(move |node| drop(started.send(node.clone()))))
+    });
+    let node = ready.recv().unwrap();
+    let client = Client::connect(Config::new(node.listening.to_string(), 1), TcpConnector);
+    let load = async |publishes| {
+        for _ in 0..publishes {
+            client.publish("a.b", "x").await.unwrap();
+        }
+    };
+    load(1).await;
+    // The shard opens its perf events with a turn after the tracker has passed the settings on.
+    for _ in 0..3 {
+        get(node.admin, "/flame?seconds=0&off_cpu_seconds=60", "");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        load(1).await;
+    }
+    for fault in [planted_busy_loop, planted_lock_wait, planted_disk_wait] {
+        load(8000).await;
+        plant(&node, fault);
+    }
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    load(1).await;
+    compare_flame_graphs(node.admin);
+
+    assert!(get(node.admin, "/metrics", "").contains("multibeam_tcp_troubles_total{trouble=\"leaked\"} 0\n"));
+    plant(&node, || activate(Some(Mutation::CloseLeaks)));
+    let mut leaked = TcpStream::connect(node.listening).unwrap();
+    leaked.shutdown(std::net::Shutdown::Write).unwrap();
+    for _ in 0..600 {
+        if get(node.admin, "/connections?state=leaked", "")
+            .contains(&format!("\"{}\"", leaked.local_addr().unwrap()))
+        {
+            return leaked.flush().unwrap();
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    panic!("the leaked descriptor is not found");
+}
+
+fn compare_flame_graphs(admin: SocketAddr) {
+    let [p99, all] = ["false", "true"].map(|all| {
+        let graph: Value = serde_json::from_str(&get(admin, &format!("/flame?all={all}"), "")).expect("JSON");
+        let file = folder().join(format!("all-{all}.svg"));
+        std::fs::write(file, graph["svg"].as_str().unwrap_or_default()).expect("the folder can be written");
+        graph
+    });
+    if p99["error"].as_str().is_some_and(|error| error.contains("perf_event_open failed")) {
+        return println!("SKIPPED: {}", p99["error"]);
+    }
+    let time = |graph: &Value, is_meant: &dyn Fn(&str) -> bool| -> u64 {
+        let stacks = graph["stacks_us"].as_object().expect("stacks").iter();
+        stacks.filter(|(stack, _)| is_meant(stack)).filter_map(|(_, us)| us.as_u64()).sum()
+    };
+    // Without CAP_PERFMON, waits are not sampled.
+    let names = ["planted_busy_loop", "planted_lock_wait", "planted_disk_wait"];
+    for name in &names[..if p99["note"].is_null() { 3 } else { 1 }] {
+        let [in_p99, in_all] = [&p99, &all].map(|graph| time(graph, &|stack| stack.contains(name)));
+        let share = |us: u64, graph| 100.0 * us as f64 / time(graph, &|_| true) as f64;
+        println!(
+            "{name}: {:.1} % of the P99 graph, {:.1} % of the ordinary one",
+            share(in_p99, &p99),
+            share(in_all, &all)
+        );
+        assert!(in_p99 > 0 && in_p99 == in_all, "{name}: {in_p99} of {in_all} us");
+    }
+    let is_usual = |stack: &str| !stack.contains("planted_") && !stack.ends_with("[waiting]");
+    let [in_p99, in_all] = [&p99, &all].map(|graph| time(graph, &is_usual));
+    assert!(in_p99 < in_all / 2, "the P99 graph has {in_p99} of {in_all} us of the usual work");
+}
