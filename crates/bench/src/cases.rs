@@ -3,12 +3,14 @@
 use crate::contest::{Contender, Effort, Quantity, contest};
 use crate::cores::Cores;
 use crate::floor::Kind;
-use crate::processes::Server;
+use crate::processes::{Server, piped};
 use crate::progress::Progress;
 use crate::report::CaseReport;
 use multibeam::load::{Pattern, Stopwatch};
+use std::path::Path;
 
 pub(crate) const FLOOR: &str = "floor";
+const OTHER: &str = "other build";
 
 /// CPU time per delivery of a node with two shards on one processor, relative to a node with one shard.
 const TWO_SHARDS_TARGET: f64 = 1.20;
@@ -126,6 +128,8 @@ pub(crate) struct Setting<'a> {
     pub(crate) progress: &'a Progress,
     /// Shards of each node.
     pub(crate) shards: &'a [usize],
+    /// A program whose node takes the place of the floor.
+    pub(crate) beside: Option<&'a Path>,
     pub(crate) pairs: usize,
     pub(crate) rounds: Option<usize>,
 }
@@ -145,6 +149,10 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
     let one = node_name(1);
     for &shards in setting.shards {
         let of = node_name(shards);
+        if setting.beside.is_some() {
+            comparisons.extend(compared(Quantity::CpuPerDelivery, &of, OTHER, None));
+            continue;
+        }
         let target = case.target.filter(|_| shards == 1);
         let is_ping_pong = case.pattern == Pattern::PingPong;
         if is_ping_pong {
@@ -175,6 +183,11 @@ fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>, Stri
     for &shards in setting.shards {
         let server = Server::node(cores, shards, &[])?;
         contenders.push(Contender::new(&node_name(shards), server, None, case.pattern, cores)?);
+    }
+    if let Some(program) = setting.beside {
+        let server = Server::node_of(piped(program), cores, setting.shards[0], "")?;
+        contenders.push(Contender::new(OTHER, server, None, case.pattern, cores)?);
+        return Ok(contenders);
     }
     let kind = case.floor();
     let floor = Contender::new(FLOOR, Server::floor(cores, kind, &[])?, Some(kind), case.pattern, cores)?;

@@ -109,6 +109,9 @@ struct Options {
     /// Turns of each node and its floor.
     #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pairs: u16,
+    /// Compares the CPU time with that of this other `multibeam` instead of the floor, such as an earlier build.
+    #[arg(long, value_name = "FILE")]
+    beside: Option<std::path::PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -244,6 +247,7 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
         cores: &cores,
         progress: &progress,
         shards,
+        beside: options.beside.as_deref(),
         pairs: options.pairs.into(),
         rounds: rounds.map(|rounds| rounds as usize),
     };

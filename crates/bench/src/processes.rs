@@ -24,9 +24,13 @@ const REPLIES_MAX: usize = 256;
 
 fn this_program() -> Result<Command, String> {
     let program = std::env::current_exe().map_err(|error| format!("can't find this program: {error}"))?;
+    Ok(piped(&program))
+}
+
+pub(crate) fn piped(program: &Path) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    Ok(command)
+    command
 }
 
 /// A node or a floor.
@@ -48,6 +52,15 @@ impl Server {
 
     /// As [`Server::node`], with the text of a configuration file.
     pub(crate) fn configured_node(cores: &Cores, shards: usize, settings: &str) -> Result<Self, String> {
+        Self::node_of(this_program()?, cores, shards, settings)
+    }
+
+    pub(crate) fn node_of(
+        mut command: Command,
+        cores: &Cores,
+        shards: usize,
+        settings: &str,
+    ) -> Result<Self, String> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let data_dir = std::env::temp_dir().join(format!("multibeam-bench-{}-{number}", std::process::id()));
@@ -55,7 +68,6 @@ impl Server {
         std::fs::create_dir_all(&data_dir)
             .and_then(|()| std::fs::write(&config, settings))
             .map_err(|error| format!("can't write {}: {error}", config.display()))?;
-        let mut command = this_program()?;
         command.args(["serve", "--with-parent", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
         command.args(["--shards", &shards.to_string()]).arg("--data-dir").arg(&data_dir);
         command.arg("--config").arg(&config);
