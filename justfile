@@ -41,6 +41,15 @@ scan-api:
 scan-deploy:
     .ci/scan deploy
 
+# Ask a Prometheus each expression of deploy/monitoring
+scan-monitoring:
+    cargo build
+    .ci/scan monitoring
+
+# Build the eBPF object and compare it with the committed one
+scan-bpf:
+    .ci/scan bpf
+
 # Update the cluster of deploy/compose under load; needs root and podman
 rolling-update multibeam="target/debug/multibeam":
     cargo build --workspace --bin multibeam --bin multibeam-bench

@@ -1,0 +1,101 @@
+# Alert rules for Prometheus, which has to scrape the nodes as the job "multibeam". docs/RUNBOOK.md explains each.
+groups:
+  - name: multibeam
+    rules:
+      - alert: MultibeamNodeDown
+        expr: up{job="multibeam"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} does not answer"
+          runbook: docs/RUNBOOK.md#multibeamnodedown
+      - alert: MultibeamNodeIsolated
+        expr: multibeam_cluster_isolated == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.instance }} reaches no majority of the voters"
+          runbook: docs/RUNBOOK.md#multibeamnodeisolated
+      - alert: MultibeamPartitionsOffline
+        expr: max by (job) (multibeam_cluster_partitions_offline) > 0
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions are offline"
+          runbook: docs/RUNBOOK.md#multibeampartitionsoffline
+      - alert: MultibeamTooFewReplicas
+        expr: max by (job) (multibeam_cluster_partitions_below_min_in_sync) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions accept no publishes"
+          runbook: docs/RUNBOOK.md#multibeamtoofewreplicas
+      - alert: MultibeamLeasesLost
+        expr: increase(multibeam_cluster_leases_lost_total[15m]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} keeps losing its lease"
+          runbook: docs/RUNBOOK.md#multibeamleaseslost
+      - alert: MultibeamSlowPublishes
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(multibeam_latency_seconds_bucket{stage="publish_to_stored"}[5m]))) > 0.25
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The slowest publishes at {{ $labels.instance }} take {{ $value | humanizeDuration }}"
+          runbook: docs/RUNBOOK.md#multibeamslowpublishes
+      - alert: MultibeamPublishesRefused
+        expr: sum by (job, instance) (rate(multibeam_refused_total[5m]) + rate(multibeam_deadline_passed_total[5m])) > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} refuses publishes"
+          runbook: docs/RUNBOOK.md#multibeampublishesrefused
+      - alert: MultibeamGaps
+        expr: sum by (job, instance) (rate(multibeam_gaps_total[5m])) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Subscribers at {{ $labels.instance }} keep missing messages"
+          runbook: docs/RUNBOOK.md#multibeamgaps
+      - alert: MultibeamMessageMemoryFull
+        expr: sum by (job, instance) (rate(multibeam_evicted_by_budget_total[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} evicts messages for lack of memory"
+          runbook: docs/RUNBOOK.md#multibeammessagememoryfull
+      - alert: MultibeamConnectionsNearLimit
+        expr: sum by (job, instance) (multibeam_connections) / sum by (job, instance) (multibeam_connections_max) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} has {{ $value | humanizePercentage }} of its connections"
+          runbook: docs/RUNBOOK.md#multibeamconnectionsnearlimit
+      - alert: MultibeamLongSurge
+        expr: sum by (job, instance) (rate(multibeam_rejected_total[2m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} keeps refusing new clients"
+          runbook: docs/RUNBOOK.md#multibeamlongsurge
+      - alert: MultibeamClientsUnreachable
+        expr: sum by (job, instance) (multibeam_tcp_troubled{trouble="unanswered"}) / clamp_min(sum by (job, instance) (multibeam_connections), 100) > 0.1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Many clients of {{ $labels.instance }} do not answer"
+          runbook: docs/RUNBOOK.md#multibeamclientsunreachable
+      - alert: MultibeamDescriptorsLeak
+        expr: multibeam_tcp_troubled{trouble="leaked"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} leaks descriptors"
+          runbook: docs/RUNBOOK.md#multibeamdescriptorsleak
+      - alert: MultibeamCertificateExpires
+        expr: multibeam_tls_certificate_left_seconds < 1209600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          runbook: docs/RUNBOOK.md#multibeamcertificateexpires
