@@ -128,6 +128,6 @@ bench-rings *flags:
 bench-wire *flags:
     cargo bench -p multibeam-wire --bench codec -- {{flags}}
 
-# Benchmark nodes: `all`, `fanout`, `unicast`, `pingpong`, `idle`, `failover`, `rolling`, `growth`, `members`, `transports`, `replication` or `proxies`; also `--json`
+# Benchmark nodes: `all`, `fanout`, `unicast`, `pingpong`, `idle`, `failover`, `rolling`, `storm`, `growth`, `members`, `transports`, `replication` or `proxies`; also `--json`
 bench-node *flags="all":
     cargo run --profile dist -p multibeam-bench -- {{flags}}
