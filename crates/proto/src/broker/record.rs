@@ -17,9 +17,11 @@ use std::collections::VecDeque;
 /// Entries of sends for each one of events, and of passages.
 const SENDS_PER_EVENT: usize = 4;
 
-/// Memory for each of [`crate::ShardConfig::record_entries`].
-pub const RECORD_ENTRY_BYTES: usize =
-    size_of::<Entry<Send>>() + (size_of::<Entry<Event>>() + size_of::<Entry<Passed>>()) / SENDS_PER_EVENT;
+// The memory for each of `record_entries_per_shard` that the documents state.
+const _: () = assert!(
+    size_of::<Entry<Send>>() + (size_of::<Entry<Event>>() + size_of::<Entry<Passed>>()) / SENDS_PER_EVENT
+        <= 96
+);
 
 #[derive(Debug)]
 pub(crate) struct Record {
