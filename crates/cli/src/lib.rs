@@ -84,7 +84,7 @@ enum Command {
     Bench(bench::BenchArgs),
     /// Tell what became of the last messages of a topic for one client, or the way of one message.
     Why(why::WhyArgs),
-    /// Print who subscribes to a topic, at all nodes.
+    /// List the subscribers of a topic, at all nodes.
     Presence(why::PresenceArgs),
     /// List and filter the connections of a node, as its kernel sees them.
     Connections(connections::ConnectionsArgs),

@@ -1,4 +1,4 @@
-//! `GET /v1/presence`: who subscribes to a topic, and how many, over all nodes.
+//! `GET /v1/presence`: the subscribers of a topic and their number, over all nodes.
 
 use super::super::caller::Caller;
 use super::super::problem::Problem;

@@ -1,4 +1,4 @@
-//! Presence: who follows a topic. Lists the subscribers on this shard, and publishes their joins and leaves.
+//! Presence: lists the subscribers of a topic on this shard, and publishes their joins and leaves.
 //!
 //! For the topics in [`crate::ShardConfig::presence`], the shard collects changes and publishes them as one JSON message to
 //! `$presence.TOPIC`. A node that dies can't do that, so others say on `$presence` that it is gone.
