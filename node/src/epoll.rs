@@ -21,7 +21,7 @@ pub use clock::Clock;
 pub use doorbell::Doorbell;
 pub use driver::drive_epoll;
 pub use io::{EpollIo, LINUX_MIN, ShardSockets};
-pub use listen::{BACKLOG, listen_shards};
+pub use listen::{BACKLOG, defer_accept, listen_shards};
 pub(crate) use timer::Timer;
 
 use crate::kernel::Joined;

@@ -39,18 +39,26 @@ use connections::{Connections, Flags};
 use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
-    ClientAddress, Command, FrameRange, Redirect, Shard, ShardId, Staged, Stat, Time, TurnQueue,
+    CACHE_LINE_BYTES, ClientAddress, Command, FrameRange, Redirect, Shard, ShardId, Staged, Stat, Time,
+    TurnQueue,
 };
 use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_transport::websocket::Origins;
 use multibeam_wire::HEADER_BYTES;
 use multibeam_wire::limits::PAYLOAD_BYTES_MAX;
 use parked::ParkedInput;
+use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use timers::Timers;
 use transporting::TransportBuffers;
+
+/// A command in a ring, with the word that publishes it.
+const SLOT_BYTES: usize = size_of::<Command>() + size_of::<u64>();
+
+/// Shared for each batch: the tail of the ring, the credit of the producer, and the doorbell.
+const BATCH_CACHE_LINES: usize = 3;
 
 /// Budgets, limits and other settings of one loop. The simulator also runs with values down to 2.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -407,17 +415,26 @@ impl<K: Kernel> Loop<K> {
     }
 
     fn send_commands(&mut self) {
-        let mut batched = 0;
-        while let Some((to, command)) = self.shard.poll_command() {
-            self.kernel.push(usize::from(to.0), command);
-            batched += 1;
-            if batched == self.shard.config().command_batch {
-                self.kernel.flush();
-                batched = 0;
+        loop {
+            let (mut receivers, mut commands, mut lines) = (SmallVec::<[ShardId; 16]>::new(), 0, 0);
+            while commands < self.shard.config().command_batch
+                && let Some((to, command)) = self.shard.poll_command()
+            {
+                (commands, lines) = (commands + 1, lines + command.cache_lines());
+                self.kernel.push(usize::from(to.0), command);
+                if !receivers.contains(&to) {
+                    receivers.push(to);
+                }
             }
-        }
-        if batched > 0 {
+            if commands == 0 {
+                return;
+            }
             self.kernel.flush();
+            lines += (commands * SLOT_BYTES).div_ceil(CACHE_LINE_BYTES) + receivers.len() * BATCH_CACHE_LINES;
+            let stats = self.shard.stats();
+            stats.add(Stat::Commands, commands as u64);
+            stats.add(Stat::CommandBatches, receivers.len() as u64);
+            stats.add(Stat::CommandCacheLines, lines as u64);
         }
     }
 

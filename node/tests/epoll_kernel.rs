@@ -1,6 +1,6 @@
 //! Tests the epoll kernel with real sockets: behaviour that the event loop relies on.
 
-use multibeam_node::epoll::{Clock, EpollIo, EpollKernel, ShardSockets, listen_shards};
+use multibeam_node::epoll::{Clock, EpollIo, EpollKernel, ShardSockets, defer_accept, listen_shards};
 use multibeam_node::kernel::{self, Errno, Event, Io, Mailbox, Send, Token};
 use multibeam_proto::Command;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -290,10 +290,6 @@ fn accepted_sockets_inherit_options() {
     let (sock, _client) = fixture.pair(Token::new(0, 0));
     let options = socket2::SockRef::from(&sock);
     assert!(options.tcp_nodelay().unwrap());
-    assert!(options.keepalive().unwrap());
-    assert_eq!(options.tcp_keepalive_time().unwrap(), Duration::from_secs(60));
-    assert_eq!(options.tcp_keepalive_interval().unwrap(), Duration::from_secs(10));
-    assert_eq!(options.tcp_keepalive_retries().unwrap(), 3);
     assert_eq!(options.tcp_user_timeout().unwrap(), Some(Duration::from_secs(30)));
     assert!(options.nonblocking().unwrap());
     let flags = rustix::io::fcntl_getfd(&sock).unwrap();
@@ -360,4 +356,17 @@ fn connections_wait_while_there_is_no_descriptor() {
     let mut answer = [0; 6];
     clients[3].read_exact(&mut answer).unwrap();
     assert_eq!(&answer, b"served");
+}
+
+#[test]
+fn deferred_connection_is_accepted_with_its_first_bytes() {
+    let (address, mut listeners) = listen_shards("127.0.0.1:0".parse().unwrap(), 1).unwrap();
+    defer_accept(&listeners[0]).unwrap();
+    let sockets = ShardSockets::open(listeners.pop().unwrap(), usize::MAX).unwrap();
+    let mut fixture = Fixture { kernel: EpollKernel::new(EpollIo::new(sockets), NoMailbox), address };
+    let _silent = TcpStream::connect(address).unwrap();
+    let mut speaking = TcpStream::connect(address).unwrap();
+    speaking.write_all(b"MB").unwrap();
+    let first = socket2::Socket::from(fixture.accept());
+    assert_eq!(first.peer_addr().unwrap().as_socket(), Some(speaking.local_addr().unwrap()));
 }

@@ -66,6 +66,7 @@ fn proto_and_consensus_have_only_the_listed_dependencies() {
     let proto = [
         "consistent_hash_ring",
         "foldhash",
+        "prefetch-index",
         "hashbrown",
         "multibeam-random",
         "multibeam-token",
@@ -165,6 +166,7 @@ fn unsafe_code_is_only_in_the_listed_files() {
         "loom-tests/src/",
         "loom-tests/snapshot/src/",
         "node/src/epoll/heap.rs",
+        "node/src/epoll/listen.rs",
         "sim/src/entropy.rs",
     ];
     for folder in ["crates", "node", "sim", "loom-tests", "fuzz"] {

@@ -135,9 +135,13 @@ fn garbage_and_aborted_connections_leak_nothing() {
             });
         }
     });
-    // The witness is the one more.
-    eventually("all were accepted", || node.metric("multibeam_accepted_total", "") == ATTACKS + 1);
-    eventually("all are closed", || node.metric("multibeam_closed_total", "") == ATTACKS);
+    // The kernel may drop a connection that is reset before its first byte. The witness is the one more.
+    let numbers =
+        (0..THREADS).flat_map(|thread| (0..ATTACKS / THREADS).map(move |number| thread * 1000 + number));
+    let certain = numbers.filter(|number| (number % 5, number % 3) != (0, 2)).count() as u64;
+    let accepted = || node.metric("multibeam_accepted_total", "");
+    eventually("all were accepted", || accepted() > certain);
+    eventually("all are closed", || node.metric("multibeam_closed_total", "") + 1 == accepted());
     eventually("all descriptors are free again", || node.descriptors() <= quiet);
     assert_eq!(node.metric("multibeam_connections{", ""), 1);
     assert_eq!(node.metric("multibeam_parked_bytes{", ""), 0);

@@ -12,6 +12,7 @@ pub mod latency;
 mod partition;
 mod partitions;
 mod peer_message;
+mod prefetch;
 mod record;
 pub mod replication;
 mod ring_quota;
@@ -31,8 +32,8 @@ mod work;
 pub use client::{ClientAddress, ClientId, ClientInfo, ClientName};
 pub use columns::{Column, Table};
 pub use command::{
-    Command, Message, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PublishRefusal,
-    PublishRequest, Redirect, Stored, TopicLogName, TopicLogState,
+    CACHE_LINE_BYTES, Command, Message, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages,
+    PublishRefusal, PublishRequest, Redirect, Stored, TopicLogName, TopicLogState,
 };
 pub use config::{Access, Settings, ShardConfig};
 pub use footprint::{Footprint, footprint};

@@ -53,3 +53,15 @@ fn message_before_the_reach_of_the_record_is_not_judged() {
     let _others: Vec<Peer> = (0..4).map(|_| node.client()).collect();
     assert_eq!(verdicts(&mut node), [Unknown; 4]);
 }
+
+#[test]
+fn shard_without_a_record_judges_and_times_nothing() {
+    for (record_entries, verdict, classes) in [(1024, InFlight, 1), (0, Unknown, 0)] {
+        let (mut node, _reader) = reader(record_entries);
+        assert_eq!(verdicts(&mut node)[3], verdict);
+        node.command(Command::Ask(2, Arc::new(Question::Load)));
+        let Some((_, Command::Answer(2, finding))) = node.mailbox_of(1).pop() else { panic!("no answer") };
+        let Finding::Load { latencies, .. } = *finding else { panic!("{finding:?}") };
+        assert_eq!(latencies.classes.len(), classes);
+    }
+}

@@ -25,7 +25,7 @@ impl Limit {
         (self.read)(config)
     }
 
-    pub(super) fn set(&self, config: &mut NodeConfig, value: u64) {
+    pub(crate) fn set(&self, config: &mut NodeConfig, value: u64) {
         (self.write)(config, value);
     }
 }
@@ -127,7 +127,7 @@ limits! {
     /// Longest time between two frames from each side. A connection without frames for three times
     /// this long is closed.
     heartbeat_interval_ms: 1_000 to 600_000 => shard.heartbeat_interval;
-    /// Time for a client to send HELLO after connecting.
+    /// Time for a client to send HELLO after connecting. A client that sends nothing has about a second more.
     hello_timeout_ms: 100 to 60_000 => shard.hello_timeout;
     /// Time for a client to acknowledge a message. Clients delay acknowledgements by up to 500 ms to
     /// combine them.
@@ -167,7 +167,8 @@ limits! {
     /// Consumer groups with members per shard.
     groups_per_shard_max: 1 to 4_096 => shard.groups_max;
     /// Sends that each shard remembers for `multibeam why`, besides a quarter as many messages and other events. Each takes 96 bytes.
-    record_entries_per_shard: 16 to 1_048_576 => shard.record_entries;
+    /// 0 turns that and the histograms of latencies off.
+    record_entries_per_shard: 0 to 1_048_576 => shard.record_entries;
     /// Connections of the admin server and the HTTP API; fewer if that is more than a 64th of the files that the process
     /// may open. Half of them may be streams of server-sent events.
     http_connections_max: 32 to 65_536 => http_connections_max;
@@ -214,7 +215,8 @@ mod tests {
             let before = limit.value(&default);
             assert!((limit.low..=limit.high).contains(&before), "{}: default {before}", limit.key);
             let can_be_off =
-                ["trouble_after_ms", "sample_interval_ms", "off_cpu_above_ms"].contains(&limit.key);
+                ["trouble_after_ms", "sample_interval_ms", "off_cpu_above_ms", "record_entries_per_shard"]
+                    .contains(&limit.key);
             assert!(limit.low > 0 || can_be_off, "{}", limit.key);
             for value in [limit.low, limit.high] {
                 let mut config = default.clone();

@@ -3,21 +3,15 @@
 //! With `SO_REUSEPORT` the system spreads connections over the shards. It would also let a second node of the
 //! same user share the port, so the address is first bound without it.
 
-use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
 /// Pending connections per shard: 100 ms of a reconnect storm of 40,000 clients per second. The system limits
 /// it to `net.core.somaxconn`.
 pub const BACKLOG: i32 = 4096;
-
-/// TCP keep-alive starts after this idle time. It finds dead peers before HELLO and while closing; in between
-/// the protocol's heartbeats are faster.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEPALIVE_RETRIES: u32 = 3;
 
 /// Time for the peer's TCP to acknowledge sent data. The default of Linux is about 15 minutes.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,6 +42,27 @@ fn listen_all(address: SocketAddr, shards: usize) -> io::Result<(SocketAddr, Vec
     Ok((bound, listeners))
 }
 
+/// Makes a listener report a connection only with its first bytes, which saves a wake-up: clients speak first. A silent one
+/// is reported after about a second, and has no descriptor until then.
+///
+/// # Errors
+/// It is no TCP socket.
+#[allow(unsafe_code, reason = "neither rustix nor socket2 has the option")]
+pub fn defer_accept(listener: &OwnedFd) -> io::Result<()> {
+    let (seconds, length): (libc::c_int, _) = (1, size_of::<libc::c_int>() as libc::socklen_t);
+    // SAFETY: the descriptor is open, and the call reads `length` bytes of `seconds`.
+    let result = unsafe {
+        libc::setsockopt(
+            listener.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_DEFER_ACCEPT,
+            (&raw const seconds).cast(),
+            length,
+        )
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 /// Fails if another socket listens on `address`, even with `SO_REUSEPORT`.
 fn refuse_shared(address: SocketAddr) -> io::Result<()> {
     let probe = Socket::new(Domain::for_address(address), Type::STREAM.cloexec(), Some(Protocol::TCP))?;
@@ -67,16 +82,12 @@ fn listen(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Set on the listener: on Linux accepted sockets inherit the options, which saves five system calls per
-/// connection.
+/// Set on the listener: on Linux accepted sockets inherit the options, which saves two system calls per
+/// connection. There is no TCP keep-alive: each phase of a session has a deadline, and probes would wake the radio of a client
+/// whose heartbeats are rarer.
 fn set_connection_options(socket: &Socket) -> io::Result<()> {
-    let keepalive = TcpKeepalive::new()
-        .with_time(KEEPALIVE_IDLE)
-        .with_interval(KEEPALIVE_INTERVAL)
-        .with_retries(KEEPALIVE_RETRIES);
     let socket = SockRef::from(socket);
     socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_keepalive(&keepalive)?;
     socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
 }
 

@@ -1,7 +1,7 @@
 //! Threads of the shards.
 
 use super::mailbox::{Mailboxes, RingMailbox};
-use crate::epoll::{Clock, EpollIo, EpollKernel, ShardSockets, drive_epoll, listen_shards};
+use crate::epoll::{Clock, EpollIo, EpollKernel, ShardSockets, defer_accept, drive_epoll, listen_shards};
 use crate::event_loop::Loop;
 use crate::monitor::{Profile, Sampler};
 use crate::platform::{ShardsSetup, Started};
@@ -54,6 +54,7 @@ where
     F: Fn(usize, Kernel) -> Loop<Kernel> + Clone + Send + 'static,
 {
     let (listening, listeners) = listen_shards(setup.listen, setup.shards)?;
+    listeners.iter().try_for_each(defer_accept)?;
     let open = |listener| ShardSockets::open(listener, sockets_max);
     let sockets = listeners.into_iter().map(open).collect::<io::Result<Vec<_>>>()?;
     let doorbells = sockets.iter().map(ShardSockets::doorbell).collect();

@@ -62,6 +62,14 @@ impl<T> Column<T> {
         chunk.as_mut()?.places[place].as_mut()
     }
 
+    #[inline]
+    pub(crate) fn prefetch(&self, slot: u32) {
+        let (chunk, place) = split(slot);
+        if let Some(Some(chunk)) = self.chunks.get(chunk) {
+            super::prefetch::prefetch(&chunk.places[place]);
+        }
+    }
+
     /// Stores `value` in `slot`.
     ///
     /// # Panics

@@ -156,7 +156,27 @@ pub enum Redirect {
     },
 }
 
+/// Size of a cache line.
+pub const CACHE_LINE_BYTES: usize = 64;
+
 impl Command {
+    /// Cache lines outside of the ring that its receiver reads or writes. Only messages are counted.
+    #[must_use]
+    pub fn cache_lines(&self) -> usize {
+        let lines = |blocks: &[usize]| blocks.iter().map(|bytes| bytes.div_ceil(CACHE_LINE_BYTES)).sum();
+        if let Self::Publish(request) | Self::Published(request) | Self::PublishedLate(request) = self {
+            let results = size_of_val(&request.results[..]);
+            let [topic, body] = if results == 0 { [request.topic.len(), request.body.len()] } else { [0; 2] };
+            lines(&[size_of::<PublishRequest>(), topic, body, results])
+        } else if let Self::Append { message, .. } = self {
+            lines(&[size_of::<Message>(), message.topic.len(), message.body.len()])
+        } else if let Self::SendToPeer(messages) = self {
+            lines(&[size_of::<PeerMessages>(), messages.bytes.len()])
+        } else {
+            0
+        }
+    }
+
     /// Whether this is a reply, which has a reserved slot.
     #[must_use]
     pub const fn is_reply(&self) -> bool {

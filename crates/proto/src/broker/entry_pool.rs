@@ -1,5 +1,6 @@
 //! Reuses committed entries, so that neither a publish nor a message of another node allocates memory for them.
 
+use crate::broker::prefetch::{prefetch, prefetch_bytes};
 use crate::broker::replication::Entry;
 use std::sync::Arc;
 
@@ -19,6 +20,10 @@ impl EntryPool {
     /// An entry that `fill` completes. Its body is empty.
     pub(crate) fn fill(&mut self, fill: impl FnOnce(&mut Entry)) -> Arc<Entry> {
         let mut entry = self.free.pop().unwrap_or_default();
+        if let [.., second, first] = &self.free[..] {
+            prefetch_bytes(first.body.as_ptr(), first.body.len());
+            prefetch(&**second);
+        }
         debug_assert_eq!(Arc::strong_count(&entry), 1);
         if let Some(free) = Arc::get_mut(&mut entry) {
             free.body.clear();

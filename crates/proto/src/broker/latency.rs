@@ -142,6 +142,14 @@ impl LatencyReport {
     }
 }
 
+/// What the trace of a session waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tracing {
+    None,
+    Send,
+    Ack,
+}
+
 /// A message on its way to one subscriber.
 #[derive(Clone, Debug)]
 pub(crate) struct Trace {
@@ -213,14 +221,21 @@ impl Latencies {
         self.record((message.partition.class, stage), message.us, now, || message.clone());
     }
 
-    /// A subscription was sent its messages up to `to`, the last of them as `frame`.
-    pub(crate) fn handle_sent(&mut self, id: ConnectionId, place: u32, to: Position, frame: Seq, now: Time) {
+    /// A subscription was sent its messages up to `to`, the last of them as `frame`. Returns whether the traced one was among them.
+    pub(crate) fn handle_sent(
+        &mut self,
+        id: ConnectionId,
+        place: u32,
+        to: Position,
+        frame: Seq,
+        now: Time,
+    ) -> bool {
         let is_sent =
             |trace: &Trace| trace.frame.is_none() && trace.place == place && trace.message.position <= to;
-        if let Some(mut trace) = self.take_if(id, is_sent) {
-            self.end_stage(&mut trace, Stage::Sent, now);
-            self.traces[id.slot as usize % TRACES] = Some(Trace { frame: Some(frame), ..trace });
-        }
+        let Some(mut trace) = self.take_if(id, is_sent) else { return false };
+        self.end_stage(&mut trace, Stage::Sent, now);
+        self.traces[id.slot as usize % TRACES] = Some(Trace { frame: Some(frame), ..trace });
+        true
     }
 
     /// Returns whether the trace of the connection has ended.

@@ -5,6 +5,7 @@
 //! subscription that are sent together take one entry.
 
 use crate::broker::client::ClientInfo;
+use crate::broker::prefetch::prefetch;
 use crate::broker::stations::Station;
 use crate::broker::why::Ending;
 use crate::class::PartitionId;
@@ -16,6 +17,9 @@ use std::collections::VecDeque;
 
 /// Entries of sends for each one of events, and of passages.
 const SENDS_PER_EVENT: usize = 4;
+
+/// Entries between the one that is replaced and the one that is prefetched.
+const PREFETCH_AHEAD: usize = 8;
 
 // The memory for each of `record_entries_per_shard` that the documents state.
 const _: () = assert!(
@@ -104,8 +108,13 @@ pub(crate) enum Event {
 
 impl Record {
     pub(crate) fn new(entries: usize) -> Self {
-        let fewer = entries / SENDS_PER_EVENT;
+        let fewer = entries.div_ceil(SENDS_PER_EVENT);
         Self { sends: Ring::new(entries), events: Ring::new(fewer), passages: Ring::new(fewer) }
+    }
+
+    /// It keeps nothing, and messages are not stamped.
+    pub(crate) const fn is_off(&self) -> bool {
+        self.sends.entries_max == 0
     }
 
     /// Nothing is missing after this time.
@@ -120,11 +129,7 @@ impl Record {
 
 impl<T> Ring<T> {
     fn new(entries_max: usize) -> Self {
-        Self {
-            entries: VecDeque::with_capacity(entries_max),
-            entries_max: entries_max.max(1),
-            displaced_at: None,
-        }
+        Self { entries: VecDeque::with_capacity(entries_max), entries_max, displaced_at: None }
     }
 
     #[inline]
@@ -133,9 +138,14 @@ impl<T> Ring<T> {
             return;
         }
         if self.entries.len() >= self.entries_max {
-            self.displaced_at = self.entries.pop_front().map(|entry| entry.at);
+            self.displaced_at = Some(self.entries.pop_front().map_or(at, |entry| entry.at));
+            if self.entries_max == 0 {
+                return;
+            }
         }
         self.entries.push_back(Entry { connection, at, what });
+        // The oldest entries have left the caches long ago, and are replaced next.
+        self.entries.get(PREFETCH_AHEAD).into_iter().for_each(prefetch);
     }
 
     /// Oldest first.

@@ -23,6 +23,7 @@ pub(crate) use subscriptions::{StartKind, Sub, SubState, Subscriptions};
 
 use crate::broker::client::{ClientAddress, ClientInfo};
 use crate::broker::config::ShardConfig;
+use crate::broker::latency::Tracing;
 use crate::broker::why::Ending;
 use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
@@ -112,8 +113,8 @@ pub(crate) struct Session {
     /// A missing right was logged.
     pub(crate) was_forbidden: bool,
     pub(crate) is_in_group: bool,
-    /// It has a [`crate::broker::latency::Trace`].
-    pub(crate) is_traced: bool,
+    /// What its [`crate::broker::latency::Trace`] waits for, which saves other frames a look at it.
+    pub(crate) tracing: Tracing,
     pub(crate) gate: Gate,
     pub(crate) address: ClientAddress,
     pub(crate) unit: WindowUnit,
@@ -153,7 +154,7 @@ impl Session {
             receipts: false,
             was_forbidden: false,
             is_in_group: false,
-            is_traced: false,
+            tracing: Tracing::None,
             gate: Gate::New,
             address: ClientAddress::UNKNOWN,
             unit: WindowUnit::DEFAULT,

@@ -37,7 +37,7 @@ use crate::broker::config::ShardConfig;
 use crate::broker::dedup::Producers;
 use crate::broker::entry_pool::EntryPool;
 use crate::broker::lagging::LaggingQueue;
-use crate::broker::latency::Latencies;
+use crate::broker::latency::{Latencies, Tracing};
 use crate::broker::record::{self, Event, Record};
 use crate::broker::replication::{Proposal, Replication};
 use crate::broker::ring_quota::RingQuotas;
@@ -185,6 +185,8 @@ pub struct Shard {
     checks: AccessChecks,
     /// Partitions with entries that are not committed, or publishes that are not acknowledged.
     uncommitted: VecDeque<PartitionId>,
+    /// The topic log of the last publish.
+    prefetched: u32,
     /// The last commit ended at the limit of work.
     commits_cut: bool,
     /// When partitions have to be checked.
@@ -290,6 +292,7 @@ impl Shard {
             redirects: Redirects::default(),
             checks: AccessChecks::default(),
             uncommitted: VecDeque::new(),
+            prefetched: 0,
             commits_cut: false,
             timers: BTreeSet::new(),
             proposals: Vec::new(),
@@ -520,7 +523,7 @@ impl Shard {
         let is_refused = self.farewells.remove(&id.slot).is_some();
         let mut session = self.sessions.take(id.slot)?;
         self.sockets.take(id.slot);
-        if session.is_traced {
+        if session.tracing != Tracing::None {
             self.latencies.cancel(id, None);
         }
         if session.welcomed || is_refused {

@@ -1,12 +1,16 @@
 //! Hash index of slots that grows in small steps.
 //!
 //! A single hash table moves all its entries when it grows, and other work waits meanwhile: a third of a second
-//! for a million names. So the entries are spread over many tables, which grow and shrink one by one.
+//! for a million names. So the entries are spread over many tables, which grow and shrink one by one. Few
+//! entries are in one table, where they take fewer cache lines.
 
 use hashbrown::HashTable;
 
 /// Number of tables. With a million entries, growing one of them moves 4,000.
 const PARTS: usize = 256;
+
+/// Entries that one table has before they are spread.
+const SINGLE_MAX: usize = 4096;
 
 /// Slots by hash. The owner of the slots compares and hashes the values in them.
 #[derive(Debug)]
@@ -17,34 +21,44 @@ pub(crate) struct SlotIndex {
 
 impl Default for SlotIndex {
     fn default() -> Self {
-        Self { parts: vec![HashTable::new(); PARTS], len: 0 }
+        Self { parts: vec![HashTable::new()], len: 0 }
     }
 }
 
-/// The table of a hash. Its highest and lowest bits are left to the table itself.
-const fn part(hash: u64) -> usize {
-    (hash >> 40) as usize % PARTS
-}
-
 impl SlotIndex {
+    /// The table of a hash. Its highest and lowest bits are left to the table itself.
+    fn part(&self, hash: u64) -> usize {
+        (hash >> 40) as usize & (self.parts.len() - 1)
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     #[inline]
     pub(crate) fn find(&self, hash: u64, is_wanted: impl FnMut(&u32) -> bool) -> Option<u32> {
-        self.parts[part(hash)].find(hash, is_wanted).copied()
+        self.parts[self.part(hash)].find(hash, is_wanted).copied()
     }
 
     /// Adds a slot that is not in the index. `hash_of` returns the hash of other slots.
     pub(crate) fn insert(&mut self, hash: u64, slot: u32, hash_of: impl Fn(&u32) -> u64) {
-        self.parts[part(hash)].insert_unique(hash, slot, hash_of);
+        if self.len == SINGLE_MAX && self.parts.len() == 1 {
+            for known in
+                std::mem::replace(&mut self.parts, vec![HashTable::new(); PARTS]).into_iter().flatten()
+            {
+                let part = self.part(hash_of(&known));
+                self.parts[part].insert_unique(hash_of(&known), known, &hash_of);
+            }
+        }
+        let part = self.part(hash);
+        self.parts[part].insert_unique(hash, slot, hash_of);
         self.len += 1;
     }
 
     /// Removes a slot, and frees memory if most of its table is unused.
     pub(crate) fn remove(&mut self, hash: u64, slot: u32, hash_of: impl Fn(&u32) -> u64) {
-        let part = &mut self.parts[part(hash)];
+        let part = self.part(hash);
+        let part = &mut self.parts[part];
         let Ok(entry) = part.find_entry(hash, |other| *other == slot) else { return };
         entry.remove();
         self.len -= 1;
@@ -63,9 +77,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn agrees_with_a_set(steps in proptest::collection::vec((any::<bool>(), 0u32..600), 0..2000)) {
+        fn agrees_with_a_set(steps in proptest::collection::vec((any::<bool>(), 0u32..600), 0..500)) {
             let hash_of = |slot: &u32| mix(u64::from(*slot));
             let (mut index, mut set) = (SlotIndex::default(), BTreeSet::new());
+            // The steps cross the number at which the entries are spread.
+            for slot in (1000..).take(SINGLE_MAX - 50) {
+                set.insert(slot);
+                index.insert(hash_of(&slot), slot, hash_of);
+            }
             for (add, slot) in steps {
                 let hash = hash_of(&slot);
                 prop_assert_eq!(index.find(hash, |other| *other == slot), set.get(&slot).copied());
@@ -77,6 +96,7 @@ mod tests {
                 }
                 prop_assert_eq!(index.len(), set.len());
             }
+            prop_assert!(set.iter().all(|slot| index.find(hash_of(slot), |other| other == slot).is_some()));
         }
     }
 }

@@ -97,6 +97,12 @@ stats! {
     Turns "turns" Count,
     /// Longest series of iterations without sleep.
     TurnsAwakeMax "turns_awake_max" Gauge,
+    /// Commands that shards have passed to other threads.
+    Commands "commands" Count,
+    /// Batches in which they were published to a ring.
+    CommandBatches "command_batches" Count,
+    /// Cache lines that they have shared with those threads: of rings, doorbells and messages.
+    CommandCacheLines "command_cache_lines" Count,
     /// Bytes received from clients.
     BytesIn "received_bytes" Count,
     /// Bytes sent to clients.

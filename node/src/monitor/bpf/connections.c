@@ -48,7 +48,8 @@ struct suspect { u64 trouble, since_ns, last_ns, unacknowledged; };
 
 // When each connection was established. The loader sets the number of entries.
 MAP(births, HASH, u32, u64, 1, NO_PREALLOC);
-MAP(suspects, HASH, u32, struct suspect, 4096, NO_PREALLOC);
+// Each connection that its client closes is here for a moment, so the entries are allocated in advance.
+MAP(suspects, HASH, u32, struct suspect, 4096, 0);
 MAP(counters, PER_CPU_ARRAY, u32, u64, LIFETIMES + LIFETIME_BUCKETS, 0);
 
 // Set by the loader. Port and address are in network order; an address of 0 stands for any, and for IPv6.
@@ -80,7 +81,8 @@ int inet_sock_set_state(u64 *arguments) {
     if (state == CLOSE_WAIT) {
         struct suspect suspect = {HALF_CLOSED, now, now, 0};
         if (map_update(&suspects, &socket, &suspect, 0)) count(UNTRACKED, 1);
-    } else if (state != ESTABLISHED) {
+    } else if (state != ESTABLISHED && map_lookup(&suspects, &socket)) {
+        // Unlike the lookup, this takes a lock.
         map_delete(&suspects, &socket);
     }
     u64 *birth = state == CLOSE ? map_lookup(&births, &socket) : 0;

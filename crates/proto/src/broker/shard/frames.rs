@@ -2,6 +2,7 @@
 
 use super::{Farewell, Received, Shard, session_mut};
 use crate::broker::command::Redirect;
+use crate::broker::latency::Tracing;
 use crate::broker::session::{Answer, Phase, Stall};
 use crate::broker::stats::Stat;
 use crate::broker::work;
@@ -154,7 +155,9 @@ impl Shard {
         if let Err(rejection) = session.apply_header(&mut self.runs, &frame.header, now) {
             return rejection.into();
         }
-        session.is_traced = session.is_traced && !self.latencies.handle_ack(id, session.credit.acked(), now);
+        if session.tracing == Tracing::Ack && self.latencies.handle_ack(id, session.credit.acked(), now) {
+            session.tracing = Tracing::None;
+        }
         match &frame.payload {
             Payload::Publish(publish) => {
                 self.publish(id, publish, flow::credit(frame.header.len.into()), now)

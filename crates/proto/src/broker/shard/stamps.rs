@@ -2,7 +2,7 @@
 
 use super::Shard;
 use crate::broker::client::ClientId;
-use crate::broker::latency::{Stage, Timed, Trace};
+use crate::broker::latency::{Stage, Timed, Trace, Tracing};
 use crate::broker::partition::{Origin, Progress, Publish};
 use crate::broker::record::{Entry, Event, Passage, Send};
 use crate::broker::stations::{MessageReport, NodeStations, Station};
@@ -30,7 +30,7 @@ impl Shard {
         now: Time,
     ) {
         let Publish { ref entry, origin, progress, accepted_at, received_at, progressed_at, .. } = *publish;
-        if is_own(&entry.topic) {
+        if is_own(&entry.topic) || self.record.is_off() {
             return;
         }
         let accepted = (!matches!(origin, Origin::Peer { .. })).then_some(accepted_at);
@@ -74,20 +74,24 @@ impl Shard {
 
     /// Begins a trace of the last message of a topic log for one of its subscribers, each in turn. A filter needs `topic`.
     pub(super) fn begin_trace(&mut self, slot: u32, topic: Option<&str>, stored_at: Time) {
+        if self.record.is_off() {
+            return;
+        }
         let Some(log) = self.topics.at(slot).filter(|log| !log.members.is_empty() && !is_own(&log.text))
         else {
             return;
         };
         let member = log.members[log.next_index() as usize % log.members.len()];
         let (partition, position) = (log.partition, log.last());
-        if let Some(session) = self.sessions.at_mut(member.slot).filter(|session| !session.is_traced)
+        if let Some(session) =
+            self.sessions.at_mut(member.slot).filter(|session| session.tracing == Tracing::None)
             && session
                 .subscriptions
                 .at(member.sub)
                 .is_some_and(|sub| !sub.is_waiting() && sub.cursor < position)
             && let Some(vacancy) = self.latencies.vacancy(member.slot)
         {
-            session.is_traced = true;
+            session.tracing = Tracing::Send;
             let topic = topic.map_or_else(|| log.text.clone(), SmolStr::new);
             let client = ClientId::from(session.producer());
             let message =

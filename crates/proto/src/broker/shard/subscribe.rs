@@ -7,6 +7,7 @@
 use super::frames::Handled;
 use super::{Shard, session_mut};
 use crate::broker::command::{Command, TopicLogName, TopicLogState};
+use crate::broker::latency::Tracing;
 use crate::broker::record::Event;
 use crate::broker::session::{Answer, StartKind, Sub, SubState};
 use crate::broker::stats::Stat;
@@ -644,7 +645,9 @@ impl Shard {
         let Some(session) = session_mut(&mut self.sessions, id) else { return };
         let Some(sub) = session.subscriptions.remove(place) else { return };
         let seq = session.credit.sent();
-        session.is_traced = session.is_traced && !self.latencies.cancel(id, Some(place));
+        if session.tracing == Tracing::Send && self.latencies.cancel(id, Some(place)) {
+            session.tracing = Tracing::None;
+        }
         self.work += work::SUBSCRIPTION;
         self.waiting.remove(&(sub.topic_log, id.slot, place));
         self.stats.sub(Stat::Subscriptions, u64::from(!id.is_own()));

@@ -10,6 +10,7 @@
 //! subscribers, and several frames can be sent as one slice. When the buffer is full and evicted frames take
 //! a third of it, the others are moved to its start. So appending does not allocate after warm-up.
 
+use crate::broker::prefetch::prefetch_bytes;
 use crate::time::Time;
 use multibeam_wire::{Delivery, Encoder, Offset, Payload, Position, Seq};
 use std::collections::VecDeque;
@@ -148,6 +149,16 @@ impl Frames {
     pub(crate) fn has_room(&self, frame_bytes: usize) -> bool {
         let used = if self.is_worth_compacting() { self.frame_bytes() } else { self.bytes.len() };
         used + frame_bytes <= self.bytes.capacity() && self.entries.len() < self.entries.capacity()
+    }
+
+    /// Prefetches where the next message is added, and the entries that are evicted for it.
+    #[inline]
+    pub(crate) fn prefetch_push(&self) {
+        let last_bytes = self.bytes.len().saturating_sub(self.place(self.last.at));
+        prefetch_bytes(self.bytes.as_ptr_range().end, last_bytes);
+        for entry in self.entries.front().into_iter().chain(self.entries.back()) {
+            prefetch_bytes(entry, 2 * ENTRY_BYTES);
+        }
     }
 
     /// Adds a message.

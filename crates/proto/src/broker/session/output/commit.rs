@@ -2,6 +2,7 @@
 
 use super::Context;
 use super::staged::{Effect, Staged};
+use crate::broker::latency::Tracing;
 use crate::broker::record::{Event, Send};
 use crate::broker::session::{Phase, Runs, Session, SubState};
 use crate::broker::stats::Stat;
@@ -133,8 +134,10 @@ impl Session {
         let first = if frames > 1 { topic_log.offset(first).unwrap_or(last) } else { last };
         let (seq, span) = (self.credit.sent(), u32::try_from(last.0 - first.0).unwrap_or(u32::MAX));
         context.record.sends.push(context.connection, context.now, Send { place, seq, to, partition, span });
-        if self.is_traced {
-            context.latencies.handle_sent(context.connection, place, to, seq, context.now);
+        if self.tracing == Tracing::Send
+            && context.latencies.handle_sent(context.connection, place, to, seq, context.now)
+        {
+            self.tracing = Tracing::Ack;
         }
     }
 
@@ -148,7 +151,9 @@ impl Session {
     }
 
     fn record_gap(&mut self, place: u32, to: Position, reason: GapReason, context: &mut Context<'_>) {
-        self.is_traced = self.is_traced && !context.latencies.cancel(context.connection, Some(place));
+        if self.tracing == Tracing::Send && context.latencies.cancel(context.connection, Some(place)) {
+            self.tracing = Tracing::None;
+        }
         let Some(from) = self.subscriptions.at(place).map(|sub| sub.cursor) else { return };
         context.record.events.push(context.connection, context.now, Event::Gap { place, from, to, reason });
     }
