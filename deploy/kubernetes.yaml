@@ -11,10 +11,6 @@ data:
     [auth]
     keys = ["/etc/multibeam/secrets/token.key"]
 
-    [limits]
-    # A quarter of the memory of the container.
-    messages_bytes_max = 536_870_912
-
     [cluster]
     listen = "0.0.0.0:7401"
     initial_voters = ["multibeam-0.multibeam-nodes:7401", "multibeam-1.multibeam-nodes:7401", "multibeam-2.multibeam-nodes:7401"]

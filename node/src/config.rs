@@ -24,6 +24,7 @@ use crate::auth::Auth;
 use crate::client_tls::TlsSettings;
 use crate::event_loop::LoopLimits;
 use crate::monitor::MonitorSettings;
+use crate::os::{Cgroup, installed_bytes};
 use multibeam_proto::ShardConfig;
 use multibeam_rings::mpsc::CAPACITY_MAX;
 use multibeam_transport::websocket::Origins;
@@ -40,8 +41,8 @@ pub const ADMIN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCAL
 pub const SHARDS: RangeInclusive<usize> = 1..=256;
 /// Networks of load balancers. Each accepted connection is compared with all of them.
 pub const TRUSTED_PROXIES_MAX: usize = 64;
-/// A quarter of the memory of a small machine.
-pub const MESSAGES_BYTES_DEFAULT: usize = 1 << 30;
+/// Where the memory of the machine is unknown.
+const MESSAGES_BYTES_DEFAULT: usize = 1 << 30;
 /// Least memory for messages of a shard: the last message of 16 topics, whatever its length. With less,
 /// topics would evict each other's only message.
 pub const MESSAGES_BYTES_PER_SHARD_MIN: usize = 16 * 64 * 1024;
@@ -118,8 +119,8 @@ pub enum ConfigError {
 }
 
 impl NodeConfig {
-    /// Reads the configuration file, if there is one, and applies the environment and the command line. `environment`
-    /// looks up a variable.
+    /// Reads the configuration file, if there is one, and applies the environment and the command line. Sizes that
+    /// none of them gives follow the memory of this machine. `environment` looks up a variable.
     ///
     /// # Errors
     /// See [`ConfigError`].
@@ -131,6 +132,11 @@ impl NodeConfig {
         let mut config = Self::with_data_dir(data_dir_default(&environment));
         file::apply(&layers::Layers::read(path, overrides, environment)?, &mut config)?;
         auth::complete(&mut config)?;
+        if let Some(memory_bytes) =
+            [installed_bytes(), Cgroup::own().memory_bytes].into_iter().flatten().min()
+        {
+            crate::capacity::choose_sizes(&mut config, memory_bytes);
+        }
         config.check()?;
         config.shard.messages_bytes_max = config.messages_bytes_max / config.shards;
         Ok(config)
@@ -267,6 +273,7 @@ mod tests {
         let load = |shards: usize| {
             let mut overrides = Overrides::default();
             overrides.set("--shards", "shards", &shards.to_string()).unwrap();
+            overrides.set("--set", "limits.messages_bytes_max", "1073741824").unwrap();
             NodeConfig::load(None, overrides, with(&[])).unwrap().shard.messages_bytes_max
         };
         assert_eq!((load(1), load(3), load(256)), (1 << 30, (1 << 30) / 3, 4 << 20));

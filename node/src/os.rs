@@ -3,6 +3,7 @@
 //! Used inside a tokio `LocalSet` on a current-thread runtime. Nothing is retried; errors name the file or
 //! the address.
 
+mod cgroup;
 mod data_dir;
 mod descriptors;
 mod input_pause;
@@ -11,6 +12,7 @@ mod mailbox;
 mod shards;
 mod signals;
 
+pub use cgroup::{Cgroup, installed_bytes};
 pub use data_dir::{DataDir, DiskFile};
 pub use descriptors::{CONNECTIONS_FEW, connections_fitting, raise_descriptor_limit};
 pub use links::OsLinkThread;

@@ -2,7 +2,8 @@
 //! allocations.
 
 use crate::wires::Node;
-use multibeam_node::capacity::{BUDGET_BYTES, KERNEL_BYTES, TLS_BYTES, TOKEN_BYTES};
+use multibeam_node::capacity::{BUDGET_BYTES, TLS_BYTES, TOKEN_BYTES, choose_sizes};
+use multibeam_node::config::NodeConfig;
 use multibeam_node::event_loop;
 use multibeam_proto::{ShardConfig, Stat, footprint};
 use multibeam_wire::Features;
@@ -115,15 +116,20 @@ fn other_sizes_match_the_document() {
 }
 
 #[test]
-fn connections_per_memory_match_the_document() {
-    let row = |gib: usize| {
-        let each = BUDGET_BYTES + KERNEL_BYTES;
-        let thousands = (gib << 30) / each / 1000;
-        let user = (thousands * 1000 * BUDGET_BYTES) as f64 / f64::from(1 << 30);
-        let (millions, thousands) = (thousands / 1000, thousands % 1000);
-        format!("| {gib} | {millions}.{thousands:03} million | {user:.2} |")
+fn default_sizes_match_the_document() {
+    let row = |(mib, cores): (usize, usize)| {
+        let mut config = NodeConfig { shards: cores, ..NodeConfig::with_data_dir("x".into()) };
+        choose_sizes(&mut config, mib << 20);
+        let (shards, messages_mib) = (config.shards, config.messages_bytes_max >> 20);
+        let [connections, topics] =
+            [config.limits.connections_max, config.shard.topics_max].map(|each| each * shards / 1000);
+        format!("| {mib} | {cores} | {shards} | {connections} | {topics} | {messages_mib} |")
     };
-    same_table("| GiB in total | connections | GiB of the node |", &[1, 4, 16, 64].map(row));
+    let machines = [(512, 2), (2048, 64), (8192, 2), (65_536, 16), (524_288, 128)];
+    same_table(
+        "| MiB | cores | shards | thousand connections | thousand topics | MiB of messages |",
+        &machines.map(row),
+    );
     let tls_kb = TLS_BYTES as f64 / 1e3;
     for text in [format!("**A token** adds {TOKEN_BYTES} bytes"), format!("**TLS** another {tls_kb} KB")] {
         assert!(document().contains(&text), "{text}");

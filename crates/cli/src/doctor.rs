@@ -4,7 +4,6 @@
 //!  /proc, /sys, ports, data directory ─► Machine ─► judge, with the settings ─► Report ─► text or JSON
 //! ```
 
-mod cgroup;
 mod checks;
 mod limits;
 mod machine;

@@ -30,7 +30,7 @@ pub(super) struct ServeArgs {
     /// tokens [default: 127.0.0.1:7480].
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     pub(super) admin: Option<SocketAddr>,
-    /// Event loops [default: one a core, at least 2].
+    /// Event loops [default: one a core and 256 MiB of memory, at least 2].
     #[arg(long, value_name = "N", value_parser = shards)]
     pub(super) shards: Option<usize>,
     /// Directory of durable files [default: $XDG_DATA_HOME/multibeam, else

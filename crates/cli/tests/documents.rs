@@ -29,7 +29,11 @@ fn limits_match_the_document() {
         format!(
             "| `{}` | {} | {} to {} | {} |",
             limit.key,
-            limit.value(&config),
+            if multibeam_node::capacity::SIZED_KEYS.contains(&limit.key) {
+                "by memory".to_owned()
+            } else {
+                limit.value(&config).to_string()
+            },
             limit.low,
             limit.high,
             limit.help

@@ -3,6 +3,7 @@
 use crate::command_line::{PROGRAM, Subscriber, client, fails, multibeam, output, scratch, wait_until};
 use crate::node_process::NodeProcess;
 use crate::sdk::User;
+use multibeam_node::capacity::SIZED_KEYS;
 use multibeam_node::config::{LimitsFile, NodeConfig, keys};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -90,7 +91,11 @@ fn each_setting_that_can_change_is_changed_under_load() {
             text += &changed(key, secret.to_str().unwrap());
             let answer: Value = serde_json::from_str(&reload(&node, &text)).unwrap();
             for change in answer["changes"].as_array().unwrap() {
-                assert!(change["restart"].is_null() && applied.insert(change["key"].to_string()), "{answer}");
+                // Sizes that are not configured follow other settings.
+                let name = change["key"].as_str().unwrap();
+                let is_sized = name.strip_prefix("limits.").is_some_and(|name| SIZED_KEYS.contains(&name));
+                let is_expected = if name == key { applied.insert(key) } else { is_sized };
+                assert!(change["restart"].is_null() && is_expected, "{answer}");
             }
         }
         assert_eq!(applied.len(), reloadable.len());

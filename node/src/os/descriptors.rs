@@ -81,7 +81,7 @@ pub(super) fn sockets_per_shard(limit: usize, config: &NodeConfig) -> Result<usi
     }
     let fitting = config.limits.clone().within(sockets);
     let connections_max = fitting.connections_max * config.shards;
-    if is_worth_a_warning(&config.limits, &fitting, config.shards) {
+    if is_worth_a_warning(config, &fitting) {
         tracing::warn!(connections_max, open_files_max = limit, "few clients fit; {REMEDY}");
     } else {
         tracing::info!(connections_max, open_files_max = limit, "limit of client connections");
@@ -90,10 +90,10 @@ pub(super) fn sockets_per_shard(limit: usize, config: &NodeConfig) -> Result<usi
 }
 
 /// Whether fewer connections fit than the configuration asks for, or than a server needs.
-fn is_worth_a_warning(configured: &LoopLimits, fitting: &LoopLimits, shards: usize) -> bool {
-    let is_asked_for = configured.connections_max != LoopLimits::default().connections_max;
-    fitting.connections_max < configured.connections_max
-        && (is_asked_for || fitting.connections_max * shards < CONNECTIONS_FEW)
+fn is_worth_a_warning(config: &NodeConfig, fitting: &LoopLimits) -> bool {
+    let is_asked_for = config.sources.contains_key("limits.connections_per_shard_max");
+    fitting.connections_max < config.limits.connections_max
+        && (is_asked_for || fitting.connections_max * config.shards < CONNECTIONS_FEW)
 }
 
 #[cfg(test)]
@@ -123,12 +123,16 @@ mod tests {
 
     #[test]
     fn warning_is_for_few_connections_and_for_fewer_than_configured() {
-        let warns = |configured: usize, sockets| {
-            let configured = LoopLimits { connections_max: configured, ..LoopLimits::default() };
-            is_worth_a_warning(&configured, &configured.clone().within(sockets), 2)
+        let warns = |configured: Option<usize>, sockets| {
+            let mut config = config(2);
+            if let Some(configured) = configured {
+                config.limits.connections_max = configured;
+                let origin = crate::config::Origin::Flag("--set".to_owned());
+                config.sources.insert("limits.connections_per_shard_max".to_owned(), origin);
+            }
+            is_worth_a_warning(&config, &config.limits.clone().within(sockets))
         };
-        let default = LoopLimits::default().connections_max;
-        assert!(warns(default, 5000) && !warns(default, 6000));
-        assert!(warns(6000, 5000) && !warns(100, 5000));
+        assert!(warns(None, 5000) && !warns(None, 6000));
+        assert!(warns(Some(7000), 6000) && !warns(Some(100), 5000));
     }
 }

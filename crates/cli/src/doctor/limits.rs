@@ -2,12 +2,9 @@
 
 use super::machine::{Machine, Table};
 use super::{Finding, Level};
-use multibeam_node::capacity::connection_bytes;
+use multibeam_node::capacity::{connection_bytes, reserved_bytes};
 use multibeam_node::config::NodeConfig;
 use multibeam_node::os::{CONNECTIONS_FEW, connections_fitting};
-
-/// Part of the memory that `docs/CAPACITY.md` reserves for messages, socket buffers and the system.
-const RESERVE_PART: usize = 4;
 
 pub(super) struct Limit {
     pub(super) name: &'static str,
@@ -47,11 +44,16 @@ pub(super) fn limits(machine: &Machine, config: &NodeConfig) -> Vec<Limit> {
 
 fn setting(config: &NodeConfig) -> Limit {
     let (shards, each) = (config.shards, config.limits.connections_max);
+    let (how, first) = if config.sources.contains_key("limits.connections_per_shard_max") {
+        ("", "")
+    } else {
+        (", as many as the memory holds", "add memory, or ")
+    };
     Limit {
         name: "settings",
         connections: shards * each,
-        fact: format!("{shards} shards with {each} each"),
-        remedy: "raise connections_per_shard_max in [limits]".to_owned(),
+        fact: format!("{shards} shards with {each} each{how}"),
+        remedy: format!("{first}raise connections_per_shard_max in [limits]"),
         exhausted: Level::Error,
     }
 }
@@ -82,18 +84,19 @@ fn memory(machine: &Machine, config: &NodeConfig) -> Option<Limit> {
         }
         Some(_) | None => (installed, "machine", "add memory"),
     };
-    let part = bytes / RESERVE_PART;
-    let (reserved, each) = (part.max(config.messages_bytes_max), connection_bytes(config));
+    let (reserved, each) = (reserved_bytes(config, bytes), connection_bytes(config));
     Some(Limit {
         name: "memory",
         connections: bytes.saturating_sub(reserved) / each,
         fact: format!(
-            "the {owner} has {} MiB, {} MiB are reserved for messages and buffers, a connection takes {each} bytes",
+            "the {owner} has {} MiB, {} MiB are reserved for messages, topics and buffers, a connection takes {each} bytes",
             bytes >> 20,
             reserved >> 20
         ),
-        remedy: if reserved > part {
-            format!("set messages_bytes_max = {part} in [limits], or {more}")
+        remedy: if reserved > bytes / 2 {
+            format!(
+                "remove messages_bytes_max and other sizes from [limits], so that they follow the memory, or {more}"
+            )
         } else {
             more.to_owned()
         },

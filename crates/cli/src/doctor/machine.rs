@@ -1,9 +1,8 @@
 //! Facts about this machine, as this process sees them. `None` is a value that it can't read.
 
-use super::cgroup::Cgroup;
 use crate::load::Stopwatch;
 use multibeam_node::config::NodeConfig;
-use multibeam_node::os::raise_descriptor_limit;
+use multibeam_node::os::{Cgroup, installed_bytes, raise_descriptor_limit};
 use std::fs::{File, read_to_string};
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
@@ -88,9 +87,8 @@ impl Machine {
                 sysctl("net/netfilter/nf_conntrack_count", 0),
                 sysctl("net/netfilter/nf_conntrack_max", 0),
             ),
-            // The file begins with "MemTotal: N kB".
-            memory_bytes: word("/proc/meminfo", 1).map(|kibibytes: usize| kibibytes << 10),
-            cgroup: Cgroup::read(|path| read_to_string(path).ok()),
+            memory_bytes: installed_bytes(),
+            cgroup: Cgroup::own(),
             cores: rustix::thread::sched_getaffinity(None).map_or(1, |cores| cores.count() as usize),
             ports: ports(config),
             ephemeral_ports: ephemeral(0).zip(ephemeral(1)).map(|(low, high)| low..=high),

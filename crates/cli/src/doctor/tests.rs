@@ -1,10 +1,10 @@
 //! The judgement of made-up machines.
 
-use super::cgroup::Cgroup;
 use super::machine::{Disk, Machine, Port, Table, port_ranges};
 use super::{Level, Report, judge};
-use multibeam_node::capacity::{TOKEN_BYTES, connection_bytes};
+use multibeam_node::capacity::{TOKEN_BYTES, connection_bytes, reserved_bytes};
 use multibeam_node::config::NodeConfig;
+use multibeam_node::os::Cgroup;
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -58,12 +58,12 @@ fn complaints(report: &Report) -> Vec<(&str, Level, &str)> {
 
 #[test]
 fn lowest_limit_says_how_many_connections_fit() {
-    let each = connection_bytes(&member());
+    let fit = |bytes| (bytes - reserved_bytes(&member(), bytes)) / connection_bytes(&member());
     let cases: [(Change, &str, usize, &str); 7] = [
         (|_| (), "settings", 4_000_000, "connections_per_shard_max"),
-        (|it| it.memory_bytes = Some(16 * GIB), "memory", 12 * GIB / each, "add memory"),
-        (|it| it.cgroup.memory_bytes = Some(8 * GIB), "memory", 6 * GIB / each, "MemoryMax="),
-        (|it| it.cgroup.memory_bytes = Some(2 * GIB), "memory", GIB / each, "messages_bytes_max = 536870912"),
+        (|it| it.memory_bytes = Some(16 * GIB), "memory", fit(16 * GIB), "add memory"),
+        (|it| it.cgroup.memory_bytes = Some(8 * GIB), "memory", fit(8 * GIB), "MemoryMax="),
+        (|it| it.cgroup.memory_bytes = Some(4 * GIB), "memory", fit(4 * GIB), "remove messages_bytes_max"),
         (
             |it| it.files = Some(Table { used: 1000, max: 51_000 }),
             "files of the system",
@@ -96,7 +96,26 @@ fn tokens_leave_memory_for_fewer_connections() {
     let mut config = member();
     let each = connection_bytes(&config) + TOKEN_BYTES;
     config.auth.key_files = vec!["key".into()];
-    assert_eq!(judged(&config, |it| it.memory_bytes = Some(4 * GIB)).connections, 3 * GIB / each);
+    let left = 4 * GIB - reserved_bytes(&config, 4 * GIB);
+    assert_eq!(judged(&config, |it| it.memory_bytes = Some(4 * GIB)).connections, left / each);
+}
+
+#[test]
+fn default_sizes_use_the_memory_of_small_and_large_machines() {
+    let machines: [(usize, Change); 4] = [
+        (GIB / 4, |it| it.cgroup.memory_bytes = Some(GIB / 4)),
+        (GIB, |it| it.memory_bytes = Some(GIB)),
+        (16 * GIB, |it| it.memory_bytes = Some(16 * GIB)),
+        (48 * GIB, |it| (it.memory_bytes, it.tcp_pressure_pages) = (Some(48 * GIB), Some(8_000_000))),
+    ];
+    for (memory_bytes, change) in machines {
+        let mut config = member();
+        multibeam_node::capacity::choose_sizes(&mut config, memory_bytes);
+        let report = judged(&config, change);
+        let of = |name| report.findings.iter().find(|it| it.name == name).unwrap().connections.unwrap();
+        assert_eq!((complaints(&report), report.limited_by), (vec![], "settings"), "{memory_bytes}");
+        assert!(of("memory") - of("settings") < config.shards, "{report:?}");
+    }
 }
 
 #[test]
@@ -111,7 +130,7 @@ fn each_defect_is_one_finding_with_its_remedy() {
             Warning,
             "nr_open=8192",
         ),
-        (|it| it.cgroup.memory_bytes = Some(GIB), "memory", Warning, "messages_bytes_max = 268435456"),
+        (|it| it.cgroup.memory_bytes = Some(GIB), "memory", Warning, "remove messages_bytes_max"),
         (|it| it.ports[0].error = Some(ErrorKind::AddrInUse), "client port", Warning, "change listen"),
         (|it| it.ports[0].error = Some(ErrorKind::AddrNotAvailable), "client port", Error, "set listen"),
         (

@@ -1,17 +1,22 @@
-//! Limits of the control group of this process and of its ancestors, in versions 1 and 2.
+//! What this process may use: the memory of the machine, and the limits of its control groups in versions 1 and 2.
 
 use std::path::{Path, PathBuf};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Cgroup {
-    pub(super) memory_bytes: Option<usize>,
+pub struct Cgroup {
+    pub memory_bytes: Option<usize>,
     /// In cores.
-    pub(super) cpu_quota: Option<f64>,
+    pub cpu_quota: Option<f64>,
 }
 
 impl Cgroup {
+    #[must_use]
+    pub fn own() -> Self {
+        Self::read(|path| std::fs::read_to_string(path).ok())
+    }
+
     /// `read` returns the content of a file.
-    pub(super) fn read(read: impl Fn(&Path) -> Option<String>) -> Self {
+    fn read(read: impl Fn(&Path) -> Option<String>) -> Self {
         let own = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
         // "max" and -1 mean no limit, and do not parse.
         let number = |folder: &Path, file: &str, word: usize| -> Option<usize> {
@@ -33,6 +38,14 @@ impl Cgroup {
             cpu_quota: folders(&own, "cpu").iter().filter_map(|folder| quota(folder)).reduce(f64::min),
         }
     }
+}
+
+/// Memory of this machine; `None` without `/proc`.
+#[must_use]
+pub fn installed_bytes() -> Option<usize> {
+    // The file begins with "MemTotal: N kB".
+    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
+    Some(text.split_whitespace().nth(1)?.parse::<usize>().ok()? << 10)
 }
 
 /// Folders of the groups that limit this process. A container may see only its own group, as the root.
