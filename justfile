@@ -128,6 +128,11 @@ bench-rings *flags:
 bench-wire *flags:
     cargo bench -p multibeam-wire --bench codec -- {{flags}}
 
-# Benchmark nodes: `all`, `fanout`, `unicast`, `pingpong`, `idle`, `failover`, `rolling`, `storm`, `growth`, `members`, `transports`, `replication` or `proxies`; also `--json`
+# Benchmark nodes: `all`, `fanout`, `unicast`, `pingpong`, `connect`, `idle`, `million`, `topics`, `failover`, `rolling`, `storm`, `growth`, `members`, `transports`, `replication` or `proxies`; also `--json`
 bench-node *flags="all":
     cargo run --profile dist -p multibeam-bench -- {{flags}}
+
+# Benchmark a node beside uWebSockets: `fanout`, `unicast` or `connect`; needs g++
+bench-peer *flags="unicast":
+    crates/bench/peer/build
+    cargo run --profile dist -p multibeam-bench -- {{flags}} --peer target/peer/uwebsockets

@@ -1,5 +1,6 @@
 //! CPU time, memory and descriptors of a process, from `/proc`.
 
+use rustix::process::{Pid, setpriority_process};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -69,6 +70,17 @@ impl Accounts {
         Ok((ticks(11) + ticks(12)) * NS_PER_TICK)
     }
 
+    /// Lowers the priority of the threads whose names are chosen.
+    pub(crate) fn renice(&self, niceness: i32, is_chosen: impl Fn(&str) -> bool) {
+        for task in std::fs::read_dir(self.proc.join("task")).into_iter().flatten().flatten() {
+            let name = std::fs::read_to_string(task.path().join("comm")).unwrap_or_default();
+            let id = task.file_name().to_str().and_then(|id| Pid::from_raw(id.parse().ok()?));
+            if id.is_some() && is_chosen(name.trim_end()) {
+                let _ = setpriority_process(id, niceness);
+            }
+        }
+    }
+
     /// Open descriptors.
     ///
     /// # Errors
@@ -88,6 +100,19 @@ impl Accounts {
             .map_err(|error| format!("can't read the memory of the server: {error}"))?;
         Ok(kibibytes(&text, "RssAnon:") + kibibytes(&text, "RssShmem:"))
     }
+}
+
+/// Memory of the objects of the kernel, such as sockets, of the whole machine.
+pub(crate) fn kernel_bytes() -> u64 {
+    kibibytes(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default(), "Slab:")
+}
+
+/// TCP segments sent so far in this network namespace.
+pub(crate) fn tcp_segments() -> u64 {
+    let text = std::fs::read_to_string("/proc/net/snmp").unwrap_or_default();
+    let mut rows = text.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
+    let column = rows.next().and_then(|mut names| names.position(|name| name == "OutSegs"));
+    column.and_then(|column| rows.next()?.nth(column)?.parse().ok()).unwrap_or(0)
 }
 
 /// CPU time of a thread; `None`: the kernel has no scheduler statistics.

@@ -1,31 +1,42 @@
-//! Cases with messages: their targets, sizes and estimated duration.
+//! Cases that servers take turns at: their targets, sizes and estimated duration.
 
-use crate::contest::{Contender, Effort, Quantity, contest};
+use crate::contest::{Contender, Effort, Quantity, Samples, prepare};
 use crate::cores::Cores;
 use crate::floor::Kind;
 use crate::processes::{Server, piped};
 use crate::progress::Progress;
-use crate::report::CaseReport;
+use crate::protocol::ServerKind;
+use crate::report::{CaseReport, Comparison};
 use multibeam::load::{Pattern, Stopwatch};
 use std::path::Path;
 
 pub(crate) const FLOOR: &str = "floor";
 const OTHER: &str = "other build";
+const PEER: &str = "peer";
+const UNMONITORED: &str = "unmonitored";
 
 /// CPU time per delivery of a node with two shards on one processor, relative to a node with one shard.
-const TWO_SHARDS_TARGET: f64 = 1.20;
+const TWO_SHARDS_TARGET: f64 = 1.10;
+
+/// CPU time relative to a node with [`MONITORING_OFF`].
+const MONITORING_TARGET: f64 = 1.05;
+const MONITORING_OFF: [(&str, u64); 3] =
+    [("trouble_after_ms", 0), ("sample_interval_ms", 0), ("record_entries_per_shard", 0)];
+
+/// Clients of a turn of `connect`. A node admits 10,000 at once, and as many a second.
+const CONNECT_ROUNDS: usize = 1000;
 
 /// Rough CPU time of a send including the receiver's part, for estimates and the size of turns.
 const SEND_NS: u64 = 11_000;
 
 /// Duration of a turn: far above the resolution of CPU times, and short beside changes of the machine's speed.
-const TURN_NS: u64 = 600_000_000;
+const TURN_NS: u64 = 80_000_000;
 
 /// Rough time of a round trip between two sleeping processes.
 const ROUND_TRIP_NS: u64 = 70_000;
 
 /// Rounds of a turn of `pingpong`: enough for a median.
-const PING_PONG_ROUNDS: usize = 4000;
+const PING_PONG_ROUNDS: usize = 400;
 
 /// Rough number of connections opened in a second.
 const CONNECTS_PER_SECOND: f64 = 8_000.0;
@@ -59,16 +70,28 @@ impl Case {
         Self { pattern: Pattern::PingPong, target: Some(1.3) }
     }
 
+    pub(crate) const fn connect() -> Self {
+        Self { pattern: Pattern::Idle, target: None }
+    }
+
+    /// Highest ratio to uWebSockets.
+    fn peer_target(&self) -> f64 {
+        if self.pattern == Pattern::Idle { 0.8 } else { 1.0 }
+    }
+
     fn bench(&self) -> &'static str {
         match self.pattern {
             Pattern::Fanout { .. } => "fanout",
             Pattern::Unicast { .. } => "unicast",
             Pattern::PingPong => "pingpong",
-            Pattern::Idle => "idle",
+            Pattern::Idle => "connect",
         }
     }
 
     fn name(&self) -> String {
+        if self.pattern == Pattern::Idle {
+            return "connect: each client subscribes, and later disconnects".to_owned();
+        }
         let (subscribers, outstanding) = (self.subscribers(), self.pattern.outstanding());
         format!("{}: {subscribers} subscribers, {outstanding} outstanding", self.bench())
     }
@@ -83,8 +106,12 @@ impl Case {
     }
 
     /// Clients in all, including those that only publish.
-    pub(crate) fn clients(&self) -> usize {
-        self.pattern.clients(self.subscribers())
+    pub(crate) fn clients(&self, rounds: Option<usize>) -> usize {
+        if self.pattern == Pattern::Idle {
+            rounds.unwrap_or(CONNECT_ROUNDS)
+        } else {
+            self.pattern.clients(self.subscribers())
+        }
     }
 
     const fn floor(&self) -> Kind {
@@ -108,8 +135,9 @@ impl Case {
     fn rounds(&self) -> usize {
         match self.pattern {
             Pattern::PingPong => PING_PONG_ROUNDS,
-            Pattern::Fanout { .. } | Pattern::Unicast { .. } | Pattern::Idle => {
-                (TURN_NS / self.round_ns().max(1)).clamp(2, 10_000) as usize
+            Pattern::Idle => CONNECT_ROUNDS,
+            Pattern::Fanout { .. } | Pattern::Unicast { .. } => {
+                (TURN_NS / self.round_ns().max(1)).clamp(1, 10_000) as usize
             }
         }
     }
@@ -118,7 +146,7 @@ impl Case {
     fn estimate(&self, effort: &Effort, contenders: usize) -> f64 {
         let turn = (effort.rounds as u64 * self.round_ns()) as f64 / 1e9 + 0.02;
         let connecting = self.subscribers() as f64 / CONNECTS_PER_SECOND + 0.1;
-        contenders as f64 * ((effort.pairs + 1) as f64 * turn + connecting)
+        (contenders * effort.pairs) as f64 * ((effort.turns + 12) as f64 * turn + connecting)
     }
 }
 
@@ -128,9 +156,12 @@ pub(crate) struct Setting<'a> {
     pub(crate) progress: &'a Progress,
     /// Shards of each node.
     pub(crate) shards: &'a [usize],
-    /// A program whose node takes the place of the floor.
+    /// Servers that take the place of the floor: another build, another broker, and this build without monitoring.
     pub(crate) beside: Option<&'a Path>,
+    pub(crate) peer: Option<&'a Path>,
+    pub(crate) is_unmonitored: bool,
     pub(crate) pairs: usize,
+    pub(crate) turns: usize,
     pub(crate) rounds: Option<usize>,
 }
 
@@ -141,29 +172,21 @@ pub(crate) fn node_name(shards: usize) -> String {
 
 pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, String> {
     let watch = Stopwatch::start();
-    let effort = Effort { rounds: setting.rounds.unwrap_or_else(|| case.rounds()), pairs: setting.pairs };
+    let effort = Effort {
+        rounds: setting.rounds.unwrap_or_else(|| case.rounds()),
+        turns: setting.turns,
+        pairs: setting.pairs,
+    };
     setting.progress.case(&case.name(), case.estimate(&effort, setting.shards.len() + 1));
-    let samples = contest(contenders(case, setting)?, effort, setting.progress)?;
-    let compared = |quantity, of: &str, to: &str, target| samples.compare(quantity, of, to, target);
-    let mut comparisons = Vec::new();
-    let one = node_name(1);
-    for &shards in setting.shards {
-        let of = node_name(shards);
-        if setting.beside.is_some() {
-            comparisons.extend(compared(Quantity::CpuPerDelivery, &of, OTHER, None));
-            continue;
-        }
-        let target = case.target.filter(|_| shards == 1);
-        let is_ping_pong = case.pattern == Pattern::PingPong;
-        if is_ping_pong {
-            comparisons.extend(compared(Quantity::Latency, &of, FLOOR, target));
-        }
-        comparisons.extend(compared(Quantity::CpuPerDelivery, &of, FLOOR, target.filter(|_| !is_ping_pong)));
-        if shards != 1 {
-            let target = (shards == 2 && !is_ping_pong).then_some(TWO_SHARDS_TARGET);
-            comparisons.extend(compared(Quantity::CpuPerDelivery, &of, &one, target));
-        }
+    let mut samples = Samples::default();
+    for pair in 0..effort.pairs {
+        // Processes of one program differ by some percent for as long as they run, so each pair has new ones.
+        let mut contenders = contenders(case, setting)?;
+        prepare(&mut contenders, effort, setting.progress)?;
+        setting.progress.pair(pair, effort.pairs);
+        samples.add_pair(&mut contenders, effort)?;
     }
+    let comparisons = setting.shards.iter().flat_map(|shards| comparisons(case, &samples, *shards)).collect();
     Ok(CaseReport {
         name: case.name(),
         bench: case.bench(),
@@ -177,20 +200,55 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
     })
 }
 
+/// The node with so many shards, relative to each other server that ran.
+fn comparisons(case: &Case, samples: &Samples, shards: usize) -> Vec<Comparison> {
+    let (of, one, is_ping_pong) = (node_name(shards), node_name(1), case.pattern == Pattern::PingPong);
+    let cpu =
+        if case.pattern == Pattern::Idle { Quantity::CpuPerConnection } else { Quantity::CpuPerDelivery };
+    let for_one = |target: Option<f64>| target.filter(|_| shards == 1);
+    let latency = is_ping_pong.then_some((Quantity::Latency, FLOOR, for_one(case.target)));
+    let others = [
+        (FLOOR, for_one(case.target)),
+        (OTHER, None),
+        (PEER, for_one(Some(case.peer_target()))),
+        (UNMONITORED, for_one(Some(MONITORING_TARGET))),
+        (&one, (shards == 2 && cpu == Quantity::CpuPerDelivery).then_some(TWO_SHARDS_TARGET)),
+    ];
+    let others = others.into_iter().filter(|(to, _)| *to != of);
+    let all =
+        latency.into_iter().chain(others.map(|(to, target)| (cpu, to, target.filter(|_| !is_ping_pong))));
+    all.filter_map(|(quantity, to, target)| samples.compare(quantity, &of, to, target)).collect()
+}
+
 fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>, String> {
-    let cores = setting.cores;
-    let mut contenders = Vec::new();
+    let (cores, first) = (setting.cores, setting.shards[0]);
+    let mut servers = Vec::new();
     for &shards in setting.shards {
-        let server = Server::node(cores, shards, &[])?;
-        contenders.push(Contender::new(&node_name(shards), server, None, case.pattern, cores)?);
+        servers.push((node_name(shards), Server::node(cores, shards, &[])?, ServerKind::Node));
     }
     if let Some(program) = setting.beside {
-        let server = Server::node_of(piped(program), cores, setting.shards[0], "")?;
-        contenders.push(Contender::new(OTHER, server, None, case.pattern, cores)?);
-        return Ok(contenders);
+        servers.push((
+            OTHER.to_owned(),
+            Server::node_of(piped(program), cores, first, "")?,
+            ServerKind::Node,
+        ));
     }
-    let kind = case.floor();
-    let floor = Contender::new(FLOOR, Server::floor(cores, kind, &[])?, Some(kind), case.pattern, cores)?;
-    contenders.insert(1, floor);
-    Ok(contenders)
+    if let Some(program) = setting.peer {
+        servers.push((PEER.to_owned(), Server::peer(cores, program)?, ServerKind::Peer));
+    }
+    if setting.is_unmonitored {
+        servers.push((
+            UNMONITORED.to_owned(),
+            Server::node(cores, first, &MONITORING_OFF)?,
+            ServerKind::Node,
+        ));
+    }
+    if servers.len() == setting.shards.len() {
+        let kind = case.floor();
+        servers.insert(1, (FLOOR.to_owned(), Server::floor(cores, kind, &[])?, ServerKind::Floor(kind)));
+    }
+    servers
+        .into_iter()
+        .map(|(name, server, kind)| Contender::new(&name, server, kind, case.pattern, cores))
+        .collect()
 }

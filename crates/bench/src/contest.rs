@@ -1,58 +1,72 @@
-//! Contest: servers take turns at the same load; each turn is a sample.
+//! Contest: servers take turns at the same load. A *pair* has some turns of each, whose sum is one sample.
 //!
 //! A contender is a server with its own clients. All are connected at the same time, and while one works the others
-//! sleep. The order changes from pair to pair, so that changes of the machine's speed affect all alike.
+//! sleep. The order changes from turn to turn, so that changes of the machine's speed affect all alike.
 
 use crate::BODY_BYTES;
 use crate::accounting::{Accounts, settled_cpu_ns_of};
 use crate::cores::Cores;
-use crate::floor::Kind;
 use crate::processes::{Generator, Server};
 use crate::progress::Progress;
-use crate::protocol::{Order, Reply, Setup};
-use crate::report::{Comparison, ContenderReport};
+use crate::protocol::{Order, Reply, ServerKind, Setup};
+use crate::report::{Comparison, ContenderReport, Shared};
 use crate::statistics::Summary;
-use multibeam::load::{Latencies, Pattern, Plan, RunReport};
+use multibeam::load::{Amount, Latencies, Pattern, Plan, RunReport};
+use multibeam_proto::ShardConfig;
 use std::net::SocketAddr;
 
-/// Before each turn, one twentieth of its rounds is run without being measured.
-const WARM_UP_SHARE: usize = 20;
+/// Before each turn, one eighth of its rounds is run without being measured.
+const WARM_UP_SHARE: usize = 8;
 
 /// Draws the users that messages go to; the same for all contenders.
 const SEED: u64 = 0x4D42;
+
+/// Contenders take turns at connecting so many clients, so that their sockets are in the same kind of the kernel's memory.
+const CONNECT_STEP: usize = 10;
+
+/// Messages that the class of `user.{id}.msg` retains for each topic.
+const RETAINED: usize = 256;
+
+/// What the shards of a node pass to other threads, and for how many messages.
+const SHARED: [&str; 4] = [
+    "multibeam_commands_total",
+    "multibeam_command_batches_total",
+    "multibeam_command_cache_lines_total",
+    "multibeam_stored_total",
+];
 
 /// A server and the clients that use it.
 pub(crate) struct Contender {
     pub(crate) name: String,
     servers: Vec<Accounts>,
+    pattern: Pattern,
     subscribers: usize,
     generator: Generator,
     /// Ends after the generator, as fields are dropped in order.
-    _server: Option<Server>,
+    server: Option<Server>,
 }
 
 /// Topic of the broadcast patterns, and of their class.
 pub(crate) const FANOUT_TOPIC: &str = "bench.fan";
 
 impl Contender {
-    /// `floor`: the server is a floor of this kind, else a node.
     pub(crate) fn new(
         name: &str,
         server: Server,
-        floor: Option<Kind>,
+        kind: ServerKind,
         pattern: Pattern,
         cores: &Cores,
     ) -> Result<Self, String> {
         let (addresses, servers) = (vec![server.address()], vec![server.accounts()]);
-        let contender = Self::of_servers(name, (addresses, servers), floor, pattern, cores)?;
-        Ok(Self { _server: Some(server), ..contender })
+        let contender = Self::of_servers(name, (addresses, servers), kind, pattern, cores)?;
+        Ok(Self { server: Some(server), ..contender })
     }
 
     /// Clients use these addresses in turn, publishers first; the processes are started and stopped by the caller.
     pub(crate) fn of_servers(
         name: &str,
         (addresses, servers): (Vec<SocketAddr>, Vec<Accounts>),
-        floor: Option<Kind>,
+        kind: ServerKind,
         pattern: Pattern,
         cores: &Cores,
     ) -> Result<Self, String> {
@@ -62,10 +76,18 @@ impl Contender {
             Pattern::Unicast { users, .. } => ("user.*.msg", users),
             Pattern::Idle => ("user.*.msg", 0),
         };
-        let plan =
-            Plan { servers: addresses, pattern, topic: topic.to_owned(), body_bytes: BODY_BYTES, seed: SEED };
-        let generator = Generator::start(cores, &Setup { plan, floor })?;
-        Ok(Self { name: name.to_owned(), servers, subscribers, generator, _server: None })
+        let plan = Plan {
+            servers: addresses,
+            pattern,
+            topic: topic.to_owned(),
+            publish_at: None,
+            first_topic: 0,
+            has_notices: false,
+            body_bytes: BODY_BYTES,
+            seed: SEED,
+        };
+        let generator = Generator::start(cores, &Setup { plan, server: kind })?;
+        Ok(Self { name: name.to_owned(), servers, pattern, subscribers, generator, server: None })
     }
 
     /// The only process, a node or a floor.
@@ -81,20 +103,69 @@ impl Contender {
         self.generator.order(order, progress).map_err(|error| format!("{}: {error}", self.name))
     }
 
-    /// Runs a few rounds to fill the caches, then those that count.
-    fn turn(&mut self, rounds: usize) -> Result<Sample, String> {
-        self.run(rounds.div_ceil(WARM_UP_SHARE))?;
-        let before_ns = settled_cpu_ns_of(&self.servers)?;
-        let turn = self.run(rounds)?;
-        Ok(Sample { cpu_ns: settled_cpu_ns_of(&self.servers)? - before_ns, turn })
+    /// Runs until buffers are allocated, the record of deliveries is full, and topic logs evict as much as they get.
+    fn warm_up(&mut self, rounds: usize) -> Result<(), String> {
+        let needed = match self.pattern {
+            Pattern::Unicast { users, outstanding } => (users * RETAINED * 5 / 4).div_ceil(outstanding),
+            Pattern::Fanout { subscribers, .. } => {
+                ShardConfig::default().record_entries.div_ceil(subscribers)
+            }
+            Pattern::PingPong | Pattern::Idle => rounds,
+        };
+        self.run(needed.min(64 * rounds)).map(drop)
     }
 
+    /// The metrics [`SHARED`].
+    fn shared(&self) -> Result<[u64; 4], String> {
+        self.server.as_ref().map_or(Ok([0; 4]), |server| server.metrics(SHARED))
+    }
+
+    /// Runs a few rounds to fill the caches, then those that count.
+    fn turn(&mut self, rounds: usize, sample: &mut Sample) -> Result<(), String> {
+        self.run(rounds.div_ceil(WARM_UP_SHARE))?;
+        let before_ns = settled_cpu_ns_of(&self.servers)?;
+        sample.turn.add(&self.run(rounds)?);
+        sample.cpu_ns += settled_cpu_ns_of(&self.servers)? - before_ns;
+        sample.connections += if self.pattern == Pattern::Idle { rounds as u64 } else { 0 };
+        Ok(())
+    }
+
+    /// A round without messages is one client, which connects, subscribes and, with all others, disconnects.
     fn run(&mut self, rounds: usize) -> Result<RunReport, String> {
-        let Reply::Ran(report) = self.order(Order::Run { rounds }, |_| {})? else {
+        if self.pattern == Pattern::Idle {
+            self.order(Order::Connect { subscribers: rounds }, |_| {})?;
+            return self.order(Order::Disconnect, |_| {}).map(|_| RunReport::default());
+        }
+        let amount = Amount {
+            messages: (rounds * self.pattern.outstanding()) as u64,
+            is_continued: true,
+            ..Amount::default()
+        };
+        let Reply::Ran(report) = self.order(Order::Run(amount), |_| {})? else {
             return Err(format!("{}: the load generator sent an unexpected reply", self.name));
         };
         Ok(report)
     }
+}
+
+/// Connects all clients, and warms the servers up.
+pub(crate) fn prepare(
+    contenders: &mut [Contender],
+    effort: Effort,
+    progress: &Progress,
+) -> Result<(), String> {
+    let most = contenders.iter().map(|contender| contender.subscribers).max().unwrap_or(0);
+    for step in 0..most.div_ceil(CONNECT_STEP) {
+        progress.connecting("the servers", (step * CONNECT_STEP) as u64, most);
+        for place in 0..contenders.len() {
+            let contender = &mut contenders[turn_of(step, place, contenders.len())];
+            let subscribers = contender.subscribers.min((step + 1) * CONNECT_STEP);
+            contender.order(Order::Connect { subscribers }, |_| {})?;
+        }
+    }
+    contenders.iter_mut().try_for_each(|contender| contender.warm_up(effort.rounds))?;
+    // A server that has waited for the others is slower in its first turns.
+    Samples::default().add_pair(contenders, Effort { turns: 2, ..effort })
 }
 
 /// Which contender has its turn at this place of a pair. Over as many pairs as there are orders, each contender comes
@@ -108,42 +179,18 @@ pub(crate) const fn turn_of(pair: usize, place: usize, contenders: usize) -> usi
 pub(crate) struct Effort {
     /// Rounds of a turn.
     pub(crate) rounds: usize,
-    /// Turns of each contender that count; one more comes before them.
+    /// Turns of each contender in a pair.
+    pub(crate) turns: usize,
     pub(crate) pairs: usize,
 }
 
-/// Connects all clients and lets the contenders take turns.
-pub(crate) fn contest(
-    mut contenders: Vec<Contender>,
-    effort: Effort,
-    progress: &Progress,
-) -> Result<Samples, String> {
-    for contender in &mut contenders {
-        let (subscribers, name) = (contender.subscribers, contender.name.clone());
-        contender.order(Order::Connect { subscribers }, |clients| {
-            progress.connecting(&name, clients, subscribers)
-        })?;
-    }
-    // Fills buffers and caches.
-    for contender in &mut contenders {
-        contender.turn(effort.rounds)?;
-    }
-    let mut samples: Vec<Vec<Sample>> = contenders.iter().map(|_| Vec::with_capacity(effort.pairs)).collect();
-    for pair in 0..effort.pairs {
-        progress.pair(pair, effort.pairs);
-        for place in 0..contenders.len() {
-            let index = turn_of(pair, place, contenders.len());
-            samples[index].push(contenders[index].turn(effort.rounds)?);
-        }
-    }
-    let names = contenders.into_iter().map(|contender| contender.name);
-    Ok(Samples(names.zip(samples).collect()))
-}
-
-/// One turn of one contender.
-#[derive(Debug)]
+/// The turns of one contender in one pair.
+#[derive(Debug, Default)]
 struct Sample {
     cpu_ns: u64,
+    connections: u64,
+    /// By [`SHARED`].
+    shared: [u64; 4],
     turn: RunReport,
 }
 
@@ -151,6 +198,7 @@ struct Sample {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Quantity {
     CpuPerDelivery,
+    CpuPerConnection,
     Latency,
 }
 
@@ -158,6 +206,7 @@ impl Quantity {
     const fn label(self) -> &'static str {
         match self {
             Self::CpuPerDelivery => "CPU a delivery",
+            Self::CpuPerConnection => "CPU a connection",
             Self::Latency => "round trip, p50",
         }
     }
@@ -165,6 +214,7 @@ impl Quantity {
     fn of(self, sample: &Sample) -> Option<f64> {
         match self {
             Self::CpuPerDelivery => sample.cpu_ns_per(sample.turn.tally.deliveries),
+            Self::CpuPerConnection => sample.cpu_ns_per(sample.connections),
             Self::Latency => sample.turn.latencies.percentiles().map(|times| times.p50_ns as f64),
         }
     }
@@ -180,11 +230,33 @@ impl Sample {
     }
 }
 
-/// Name and turns of each contender.
-#[derive(Debug)]
+/// Name and samples of each contender.
+#[derive(Debug, Default)]
 pub(crate) struct Samples(Vec<(String, Vec<Sample>)>);
 
 impl Samples {
+    /// Lets the contenders take the turns of a pair. Each pair has the same ones, in the same order.
+    pub(crate) fn add_pair(&mut self, contenders: &mut [Contender], effort: Effort) -> Result<(), String> {
+        if self.0.is_empty() {
+            self.0.extend(contenders.iter().map(|contender| (contender.name.clone(), Vec::new())));
+        }
+        let first = self.0[0].1.len() * effort.turns;
+        let begin =
+            |contender: &Contender| contender.shared().map(|shared| Sample { shared, ..Sample::default() });
+        let mut samples = contenders.iter().map(begin).collect::<Result<Vec<_>, _>>()?;
+        for turn in first..first + effort.turns {
+            for place in 0..contenders.len() {
+                let index = turn_of(turn, place, contenders.len());
+                contenders[index].turn(effort.rounds, &mut samples[index])?;
+            }
+        }
+        for ((contender, sample), (_, all)) in contenders.iter().zip(samples).zip(&mut self.0) {
+            let after = contender.shared()?;
+            all.push(Sample { shared: std::array::from_fn(|at| after[at] - sample.shared[at]), ..sample });
+        }
+        Ok(())
+    }
+
     pub(crate) fn contenders(&self) -> Vec<ContenderReport> {
         self.0.iter().map(|(name, samples)| contender(name, samples)).collect()
     }
@@ -207,6 +279,7 @@ impl Samples {
 fn contender(name: &str, samples: &[Sample]) -> ContenderReport {
     let all = |value: &dyn Fn(&Sample) -> Option<f64>| Summary::of(samples.iter().filter_map(value));
     let sum = |value: &dyn Fn(&RunReport) -> u64| samples.iter().map(|sample| value(&sample.turn)).sum();
+    let shared = |at: usize| samples.iter().map(|sample| sample.shared[at]).sum::<u64>() as f64;
     let mut latencies = Latencies::default();
     samples.iter().for_each(|sample| latencies.add(&sample.turn.latencies));
     ContenderReport {
@@ -219,6 +292,11 @@ fn contender(name: &str, samples: &[Sample]) -> ContenderReport {
         receives: sum(&|turn| turn.tally.receives),
         publishes: sum(&|turn| turn.publishes),
         acks: sum(&|turn| turn.tally.acks),
+        shared_per_publish: (shared(3) > 0.0).then(|| Shared {
+            commands: shared(0) / shared(3),
+            batches: shared(1) / shared(3),
+            cache_lines: shared(2) / shared(3),
+        }),
     }
 }
 

@@ -3,7 +3,7 @@
 //! New connections are counted by `multibeam_accepted_total` of each node. `MULTIBEAM_TOKEN` needs the topics `rolling.*`
 //! and the right `monitor`.
 
-use crate::report::to_json;
+use crate::report::print;
 use crate::rolling::load::{Load, Served};
 use clap::Args;
 use multibeam::Failure;
@@ -12,7 +12,6 @@ use multibeam::load::{Stopwatch, reserve_descriptors};
 use serde::Serialize;
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::io::Write;
 use std::net::SocketAddr;
 use std::process::{Child, Command};
 use std::rc::Rc;
@@ -111,10 +110,7 @@ pub(crate) fn during(args: &DuringArgs) -> Result<(), String> {
     let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
     let report = LocalSet::new().block_on(&runtime, measure(args));
     let report = report.map_err(|(Failure::Failed(error) | Failure::Usage(error))| error)?;
-    let text = if args.json { to_json(&report)? } else { report.text() };
-    std::io::stdout()
-        .write_all(text.as_bytes())
-        .map_err(|error| format!("can't print the report: {error}"))?;
+    print(&report, args.json, &report.text())?;
     if report.is_met {
         Ok(())
     } else {

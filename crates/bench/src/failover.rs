@@ -15,6 +15,7 @@ mod load;
 mod report;
 
 use crate::progress::Progress;
+use crate::report::print;
 use clap::{Args, ValueEnum};
 pub(crate) use load::fresh_seed;
 use load::{Load, Observed};
@@ -28,7 +29,6 @@ use multibeam_proto::PartitionId;
 use report::FailoverReport;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::time::Duration;
 
 /// The smallest cluster that keeps a majority without one node.
@@ -101,8 +101,7 @@ pub(crate) fn failover(args: &FailoverArgs) -> Result<(), String> {
     let layout = Layout::prepare(NODES, FEW_SHARDS, 7400, None)?.on_hosts(SETTINGS)?;
     let measured = crate::hosts::measure(&layout, async |nodes| measure_all(args, &layout, nodes).await)?;
     let report = FailoverReport::new(&measured);
-    let text = if args.json { report.json()? } else { report.text() };
-    std::io::stdout().write_all(text.as_bytes()).map_err(|error| format!("can't print the report: {error}"))
+    print(&report, args.json, &report.text())
 }
 
 async fn measure_all(

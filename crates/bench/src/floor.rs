@@ -75,7 +75,6 @@ enum Peer {
     Handshake(Handshake),
     Publisher,
     Subscriber,
-    Gone,
 }
 
 struct Floor {
@@ -83,7 +82,8 @@ struct Floor {
     heartbeat_interval_ms: u32,
     epoll: OwnedFd,
     listener: OwnedFd,
-    sockets: Vec<OwnedFd>,
+    /// `None` once its client has left.
+    sockets: Vec<Option<OwnedFd>>,
     peers: Vec<Peer>,
     relay: Relay,
     heartbeat: Vec<u8>,
@@ -128,7 +128,7 @@ impl Floor {
                     index => self.readable(index as usize)?,
                 }
             }
-            self.relay.send(|index, bytes| send_all(&self.sockets[index], bytes))?;
+            self.relay.send(|index, bytes| send_all(self.sockets[index].as_ref(), bytes))?;
         }
     }
 
@@ -146,30 +146,31 @@ impl Floor {
             rustix::net::sockopt::set_tcp_nodelay(&socket, true)?;
             let edges = epoll::EventFlags::IN | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;
             epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(self.sockets.len() as u64), edges)?;
-            self.sockets.push(socket);
+            self.sockets.push(Some(socket));
             self.peers.push(Peer::Handshake(Handshake::new(self.heartbeat_interval_ms)));
         }
     }
 
     fn readable(&mut self, index: usize) -> io::Result<()> {
-        loop {
-            let count =
-                match rustix::net::recv(&self.sockets[index], &mut self.scratch[..], RecvFlags::empty()) {
-                    Ok((_, count)) => count,
-                    Err(Errno::AGAIN) => return Ok(()),
-                    Err(Errno::INTR) => continue,
-                    Err(Errno::CONNRESET) => 0,
-                    Err(error) => return Err(error.into()),
-                };
+        while let Some(socket) = &self.sockets[index] {
+            let count = match rustix::net::recv(socket, &mut self.scratch[..], RecvFlags::empty()) {
+                Ok((_, count)) => count,
+                Err(Errno::AGAIN) => return Ok(()),
+                Err(Errno::INTR) => continue,
+                Err(Errno::CONNRESET) => 0,
+                Err(error) => return Err(error.into()),
+            };
             if count == 0 {
-                return self.disconnected(index);
+                self.sockets[index] = None;
+                break;
             }
             self.received(index, count)?;
             // A short read has drained the socket, and an edge tells of more.
             if count < self.scratch.len() {
-                return Ok(());
+                break;
             }
         }
+        Ok(())
     }
 
     fn received(&mut self, index: usize, count: usize) -> io::Result<()> {
@@ -178,7 +179,7 @@ impl Floor {
             (Peer::Handshake(handshake), _) => {
                 let mut answer = Vec::new();
                 let role = handshake.handle(bytes, &mut answer)?;
-                send_all(&self.sockets[index], &answer)?;
+                send_all(self.sockets[index].as_ref(), &answer)?;
                 if let Some(role) = role {
                     self.peers[index] = match role {
                         Role::Publisher => Peer::Publisher,
@@ -191,27 +192,16 @@ impl Floor {
                 Ok(())
             }
             (Peer::Publisher, Kind::Fanout | Kind::Unicast) => self.relay.received(index, bytes),
-            (Peer::Publisher | Peer::Subscriber, Kind::Echo) => send_all(&self.sockets[index], bytes),
-            (Peer::Subscriber, Kind::Heartbeat) => send_all(&self.sockets[index], &self.heartbeat),
-            (Peer::Subscriber, Kind::Fanout | Kind::Unicast)
-            | (Peer::Publisher, Kind::Heartbeat)
-            | (Peer::Gone, _) => Ok(()),
+            (Peer::Publisher | Peer::Subscriber, Kind::Echo) => send_all(self.sockets[index].as_ref(), bytes),
+            (Peer::Subscriber, Kind::Heartbeat) => send_all(self.sockets[index].as_ref(), &self.heartbeat),
+            (Peer::Subscriber, Kind::Fanout | Kind::Unicast) | (Peer::Publisher, Kind::Heartbeat) => Ok(()),
         }
-    }
-
-    /// All clients of a floor disconnect together and are not replaced.
-    fn disconnected(&mut self, index: usize) -> io::Result<()> {
-        self.peers[index] = Peer::Gone;
-        epoll::delete(&self.epoll, &self.sockets[index])?;
-        Ok(())
     }
 }
 
 /// One call. The buffer of the socket is empty, since rounds wait until everything is delivered.
-fn send_all(socket: &OwnedFd, bytes: &[u8]) -> io::Result<()> {
-    if bytes.is_empty() {
-        return Ok(());
-    }
+fn send_all(socket: Option<&OwnedFd>, bytes: &[u8]) -> io::Result<()> {
+    let Some(socket) = socket.filter(|_| !bytes.is_empty()) else { return Ok(()) };
     match rustix::net::send(socket, bytes, SendFlags::NOSIGNAL) {
         Ok(count) if count == bytes.len() => Ok(()),
         Ok(count) => Err(io::Error::other(format!("a socket took {count} bytes of {}", bytes.len()))),

@@ -1,9 +1,9 @@
 //! Load generator as a child process: takes orders on its standard input and answers on its standard output.
 //!
-//! Between orders the clients stay connected: they read, acknowledge and send heartbeats.
+//! Between orders the clients stay connected: they read, acknowledge and send heartbeats, unless their run is paused.
 
-use crate::protocol::{Order, Reply, Setup};
-use multibeam::load::{Amount, LoadGenerator};
+use crate::protocol::{Order, Reply, ServerKind, Setup};
+use multibeam::load::LoadGenerator;
 use rustix::io::Errno;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::io::Write;
@@ -21,14 +21,22 @@ pub(crate) fn generate() -> Result<(), String> {
 
 fn process_orders() -> Result<(), String> {
     let Some(line) = next_line()? else { return Ok(()) };
-    let Setup { plan, floor } =
+    let Setup { plan, server } =
         serde_json::from_slice(&line).map_err(|error| format!("invalid setup: {error}"))?;
-    let outstanding = plan.pattern.outstanding() as u64;
-    let mut load = LoadGenerator::new(plan, floor.map(crate::floor::forwarder))?;
+    let forwarder = match server {
+        ServerKind::Node => None,
+        ServerKind::Floor(kind) => Some(crate::floor::forwarder(kind)),
+        ServerKind::Peer => Some(crate::peer::FORWARDER),
+    };
+    let mut load = LoadGenerator::new(plan, forwarder)?;
+    let mut is_paused = false;
     loop {
-        load.idle(std::io::stdin().as_fd())?;
-        let Some(line) = next_line()? else { return Ok(()) };
+        if !is_paused {
+            load.idle(std::io::stdin().as_fd())?;
+        }
+        let Some(line) = load.pause(next_line)? else { return Ok(()) };
         let order = serde_json::from_slice(&line).map_err(|error| format!("invalid order: {error}"))?;
+        is_paused = matches!(order, Order::Run(amount) if amount.is_continued);
         // A reply that can't be written shows at the next one.
         let progress = |count| drop(reply(&Reply::Progress(count)));
         reply(&match order {
@@ -36,12 +44,12 @@ fn process_orders() -> Result<(), String> {
                 load.connect(subscribers, |clients| progress(clients as u64))?;
                 Reply::Connected
             }
-            Order::Run { rounds } => {
-                let amount = Amount { messages: rounds as u64 * outstanding, ..Amount::default() };
+            Order::Run(amount) => {
                 let turn = load.run(amount, progress)?;
                 turn.tally.check()?;
                 Reply::Ran(turn)
             }
+            Order::AwaitNotice(timeout) => Reply::Noticed(load.await_notice(timeout)?),
             Order::Count => Reply::Counted(load.take_tally()),
             Order::Disconnect => {
                 load.disconnect();

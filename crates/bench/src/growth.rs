@@ -6,7 +6,7 @@
 use crate::cores::Cores;
 use crate::hosts::{measure, settled};
 use crate::progress::Progress;
-use crate::report::{Machine, to_json};
+use crate::report::{Machine, print};
 use crate::rolling::load::{Load, Served};
 use clap::Args;
 use multibeam::Failure;
@@ -14,7 +14,6 @@ use multibeam::load::{Stopwatch, reserve_descriptors};
 use multibeam::local_cluster::{BASE_PORTS, FEW_SHARDS, Layout, Nodes, begin};
 use rustix::process::Signal;
 use serde::Serialize;
-use std::io::Write;
 use std::time::Duration;
 
 /// Nodes after each step.
@@ -71,8 +70,7 @@ pub(crate) fn growth(args: &GrowthArgs) -> Result<(), String> {
     reserve_descriptors(args.clients as usize)?;
     let layout = Layout::prepare(NODES_MAX, FEW_SHARDS, args.base_port, None)?.beginning_with(1)?;
     let report = measure(&layout, async |nodes| resize_all(args, &layout, nodes).await)?;
-    let text = if args.json { to_json(&report)? } else { report.text() };
-    std::io::stdout().write_all(text.as_bytes()).map_err(|error| format!("can't print the report: {error}"))
+    print(&report, args.json, &report.text())
 }
 
 async fn resize_all(

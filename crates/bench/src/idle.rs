@@ -9,7 +9,7 @@ use crate::cases::{FLOOR, Setting, node_name};
 use crate::contest::Contender;
 use crate::floor::Kind;
 use crate::processes::Server;
-use crate::protocol::{Order, Reply};
+use crate::protocol::{Order, Reply, ServerKind};
 use crate::report::{CaseReport, Comparison, Memory};
 use crate::statistics::Summary;
 use multibeam::load::{Pattern, Stopwatch};
@@ -93,7 +93,7 @@ fn memory_of_node(case: &IdleCase, shards: usize, setting: &Setting<'_>) -> Resu
     let name = node_name(shards);
     // Loading eBPF takes memory and descriptors some time after the start, and none for each connection.
     let server = Server::node(setting.cores, shards, &[("trouble_after_ms", 0)])?;
-    let mut node = Contender::new(&name, server, None, Pattern::Idle, setting.cores)?;
+    let mut node = Contender::new(&name, server, ServerKind::Node, Pattern::Idle, setting.cores)?;
     node.order(Order::Connect { subscribers: WARM_UP_CLIENTS.min(case.clients) }, |_| {})?;
     node.order(Order::Disconnect, |_| {})?;
     let rest_bytes = settled_bytes(&node)?;
@@ -195,8 +195,8 @@ fn node_and_floor(shards: usize, setting: &Setting<'_>) -> Result<[Contender; 2]
     let floor =
         Server::floor(cores, Kind::Heartbeat, &["--heartbeat-interval-ms", &interval_ms.to_string()])?;
     Ok([
-        Contender::new(&node_name(shards), node, None, Pattern::Idle, cores)?,
-        Contender::new(FLOOR, floor, Some(Kind::Heartbeat), Pattern::Idle, cores)?,
+        Contender::new(&node_name(shards), node, ServerKind::Node, Pattern::Idle, cores)?,
+        Contender::new(FLOOR, floor, ServerKind::Floor(Kind::Heartbeat), Pattern::Idle, cores)?,
     ])
 }
 

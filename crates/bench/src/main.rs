@@ -23,6 +23,8 @@ mod growth;
 mod hosts;
 mod idle;
 mod members;
+mod million;
+mod peer;
 mod processes;
 mod progress;
 mod protocol;
@@ -32,6 +34,7 @@ mod report;
 mod rolling;
 mod statistics;
 mod storm;
+mod topics;
 mod transports;
 
 use cases::{Case, Setting};
@@ -40,8 +43,8 @@ use cores::Cores;
 use idle::IdleCase;
 use multibeam::load::reserve_descriptors;
 use progress::Progress;
-use report::{Machine, Report};
-use std::io::Write;
+use report::{Machine, Report, print};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// Bytes of each message.
@@ -59,7 +62,9 @@ enum Bench {
     /// A topic for each subscriber: CPU time per delivery.
     Unicast(LoadArgs),
     /// One client that subscribes to the topic that it publishes to: round trips.
-    Pingpong(PingPongArgs),
+    Pingpong(RoundsArgs),
+    /// Clients that connect, subscribe and disconnect: CPU time per connection.
+    Connect(RoundsArgs),
     /// All of these, with one shard and with two.
     All(Options),
     /// A cluster of which a node is killed, stopped or cut off: time until clients are served again, and lost messages.
@@ -80,6 +85,10 @@ enum Bench {
     Proxies(proxies::ProxiesArgs),
     /// TLS and WebSocket beside plain connections: CPU time of deliveries and handshakes, and memory.
     Transports(transports::TransportsArgs),
+    /// A cluster with a million clients: time to connect, memory, idle CPU time, a broadcast, unicast, and the loss of a node.
+    Million(million::MillionArgs),
+    /// One node with more and more topics: memory.
+    Topics(topics::TopicsArgs),
     #[command(flatten)]
     Child(Child),
 }
@@ -104,14 +113,23 @@ struct Options {
     #[arg(long)]
     json: bool,
     /// Shards of the node, all on one processor; several numbers are measured side by side [default: 1; with all: 1 2].
-    #[arg(long, value_name = "N", num_args = 1.., value_parser = clap::value_parser!(u8).range(1..=8))]
+    #[arg(long, value_name = "N", num_args = 1.., value_parser = clap::value_parser!(u8).range(1..=16))]
     shards: Vec<u8>,
-    /// Turns of each node and its floor.
+    /// Times that the servers are started anew, and measured.
     #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pairs: u16,
+    /// Turns of each server in a pair. Four times as many halve the intervals.
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=200))]
+    turns: u16,
     /// Compares the CPU time with that of this other `multibeam` instead of the floor, such as an earlier build.
     #[arg(long, value_name = "FILE")]
-    beside: Option<std::path::PathBuf>,
+    beside: Option<PathBuf>,
+    /// Compares it with that of this broker instead of the floor; crates/bench/peer/build makes one of uWebSockets.
+    #[arg(long, value_name = "FILE")]
+    peer: Option<PathBuf>,
+    /// Compares it with that of a node without tracking, stamps and sampling instead of the floor.
+    #[arg(long)]
+    unmonitored: bool,
 }
 
 #[derive(Debug, Args)]
@@ -124,16 +142,16 @@ struct LoadArgs {
     /// Messages of a round, all in flight at once.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4096))]
     outstanding: Option<u16>,
-    /// Rounds of a turn [default: about 0.6 s].
+    /// Rounds of a turn [default: about 80 ms].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rounds: Option<u32>,
 }
 
 #[derive(Debug, Args)]
-struct PingPongArgs {
+struct RoundsArgs {
     #[command(flatten)]
     options: Options,
-    /// Round trips of a turn [default: 4000].
+    /// Round trips or clients of a turn [default: 400; 1000].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rounds: Option<u32>,
 }
@@ -176,6 +194,8 @@ fn bench(bench: Bench) -> Result<(), String> {
         Bench::During(args) => during::during(&args),
         Bench::Storm(args) => storm::storm(&args),
         Bench::Growth(args) => growth::growth(&args),
+        Bench::Million(args) => million::million(&args),
+        Bench::Topics(args) => topics::topics(&args),
         Bench::Members(args) => members::members(&args),
         Bench::Replication(args) => replication::replication(&args),
         Bench::Proxies(args) => proxies::proxies(&args),
@@ -186,6 +206,7 @@ fn bench(bench: Bench) -> Result<(), String> {
         Bench::Fanout(args) => run(&args.options, &args.fanout(), args.rounds, &[1]),
         Bench::Unicast(args) => run(&args.options, &args.unicast(), args.rounds, &[1]),
         Bench::Pingpong(args) => run(&args.options, &[Job::Load(Case::ping_pong())], args.rounds, &[1]),
+        Bench::Connect(args) => run(&args.options, &[Job::Load(Case::connect())], args.rounds, &[1]),
         Bench::Idle(args) => run(&args.options, &[args.idle()], None, &[1]),
         Bench::All(options) => run(&options, &all(), None, &[1, 2]),
     }
@@ -204,6 +225,7 @@ fn all() -> Vec<Job> {
     let mut jobs = fanouts();
     jobs.push(Job::Load(Case::unicast(SUBSCRIBERS, UNICAST_OUTSTANDING)));
     jobs.push(Job::Load(Case::ping_pong()));
+    jobs.push(Job::Load(Case::connect()));
     jobs.push(Job::Idle(IdleCase::DEFAULT));
     jobs
 }
@@ -235,8 +257,9 @@ impl IdleArgs {
 }
 
 fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -> Result<(), String> {
+    let rounds = rounds.map(|rounds| rounds as usize);
     // Clients are one process, and so is their server.
-    reserve_descriptors(jobs.iter().map(Job::clients).max().unwrap_or(0))?;
+    reserve_descriptors(jobs.iter().map(|job| job.clients(rounds)).max().unwrap_or(0))?;
     let given: Vec<usize> = options.shards.iter().copied().map(usize::from).collect();
     let shards = if given.is_empty() { shards } else { &given };
     let (cores, progress) = (Cores::choose(), Progress::new());
@@ -248,8 +271,11 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
         progress: &progress,
         shards,
         beside: options.beside.as_deref(),
+        peer: options.peer.as_deref(),
+        is_unmonitored: options.unmonitored,
         pairs: options.pairs.into(),
-        rounds: rounds.map(|rounds| rounds as usize),
+        turns: options.turns.into(),
+        rounds,
     };
     let mut cases = Vec::new();
     let result = jobs.iter().try_for_each(|job| {
@@ -266,18 +292,15 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
     };
     // Cases before an error are still valid.
     if !report.cases.is_empty() {
-        let text = if options.json { report.json()? } else { report.text() };
-        std::io::stdout()
-            .write_all(text.as_bytes())
-            .map_err(|error| format!("can't print the report: {error}"))?;
+        print(&report, options.json, &report.text())?;
     }
     result
 }
 
 impl Job {
-    fn clients(&self) -> usize {
+    fn clients(&self, rounds: Option<usize>) -> usize {
         match self {
-            Self::Load(case) => case.clients(),
+            Self::Load(case) => case.clients(rounds),
             Self::Idle(case) => case.clients,
         }
     }

@@ -5,11 +5,11 @@
 //!                                                                              ▲─────────────── each run ───────────────┘
 //! ```
 
-use crate::accounting::{Accounts, cpu_ns_of};
+use crate::accounting::{Accounts, cpu_ns_of, tcp_segments};
 use crate::cores::Cores;
 use crate::hosts::{measure, settled, status};
 use crate::progress::Progress;
-use crate::report::{Machine, to_json};
+use crate::report::{Machine, print};
 use crate::statistics::Summary;
 use clap::Args;
 use multibeam::Failure;
@@ -19,7 +19,6 @@ use multibeam_node::cluster::{ClusterStatus, MemberStatus};
 use multibeam_node::epoll::Clock;
 use multibeam_proto::cluster::{ClusterConfig, MEMBERS_MAX};
 use serde::Serialize;
-use std::io::Write;
 use std::time::Duration;
 
 /// The nodes that begin the cluster, and vote.
@@ -64,6 +63,9 @@ struct MembersReport {
 struct Measured {
     nodes: usize,
     partitions: usize,
+    metadata_bytes: usize,
+    /// Heartbeats, lease requests and their acknowledgements; also those of other programs in the network namespace.
+    tcp_segments_per_second: f64,
     /// Of one core: all nodes together, and the voters among them.
     cpu_percent: f64,
     voters_cpu_percent: f64,
@@ -79,8 +81,7 @@ pub(crate) fn members(args: &MembersArgs) -> Result<(), String> {
     }
     let report =
         MembersReport { version: env!("CARGO_PKG_VERSION"), machine: Machine::here(Cores::NONE), clusters };
-    let text = if args.json { to_json(&report)? } else { report.text() };
-    std::io::stdout().write_all(text.as_bytes()).map_err(|error| format!("can't print the report: {error}"))
+    print(&report, args.json, &report.text())
 }
 
 async fn measure_cluster(
@@ -92,16 +93,17 @@ async fn measure_cluster(
     progress.case(&format!("{size} nodes"), f64::from(args.seconds) + 7.0 * f64::from(args.runs + 2));
     begin(layout, nodes, STEP_MAX).await?;
     (VOTERS..size).try_for_each(|index| nodes.start_again(index))?;
-    let partitions = settled(layout, nodes, size).await?.records.len();
+    let ClusterStatus { records, metadata_bytes, .. } = settled(layout, nodes, size).await?;
     tokio::time::sleep(QUIET_AFTER).await;
 
     let accounts: Vec<Accounts> = nodes.processes().filter_map(|(_, pid)| pid.map(Accounts::of)).collect();
-    let read = || Ok::<_, String>([cpu_ns_of(&accounts)?, cpu_ns_of(&accounts[..VOTERS])?]);
+    let read = || Ok::<_, String>([cpu_ns_of(&accounts)?, cpu_ns_of(&accounts[..VOTERS])?, tcp_segments()]);
     let (before, watch) = (read()?, Stopwatch::start());
     tokio::time::sleep(Duration::from_secs(args.seconds.into())).await;
     let (elapsed, after) = (watch.elapsed(), read()?);
     let [cpu_percent, voters_cpu_percent] =
         [0, 1].map(|at| (after[at] - before[at]) as f64 * 100.0 / elapsed.as_nanos() as f64);
+    let tcp_segments_per_second = (after[2] - before[2]) as f64 / elapsed.as_secs_f64();
 
     let mut takeovers_ms = Vec::new();
     for run in 0..args.runs {
@@ -112,7 +114,15 @@ async fn measure_cluster(
             ClusterConfig::default().heartbeat * (2 * u32::from(run) + 1) / (2 * u32::from(args.runs));
         takeovers_ms.push(take_over(layout, nodes, &status, phase).await?.as_secs_f64() * 1e3);
     }
-    Ok(Measured { nodes: size, partitions, cpu_percent, voters_cpu_percent, takeovers_ms })
+    Ok(Measured {
+        nodes: size,
+        partitions: records.len(),
+        metadata_bytes,
+        tcp_segments_per_second,
+        cpu_percent,
+        voters_cpu_percent,
+        takeovers_ms,
+    })
 }
 
 /// Kills the node that leads most partitions, except the controller, this long after a heartbeat, and starts it again.
@@ -151,11 +161,20 @@ async fn take_over(
 
 impl Measured {
     fn line(&self) -> String {
-        let Self { nodes, partitions, cpu_percent, voters_cpu_percent, takeovers_ms } = self;
+        let Self {
+            nodes,
+            partitions,
+            metadata_bytes,
+            tcp_segments_per_second,
+            cpu_percent,
+            voters_cpu_percent,
+            takeovers_ms,
+        } = self;
         let median = Summary::of(takeovers_ms.iter().copied()).map_or(0.0, |summary| summary.median);
         let longest = takeovers_ms.iter().copied().fold(0.0, f64::max);
         format!(
-            "{nodes} nodes, {partitions} partitions: {cpu_percent:.1} % of a core, the voters {voters_cpu_percent:.1} %; \
+            "{nodes} nodes, {partitions} partitions, {metadata_bytes} B of metadata: {cpu_percent:.1} % of a core, \
+             the voters {voters_cpu_percent:.1} %; {tcp_segments_per_second:.0} TCP segments/s; \
              {} takeovers: median {median:.0} ms, at most {longest:.0} ms\n",
             takeovers_ms.len()
         )

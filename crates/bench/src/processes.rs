@@ -7,11 +7,12 @@ use crate::cores::{Cores, Side};
 use crate::floor::Kind;
 use crate::protocol::{Order, Reply, Setup};
 use clap::ValueEnum;
+use multibeam::admin_client::{Asking, Question};
 use serde::Serialize;
-use std::io::{BufRead, BufReader, Lines, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -37,6 +38,8 @@ pub(crate) fn piped(program: &Path) -> Command {
 pub(crate) struct Server {
     child: Child,
     address: SocketAddr,
+    /// Only a node has these.
+    admin: Option<SocketAddr>,
     data_dir: Option<PathBuf>,
 }
 
@@ -69,7 +72,10 @@ impl Server {
             .and_then(|()| std::fs::write(&config, settings))
             .map_err(|error| format!("can't write {}: {error}", config.display()))?;
         command.args(["serve", "--with-parent", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
-        command.args(["--shards", &shards.to_string()]).arg("--data-dir").arg(&data_dir);
+        command
+            .args(["--log-level", "warn", "--shards", &shards.to_string()])
+            .arg("--data-dir")
+            .arg(&data_dir);
         command.arg("--config").arg(&config);
         Self::start(cores, command, Some(data_dir))
     }
@@ -85,6 +91,11 @@ impl Server {
         Self::start(cores, command, None)
     }
 
+    /// Starts another broker, see [`crate::peer`].
+    pub(crate) fn peer(cores: &Cores, program: &Path) -> Result<Self, String> {
+        Self::start(cores, piped(program), None)
+    }
+
     /// Starts the floor for TLS handshakes.
     pub(crate) fn bare_tls(cores: &Cores, certificate: &Path, key: &Path) -> Result<Self, String> {
         let mut command = this_program()?;
@@ -97,9 +108,13 @@ impl Server {
         let mut child = child.map_err(|error| format!("can't start a server: {error}"))?;
         let lines = child.stdout.take().map(|out| BufReader::new(out).lines());
         // From here on, an error drops the server, which cleans up.
-        let mut server = Self { child, address: SocketAddr::from(([0, 0, 0, 0], 0)), data_dir };
-        let address = lines.and_then(clients_address);
-        server.address = address.ok_or("a server ended before it accepted clients")?;
+        let mut server = Self { child, address: SocketAddr::from(([0, 0, 0, 0], 0)), admin: None, data_dir };
+        let mut lines = lines.into_iter().flatten().map_while(Result::ok);
+        server.address =
+            find_address(&mut lines, "clients ").ok_or("a server ended before it accepted clients")?;
+        server.admin = server.data_dir.as_ref().and_then(|_| find_address(&mut lines, "admin    http://"));
+        // A server must not find its output closed.
+        std::thread::spawn(move || lines.for_each(drop));
         Ok(server)
     }
 
@@ -110,16 +125,23 @@ impl Server {
     pub(crate) fn accounts(&self) -> Accounts {
         Accounts::of(self.child.id())
     }
+
+    /// Metrics of shards, summed over all of them; 0 for those that the server does not have.
+    pub(crate) fn metrics<const N: usize>(&self, names: [&str; N]) -> Result<[u64; N], String> {
+        let Some(admin) = self.admin else { return Ok([0; N]) };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let ask = async { Asking::open(admin).await?.ask(&Question::Look("/metrics")).await?.good(admin) };
+        let text = runtime.map_err(|error| format!("can't start: {error}"))?.block_on(ask)?;
+        let of_shard = |line: &str, name: &str| {
+            line.strip_prefix(name)?.strip_prefix('{')?.rsplit(' ').next()?.parse::<u64>().ok()
+        };
+        Ok(names.map(|name| text.lines().filter_map(|line| of_shard(line, name)).sum()))
+    }
 }
 
-/// The address for clients that a server prints.
-fn clients_address(lines: Lines<BufReader<ChildStdout>>) -> Option<SocketAddr> {
-    let mut lines = lines.map_while(Result::ok);
-    let address = lines
-        .find_map(|line| line.trim().strip_prefix("clients ")?.split_whitespace().next()?.parse().ok())?;
-    // A server must not find its output closed.
-    std::thread::spawn(move || lines.for_each(drop));
-    Some(address)
+/// The address that a server prints after `label`.
+fn find_address(lines: &mut impl Iterator<Item = String>, label: &str) -> Option<SocketAddr> {
+    lines.find_map(|line| line.trim().strip_prefix(label)?.split_whitespace().next()?.parse().ok())
 }
 
 impl Drop for Server {
@@ -167,21 +189,37 @@ impl Generator {
     /// # Errors
     /// The error that the generator reports, or it does not reply in time.
     pub(crate) fn order(&mut self, order: Order, mut progress: impl FnMut(u64)) -> Result<Reply, String> {
-        self.write(&order)?;
+        self.give(order)?;
         loop {
-            match self.replies.recv_timeout(REPLY_TIMEOUT) {
-                Ok(Reply::Progress(count)) => progress(count),
-                Ok(Reply::Failed(error)) => return Err(error),
-                Ok(reply) => return Ok(reply),
-                Err(RecvTimeoutError::Timeout) => {
-                    let seconds = REPLY_TIMEOUT.as_secs();
-                    return Err(format!("the load generator did not reply within {seconds} s"));
-                }
-                Err(RecvTimeoutError::Disconnected) => {
-                    return Err("the load generator ended early".to_owned());
+            match self.reply(REPLY_TIMEOUT)? {
+                Some(Reply::Progress(count)) => progress(count),
+                Some(reply) => return Ok(reply),
+                None => {
+                    return Err(format!(
+                        "the load generator did not reply within {} s",
+                        REPLY_TIMEOUT.as_secs()
+                    ));
                 }
             }
         }
+    }
+
+    pub(crate) fn give(&mut self, order: Order) -> Result<(), String> {
+        self.write(&order)
+    }
+
+    /// The next reply, if it comes within `timeout`.
+    pub(crate) fn reply(&self, timeout: Duration) -> Result<Option<Reply>, String> {
+        match self.replies.recv_timeout(timeout) {
+            Ok(Reply::Failed(error)) => Err(error),
+            Ok(reply) => Ok(Some(reply)),
+            Err(RecvTimeoutError::Timeout) => Ok(None),
+            Err(RecvTimeoutError::Disconnected) => Err("the load generator ended early".to_owned()),
+        }
+    }
+
+    pub(crate) fn accounts(&self) -> Accounts {
+        Accounts::of(self.child.id())
     }
 
     fn write(&mut self, line: &impl Serialize) -> Result<(), String> {

@@ -1,15 +1,22 @@
 //! Orders to load generators and their replies: one JSON document a line, over standard input and output.
 
 use crate::floor::Kind;
-use multibeam::load::{Plan, RunReport, Tally};
+use multibeam::load::{Amount, Latencies, Plan, RunReport, Tally};
 use serde::{Deserialize, Serialize};
 
 /// The first line that a generator gets.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Setup {
     pub(crate) plan: Plan,
-    /// The server is a floor of this kind; otherwise it is a node.
-    pub(crate) floor: Option<Kind>,
+    pub(crate) server: ServerKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ServerKind {
+    Node,
+    Floor(Kind),
+    /// See [`crate::peer`].
+    Peer,
 }
 
 /// Each order gets one [`Reply`] other than progress.
@@ -17,8 +24,10 @@ pub(crate) struct Setup {
 pub(crate) enum Order {
     /// Connect clients until there are so many subscribers, all subscribed.
     Connect { subscribers: usize },
-    /// Publish so many rounds, each when the last one was delivered.
-    Run { rounds: usize },
+    /// Publish, and wait for all deliveries.
+    Run(Amount),
+    /// Wait for at most this long until each subscriber has had a message of `sys.>`.
+    AwaitNotice(std::time::Duration),
     /// Return what was counted since the last time.
     Count,
     /// Disconnect all clients.
@@ -31,6 +40,7 @@ pub(crate) enum Reply {
     Progress(u64),
     Connected,
     Ran(RunReport),
+    Noticed(Latencies),
     Counted(Tally),
     Disconnected,
     /// The generator has ended.

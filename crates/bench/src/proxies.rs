@@ -8,10 +8,12 @@
 //! ```
 
 use crate::accounting::Accounts;
-use crate::contest::{Contender, Effort, FANOUT_TOPIC, Quantity, contest};
+use crate::contest::{Contender, Effort, FANOUT_TOPIC, Quantity, Samples, prepare};
 use crate::cores::Cores;
 use crate::processes::Server;
 use crate::progress::Progress;
+use crate::protocol::ServerKind;
+use crate::report::print;
 use crate::report::{CaseReport, Machine, Report};
 use crate::{BODY_BYTES, FANOUT_OUTSTANDING, SUBSCRIBERS, UNICAST_OUTSTANDING};
 use clap::Args;
@@ -23,7 +25,6 @@ use multibeam_client::{Client, Config, TcpConnector};
 use multibeam_node::cluster::ClusterStatus;
 use multibeam_proto::{Class, PartitionId, built_in};
 use serde_json::json;
-use std::io::Write;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -96,8 +97,7 @@ pub(crate) fn proxies(args: &ProxiesArgs) -> Result<(), String> {
         pairs: args.pairs.into(),
         cases: cases?,
     };
-    let text = if args.json { report.json()? } else { report.text() };
-    std::io::stdout().write_all(text.as_bytes()).map_err(|error| format!("can't print the report: {error}"))
+    print(&report, args.json, &report.text())
 }
 
 /// Waits until the nodes are one cluster, and gives each class one partition with one replica.
@@ -140,9 +140,16 @@ fn unicast(
     let node = |behind: usize| cluster.addresses[(leader + behind) % NODES];
     let mut addresses = vec![node(1); pattern.publishers()];
     addresses.resize(pattern.clients(SUBSCRIBERS), node(2));
-    let single = Contender::new(SINGLE, Server::node(cores, cluster.shards, &[])?, None, pattern, cores)?;
-    let all = Contender::of_servers(CLUSTER, (addresses, cluster.servers.clone()), None, pattern, cores)?;
-    compare("unicast", (single, all), UNICAST_TARGET, Effort { rounds: 60, pairs }, progress)
+    let single =
+        Contender::new(SINGLE, Server::node(cores, cluster.shards, &[])?, ServerKind::Node, pattern, cores)?;
+    let all = Contender::of_servers(
+        CLUSTER,
+        (addresses, cluster.servers.clone()),
+        ServerKind::Node,
+        pattern,
+        cores,
+    )?;
+    compare("unicast", (single, all), UNICAST_TARGET, Effort { rounds: 10, turns: 6, pairs }, progress)
 }
 
 /// The publisher is connected to the leader, and as many subscribers to each node as to the single one.
@@ -155,11 +162,16 @@ fn broadcast(
 ) -> Result<CaseReport, String> {
     let pattern = |subscribers| Pattern::Fanout { subscribers, outstanding: FANOUT_OUTSTANDING };
     let addresses = (0..NODES).map(|behind| cluster.addresses[(leader + behind) % NODES]).collect();
-    let single =
-        Contender::new(SINGLE, Server::node(cores, cluster.shards, &[])?, None, pattern(SUBSCRIBERS), cores)?;
+    let single = Contender::new(
+        SINGLE,
+        Server::node(cores, cluster.shards, &[])?,
+        ServerKind::Node,
+        pattern(SUBSCRIBERS),
+        cores,
+    )?;
     let all = (addresses, cluster.servers.clone());
-    let all = Contender::of_servers(CLUSTER, all, None, pattern(NODES * SUBSCRIBERS), cores)?;
-    compare("broadcast", (single, all), BROADCAST_TARGET, Effort { rounds: 30, pairs }, progress)
+    let all = Contender::of_servers(CLUSTER, all, ServerKind::Node, pattern(NODES * SUBSCRIBERS), cores)?;
+    compare("broadcast", (single, all), BROADCAST_TARGET, Effort { rounds: 5, turns: 6, pairs }, progress)
 }
 
 fn compare(
@@ -171,7 +183,12 @@ fn compare(
 ) -> Result<CaseReport, String> {
     let watch = Stopwatch::start();
     progress.case(&format!("{name}: a cluster of {NODES} nodes"), 2.0 * effort.pairs as f64 + 3.0);
-    let samples = contest(vec![single, cluster], effort, progress)?;
+    let (mut contenders, mut samples) = ([single, cluster], Samples::default());
+    prepare(&mut contenders, effort, progress)?;
+    for pair in 0..effort.pairs {
+        progress.pair(pair, effort.pairs);
+        samples.add_pair(&mut contenders, effort)?;
+    }
     let ratio = samples.compare(Quantity::CpuPerDelivery, CLUSTER, SINGLE, Some(target));
     Ok(CaseReport {
         name: format!("{name}: {SUBSCRIBERS} subscribers a node, {NODES} nodes beside one"),

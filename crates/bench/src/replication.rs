@@ -17,6 +17,7 @@ use crate::accounting::{Accounts, cpu_ns_of};
 use crate::contest::turn_of;
 use crate::cores::Cores;
 use crate::progress::Progress;
+use crate::report::print;
 use clap::Args;
 use multibeam::Failure;
 use multibeam::local_cluster::{BASE_PORTS, Layout, Nodes, begin};
@@ -24,7 +25,6 @@ use multibeam::stop::Stopper;
 use nats::{Jetstream, NatsProtocol};
 use publishers::{Load, MultibeamProtocol, Published, Publishers};
 use report::{ReplicationReport, Sample};
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -98,8 +98,7 @@ pub(crate) fn replication(args: &ReplicationArgs) -> Result<(), String> {
     let report = runtime.block_on(run(args, &layout, cores));
     layout.tidy();
     let report = report.map_err(|(Failure::Usage(error) | Failure::Failed(error))| error)?;
-    let text = if args.json { report.json()? } else { report.text() };
-    std::io::stdout().write_all(text.as_bytes()).map_err(|error| format!("can't print the report: {error}"))
+    print(&report, args.json, &report.text())
 }
 
 async fn run(args: &ReplicationArgs, layout: &Layout, cores: Cores) -> Result<ReplicationReport, Failure> {

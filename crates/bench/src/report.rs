@@ -93,6 +93,15 @@ pub(crate) struct ContenderReport {
     pub(crate) receives: u64,
     pub(crate) publishes: u64,
     pub(crate) acks: u64,
+    pub(crate) shared_per_publish: Option<Shared>,
+}
+
+/// What shards pass to other threads.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Shared {
+    pub(crate) commands: f64,
+    pub(crate) batches: f64,
+    pub(crate) cache_lines: f64,
 }
 
 /// A quantity of one server, by itself or relative to another server.
@@ -135,10 +144,6 @@ impl Comparison {
 }
 
 impl Report {
-    pub(crate) fn json(&self) -> Result<String, String> {
-        to_json(self)
-    }
-
     pub(crate) fn text(&self) -> String {
         let mut text = format!(
             "multibeam {}, {}\n\
@@ -152,7 +157,11 @@ impl Report {
             let rounds =
                 if case.rounds > 0 { format!("{} rounds a turn, ", case.rounds) } else { String::new() };
             let _ = writeln!(text, "\n{} ({rounds}{:.0} s)", case.name, case.seconds);
-            let tables = [contender_rows(&case.contenders), comparison_rows(&case.comparisons)];
+            let tables = [
+                contender_rows(&case.contenders),
+                shared_rows(&case.contenders),
+                comparison_rows(&case.comparisons),
+            ];
             let tables: Vec<String> =
                 tables.iter().map(|rows| table(rows)).filter(|it| !it.is_empty()).collect();
             text.push_str(&tables.join("\n"));
@@ -161,13 +170,17 @@ impl Report {
     }
 }
 
-pub(crate) fn to_json(report: &impl Serialize) -> Result<String, String> {
-    let text = serde_json::to_string_pretty(report).map_err(|error| format!("can't write JSON: {error}"))?;
-    Ok(text + "\n")
+/// Prints a report as one JSON document, or its `text`.
+pub(crate) fn print(report: &impl Serialize, is_json: bool, text: &str) -> Result<(), String> {
+    let json =
+        serde_json::to_string_pretty(report).map_err(|error| format!("can't write JSON: {error}"))? + "\n";
+    let bytes = if is_json { json.as_bytes() } else { text.as_bytes() };
+    std::io::Write::write_all(&mut std::io::stdout(), bytes)
+        .map_err(|error| format!("can't print the report: {error}"))
 }
 
 fn contender_rows(contenders: &[ContenderReport]) -> Vec<Vec<String>> {
-    if contenders.is_empty() {
+    if contenders.iter().all(|it| it.deliveries == 0) {
         return Vec::new();
     }
     let head = [
@@ -202,6 +215,24 @@ fn contender_rows(contenders: &[ContenderReport]) -> Vec<Vec<String>> {
         rows.push(row);
     }
     rows
+}
+
+/// What the nodes with several shards pass between them.
+fn shared_rows(contenders: &[ContenderReport]) -> Vec<Vec<String>> {
+    let row = |it: &ContenderReport| {
+        let Shared { commands, batches, cache_lines } =
+            it.shared_per_publish.filter(|it| it.commands >= 0.1)?;
+        Some(
+            [it.name.clone()]
+                .into_iter()
+                .chain([commands, batches, cache_lines].map(|it| format!("{it:.2}")))
+                .collect(),
+        )
+    };
+    let rows: Vec<_> = contenders.iter().filter_map(row).collect();
+    let head =
+        ["between shards, a publish", "commands", "batches", "cache lines"].map(str::to_owned).to_vec();
+    if rows.is_empty() { rows } else { [vec![head], rows].concat() }
 }
 
 pub(crate) fn comparison_rows(comparisons: &[Comparison]) -> Vec<Vec<String>> {

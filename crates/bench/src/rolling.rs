@@ -12,6 +12,7 @@ pub(crate) mod load;
 mod report;
 
 use crate::progress::Progress;
+use crate::report::print;
 use clap::Args;
 use load::{History, Load};
 use multibeam::Failure;
@@ -20,7 +21,6 @@ use multibeam::load::{Stopwatch, reserve_descriptors};
 use multibeam::local_cluster::{FEW_SHARDS, Layout, Nodes, begin};
 use report::{Restart, RollingReport};
 use rustix::process::Signal;
-use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -65,8 +65,7 @@ pub(crate) fn rolling(args: &RollingArgs) -> Result<(), String> {
         layout.places.iter_mut().for_each(|place| place.program.clone_from(&program));
     }
     let report = crate::hosts::measure(&layout, async |nodes| restart_all(args, &layout, nodes).await)?;
-    let text = if args.json { report.json()? } else { report.text() };
-    std::io::stdout().write_all(text.as_bytes()).map_err(|error| format!("can't print the report: {error}"))
+    print(&report, args.json, &report.text())
 }
 
 async fn restart_all(

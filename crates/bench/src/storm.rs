@@ -7,7 +7,7 @@ use crate::cores::Cores;
 
 use crate::failover::fresh_seed;
 use crate::hosts::{measure, settled};
-use crate::report::{Machine, to_json};
+use crate::report::{Machine, print};
 use clap::Args;
 use multibeam::Failure;
 use multibeam::load::{Stopwatch, reserve_descriptors};
@@ -15,7 +15,6 @@ use multibeam::local_cluster::{BASE_PORTS, FEW_SHARDS, Layout, Nodes, begin};
 use multibeam_client::{Client, Config, Connector, Event, PartitionId, Start, State, TcpConnector};
 use multibeam_node::cluster::ClusterStatus;
 use serde::Serialize;
-use std::io::Write;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
@@ -85,8 +84,7 @@ pub(crate) fn storm(args: &StormArgs) -> Result<(), String> {
     );
     let layout = Layout::prepare(3, FEW_SHARDS, args.base_port, None)?.with_settings(&more)?;
     let report = measure(&layout, async |nodes| kill_one(args, &layout, nodes).await)?;
-    let text = if args.json { to_json(&report)? } else { report.text() };
-    std::io::stdout().write_all(text.as_bytes()).map_err(|error| format!("can't print the report: {error}"))
+    print(&report, args.json, &report.text())
 }
 
 async fn kill_one(args: &StormArgs, layout: &Layout, nodes: &mut Nodes<'_>) -> Result<StormReport, Failure> {

@@ -13,7 +13,7 @@ use crate::accounting::settled_cpu_ns_of;
 use crate::cores::Cores;
 use crate::processes::Server;
 use crate::progress::Progress;
-use crate::report::{Machine, to_json};
+use crate::report::{Machine, print};
 use crate::statistics::Summary;
 use clap::Args;
 use multibeam::load::reserve_descriptors;
@@ -22,7 +22,6 @@ use multibeam_wire::limits::BODY_BYTES_MAX;
 use peer::{Kind, Peer};
 use serde::Serialize;
 use std::fmt::Write as _;
-use std::io::Write as _;
 use std::path::Path;
 
 /// Messages of a round.
@@ -81,8 +80,7 @@ pub(crate) fn transports(args: &TransportsArgs) -> Result<(), String> {
     let folder = std::env::temp_dir().join(format!("multibeam-transports-{}", std::process::id()));
     let report = measure_all(args, &folder);
     let _ = std::fs::remove_dir_all(&folder);
-    let text = if args.json { to_json(&report?)? } else { report?.text() };
-    std::io::stdout().write_all(text.as_bytes()).map_err(|error| format!("can't print the report: {error}"))
+    report.and_then(|report| print(&report, args.json, &report.text()))
 }
 
 fn measure_all(args: &TransportsArgs, folder: &Path) -> Result<TransportsReport, String> {

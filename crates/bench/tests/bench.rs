@@ -11,6 +11,9 @@ use std::process::{Command, Output};
 
 const PAIRS: u64 = 2;
 
+/// Of all pairs.
+const TURNS: u64 = 2 * PAIRS;
+
 fn bench(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_multibeam-bench")).args(args).output().unwrap()
 }
@@ -19,7 +22,8 @@ fn bench(args: &[&str]) -> Output {
 #[track_caller]
 fn case(args: &[&str]) -> Value {
     let pairs = PAIRS.to_string();
-    let Output { status, stdout, stderr } = bench(&[args, &["--json", "--pairs", &pairs]].concat());
+    let Output { status, stdout, stderr } =
+        bench(&[args, &["--json", "--pairs", &pairs, "--turns", "2"]].concat());
     assert!(status.success(), "{args:?}: {}", String::from_utf8_lossy(&stderr));
     let stderr = String::from_utf8(stderr).unwrap();
     assert!(stderr.contains(": about "), "no estimate: {stderr}");
@@ -69,7 +73,7 @@ fn fanout_measures_nodes_and_floor() {
         comparisons(&case),
         [(what, "1 shard", "floor"), (what, "2 shards", "floor"), (what, "2 shards", "1 shard")]
     );
-    all_counted(&case, PAIRS * 5 * 3, PAIRS * 5 * 3 * 20);
+    all_counted(&case, TURNS * 5 * 3, TURNS * 5 * 3 * 20);
 }
 
 /// 300 outstanding messages need two publishers.
@@ -78,19 +82,66 @@ fn unicast_measures_node_and_floor() {
     let case =
         case(&["unicast", "--subscribers", "20", "--outstanding", "300", "--rounds", "4", "--shards", "2"]);
     assert_eq!(names(&case), ["2 shards", "floor"]);
-    all_counted(&case, PAIRS * 4 * 300, PAIRS * 4 * 300);
+    all_counted(&case, TURNS * 4 * 300, TURNS * 4 * 300);
     assert_eq!(comparisons(&case), [("CPU a delivery", "2 shards", "floor")]);
+}
+
+#[test]
+fn commands_between_shards_are_counted() {
+    let case =
+        case(&["fanout", "--subscribers", "64", "--outstanding", "1", "--rounds", "5", "--shards", "1", "2"]);
+    let commands = |at: usize| case["contenders"][at]["shared_per_publish"]["commands"].as_f64().unwrap();
+    // Each message goes to the other shard; there and back too, if that is its home shard.
+    assert!(commands(0) < commands(2) && commands(2) >= 1.0, "{case}");
+    assert!(case["contenders"][2]["shared_per_publish"]["cache_lines"].as_f64().unwrap() >= 8.0, "{case}");
+}
+
+#[test]
+fn connect_compares_with_floor_or_with_a_node_without_monitoring() {
+    for (flags, other) in [(&[][..], "floor"), (&["--unmonitored"], "unmonitored")] {
+        let case = case(&[&["connect", "--rounds", "20"], flags].concat());
+        assert_eq!(comparisons(&case), [("CPU a connection", "1 shard", other)]);
+        assert!(case["comparisons"][0]["to_value"].as_f64().unwrap() > 0.0, "{case}");
+    }
+}
+
+#[test]
+fn million_serves_each_client_in_each_phase() {
+    let base = ports::free_base().to_string();
+    let sizes =
+        ["--connections", "402", "--rate", "300", "--seconds", "1", "--heartbeat-interval-ms", "1000"];
+    let Output { status, stdout, stderr } =
+        bench(&[&["million", "--json", "--patience", "3", "--base-port", &base], &sizes[..]].concat());
+    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
+    let report: Value = serde_json::from_slice(&stdout).unwrap();
+    let count = |name: &str| {
+        let phase = report["phases"].as_array().unwrap().iter().find(|phase| phase["name"] == name);
+        phase.unwrap()["count"].as_u64().unwrap()
+    };
+    assert_eq!(["connect", "broadcast", "unicast", "failover"].map(count), [402, 402, 300, 102], "{report}");
+    assert!(count("idle") > 0 && report["nodes"] == 4, "{report}");
+}
+
+#[test]
+fn topics_measures_memory_at_each_number() {
+    let Output { status, stdout, stderr } = bench(&["topics", "--topics", "3000", "100", "--json"]);
+    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
+    let report: Value = serde_json::from_slice(&stdout).unwrap();
+    let [few, many] = &report["steps"].as_array().unwrap()[..] else { panic!("{report}") };
+    // The node has some topics of its own.
+    assert!(few["topics"].as_u64() < Some(200) && many["topics"].as_u64() >= Some(2000), "{report}");
+    assert!(many["bytes_per_topic"].as_u64() > Some(128), "{report}");
 }
 
 #[test]
 fn pingpong_measures_round_trips() {
     let case = case(&["pingpong", "--rounds", "20"]);
-    all_counted(&case, PAIRS * 20, PAIRS * 20);
+    all_counted(&case, TURNS * 20, TURNS * 20);
     for it in case["contenders"].as_array().unwrap() {
         let [p50, p99, p999] =
             ["p50_ns", "p99_ns", "p999_ns"].map(|key| it["latency"][key].as_u64().unwrap());
         assert!(0 < p50 && p50 <= p99 && p99 <= p999, "{it}");
-        assert_eq!(it["latency"]["count"], PAIRS * 20);
+        assert_eq!(it["latency"]["count"], TURNS * 20);
     }
     assert_eq!(comparisons(&case)[0], ("round trip, p50", "1 shard", "floor"));
 }
@@ -154,6 +205,10 @@ fn members_measures_idle_nodes_and_a_takeover() {
     let [cluster] = &report["clusters"].as_array().unwrap()[..] else { panic!("{report}") };
     let [all, voters] = ["cpu_percent", "voters_cpu_percent"].map(|key| cluster[key].as_f64().unwrap());
     assert!(cluster["nodes"] == 4 && 0.0 < voters && voters < all, "{report}");
+    assert!(
+        cluster["metadata_bytes"].as_u64() > Some(0)
+            && cluster["tcp_segments_per_second"].as_f64() > Some(0.0)
+    );
     assert_eq!(cluster["takeovers_ms"].as_array().unwrap().len(), 1);
 }
 

@@ -102,7 +102,16 @@ fn run(name: &'static str, args: &LoadArgs, pattern: Pattern) -> Result<Report, 
         Pattern::Unicast { .. } => format!("bench.{seed:x}.*"),
         Pattern::Fanout { .. } | Pattern::PingPong | Pattern::Idle => format!("bench.{seed:x}"),
     };
-    let plan = Plan { servers, pattern, topic, body_bytes: args.size as usize, seed };
+    let plan = Plan {
+        servers,
+        pattern,
+        topic,
+        publish_at: None,
+        first_topic: 0,
+        has_notices: false,
+        body_bytes: args.size as usize,
+        seed,
+    };
     let mut load = LoadGenerator::new(plan, None)?;
 
     let progress = Progress::new(true, Some(clients as u64));
@@ -112,8 +121,12 @@ fn run(name: &'static str, args: &LoadArgs, pattern: Pattern) -> Result<Report, 
     connected?;
 
     let default = if args.duration.is_some() { u64::MAX } else { MESSAGES_DEFAULT };
-    let amount =
-        Amount { messages: args.messages.unwrap_or(default), duration: args.duration, rate: args.rate };
+    let amount = Amount {
+        messages: args.messages.unwrap_or(default),
+        duration: args.duration,
+        rate: args.rate,
+        is_continued: false,
+    };
     let progress = Progress::new(true, Some(amount.messages).filter(|&messages| messages < u64::MAX));
     progress.above(&format!("{name}: publishing"));
     let turn = load.run(amount, |published| progress.at(published));

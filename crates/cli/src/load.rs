@@ -72,22 +72,47 @@ const SUBSCRIBER_AGENT: &str = concat!("multibeam-bench/", env!("CARGO_PKG_VERSI
 pub struct Plan {
     /// Clients are spread over them in turn; publishers come first.
     pub servers: Vec<SocketAddr>,
+    /// Publishers connect here instead.
+    pub publish_at: Option<SocketAddr>,
     pub pattern: Pattern,
     /// The topic. With a topic for each client, a template whose `*` stands for the client's number.
     pub topic: String,
+    /// Added to the number in the name of each topic, so that several generators have different ones.
+    pub first_topic: u64,
+    /// Subscribers also get the messages of `sys.>`, as those of the SDK do; see [`LoadGenerator::await_notice`].
+    pub has_notices: bool,
     /// Bytes of a message, from [`BODY_BYTES_MIN`].
     pub body_bytes: usize,
     /// Chooses the users that messages go to, and the ids of producers.
     pub seed: u64,
 }
 
-/// A server that is no node but forwards bytes: the floor of `crates/bench`.
+/// A server that is no node but forwards bytes: the floor of `crates/bench`, or another broker.
 #[derive(Clone, Copy, Debug)]
 pub struct Forwarder {
-    /// Appends what a publisher sends in place of a PUBLISH.
-    pub encode: fn(&Message<'_>, &mut Vec<u8>),
-    /// It returns whatever it gets, so that clients send it no acknowledgements.
-    pub echoes: bool,
+    /// Appends what a publisher sends in place of a PUBLISH to the topic with that name.
+    pub encode: fn(&Message<'_>, &str, &mut Vec<u8>),
+    pub takes_acks: bool,
+    /// `None` if it sends the frames of a node.
+    pub dialect: Option<Dialect>,
+}
+
+/// The protocol of another broker: one request that subscribes, its answer, and then only messages.
+#[derive(Clone, Copy, Debug)]
+pub struct Dialect {
+    /// Appends the request for a topic, which is empty for a publisher.
+    pub request: fn(&str, &mut Vec<u8>),
+    /// The length of the answer at the start of the bytes, if it is complete.
+    pub answer: fn(&[u8]) -> Option<usize>,
+    /// Where the body of the first message is, if it is complete. The message ends with its body.
+    pub body: fn(&[u8]) -> Option<std::ops::Range<usize>>,
+}
+
+/// Nanoseconds on a clock that all processes of this machine share.
+#[must_use]
+pub fn machine_ns() -> u64 {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+    (time.tv_sec * 1_000_000_000 + time.tv_nsec).cast_unsigned()
 }
 
 /// The clock of a load: time since it was started.
@@ -153,8 +178,10 @@ impl LoadGenerator {
             tally: Tally::default(),
             latencies: Latencies::default(),
             traffic: Traffic::new(&plan),
-            timers: Timers::new(plan.seed, plan.pattern == Pattern::Idle),
+            timers: Timers::new(plan.seed, plan.pattern == Pattern::Idle || plan.has_notices),
             forwarder,
+            has_notices: plan.has_notices,
+            notices: Latencies::default(),
         };
         let (scratch, events) = (vec![0; SCRATCH_BYTES], Vec::with_capacity(EVENTS_MAX));
         Ok(Self { plan, epoll, clients: Vec::new(), context, scratch, events })
@@ -171,7 +198,7 @@ impl LoadGenerator {
         let sources = goal.div_ceil(CLIENTS_PER_SOURCE_MAX).max(SOURCES_MIN);
         let (mut ready, mut stalled_ns) = (0, self.stalled_ns());
         loop {
-            while self.clients.get(ready).is_some_and(Client::is_ready) {
+            while self.clients.get(ready).is_some_and(|client| client.is_ready(&self.context)) {
                 ready += 1;
                 stalled_ns = self.stalled_ns();
                 if ready.is_multiple_of(PROGRESS_CLIENTS) {
@@ -203,7 +230,8 @@ impl LoadGenerator {
     }
 
     fn server_of(&self, client: usize) -> SocketAddr {
-        self.plan.servers[client % self.plan.servers.len()]
+        let own = self.plan.publish_at.filter(|_| client < self.plan.pattern.publishers());
+        own.unwrap_or(self.plan.servers[client % self.plan.servers.len()])
     }
 
     fn failure(&self, client: usize, error: &str) -> String {
@@ -256,13 +284,8 @@ impl LoadGenerator {
             let due_ns = self.context.traffic.next_ns().unwrap_or(u64::MAX);
             self.turn(Some(progress_ns.min(stalled_ns).min(due_ns)))?;
         }
-        for index in 0..self.clients.len() {
-            let done = self.clients[index].acknowledge(&mut self.context);
-            done.map_err(|error| self.failure(index, &error))?;
-        }
-        let settled_ns = watch.now_ns() + SETTLE_NS;
-        while watch.now_ns() < settled_ns {
-            self.turn(Some(settled_ns))?;
+        if !amount.is_continued {
+            self.settle()?;
         }
         Ok(RunReport {
             tally: self.take_tally(),
@@ -270,6 +293,43 @@ impl LoadGenerator {
             wall_ns: self.context.traffic.wall_ns(),
             latencies: std::mem::take(&mut self.context.latencies),
         })
+    }
+
+    /// Acknowledges all deliveries, and reads for a moment what else comes.
+    fn settle(&mut self) -> Result<(), String> {
+        for index in 0..self.clients.len() {
+            let done = self.clients[index].acknowledge(&mut self.context);
+            done.map_err(|error| self.failure(index, &error))?;
+        }
+        let settled_ns = self.context.watch.now_ns() + SETTLE_NS;
+        while self.context.watch.now_ns() < settled_ns {
+            self.turn(Some(settled_ns))?;
+        }
+        Ok(())
+    }
+
+    /// Stops the time of the clients during `wait`. So short runs have as many acknowledgements as one long run.
+    pub fn pause<T>(&mut self, wait: impl FnOnce() -> T) -> T {
+        let (pause, result) = (Stopwatch::start(), wait());
+        self.context.watch.0 += pause.elapsed();
+        result
+    }
+
+    /// Waits until each subscriber has had a message of `sys.>`, whose body is [`machine_ns`] in decimal digits.
+    ///
+    /// # Errors
+    /// As those of [`Self::run`], or not all have it after `timeout`.
+    pub fn await_notice(&mut self, timeout: Duration) -> Result<Latencies, String> {
+        let subscribers = (self.clients.len() - self.plan.pattern.publishers()) as u64;
+        let end_ns = self.context.watch.now_ns() + timeout.as_nanos() as u64;
+        while self.context.notices.count() < subscribers {
+            if self.context.watch.now_ns() >= end_ns {
+                let (count, seconds) = (self.context.notices.count(), timeout.as_secs());
+                return Err(format!("{count} of {subscribers} clients have the broadcast after {seconds} s"));
+            }
+            self.turn(Some(end_ns))?;
+        }
+        Ok(std::mem::take(&mut self.context.notices))
     }
 
     /// Whether all publishes are acknowledged. A forwarder acknowledges none.

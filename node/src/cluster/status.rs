@@ -25,6 +25,9 @@ pub struct ClusterStatus {
     pub epoch: u64,
     /// Digest of the metadata, 16 digits: equal on all nodes with the same epoch.
     pub metadata: String,
+    /// Size of the metadata, as a node that joins gets it.
+    #[serde(default)]
+    pub metadata_bytes: usize,
     /// Feature level that all nodes use.
     pub feature_level: u16,
     /// Milliseconds until the lease ends; 0 without one.
@@ -288,6 +291,7 @@ impl<P: Platform> Cluster<P> {
             incarnation: own.incarnation.0,
             epoch: metadata.epoch(),
             metadata: hex(metadata.digest()),
+            metadata_bytes: metadata.encode().len(),
             feature_level: metadata.feature_level(),
             lease_ms: millis(self.inner.lease.until().since(now)),
             isolated: agent.is_isolated(),

@@ -3,7 +3,7 @@
 use super::load::Observed;
 use super::{Fault, Measured, NODES, Victim};
 use crate::cores::Cores;
-use crate::report::{Machine, table, to_json};
+use crate::report::{Machine, table};
 use crate::statistics::quantile;
 use serde::Serialize;
 use std::time::Duration;
@@ -92,10 +92,6 @@ impl FailoverReport {
             nodes: NODES,
             cases: measured.iter().map(CaseReport::new).collect(),
         }
-    }
-
-    pub(super) fn json(&self) -> Result<String, String> {
-        to_json(self)
     }
 
     pub(super) fn text(&self) -> String {

@@ -17,21 +17,21 @@ pub(super) const fn channel(topic: u64) -> ChannelId {
 /// What publishers send to a floor of this kind: frames that are ready to be delivered, after the number of the receiver.
 pub(crate) fn forwarder(kind: Kind) -> Forwarder {
     let encode = match kind {
-        Kind::Fanout => |message: &Message<'_>, out: &mut Vec<u8>| {
+        Kind::Fanout => |message: &Message<'_>, _: &str, out: &mut Vec<u8>| {
             let frame = delivery(message);
             out.extend_from_slice(&Record::to_all(frame.len()).to_bytes());
             out.extend_from_slice(&frame);
         },
-        Kind::Unicast => |message: &Message<'_>, out: &mut Vec<u8>| {
+        Kind::Unicast => |message: &Message<'_>, _: &str, out: &mut Vec<u8>| {
             let frame = delivery(message);
             out.extend_from_slice(&Record::to_one(message.topic, frame.len()).to_bytes());
             out.extend_from_slice(&frame);
         },
         Kind::Echo | Kind::Heartbeat => {
-            |message: &Message<'_>, out: &mut Vec<u8>| out.extend_from_slice(&delivery(message))
+            |message: &Message<'_>, _: &str, out: &mut Vec<u8>| out.extend_from_slice(&delivery(message))
         }
     };
-    Forwarder { encode, echoes: kind == Kind::Echo }
+    Forwarder { encode, takes_acks: kind != Kind::Echo, dialect: None }
 }
 
 fn delivery(message: &Message<'_>) -> Vec<u8> {

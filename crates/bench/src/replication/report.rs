@@ -2,7 +2,7 @@
 
 use crate::BODY_BYTES;
 use crate::cores::Cores;
-use crate::report::{Comparison, Machine, comparison_rows, table, to_json};
+use crate::report::{Comparison, Machine, comparison_rows, table};
 use crate::statistics::Summary;
 use multibeam::load::{Latencies, Percentiles};
 use serde::Serialize;
@@ -86,10 +86,6 @@ impl ReplicationReport {
             clusters: samples.iter().map(|(name, samples)| ClusterReport::new(name, samples)).collect(),
             comparisons,
         }
-    }
-
-    pub(super) fn json(&self) -> Result<String, String> {
-        to_json(self)
     }
 
     pub(super) fn text(&self) -> String {

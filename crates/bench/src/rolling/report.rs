@@ -3,7 +3,7 @@
 use super::RollingArgs;
 use super::load::{Read, Served};
 use crate::cores::Cores;
-use crate::report::{Machine, to_json};
+use crate::report::Machine;
 use serde::Serialize;
 use std::fmt::Write;
 use std::time::Duration;
@@ -84,10 +84,6 @@ impl RollingReport {
             is_met: served.is_whole() && is_kept && is_served,
             lines: restarts.iter().map(Restart::line).collect(),
         }
-    }
-
-    pub(super) fn json(&self) -> Result<String, String> {
-        to_json(self)
     }
 
     pub(super) fn text(&self) -> String {

@@ -281,6 +281,7 @@ mod tests {
             incarnation: 9,
             epoch: 4,
             metadata: "d1".into(),
+            metadata_bytes: 0,
             feature_level: 1,
             lease_ms: 380,
             isolated: false,

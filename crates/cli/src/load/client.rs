@@ -8,11 +8,12 @@ use super::counts::{Latencies, Tally};
 use super::timers::Timers;
 use super::traffic::Traffic;
 use super::verifier::{Body, Chain, Fault};
-use super::{Forwarder, Stopwatch};
+use super::{Dialect, Forwarder, Stopwatch, machine_ns};
 use multibeam_wire::limits::TOKEN_BYTES_MAX;
 use multibeam_wire::{
-    Decoder, Delivery, Direction, Encoder, Features, Frame, Gap, GoAwayReason, Hello, Payload, ProducerId,
-    Publish, Seq, Start, Step, Subscribe, Subscribed, SubscriptionId, SystemStart, Welcome, WindowUnit, flow,
+    ChannelId, Decoder, Delivery, Direction, Encoder, Features, Frame, Gap, GoAwayReason, Hello, Offset,
+    Payload, Position, ProducerId, Publish, Seq, Start, Step, Subscribe, Subscribed, SubscriptionId,
+    SystemStart, Welcome, WindowUnit, flow,
 };
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags};
@@ -47,6 +48,15 @@ pub(super) struct Context {
     pub(super) traffic: Traffic,
     pub(super) timers: Timers,
     pub(super) forwarder: Option<Forwarder>,
+    pub(super) has_notices: bool,
+    /// Of the messages of `sys.>`.
+    pub(super) notices: Latencies,
+}
+
+impl Context {
+    fn dialect(&self) -> Option<Dialect> {
+        self.forwarder?.dialect
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +83,8 @@ pub(super) struct Client {
     /// The topic that it follows.
     topic: Option<u64>,
     chain: Option<Chain>,
+    /// The channel of `sys.>`.
+    notices: Option<ChannelId>,
     /// Sequenced frames of the server: the last one, and the last one acknowledged.
     received: Seq,
     acknowledged: Seq,
@@ -126,6 +138,7 @@ impl Client {
             unsent: Vec::new(),
             topic,
             chain: None,
+            notices: None,
             received: Seq(0),
             acknowledged: Seq(0),
             unacked_bytes: 0,
@@ -147,8 +160,9 @@ impl Client {
     }
 
     /// Whether the handshake is done and the subscription stands.
-    pub(super) fn is_ready(&self) -> bool {
-        self.phase == Phase::Open && self.chain.is_some() == self.topic.is_some()
+    pub(super) fn is_ready(&self, context: &Context) -> bool {
+        let is_subscribed = self.chain.is_some() && self.notices.is_some() == context.has_notices;
+        self.phase == Phase::Open && is_subscribed == self.topic.is_some()
     }
 
     /// Whether the server has acknowledged all requests.
@@ -179,6 +193,10 @@ impl Client {
 
     /// HELLO and SUBSCRIBE in one segment.
     fn begin_handshake(&mut self, agent: &str, context: &mut Context) {
+        if let Some(dialect) = context.dialect() {
+            let topic = self.topic.map(|topic| context.traffic.topic_name(topic));
+            return (dialect.request)(&topic.unwrap_or_default(), &mut self.unsent);
+        }
         let token = crate::token::from_environment()
             .filter(|token| token.len() <= TOKEN_BYTES_MAX)
             .unwrap_or_default();
@@ -187,7 +205,11 @@ impl Client {
             window_unit_log2: WindowUnit::DEFAULT.log2().into(),
             producer: self.producer,
             agent,
-            system: SystemStart::None,
+            system: if context.has_notices && self.topic.is_some() {
+                SystemStart::New
+            } else {
+                SystemStart::None
+            },
             token: &token,
         };
         self.put(&Payload::Hello(hello), context);
@@ -203,11 +225,11 @@ impl Client {
     pub(super) fn put_message(&mut self, context: &mut Context) {
         let mut body = Vec::with_capacity(context.traffic.body_bytes());
         let message = context.traffic.next_message(&mut body);
+        let topic = context.traffic.topic_name(message.topic);
         if let Some(forwarder) = context.forwarder {
-            (forwarder.encode)(&message, &mut self.unsent);
+            (forwarder.encode)(&message, &topic, &mut self.unsent);
             return self.acknowledged();
         }
-        let topic = context.traffic.topic_name(message.topic);
         self.published += 1;
         self.sent = self.sent.next();
         self.put(&Payload::Publish(Publish::new(self.published, &topic, message.body)), context);
@@ -215,8 +237,8 @@ impl Client {
 
     /// Sends an acknowledgement if there is anything to acknowledge.
     pub(super) fn acknowledge(&mut self, context: &mut Context) -> Result<(), String> {
-        let echoes = context.forwarder.is_some_and(|forwarder| forwarder.echoes);
-        if self.acknowledged == self.received || echoes {
+        let takes_acks = context.forwarder.is_none_or(|forwarder| forwarder.takes_acks);
+        if self.acknowledged == self.received || !takes_acks {
             return Ok(());
         }
         self.put(&Payload::Ack, context);
@@ -328,6 +350,9 @@ impl Client {
     /// Handles the complete frames and returns how many bytes they are.
     fn frames(&mut self, bytes: &[u8], context: &mut Context) -> Result<usize, String> {
         self.heard_ms = context.now_ms;
+        if let Some(dialect) = context.dialect() {
+            return self.foreign_frames(dialect, bytes, context);
+        }
         let mut used = 0;
         while used < bytes.len() {
             match self.decoder.step(&bytes[used..]).map_err(|rejection| rejection.to_string())? {
@@ -338,6 +363,30 @@ impl Client {
                     used += count;
                 }
             }
+        }
+        Ok(used)
+    }
+
+    /// As [`Self::frames`]. The messages have no positions, so they are counted in their place.
+    fn foreign_frames(
+        &mut self,
+        dialect: Dialect,
+        bytes: &[u8],
+        context: &mut Context,
+    ) -> Result<usize, String> {
+        let (channel, mut used) = (ChannelId(0), 0);
+        if self.phase == Phase::Handshake {
+            let Some(length) = (dialect.answer)(bytes) else { return Ok(0) };
+            let chain =
+                |topic| Chain::new(channel, topic, Position::new(1, 0), context.traffic.number_next(topic));
+            (self.phase, self.chain, used) = (Phase::Open, self.topic.map(chain), length);
+        }
+        while let Some(body) = (dialect.body)(&bytes[used..]) {
+            let (prev, end) = (Offset(self.received.0.into()), used + body.end);
+            self.received = self.received.next();
+            let (position, body) = (Position::new(1, prev.0 + 1), &bytes[used + body.start..end]);
+            self.check(&Delivery { channel, position, prev, skipped: false, topic: None, body }, context)?;
+            used = end;
         }
         Ok(used)
     }
@@ -391,6 +440,15 @@ impl Client {
             .map_err(|error| error.to_string())?;
         self.unacked_bytes += credit;
         self.schedule_ack(context);
+        if self.notices != Some(delivery.channel) {
+            return self.check(delivery, context);
+        }
+        let sent_ns = str::from_utf8(delivery.body).ok().and_then(|digits| digits.parse().ok());
+        context.notices.record(machine_ns().saturating_sub(sent_ns.ok_or("a broadcast has no time")?));
+        Ok(())
+    }
+
+    fn check(&mut self, delivery: &Delivery<'_>, context: &mut Context) -> Result<(), String> {
         let chain = self.chain.as_mut().filter(|chain| chain.channel() == delivery.channel);
         let chain = chain.ok_or("the server sent a message without a subscription")?;
         let body = Body::read(delivery.body, context.traffic.body_bytes());
@@ -428,10 +486,18 @@ impl Client {
     }
 
     fn subscribed(&mut self, subscribed: &Subscribed<'_>, context: &Context) -> Result<(), String> {
+        let part = subscribed.parts.iter().next().ok_or("the server sent SUBSCRIBED without a part")?;
+        if part.waits {
+            // Another SUBSCRIBED follows when the node reaches the partition.
+            return Ok(());
+        }
+        if subscribed.subscription == SubscriptionId::SYSTEM {
+            self.notices = Some(part.channel);
+            return Ok(());
+        }
         let (Some(topic), SUBSCRIPTION, None) = (self.topic, subscribed.subscription, &self.chain) else {
             return Err("the server sent SUBSCRIBED without a request".to_owned());
         };
-        let part = subscribed.parts.iter().next().ok_or("the server sent SUBSCRIBED without a part")?;
         self.chain = Some(Chain::new(part.channel, topic, part.from, context.traffic.number_next(topic)));
         Ok(())
     }

@@ -51,7 +51,7 @@ impl Tally {
 }
 
 /// What one run brought.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RunReport {
     pub tally: Tally,
     /// Messages published.
@@ -59,6 +59,18 @@ pub struct RunReport {
     /// From the first publish to the last delivery.
     pub wall_ns: u64,
     pub latencies: Latencies,
+}
+
+impl RunReport {
+    /// Adds what is measured of another run that had no faults.
+    pub fn add(&mut self, other: &Self) {
+        self.tally.deliveries += other.tally.deliveries;
+        self.tally.receives += other.tally.receives;
+        self.tally.acks += other.tally.acks;
+        self.publishes += other.publishes;
+        self.wall_ns += other.wall_ns;
+        self.latencies.add(&other.latencies);
+    }
 }
 
 /// Times from when each message was due until a subscriber had it.
@@ -90,6 +102,11 @@ impl Latencies {
 
     pub fn add(&mut self, other: &Self) {
         self.0.add(&other.0).expect("all histograms have the same bounds");
+    }
+
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.0.len()
     }
 
     /// `None`: there are no times.

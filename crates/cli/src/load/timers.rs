@@ -14,7 +14,7 @@ pub(super) struct Timers {
     /// One a client.
     heartbeats: BinaryHeap<Reverse<(u64, u32)>>,
     random: Random,
-    /// There are only heartbeats. They begin at any time within the interval; otherwise two servers that accept
+    /// Heartbeats are most of the load. They begin at any time within the interval; otherwise two servers that accept
     /// clients at different speeds would get them in different bursts.
     idle: bool,
 }

@@ -80,7 +80,7 @@ impl Pattern {
 }
 
 /// How much is published in a run.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Amount {
     /// Messages, at most.
     pub messages: u64,
@@ -88,6 +88,8 @@ pub struct Amount {
     pub duration: Option<Duration>,
     /// Messages a second. Without it a round follows as soon as the last one is delivered.
     pub rate: Option<f64>,
+    /// Another run follows after a [pause](super::LoadGenerator::pause), so acknowledgements wait until they are due.
+    pub is_continued: bool,
 }
 
 /// A message to publish.
@@ -103,6 +105,7 @@ pub struct Message<'a> {
 pub(super) struct Traffic {
     pattern: Pattern,
     topic: String,
+    first_topic: u64,
     body_bytes: usize,
     random: Random,
     /// Number of the last message of each topic.
@@ -126,6 +129,7 @@ impl Traffic {
         Self {
             pattern: plan.pattern,
             topic: plan.topic.clone(),
+            first_topic: plan.first_topic,
             body_bytes: plan.body_bytes,
             random: Random::new(plan.seed),
             numbers: Vec::new(),
@@ -145,7 +149,7 @@ impl Traffic {
     }
 
     pub(super) fn topic_name(&self, topic: u64) -> String {
-        self.topic.replace('*', &topic.to_string())
+        self.topic.replace('*', &(self.first_topic + topic).to_string())
     }
 
     /// Number of the next message of a topic.
@@ -162,7 +166,7 @@ impl Traffic {
     /// Lets more messages be published if it is time; `true`: the run is over. `is_answered`: the servers have
     /// acknowledged all publishes.
     pub(super) fn release(&mut self, now_ns: u64, is_answered: bool) -> bool {
-        let Amount { messages, duration, rate } = self.amount;
+        let Amount { messages, duration, rate, .. } = self.amount;
         let elapsed = Duration::from_nanos(now_ns - self.begun_ns);
         let is_done = self.awaited == 0 && is_answered;
         self.is_over = self.published == messages || duration.is_some_and(|duration| elapsed >= duration);
@@ -261,7 +265,16 @@ mod tests {
 
     fn traffic(pattern: Pattern) -> Traffic {
         let (servers, topic) = (Vec::new(), "user.*.msg".to_owned());
-        Traffic::new(&Plan { servers, pattern, topic, body_bytes: BODY_BYTES_MIN, seed: 7 })
+        Traffic::new(&Plan {
+            servers,
+            pattern,
+            topic,
+            publish_at: None,
+            first_topic: 0,
+            has_notices: false,
+            body_bytes: BODY_BYTES_MIN,
+            seed: 7,
+        })
     }
 
     #[test]
@@ -312,7 +325,7 @@ mod tests {
         let mut traffic = traffic(Pattern::Fanout { subscribers: 1, outstanding: 1 });
         traffic.grow(1);
         let duration = Some(Duration::from_millis(10));
-        traffic.begin(Amount { messages: u64::MAX, duration, rate: Some(1000.0) }, 0);
+        traffic.begin(Amount { messages: u64::MAX, duration, rate: Some(1000.0), ..Amount::default() }, 0);
         let mut stamps = Vec::new();
         for now_ms in [0, 1, 4] {
             assert!(!traffic.release(now_ms * 1_000_000, false));
