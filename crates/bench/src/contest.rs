@@ -240,13 +240,14 @@ impl Samples {
         if self.0.is_empty() {
             self.0.extend(contenders.iter().map(|contender| (contender.name.clone(), Vec::new())));
         }
-        let first = self.0[0].1.len() * effort.turns;
+        let pair = self.0[0].1.len();
         let begin =
             |contender: &Contender| contender.shared().map(|shared| Sample { shared, ..Sample::default() });
         let mut samples = contenders.iter().map(begin).collect::<Result<Vec<_>, _>>()?;
-        for turn in first..first + effort.turns {
+        for turn in 0..effort.turns {
             for place in 0..contenders.len() {
-                let index = turn_of(turn, place, contenders.len());
+                // Of three or more, some have longer pauses between their turns, so the roles change from pair to pair.
+                let index = (turn_of(turn, place, contenders.len()) + pair) % contenders.len();
                 contenders[index].turn(effort.rounds, &mut samples[index])?;
             }
         }
