@@ -22,8 +22,9 @@ use std::time::Duration;
 /// Connections in trouble that are followed at a time; as many as the map of the eBPF programs holds.
 pub(super) const TROUBLED_MAX: usize = 4096;
 
-/// Pauses between two looks at the kernel, with connections and without.
-const LOOK_EACH: Duration = Duration::from_millis(200);
+/// Pauses between two looks at the kernel, with connections and without. Retransmissions show a cut cable after about
+/// 0.85 s, and its client has to be named within a second.
+const LOOK_EACH: Duration = Duration::from_millis(100);
 const IDLE_LOOK_EACH: Duration = Duration::from_secs(1);
 
 /// The pause after a sweep is so many times its CPU time, without eBPF and with it.
