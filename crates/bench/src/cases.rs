@@ -5,7 +5,7 @@ use crate::cores::Cores;
 use crate::floor::Kind;
 use crate::processes::{Server, piped};
 use crate::progress::Progress;
-use crate::protocol::ServerKind;
+use crate::protocol::{ServerKind, Storm};
 use crate::report::{CaseReport, Comparison};
 use multibeam::load::{Pattern, Stopwatch};
 use std::path::Path;
@@ -46,6 +46,7 @@ pub(crate) struct Case {
     pattern: Pattern,
     /// Highest ratio to the floor.
     target: Option<f64>,
+    storm: Storm,
 }
 
 impl Case {
@@ -56,22 +57,23 @@ impl Case {
             (10_000, 4) => Some(1.08),
             _ => None,
         };
-        Self { pattern: Pattern::Fanout { subscribers, outstanding }, target }
+        Self { pattern: Pattern::Fanout { subscribers, outstanding }, target, storm: Storm::DEFAULT }
     }
 
     pub(crate) fn unicast(users: usize, outstanding: usize) -> Self {
         Self {
             pattern: Pattern::Unicast { users, outstanding },
             target: ((users, outstanding) == (1_000, 500)).then_some(1.15),
+            storm: Storm::DEFAULT,
         }
     }
 
     pub(crate) const fn ping_pong() -> Self {
-        Self { pattern: Pattern::PingPong, target: Some(1.3) }
+        Self { pattern: Pattern::PingPong, target: Some(1.3), storm: Storm::DEFAULT }
     }
 
-    pub(crate) const fn connect() -> Self {
-        Self { pattern: Pattern::Idle, target: None }
+    pub(crate) const fn connect(storm: Storm) -> Self {
+        Self { pattern: Pattern::Idle, target: None, storm }
     }
 
     /// Highest ratio to uWebSockets.
@@ -90,7 +92,11 @@ impl Case {
 
     fn name(&self) -> String {
         if self.pattern == Pattern::Idle {
-            return "connect: each client subscribes, and later disconnects".to_owned();
+            let (outstanding, close) =
+                (self.storm.outstanding, if self.storm.resets { "RST" } else { "FIN" });
+            return format!(
+                "connect: clients subscribe, {outstanding} at a time, and later leave by {close}"
+            );
         }
         let (subscribers, outstanding) = (self.subscribers(), self.pattern.outstanding());
         format!("{}: {subscribers} subscribers, {outstanding} outstanding", self.bench())
@@ -247,8 +253,10 @@ fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>, Stri
         let kind = case.floor();
         servers.insert(1, (FLOOR.to_owned(), Server::floor(cores, kind, &[])?, ServerKind::Floor(kind)));
     }
-    servers
-        .into_iter()
-        .map(|(name, server, kind)| Contender::new(&name, server, kind, case.pattern, cores))
-        .collect()
+    let contender = |(name, server, kind): (String, _, _)| {
+        let mut contender = Contender::new(&name, server, kind, case.pattern, cores)?;
+        contender.storm = case.storm;
+        Ok(contender)
+    };
+    servers.into_iter().map(contender).collect()
 }

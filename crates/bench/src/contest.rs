@@ -8,7 +8,7 @@ use crate::accounting::{Accounts, settled_cpu_ns_of};
 use crate::cores::Cores;
 use crate::processes::{Generator, Server};
 use crate::progress::Progress;
-use crate::protocol::{Order, Reply, ServerKind, Setup};
+use crate::protocol::{Order, Reply, ServerKind, Setup, Storm};
 use crate::report::{Comparison, ContenderReport, Shared};
 use crate::statistics::Summary;
 use multibeam::load::{Amount, Latencies, Pattern, Plan, RunReport};
@@ -41,6 +41,7 @@ pub(crate) struct Contender {
     servers: Vec<Accounts>,
     pattern: Pattern,
     subscribers: usize,
+    pub(crate) storm: Storm,
     generator: Generator,
     /// Ends after the generator, as fields are dropped in order.
     server: Option<Server>,
@@ -87,7 +88,15 @@ impl Contender {
             seed: SEED,
         };
         let generator = Generator::start(cores, &Setup { plan, server: kind })?;
-        Ok(Self { name: name.to_owned(), servers, pattern, subscribers, generator, server: None })
+        Ok(Self {
+            name: name.to_owned(),
+            servers,
+            pattern,
+            subscribers,
+            storm: Storm::DEFAULT,
+            generator,
+            server: None,
+        })
     }
 
     /// The only process, a node or a floor.
@@ -103,16 +112,17 @@ impl Contender {
         self.generator.order(order, progress).map_err(|error| format!("{}: {error}", self.name))
     }
 
-    /// Runs until buffers are allocated, the record of deliveries is full, and topic logs evict as much as they get.
+    /// Runs until the record of deliveries is full, and topic logs evict as much as they get. Their buffers hold up to twice
+    /// the retained messages, and each page costs a fault when it is first written.
     fn warm_up(&mut self, rounds: usize) -> Result<(), String> {
         let needed = match self.pattern {
-            Pattern::Unicast { users, outstanding } => (users * RETAINED * 5 / 4).div_ceil(outstanding),
+            Pattern::Unicast { users, outstanding } => (users * RETAINED * 2).div_ceil(outstanding),
             Pattern::Fanout { subscribers, .. } => {
                 ShardConfig::default().record_entries.div_ceil(subscribers)
             }
             Pattern::PingPong | Pattern::Idle => rounds,
         };
-        self.run(needed.min(64 * rounds)).map(drop)
+        self.run(needed.min(100 * rounds)).map(drop)
     }
 
     /// The metrics [`SHARED`].
@@ -133,8 +143,8 @@ impl Contender {
     /// A round without messages is one client, which connects, subscribes and, with all others, disconnects.
     fn run(&mut self, rounds: usize) -> Result<RunReport, String> {
         if self.pattern == Pattern::Idle {
-            self.order(Order::Connect { subscribers: rounds }, |_| {})?;
-            return self.order(Order::Disconnect, |_| {}).map(|_| RunReport::default());
+            let order = Order::Storm { clients: rounds, storm: self.storm };
+            return self.order(order, |_| {}).map(|_| RunReport::default());
         }
         let amount = Amount {
             messages: (rounds * self.pattern.outstanding()) as u64,

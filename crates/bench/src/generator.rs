@@ -52,7 +52,12 @@ fn process_orders() -> Result<(), String> {
             Order::AwaitNotice(timeout) => Reply::Noticed(load.await_notice(timeout)?),
             Order::Count => Reply::Counted(load.take_tally()),
             Order::Disconnect => {
-                load.disconnect();
+                load.disconnect(false);
+                Reply::Disconnected
+            }
+            Order::Storm { clients, storm } => {
+                load.connect_at_most(storm.outstanding, clients, |clients| progress(clients as u64))?;
+                load.disconnect(storm.resets);
                 Reply::Disconnected
             }
         })?;

@@ -43,6 +43,7 @@ use cores::Cores;
 use idle::IdleCase;
 use multibeam::load::reserve_descriptors;
 use progress::Progress;
+use protocol::Storm;
 use report::{Machine, Report, print};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -64,7 +65,7 @@ enum Bench {
     /// One client that subscribes to the topic that it publishes to: round trips.
     Pingpong(RoundsArgs),
     /// Clients that connect, subscribe and disconnect: CPU time per connection.
-    Connect(RoundsArgs),
+    Connect(ConnectArgs),
     /// All of these, with one shard and with two.
     All(Options),
     /// A cluster of which a node is killed, stopped or cut off: time until clients are served again, and lost messages.
@@ -157,6 +158,18 @@ struct RoundsArgs {
 }
 
 #[derive(Debug, Args)]
+struct ConnectArgs {
+    #[command(flatten)]
+    of: RoundsArgs,
+    /// Clients that connect at a time.
+    #[arg(long, value_name = "N", default_value_t = Storm::DEFAULT.outstanding as u16, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    outstanding: u16,
+    /// Clients leave by RST instead of FIN.
+    #[arg(long)]
+    reset: bool,
+}
+
+#[derive(Debug, Args)]
 struct IdleArgs {
     #[command(flatten)]
     options: Options,
@@ -206,7 +219,10 @@ fn bench(bench: Bench) -> Result<(), String> {
         Bench::Fanout(args) => run(&args.options, &args.fanout(), args.rounds, &[1]),
         Bench::Unicast(args) => run(&args.options, &args.unicast(), args.rounds, &[1]),
         Bench::Pingpong(args) => run(&args.options, &[Job::Load(Case::ping_pong())], args.rounds, &[1]),
-        Bench::Connect(args) => run(&args.options, &[Job::Load(Case::connect())], args.rounds, &[1]),
+        Bench::Connect(ConnectArgs { of: args, outstanding, reset }) => {
+            let storm = Storm { outstanding: outstanding.into(), resets: reset };
+            run(&args.options, &[Job::Load(Case::connect(storm))], args.rounds, &[1])
+        }
         Bench::Idle(args) => run(&args.options, &[args.idle()], None, &[1]),
         Bench::All(options) => run(&options, &all(), None, &[1, 2]),
     }
@@ -225,7 +241,7 @@ fn all() -> Vec<Job> {
     let mut jobs = fanouts();
     jobs.push(Job::Load(Case::unicast(SUBSCRIBERS, UNICAST_OUTSTANDING)));
     jobs.push(Job::Load(Case::ping_pong()));
-    jobs.push(Job::Load(Case::connect()));
+    jobs.push(Job::Load(Case::connect(Storm::DEFAULT)));
     jobs.push(Job::Idle(IdleCase::DEFAULT));
     jobs
 }

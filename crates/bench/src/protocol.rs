@@ -1,7 +1,7 @@
 //! Orders to load generators and their replies: one JSON document a line, over standard input and output.
 
 use crate::floor::Kind;
-use multibeam::load::{Amount, Latencies, Plan, RunReport, Tally};
+use multibeam::load::{Amount, Latencies, OPENING_MAX, Plan, RunReport, Tally};
 use serde::{Deserialize, Serialize};
 
 /// The first line that a generator gets.
@@ -32,6 +32,21 @@ pub(crate) enum Order {
     Count,
     /// Disconnect all clients.
     Disconnect,
+    /// Connect so many clients, then disconnect them.
+    Storm { clients: usize, storm: Storm },
+}
+
+/// How the clients of `connect` arrive and leave.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Storm {
+    /// Clients that connect at a time.
+    pub(crate) outstanding: usize,
+    /// They leave by RST instead of FIN.
+    pub(crate) resets: bool,
+}
+
+impl Storm {
+    pub(crate) const DEFAULT: Self = Self { outstanding: OPENING_MAX, resets: false };
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

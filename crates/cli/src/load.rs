@@ -40,7 +40,7 @@ const CLIENTS_PER_SOURCE_MAX: usize = 14_000;
 const SOURCES_MIN: usize = 2;
 
 /// Connections that are opened at a time; many more would overflow the server's backlog.
-const OPENING_MAX: usize = 256;
+pub const OPENING_MAX: usize = 256;
 
 /// Descriptors that the process needs beside one for each client.
 const DESCRIPTORS_RESERVED: usize = 100;
@@ -192,7 +192,20 @@ impl LoadGenerator {
     ///
     /// # Errors
     /// A client can't connect, or a server refuses it.
-    pub fn connect(&mut self, subscribers: usize, mut progress: impl FnMut(usize)) -> Result<(), String> {
+    pub fn connect(&mut self, subscribers: usize, progress: impl FnMut(usize)) -> Result<(), String> {
+        self.connect_at_most(OPENING_MAX, subscribers, progress)
+    }
+
+    /// As [`Self::connect`], with at most `opening` clients at a time.
+    ///
+    /// # Errors
+    /// As those of [`Self::connect`].
+    pub fn connect_at_most(
+        &mut self,
+        opening: usize,
+        subscribers: usize,
+        mut progress: impl FnMut(usize),
+    ) -> Result<(), String> {
         self.context.traffic.grow(subscribers);
         let goal = self.plan.pattern.clients(subscribers);
         let sources = goal.div_ceil(CLIENTS_PER_SOURCE_MAX).max(SOURCES_MIN);
@@ -208,7 +221,7 @@ impl LoadGenerator {
             if ready == goal {
                 return Ok(());
             }
-            while self.clients.len() < goal.min(ready + OPENING_MAX) {
+            while self.clients.len() < goal.min(ready + opening) {
                 let index = self.clients.len();
                 self.open(sources)
                     .map_err(|error| self.failure(index, &format!("can't connect: {error}")))?;
@@ -374,7 +387,12 @@ impl LoadGenerator {
         std::mem::take(&mut self.context.tally)
     }
 
-    pub fn disconnect(&mut self) {
+    /// Closes all connections, with `resets` by RST.
+    pub fn disconnect(&mut self, resets: bool) {
+        for client in self.clients.iter().filter(|_| resets) {
+            // Fails only for a descriptor that is no socket.
+            let _ = rustix::net::sockopt::set_socket_linger(client.socket(), Some(Duration::ZERO));
+        }
         self.clients.clear();
         self.context.timers.clear();
     }

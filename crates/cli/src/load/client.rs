@@ -85,6 +85,8 @@ pub(super) struct Client {
     chain: Option<Chain>,
     /// The channel of `sys.>`.
     notices: Option<ChannelId>,
+    /// The time in its last message.
+    noticed_ns: u64,
     /// Sequenced frames of the server: the last one, and the last one acknowledged.
     received: Seq,
     acknowledged: Seq,
@@ -139,6 +141,7 @@ impl Client {
             topic,
             chain: None,
             notices: None,
+            noticed_ns: 0,
             received: Seq(0),
             acknowledged: Seq(0),
             unacked_bytes: 0,
@@ -444,7 +447,11 @@ impl Client {
             return self.check(delivery, context);
         }
         let sent_ns = str::from_utf8(delivery.body).ok().and_then(|digits| digits.parse().ok());
-        context.notices.record(machine_ns().saturating_sub(sent_ns.ok_or("a broadcast has no time")?));
+        let sent_ns = sent_ns.ok_or("a broadcast has no time")?;
+        if std::mem::replace(&mut self.noticed_ns, sent_ns) >= sent_ns {
+            return Err("a broadcast came twice, or out of order".to_owned());
+        }
+        context.notices.record(machine_ns().saturating_sub(sent_ns));
         Ok(())
     }
 
