@@ -48,9 +48,6 @@ const PROCESS_BYTES: usize = 32 << 20;
 /// Buffers, ring and stack samples of a shard.
 const SHARD_BYTES: usize = 8 << 20;
 
-/// For each of `record_entries_per_shard`.
-const RECORD_ENTRY_BYTES: usize = 96;
-
 /// Memory for each shard beyond the second, so that a small container on a large host does not spend it on shards.
 const MEMORY_PER_SHARD_MIN: usize = 256 << 20;
 
@@ -62,7 +59,7 @@ const CONNECTIONS_PER_SHARD_MIN: usize = 1024;
 pub fn reserved_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
     // The budget of each connection has one topic.
     let topics = config.shard.topics_max.saturating_sub(config.limits.connections_max);
-    let record = config.shard.record_entries * RECORD_ENTRY_BYTES;
+    let record = config.shard.record_entries * multibeam_proto::RECORD_ENTRY_BYTES;
     let shard = SHARD_BYTES
         + record
         + topics * TOPIC_BYTES

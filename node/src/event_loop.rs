@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  turn(now)     disarm ─► events ─► commands ─► accept ─► read ─► timers
-//!  release(now)  commit publishes ─► stage and send output ─► close ─► send commands ─► arm ─► Again | Sleep | Done
+//!  release(now)  commit publishes ─► send commands ─► stage and send output ─► close ─► send commands ─► arm ─► Next
 //! ```
 //!
 //! A turn never blocks and never reads a clock; the driver does both between turns. All work has a budget,
@@ -59,6 +59,9 @@ const SLOT_BYTES: usize = size_of::<Command>() + size_of::<u64>();
 
 /// Shared for each batch: the tail of the ring, the credit of the producer, and the doorbell.
 const BATCH_CACHE_LINES: usize = 3;
+
+/// Commands that are taken from the mailbox together, so that the memory which they need is loaded in parallel.
+const COMMANDS_AHEAD: usize = 32;
 
 /// Budgets, limits and other settings of one loop. The simulator also runs with values down to 2.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -184,6 +187,8 @@ pub struct Loop<K: Kernel> {
     lease: LeaseCell,
     connections: Connections<K::Sock>,
     timers: Timers,
+    /// Taken from the mailbox and not handled yet, with their senders.
+    commands: VecDeque<(usize, Command)>,
     /// Slots queued for reading.
     readers: VecDeque<u32>,
     /// Those of them whose handshake is not done, instead of `readers`.
@@ -256,6 +261,7 @@ impl<K: Kernel> Loop<K> {
             lease,
             connections: Connections::new(),
             timers: Timers::default(),
+            commands: VecDeque::with_capacity(COMMANDS_AHEAD),
             readers: VecDeque::new(),
             writers: VecDeque::new(),
             acceptable: true,
@@ -330,6 +336,8 @@ impl<K: Kernel> Loop<K> {
     pub fn release(&mut self, now: Time) -> Next {
         self.shard.commit_publishes(self.lease.holds(now), now);
         self.refresh_touched(now);
+        // Other threads begin their part while this one sends, which can take milliseconds.
+        self.send_commands();
         self.stage(now);
         self.send(now);
         self.refresh_touched(now);
@@ -373,12 +381,16 @@ impl<K: Kernel> Loop<K> {
 
     fn take_commands(&mut self, now: Time) {
         let mut popped = false;
-        for _ in 0..self.limits.command_budget {
+        for left in (1..=self.limits.command_budget).rev() {
             if self.shard.is_turn_full() {
                 break;
             }
-            let Some((from, command)) = self.kernel.pop() else { break };
-            popped = true;
+            if self.commands.is_empty() {
+                self.commands.extend(std::iter::from_fn(|| self.kernel.pop()).take(left.min(COMMANDS_AHEAD)));
+                popped |= !self.commands.is_empty();
+                self.shard.prefetch_commands(self.commands.iter().map(|(_, command)| command));
+            }
+            let Some((from, command)) = self.commands.pop_front() else { break };
             self.log_redirect(&command);
             self.configure(&command);
             self.shard.command(ShardId(from as u16), command, now);
@@ -414,26 +426,26 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
+    /// Publishes the commands of the shard, whenever the batch for one thread is full and at the end.
     fn send_commands(&mut self) {
-        loop {
-            let (mut receivers, mut commands, mut lines) = (SmallVec::<[ShardId; 16]>::new(), 0, 0);
-            while commands < self.shard.config().command_batch
-                && let Some((to, command)) = self.shard.poll_command()
-            {
-                (commands, lines) = (commands + 1, lines + command.cache_lines());
-                self.kernel.push(usize::from(to.0), command);
-                if !receivers.contains(&to) {
-                    receivers.push(to);
-                }
-            }
-            if commands == 0 {
-                return;
+        while let Some(first) = self.shard.poll_command() {
+            let (mut batches, mut lines) = (SmallVec::<[usize; 32]>::from_elem(0, self.threads), 0);
+            let mut next = Some(first);
+            while let Some((to, command)) = next {
+                let to = usize::from(to.0);
+                lines += command.cache_lines();
+                self.kernel.push(to, command);
+                batches[to] += 1;
+                let is_full = batches[to] >= self.shard.config().command_batch;
+                next = if is_full { None } else { self.shard.poll_command() };
             }
             self.kernel.flush();
-            lines += (commands * SLOT_BYTES).div_ceil(CACHE_LINE_BYTES) + receivers.len() * BATCH_CACHE_LINES;
+            let (commands, receivers) =
+                (batches.iter().sum::<usize>(), batches.iter().filter(|it| **it > 0).count());
+            lines += (commands * SLOT_BYTES).div_ceil(CACHE_LINE_BYTES) + receivers * BATCH_CACHE_LINES;
             let stats = self.shard.stats();
             stats.add(Stat::Commands, commands as u64);
-            stats.add(Stat::CommandBatches, receivers.len() as u64);
+            stats.add(Stat::CommandBatches, receivers as u64);
             stats.add(Stat::CommandCacheLines, lines as u64);
         }
     }
@@ -549,7 +561,8 @@ impl<K: Kernel> Loop<K> {
     }
 
     fn has_work(&self, now: Time) -> bool {
-        !self.readers.is_empty()
+        !self.commands.is_empty()
+            || !self.readers.is_empty()
             || !self.newcomers.is_empty()
             || !self.writers.is_empty()
             || !self.due.is_empty()

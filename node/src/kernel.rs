@@ -105,26 +105,24 @@ pub trait Io {
     /// Appends the events of the driver's last wait to `out`.
     fn events(&mut self, out: &mut Vec<Event>);
 
-    /// Accepts one pending connection.
+    /// Accepts one pending connection. The address of its peer may be unknown if it is broken.
     ///
     /// # Errors
     /// `Again`: none is pending; an edge will follow. `OutOfDescriptors`, `OutOfBuffers`: connections may be
     /// pending, but no edge will follow. `Interrupted`, `Aborted`: try again at once.
-    fn accept(&mut self) -> Result<Self::Sock, Errno>;
+    fn accept(&mut self) -> Result<(Self::Sock, Option<IpAddr>), Errno>;
 
     /// Sockets that the loop may have open at the same time, at least 2. More would take descriptors that other
     /// parts of the node need.
     fn sockets_max(&self) -> usize;
-
-    /// Address of the peer; `None` if the connection is broken.
-    fn peer_address(&self, sock: &Self::Sock) -> Option<IpAddr>;
 
     /// The number under which the system's tables have the socket, if there are any.
     fn socket_id(&self, _sock: &Self::Sock) -> Option<NonZeroU32> {
         None
     }
 
-    /// Starts reporting events of `sock` as `token`. If the socket is ready now, that is reported as well.
+    /// Starts reporting events of `sock` as `token`. If the socket is readable now, that is reported as well. That it is
+    /// writable may be reported only after a send has returned `Again`.
     ///
     /// # Errors
     /// Any except `Again`: the socket can't be watched and must be closed.
@@ -210,16 +208,12 @@ impl<I: Io, M> Io for Joined<I, M> {
         self.io.events(out);
     }
 
-    fn accept(&mut self) -> Result<Self::Sock, Errno> {
+    fn accept(&mut self) -> Result<(Self::Sock, Option<IpAddr>), Errno> {
         self.io.accept()
     }
 
     fn sockets_max(&self) -> usize {
         self.io.sockets_max()
-    }
-
-    fn peer_address(&self, sock: &Self::Sock) -> Option<IpAddr> {
-        self.io.peer_address(sock)
     }
 
     fn socket_id(&self, sock: &Self::Sock) -> Option<NonZeroU32> {

@@ -35,6 +35,9 @@ impl Mailbox for NoMailbox {
     fn disarm(&mut self) {}
 }
 
+/// The token of [`Fixture::send`].
+const SENDER: Token = Token::new(1, 0);
+
 struct Fixture {
     kernel: EpollKernel<NoMailbox>,
     address: SocketAddr,
@@ -53,21 +56,20 @@ impl Fixture {
         stream
     }
 
-    /// An accepted and registered connection whose first event was read.
+    /// An accepted and registered connection.
     fn pair(&mut self, token: Token) -> (OwnedFd, TcpStream) {
         let client = self.connect();
         let sock = self.accept();
         self.kernel.register(&sock, token).unwrap();
-        self.until(token, false, true);
         (sock, client)
     }
 
     fn accept(&mut self) -> OwnedFd {
         match self.kernel.accept() {
-            Ok(sock) => sock,
+            Ok((sock, _)) => sock,
             Err(Errno::Again) => {
                 self.wait(PATIENCE);
-                self.kernel.accept().unwrap()
+                self.kernel.accept().unwrap().0
             }
             Err(error) => panic!("{error:?}"),
         }
@@ -113,7 +115,7 @@ impl Fixture {
 
     fn send(&mut self, sock: &OwnedFd, first: &[u8], rest: &[u8]) -> Result<usize, Errno> {
         let bufs = [IoSlice::new(first), IoSlice::new(rest)];
-        let mut batch = [Send { token: Token(0), sock, bufs, done: None }];
+        let mut batch = [Send { token: SENDER, sock, bufs, done: None }];
         self.kernel.send(&mut batch);
         batch[0].done.expect("set by the kernel")
     }
@@ -165,8 +167,17 @@ fn data_received_before_registration_is_reported() {
     let sock = fixture.accept();
     let token = Token::new(0, 0);
     fixture.kernel.register(&sock, token).unwrap();
-    fixture.until(token, true, true);
+    fixture.until(token, true, false);
     assert_eq!(fixture.kernel.read(&sock, &mut [0; 8]), Ok(kernel::Read { bytes: 5, drained: true }));
+}
+
+#[test]
+fn new_connection_causes_no_event_once_it_is_read() {
+    let mut fixture = Fixture::new();
+    let (sock, mut client) = fixture.pair(Token::new(0, 0));
+    client.write_all(b"MB").unwrap();
+    while fixture.kernel.read(&sock, &mut [0; 8]) == Err(Errno::Again) {}
+    assert_eq!(fixture.wait(Duration::ZERO), []);
 }
 
 #[test]
@@ -216,8 +227,7 @@ fn closed_peer_causes_reset_then_broken_pipe() {
 #[test]
 fn full_socket_reports_when_it_is_writable_again() {
     let mut fixture = Fixture::new();
-    let token = Token::new(1, 0);
-    let (sock, mut client) = fixture.pair(token);
+    let (sock, mut client) = fixture.pair(SENDER);
     let (megabyte, mut sent) = (vec![1; 1 << 20], 0);
     loop {
         match fixture.send(&sock, &megabyte, &megabyte) {
@@ -230,7 +240,7 @@ fn full_socket_reports_when_it_is_writable_again() {
     }
     fixture.wait(Duration::ZERO);
     client.read_exact(&mut vec![0; sent]).unwrap();
-    fixture.until(token, false, true);
+    fixture.until(SENDER, false, true);
     assert_eq!(fixture.send(&sock, b"", b"more"), Ok(4));
 }
 
@@ -352,7 +362,7 @@ fn connections_wait_while_there_is_no_descriptor() {
         fixture.kernel.close(sock);
     }
     let served = [fixture.kernel.accept().unwrap(), fixture.kernel.accept().unwrap()];
-    fixture.send(&served[1], b"served", b"").unwrap();
+    fixture.send(&served[1].0, b"served", b"").unwrap();
     let mut answer = [0; 6];
     clients[3].read_exact(&mut answer).unwrap();
     assert_eq!(&answer, b"served");

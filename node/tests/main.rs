@@ -15,5 +15,6 @@ mod link_thread;
 mod link_tls;
 mod node_service;
 mod slow_readers;
+mod turns;
 #[path = "support/wires.rs"]
 mod wires;

@@ -37,6 +37,7 @@ pub use command::{
 };
 pub use config::{Access, Settings, ShardConfig};
 pub use footprint::{Footprint, footprint};
+pub use record::RECORD_ENTRY_BYTES;
 pub use routes::Routes;
 pub use session::{FrameRange, Output, Staged, Stall};
 pub use shard::{

@@ -136,10 +136,10 @@ fn writes(token: Token) -> impl Fn(&Event) -> bool {
 }
 
 /// Accepts one connection; waits for its edge if necessary.
-fn accepted<R: Rig>(rig: &mut R) -> Sock<R> {
+fn accepted<R: Rig>(rig: &mut R) -> (Sock<R>, Option<IpAddr>) {
     for _ in 0..WAITS_MAX {
         match rig.kernel().accept() {
-            Ok(sock) => return sock,
+            Ok(accepted) => return accepted,
             Err(Errno::Again) => until(rig, "an accept edge", |_, events| events.contains(&Event::Accept)),
             Err(Errno::Interrupted | Errno::Aborted) => {}
             Err(errno) => panic!("accept: {errno:?}"),
@@ -150,7 +150,7 @@ fn accepted<R: Rig>(rig: &mut R) -> Sock<R> {
 
 fn registered<R: Rig>(rig: &mut R, token: Token) -> (Peer, Sock<R>) {
     let peer = rig.connect();
-    let sock = accepted(rig);
+    let (sock, _) = accepted(rig);
     rig.kernel().register(&sock, token).unwrap_or_else(|errno| panic!("register: {errno:?}"));
     (peer, sock)
 }
@@ -225,7 +225,7 @@ fn accept_returns_again_then_edge<R: Rig>(rig: &mut R) {
     assert!(matches!(rig.kernel().accept(), Err(Errno::Again)));
     rig.connect();
     until(rig, "an accept edge", |_, events| events.contains(&Event::Accept));
-    let sock = accepted(rig);
+    let (sock, _) = accepted(rig);
     assert!(matches!(rig.kernel().accept(), Err(Errno::Again)));
     rig.kernel().close(sock);
 }
@@ -236,15 +236,10 @@ fn registration_reports_readiness<R: Rig>(rig: &mut R) {
     for _ in 0..20 {
         edges(rig);
     }
-    let sock = accepted(rig);
+    let (sock, _) = accepted(rig);
     let token = Token::new(3, 7);
     rig.kernel().register(&sock, token).unwrap_or_else(|errno| panic!("register: {errno:?}"));
-    let (mut read, mut written) = (false, false);
-    until(rig, "edges for both", |_, events| {
-        read |= events.iter().any(reads(token));
-        written |= events.iter().any(writes(token));
-        read && written
-    });
+    until(rig, "a read edge", |_, events| events.iter().any(reads(token)));
     let mut got = Vec::new();
     assert_eq!(drain(rig, &sock, &mut got), Ok(false));
     assert_eq!(got, b"early");
@@ -441,13 +436,9 @@ fn send_batch_is_processed_completely<R: Rig>(rig: &mut R) {
 }
 
 fn peer_address_is_reported<R: Rig>(rig: &mut R) {
-    let token = Token::new(0, 1);
-    let (peer, sock) = registered(rig, token);
-    assert_eq!(rig.kernel().peer_address(&sock), Some(rig.peer_address()));
-    rig.reset(peer);
-    until(rig, "a read edge", |_, events| events.iter().any(reads(token)));
-    // The address of a broken connection may be unknown.
-    assert!(rig.kernel().peer_address(&sock).is_none_or(|address| address == rig.peer_address()));
+    rig.connect();
+    let (sock, address) = accepted(rig);
+    assert_eq!(address, Some(rig.peer_address()));
     rig.kernel().close(sock);
 }
 

@@ -33,16 +33,12 @@ impl Io for ModelIo {
         self.0.borrow_mut().take_events(out);
     }
 
-    fn accept(&mut self) -> Result<ModelSock, Errno> {
+    fn accept(&mut self) -> Result<(ModelSock, Option<IpAddr>), Errno> {
         self.0.borrow_mut().accept()
     }
 
     fn sockets_max(&self) -> usize {
         self.0.borrow().sockets_max()
-    }
-
-    fn peer_address(&self, sock: &ModelSock) -> Option<IpAddr> {
-        self.0.borrow().peer_address(sock)
     }
 
     fn register(&mut self, sock: &ModelSock, token: Token) -> Result<(), Errno> {

@@ -25,6 +25,10 @@ const LISTENER: Token = Token::new(u32::MAX, 0);
 const DOORBELL: Token = Token::new(u32::MAX, 1);
 const TIMER: Token = Token::new(u32::MAX, 2);
 
+/// Write edges are added once a socket is full. A new socket would report one at once, which costs a turn.
+const READ_EDGES: epoll::EventFlags =
+    epoll::EventFlags::IN.union(epoll::EventFlags::RDHUP).union(epoll::EventFlags::ET);
+
 /// Two buffers with up to this many bytes are copied into one: a call for several takes longer.
 const JOINED_BYTES_MAX: usize = 512;
 
@@ -115,19 +119,15 @@ impl Io for EpollIo {
         }
     }
 
-    fn accept(&mut self) -> Result<OwnedFd, Errno> {
+    fn accept(&mut self) -> Result<(OwnedFd, Option<IpAddr>), Errno> {
         let Some(listener) = &self.sockets.listener else { return Err(Errno::Again) };
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        rustix::net::accept_with(listener, flags).map_err(of_accept)
+        let (sock, address) = rustix::net::acceptfrom_with(listener, flags).map_err(of_accept)?;
+        Ok((sock, address.and_then(|address| Some(SocketAddr::try_from(address).ok()?.ip()))))
     }
 
     fn sockets_max(&self) -> usize {
         self.sockets.sockets_max
-    }
-
-    fn peer_address(&self, sock: &OwnedFd) -> Option<IpAddr> {
-        let address = rustix::net::getpeername(sock).ok()??;
-        SocketAddr::try_from(address).ok().map(|address| address.ip())
     }
 
     fn socket_id(&self, sock: &OwnedFd) -> Option<NonZeroU32> {
@@ -136,9 +136,8 @@ impl Io for EpollIo {
 
     fn register(&mut self, sock: &OwnedFd, token: Token) -> Result<(), Errno> {
         debug_assert_ne!(token.slot(), u32::MAX, "slot reserved for the listener and the doorbell");
-        let edges =
-            epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;
-        epoll::add(&self.sockets.epoll, sock, epoll::EventData::new_u64(token.0), edges).map_err(of_socket)
+        epoll::add(&self.sockets.epoll, sock, epoll::EventData::new_u64(token.0), READ_EDGES)
+            .map_err(of_socket)
     }
 
     fn read(&mut self, sock: &OwnedFd, buf: &mut [u8]) -> Result<Read, Errno> {
@@ -154,7 +153,15 @@ impl Io for EpollIo {
     fn send(&mut self, batch: &mut [Send<'_, OwnedFd>]) {
         debug_assert!(batch.len() <= SEND_BATCH_MAX);
         for entry in batch {
-            entry.done = Some(send_one(entry.sock, &entry.bufs));
+            let mut done = send_one(entry.sock, &entry.bufs);
+            if done == Err(Errno::Again) {
+                // Also reports a socket that has become writable since the send.
+                let (data, edges) =
+                    (epoll::EventData::new_u64(entry.token.0), READ_EDGES | epoll::EventFlags::OUT);
+                done =
+                    epoll::modify(&self.sockets.epoll, entry.sock, data, edges).map_err(of_socket).and(done);
+            }
+            entry.done = Some(done);
         }
     }
 

@@ -6,6 +6,7 @@ use crate::close::CloseReason;
 use crate::kernel::{Errno, Kernel};
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{ClientAddress, Stat, Time};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// A limit counts as left when it was not reached for this long, so that a node at its limit does not log
@@ -43,7 +44,7 @@ impl<K: Kernel> Loop<K> {
                 return;
             }
             match self.kernel.accept() {
-                Ok(sock) => self.open(sock, now),
+                Ok((sock, address)) => self.open(sock, address, now),
                 Err(Errno::Again) => {
                     self.acceptable = false;
                     // Linux reserves a descriptor before it checks for connections, so there is one.
@@ -81,7 +82,7 @@ impl<K: Kernel> Loop<K> {
         self.shard.stats().add(Stat::AcceptsLimited, 1);
     }
 
-    fn open(&mut self, sock: K::Sock, now: Time) {
+    fn open(&mut self, sock: K::Sock, address: Option<IpAddr>, now: Time) {
         self.shard.stats().add(Stat::Accepted, 1);
         let token = self.connections.vacancy();
         if self.kernel.register(&sock, token).is_err() {
@@ -95,7 +96,7 @@ impl<K: Kernel> Loop<K> {
             return;
         }
         let full = self.connections.open() >= self.limits.connections_max;
-        let (address, socket) = (self.kernel.peer_address(&sock), self.kernel.socket_id(&sock));
+        let socket = self.kernel.socket_id(&sock);
         let trusted = &self.limits.trusted_proxies;
         let is_proxied =
             address.is_some_and(|address| trusted.iter().any(|network| network.contains(address)));
@@ -103,6 +104,9 @@ impl<K: Kernel> Loop<K> {
         self.connections.occupy(token, sock);
         if let Some(connection) = self.connections.at_mut(token.slot()) {
             connection.flags.set(Flags::OPENING);
+            // The listener reports it with its first bytes, so it is read and answered in this turn.
+            connection.flags.set(Flags::READABLE);
+            connection.flags.set(Flags::WRITABLE);
             if is_newcomer {
                 connection.flags.set(Flags::NEWCOMER);
             }

@@ -8,6 +8,9 @@ use multibeam_proto::{Stat, Time};
 use smallvec::SmallVec;
 use std::io::IoSlice;
 
+/// Ranges of a topic log up to this length are copied while they are in the caches. The sends before would displace them.
+const COPIED_BYTES_MAX: usize = 256;
+
 impl<K: Kernel> Loop<K> {
     /// Stages output for queued connections, within the budgets of a turn.
     pub(super) fn stage(&mut self, now: Time) {
@@ -40,6 +43,9 @@ impl<K: Kernel> Loop<K> {
                 let direct = tail == 0;
                 let (out, staged) = (&mut self.staged_bytes, &mut self.staged_frames);
                 range = self.shard.stage(id, room, direct, out, staged, now).range;
+                if let Some(short) = range.take_if(|range| range.bytes <= COPIED_BYTES_MAX) {
+                    self.staged_bytes.extend_from_slice(self.shard.range_bytes(&short));
+                }
             }
             if tail > 0 || range.is_some() || self.staged_bytes.len() > bytes {
                 let (bytes, frames) = (bytes..self.staged_bytes.len(), frames..self.staged_frames.len());

@@ -37,6 +37,8 @@ struct Wires {
     wires: Vec<Wire>,
     waiting: VecDeque<u32>,
     edges: Vec<Event>,
+    /// Called before each batch of sends.
+    on_send: Option<Box<dyn Fn()>>,
 }
 
 impl Wires {
@@ -58,22 +60,19 @@ impl Io for WiresIo {
         out.append(&mut self.0.borrow_mut().edges);
     }
 
-    fn accept(&mut self) -> Result<Sock, Errno> {
-        self.0.borrow_mut().waiting.pop_front().map(Sock).ok_or(Errno::Again)
+    fn accept(&mut self) -> Result<(Sock, Option<IpAddr>), Errno> {
+        let wire = self.0.borrow_mut().waiting.pop_front().ok_or(Errno::Again)?;
+        Ok((Sock(wire), Some(Ipv4Addr::LOCALHOST.into())))
     }
 
     fn sockets_max(&self) -> usize {
         usize::MAX
     }
 
-    fn peer_address(&self, _: &Sock) -> Option<IpAddr> {
-        Some(Ipv4Addr::LOCALHOST.into())
-    }
-
     fn register(&mut self, sock: &Sock, token: Token) -> Result<(), Errno> {
         let mut wires = self.0.borrow_mut();
         wires.wires[sock.0 as usize].token = Some(token);
-        wires.edge(sock.0, true, true);
+        wires.edge(sock.0, true, false);
         Ok(())
     }
 
@@ -91,6 +90,7 @@ impl Io for WiresIo {
 
     fn send(&mut self, batch: &mut [Send<'_, Sock>]) {
         let mut wires = self.0.borrow_mut();
+        wires.on_send.iter().for_each(|call| call());
         for send in batch {
             let wire = &mut wires.wires[send.sock.0 as usize];
             if wire.room == 0 {
@@ -129,6 +129,7 @@ struct Thread {
 pub(crate) struct Node {
     threads: Vec<Thread>,
     _others: [RingMailbox; 2],
+    pub(crate) doorbells: Vec<Doorbell>,
     pub(crate) now: Time,
     /// Allocations of the loops since [`Node::reset_counts`].
     pub(crate) allocations: u64,
@@ -137,9 +138,9 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn new(shards: u16, config: &ShardConfig) -> Self {
-        let doorbells = (0..shards).map(|_| Doorbell::new().unwrap()).collect();
+        let doorbells: Vec<_> = (0..shards).map(|_| Doorbell::new().unwrap()).collect();
         let Mailboxes { shards: mailbox, runtime, links } =
-            Mailboxes::new(doorbells, 256, config.ring_replies);
+            Mailboxes::new(doorbells.clone(), 256, config.ring_replies);
         let thread = |(id, mailbox)| {
             let setup = ShardSetup {
                 id: ShardId(id),
@@ -147,7 +148,8 @@ impl Node {
                 routes: Arc::new(Routes::alone(Replica::default(), Generation(1))),
                 seed: 1,
             };
-            let wires = Wires { wires: Vec::new(), waiting: VecDeque::new(), edges: Vec::new() };
+            let wires =
+                Wires { wires: Vec::new(), waiting: VecDeque::new(), edges: Vec::new(), on_send: None };
             let wires = Rc::new(RefCell::new(wires));
             let kernel = Joined::new(WiresIo(Rc::clone(&wires)), mailbox);
             let shard = Shard::new(config.clone(), setup);
@@ -163,7 +165,14 @@ impl Node {
             }
         };
         let threads = (0..shards).zip(mailbox).map(thread).collect();
-        Self { threads, _others: [runtime, links], now: Time(1_000_000), allocations: 0, live_bytes: 0 }
+        Self {
+            threads,
+            _others: [runtime, links],
+            doorbells,
+            now: Time(1_000_000),
+            allocations: 0,
+            live_bytes: 0,
+        }
     }
 
     /// Runs all shards until none has work.
@@ -183,6 +192,16 @@ impl Node {
             }
             asleep = if all_sleep { asleep + 1 } else { 0 };
         }
+    }
+
+    /// Runs one turn of one shard.
+    pub(crate) fn turn(&mut self, shard: usize) -> Next {
+        self.threads[shard].event_loop.turn(self.now);
+        self.threads[shard].event_loop.release(self.now)
+    }
+
+    pub(crate) fn on_send(&mut self, shard: usize, call: impl Fn() + 'static) {
+        self.threads[shard].wires.borrow_mut().on_send = Some(Box::new(call));
     }
 
     pub(crate) fn advance(&mut self, time: Duration) {
@@ -205,6 +224,14 @@ impl Node {
     /// Connects a client to `shard` and completes the handshake. Its socket buffers `socket_bytes` in each
     /// direction.
     pub(crate) fn client(&mut self, shard: usize, features: Features, socket_bytes: usize) -> Client {
+        let mut client = self.new_client(shard, features, socket_bytes);
+        self.run();
+        client.receive(self);
+        client
+    }
+
+    /// As [`Node::client`], before the shard has accepted the connection with its HELLO.
+    pub(crate) fn new_client(&mut self, shard: usize, features: Features, socket_bytes: usize) -> Client {
         let wire = self.connect(shard, socket_bytes);
         let mut client = Client {
             shard,
@@ -214,6 +241,7 @@ impl Node {
             ack: Seq(0),
             deliveries: 0,
             gaps: 0,
+            is_welcomed: false,
         };
         let hello = Hello {
             features,
@@ -224,8 +252,6 @@ impl Node {
             token: "",
         };
         client.send(self, &Payload::Hello(hello));
-        self.run();
-        client.receive(self);
         client
     }
 
@@ -244,8 +270,6 @@ impl Node {
         wires.edges.reserve(2 * sockets + 1);
         wires.waiting.push_back(number);
         wires.edges.push(Event::Accept);
-        drop(wires);
-        self.run();
         number
     }
 }
@@ -260,6 +284,7 @@ pub(crate) struct Client {
     ack: Seq,
     pub(crate) deliveries: u64,
     pub(crate) gaps: u64,
+    pub(crate) is_welcomed: bool,
 }
 
 impl Client {
@@ -299,6 +324,7 @@ impl Client {
         wire.output.clear();
         while let Some(Frame { header, payload }) = self.inbound.next_frame().unwrap() {
             self.ack = header.seq;
+            self.is_welcomed |= matches!(payload, Payload::Welcome(_));
             match payload {
                 Payload::Welcome(welcome) if welcome.features.has(Features::COMPACT) => {
                     self.inbound.agree_compact();

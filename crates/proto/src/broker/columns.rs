@@ -197,6 +197,11 @@ impl<T> Table<T> {
         self.column.at_mut(slot).map(|(_, value)| value)
     }
 
+    #[inline]
+    pub(crate) fn prefetch(&self, slot: u32) {
+        self.column.prefetch(slot);
+    }
+
     /// Present use number of `slot`.
     #[must_use]
     #[inline]

@@ -13,6 +13,7 @@
 //!   [`Command::UseTurns`] needs no state: the next [`Command::Append`] shows that it is still due.
 
 use crate::broker::config::{Access, Settings};
+use crate::broker::prefetch::{prefetch, prefetch_bytes};
 use crate::broker::replication::Proposal;
 use crate::broker::routes::Routes;
 use crate::broker::shard::{Finding, Question, Room};
@@ -368,6 +369,10 @@ impl MessagePool {
             message.body.extend_from_slice(delivery.body);
         };
         let mut message = self.lent.pop_front().unwrap_or_default();
+        if let (Some(next), Some(behind)) = (self.lent.front(), self.lent.get(1)) {
+            prefetch_bytes(next.body.as_ptr(), next.body.len());
+            prefetch(&**behind);
+        }
         match Arc::get_mut(&mut message) {
             Some(free) => fill(free),
             None => {

@@ -51,7 +51,7 @@ pub struct ShardConfig {
     pub search_step: u32,
     /// Unanswered requests to another shard: the reply slots of the ring quota.
     pub ring_replies: usize,
-    /// Commands written to a ring before they are published as a batch.
+    /// Commands for one thread that are published as a batch.
     pub command_batch: usize,
     /// New sessions of the node in a second; each shard admits an equal share.
     pub admissions_per_second: u32,

@@ -1,7 +1,7 @@
 //! Prefetch: asks the processor to load memory that is needed soon.
 //!
-//! The system calls of a turn displace a shard's data from the caches. A turn reads all publishes before it commits them, so
-//! what a commit needs is loaded while the next publishes are decoded. That has no effect besides the time it saves.
+//! The system calls of a turn displace a shard's data from the caches. So the shard loads what the next
+//! messages need ahead of time. That has no effect besides the time it saves.
 
 use super::command::CACHE_LINE_BYTES;
 
@@ -18,9 +18,10 @@ pub(crate) fn prefetch<T>(value: &T) {
 pub(crate) fn prefetch_bytes<T>(start: *const T, bytes: usize) {
     let origin: &[u8] = &[];
     let first = start.addr().wrapping_sub(origin.as_ptr().addr());
-    let lines = (start.addr() % CACHE_LINE_BYTES + bytes.min(BYTES_MAX)).div_ceil(CACHE_LINE_BYTES);
-    for line in 0..lines {
-        // The index may be outside of the slice.
-        prefetch_index::prefetch_index(origin, first.wrapping_add(line * CACHE_LINE_BYTES));
-    }
+    // The index may be outside of the slice.
+    let load = |offset: usize| prefetch_index::prefetch_index(origin, first.wrapping_add(offset));
+    // Independent of the address, so that the loop is unrolled for a constant length.
+    let Some(last) = bytes.min(BYTES_MAX).checked_sub(1) else { return };
+    (0..last.div_ceil(CACHE_LINE_BYTES)).for_each(|line| load(line * CACHE_LINE_BYTES));
+    load(last);
 }

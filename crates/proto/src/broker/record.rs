@@ -13,7 +13,6 @@ use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, GapReason, Offset, Position, Seq};
 use smol_str::SmolStr;
-use std::collections::VecDeque;
 
 /// Entries of sends for each one of events, and of passages.
 const SENDS_PER_EVENT: usize = 4;
@@ -21,10 +20,12 @@ const SENDS_PER_EVENT: usize = 4;
 /// Entries between the one that is replaced and the one that is prefetched.
 const PREFETCH_AHEAD: usize = 8;
 
-// The memory for each of `record_entries_per_shard` that the documents state.
+/// Memory for each of `record_entries_per_shard`.
+pub const RECORD_ENTRY_BYTES: usize = 96;
+
 const _: () = assert!(
     size_of::<Entry<Send>>() + (size_of::<Entry<Event>>() + size_of::<Entry<Passed>>()) / SENDS_PER_EVENT
-        <= 96
+        <= RECORD_ENTRY_BYTES
 );
 
 #[derive(Debug)]
@@ -37,7 +38,9 @@ pub(crate) struct Record {
 
 #[derive(Debug)]
 pub(crate) struct Ring<T> {
-    entries: VecDeque<Entry<T>>,
+    entries: Vec<Entry<T>>,
+    /// Place of the oldest entry, which is replaced next once the ring is full.
+    oldest: usize,
     entries_max: usize,
     /// Time of the last entry that was displaced.
     displaced_at: Option<Time>,
@@ -129,7 +132,7 @@ impl Record {
 
 impl<T> Ring<T> {
     fn new(entries_max: usize) -> Self {
-        Self { entries: VecDeque::with_capacity(entries_max), entries_max, displaced_at: None }
+        Self { entries: Vec::with_capacity(entries_max), oldest: 0, entries_max, displaced_at: None }
     }
 
     #[inline]
@@ -137,24 +140,50 @@ impl<T> Ring<T> {
         if connection.is_own() {
             return;
         }
-        if self.entries.len() >= self.entries_max {
-            self.displaced_at = Some(self.entries.pop_front().map_or(at, |entry| entry.at));
-            if self.entries_max == 0 {
-                return;
-            }
+        if self.entries.len() < self.entries_max {
+            return self.entries.push(Entry { connection, at, what });
         }
-        self.entries.push_back(Entry { connection, at, what });
+        let Some(oldest) = self.entries.get_mut(self.oldest) else {
+            self.displaced_at = Some(at);
+            return;
+        };
+        self.displaced_at = Some(oldest.at);
+        *oldest = Entry { connection, at, what };
+        self.oldest = if self.oldest + 1 == self.entries_max { 0 } else { self.oldest + 1 };
         // The oldest entries have left the caches long ago, and are replaced next.
-        self.entries.get(PREFETCH_AHEAD).into_iter().for_each(prefetch);
+        self.entries.get(self.oldest + PREFETCH_AHEAD).into_iter().for_each(prefetch);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
     }
 
     /// Oldest first.
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &Entry<T>> + ExactSizeIterator {
-        self.entries.iter()
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &Entry<T>> {
+        let (newer, older) = self.entries.split_at(self.oldest);
+        older.iter().chain(newer)
     }
 
     /// For how long nothing is missing.
     pub(crate) fn reach_ms(&self, now: Time) -> u64 {
         self.displaced_at.map_or(u64::MAX, |at| now.ms_since(at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ring_keeps_the_newest_entries_in_order() {
+        for entries_max in 0..4 {
+            let mut ring = Ring::new(entries_max);
+            for pushed in 1..10_u64 {
+                ring.push(ConnectionId::default(), Time(pushed), pushed);
+                let displaced = pushed.saturating_sub(entries_max as u64);
+                assert!(ring.iter().map(|entry| entry.what).eq(displaced + 1..=pushed), "{ring:?}");
+                assert_eq!(ring.displaced_at, (displaced > 0).then_some(Time(displaced)));
+            }
+        }
     }
 }

@@ -21,6 +21,7 @@ mod groups;
 mod inquiry;
 mod own_client;
 mod peers;
+mod prefetch;
 mod presence;
 mod proxy;
 mod publish;
@@ -185,8 +186,8 @@ pub struct Shard {
     checks: AccessChecks,
     /// Partitions with entries that are not committed, or publishes that are not acknowledged.
     uncommitted: VecDeque<PartitionId>,
-    /// The topic log of the last publish.
-    prefetched: u32,
+    /// Topic logs that will get a message with the commits of this turn, and were not prefetched yet.
+    unfetched: Vec<u32>,
     /// The last commit ended at the limit of work.
     commits_cut: bool,
     /// When partitions have to be checked.
@@ -292,7 +293,7 @@ impl Shard {
             redirects: Redirects::default(),
             checks: AccessChecks::default(),
             uncommitted: VecDeque::new(),
-            prefetched: 0,
+            unfetched: Vec::new(),
             commits_cut: false,
             timers: BTreeSet::new(),
             proposals: Vec::new(),

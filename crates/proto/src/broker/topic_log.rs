@@ -553,6 +553,10 @@ impl TopicLog {
         self.followers.as_ref().map_or(&[], |followers| followers)
     }
 
+    pub(crate) fn prefetch_followers(&self) {
+        self.followers.as_deref().into_iter().for_each(super::prefetch::prefetch);
+    }
+
     pub(crate) fn followers_mut(&mut self) -> &mut Vec<Follower> {
         self.followers.get_or_insert_default()
     }

@@ -180,6 +180,10 @@ impl Topics {
         self.table.at(slot)
     }
 
+    pub(crate) fn prefetch(&self, slot: u32) {
+        self.table.prefetch(slot);
+    }
+
     pub(crate) fn at_mut(&mut self, slot: u32) -> Option<&mut TopicLog> {
         self.table.at_mut(slot)
     }

@@ -36,7 +36,7 @@ impl Sockets {
         }
     }
 
-    pub(crate) fn accept(&mut self) -> Result<ModelSock, Errno> {
+    pub(crate) fn accept(&mut self) -> Result<(ModelSock, Option<IpAddr>), Errno> {
         self.counts.calls += 1;
         if self.injects(Fault::Interrupted) {
             return Err(Errno::Interrupted);
@@ -57,11 +57,8 @@ impl Sockets {
             socket.held = true;
         }
         self.held += 1;
-        Ok(ModelSock { id, leaks: Rc::clone(&self.leaks), closed: false })
-    }
-
-    pub(crate) fn peer_address(&self, sock: &ModelSock) -> Option<IpAddr> {
-        self.sockets.get(&sock.id).filter(|socket| !socket.reset).map(|socket| socket.from)
+        let address = self.sockets.get(&id).filter(|socket| !socket.reset).map(|socket| socket.from);
+        Ok((ModelSock { id, leaks: Rc::clone(&self.leaks), closed: false }, address))
     }
 
     pub(crate) fn register(&mut self, sock: &ModelSock, token: Token) -> Result<(), Errno> {
@@ -73,7 +70,6 @@ impl Sockets {
         socket.token = Some(token);
         socket.registered = Some(token);
         socket.read_armed = true;
-        socket.write_armed = true;
         self.update_edges(sock.id);
         Ok(())
     }

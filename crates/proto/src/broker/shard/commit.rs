@@ -8,11 +8,9 @@ use super::publish::{REPLY_SLOT_MAX, Storing, Target, refused};
 use crate::broker::command::{Command, Stored, TopicLogName};
 use crate::broker::dedup::Verdict;
 use crate::broker::partition::{InTail, Origin, Progress, Publish};
-use crate::broker::prefetch::prefetch;
 use crate::broker::replication::{Committed, Entry};
 use crate::broker::stations::Station;
 use crate::broker::stats::Stat;
-use crate::broker::topic_log::frames::Frames;
 use crate::broker::topic_log::{Arrival, Match, TopicLog};
 use crate::broker::topics::Full;
 use crate::broker::work;
@@ -59,7 +57,7 @@ impl Shard {
         self.publish_bytes += entry.bytes();
         let epoch = Generation(self.topics.routes().epoch);
         let topic_log = self.topics.recent();
-        self.prefetch_append(topic_log);
+        self.expect_append(topic_log);
         self.topics.partition_mut(partition, now).publish(
             entry,
             topic_log,
@@ -69,15 +67,6 @@ impl Shard {
             (accepted_at, now),
         );
         self.queue_commit(partition);
-    }
-
-    /// A topic log will get a message. Where it is added is known once its frames are loaded, so one message later.
-    fn prefetch_append(&mut self, slot: u32) {
-        let before = std::mem::replace(&mut self.prefetched, slot);
-        let Some(topic_log) = self.topics.at(slot).filter(|_| before != slot) else { return };
-        topic_log.frames().into_iter().for_each(prefetch);
-        topic_log.members.first().into_iter().for_each(|member| self.sessions.prefetch(member.slot));
-        self.topics.at(before).and_then(TopicLog::frames).into_iter().for_each(Frames::prefetch_push);
     }
 
     pub(super) fn queue_commit(&mut self, partition: PartitionId) {
@@ -92,6 +81,7 @@ impl Shard {
     /// was read since. What exceeds the work of a turn waits for the next one.
     pub fn commit_publishes(&mut self, has_lease: bool, now: Time) {
         self.now = now;
+        self.prefetch_expected();
         let had_lease = std::mem::replace(&mut self.status.has_lease, has_lease);
         self.stats.add(Stat::LeasesLost, u64::from(had_lease && !has_lease));
         let has_lease = has_lease || (had_lease && mutations::on(Mutation::LeaseReadEarly));

@@ -6,6 +6,7 @@ use super::{SPARE_REQUESTS_MAX, Shard, session_mut, touch};
 use crate::broker::command::{Command, PublishRefusal, PublishRequest, Stored};
 use crate::broker::partition::Origin;
 use crate::broker::peer_message::ForwardResult;
+use crate::broker::prefetch::{prefetch, prefetch_bytes};
 use crate::broker::session::{Requests, Stall};
 use crate::broker::stats::Stat;
 use crate::broker::topic_log::TopicLog;
@@ -216,6 +217,11 @@ impl Shard {
         producer: ProducerId,
     ) -> Box<PublishRequest> {
         let mut request = self.spare_requests.pop().unwrap_or_default();
+        if let [.., behind, next] = &self.spare_requests[..] {
+            prefetch_bytes(next.topic.as_ptr(), next.topic.len());
+            prefetch_bytes(next.body.as_ptr(), next.body.len());
+            prefetch(&**behind);
+        }
         (request.connection, request.seq, request.producer) = (connection, seq, producer);
         (request.number, request.retry_of) = (publish.number, publish.retry_of);
         request.ttl_ms = publish.ttl_ms.unwrap_or(0);

@@ -77,14 +77,16 @@ impl Shard {
         if self.record.is_off() {
             return;
         }
-        let Some(log) = self.topics.at(slot).filter(|log| !log.members.is_empty() && !is_own(&log.text))
-        else {
-            return;
+        let Some(log) = self.topics.at(slot) else { return };
+        let member = match log.members[..] {
+            [] => return,
+            [only] => only,
+            ref members => members[log.next_index() as usize % members.len()],
         };
-        let member = log.members[log.next_index() as usize % log.members.len()];
-        let (partition, position) = (log.partition, log.last());
         if let Some(session) =
             self.sessions.at_mut(member.slot).filter(|session| session.tracing == Tracing::None)
+            && !is_own(&log.text)
+            && let (partition, position) = (log.partition, log.last())
             && session
                 .subscriptions
                 .at(member.sub)
@@ -132,7 +134,7 @@ impl Shard {
                 Passage::Range { .. } | Passage::Publish { .. } => {}
             }
         }
-        self.work += work::of_members(self.record.passages.iter().len());
+        self.work += work::of_members(self.record.passages.len());
         if let Some(topic) = topic {
             self.count_sends((partition, position), topic, &mut found);
         }
@@ -181,6 +183,6 @@ impl Shard {
                 found.add(Station::LastSent, *at);
             }
         }
-        self.work += work::of_members(self.record.sends.iter().len() + self.record.events.iter().len());
+        self.work += work::of_members(self.record.sends.len() + self.record.events.len());
     }
 }

@@ -177,8 +177,9 @@ impl Frames {
         // All header fields have their implied values, so that only the length is encoded.
         let mut encoder = Encoder::resume(Seq(0), Seq(0), 0);
         encoder.encode(&Payload::Delivery(*delivery), Seq(1), Seq(0), 0, &mut self.bytes);
-        self.last = Entry { offset, prev: delivery.prev, ingress, ttl_ms, at };
-        self.entries.push_back(self.last);
+        let entry = Entry { offset, prev: delivery.prev, ingress, ttl_ms, at };
+        self.last = entry;
+        self.entries.push_back(entry);
         self.has_ttl |= ttl_ms > 0;
     }
 

@@ -120,7 +120,7 @@ impl Shard {
         if drafts.values().any(|draft| !draft.report.is_all_acked) {
             self.add_sends(&mut drafts);
         }
-        self.work += work::of_members(self.record.events.iter().len());
+        self.work += work::of_members(self.record.events.len());
         let mut messages = BTreeMap::new();
         for log in self.logs_of(topic) {
             let retained = (log.first_index()..log.next_index()).rev().take(last.min(MESSAGES_MAX));
@@ -181,7 +181,7 @@ impl Shard {
     }
 
     fn add_sends(&mut self, drafts: &mut BTreeMap<ConnectionId, Draft>) {
-        self.work += work::of_members(self.record.sends.iter().len());
+        self.work += work::of_members(self.record.sends.len());
         for Entry { connection, what: send, .. } in self.record.sends.iter() {
             let Some(draft) = drafts.get_mut(connection) else { continue };
             let is_of = |(place, last): &(u32, Option<Seq>)| {
