@@ -5,7 +5,7 @@ use crate::cores::Cores;
 use crate::floor::Kind;
 use crate::processes::{Server, piped};
 use crate::progress::Progress;
-use crate::protocol::{ServerKind, Storm};
+use crate::protocol::{Arrivals, ServerKind};
 use crate::report::{CaseReport, Comparison};
 use multibeam::load::{Pattern, Stopwatch};
 use std::path::Path;
@@ -46,7 +46,7 @@ pub(crate) struct Case {
     pattern: Pattern,
     /// Highest ratio to the floor.
     target: Option<f64>,
-    storm: Storm,
+    arrivals: Arrivals,
 }
 
 impl Case {
@@ -57,23 +57,23 @@ impl Case {
             (10_000, 4) => Some(1.08),
             _ => None,
         };
-        Self { pattern: Pattern::Fanout { subscribers, outstanding }, target, storm: Storm::DEFAULT }
+        Self { pattern: Pattern::Fanout { subscribers, outstanding }, target, arrivals: Arrivals::DEFAULT }
     }
 
     pub(crate) fn unicast(users: usize, outstanding: usize) -> Self {
         Self {
             pattern: Pattern::Unicast { users, outstanding },
             target: ((users, outstanding) == (1_000, 500)).then_some(1.15),
-            storm: Storm::DEFAULT,
+            arrivals: Arrivals::DEFAULT,
         }
     }
 
     pub(crate) const fn ping_pong() -> Self {
-        Self { pattern: Pattern::PingPong, target: Some(1.3), storm: Storm::DEFAULT }
+        Self { pattern: Pattern::PingPong, target: Some(1.3), arrivals: Arrivals::DEFAULT }
     }
 
-    pub(crate) const fn connect(storm: Storm) -> Self {
-        Self { pattern: Pattern::Idle, target: None, storm }
+    pub(crate) const fn connect(arrivals: Arrivals) -> Self {
+        Self { pattern: Pattern::Idle, target: None, arrivals }
     }
 
     /// Highest ratio to uWebSockets.
@@ -93,7 +93,7 @@ impl Case {
     fn name(&self) -> String {
         if self.pattern == Pattern::Idle {
             let (outstanding, close) =
-                (self.storm.outstanding, if self.storm.resets { "RST" } else { "FIN" });
+                (self.arrivals.outstanding, if self.arrivals.resets { "RST" } else { "FIN" });
             return format!(
                 "connect: clients subscribe, {outstanding} at a time, and later leave by {close}"
             );
@@ -255,7 +255,7 @@ fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>, Stri
     }
     let contender = |(name, server, kind): (String, _, _)| {
         let mut contender = Contender::new(&name, server, kind, case.pattern, cores)?;
-        contender.storm = case.storm;
+        contender.arrivals = case.arrivals;
         Ok(contender)
     };
     servers.into_iter().map(contender).collect()

@@ -8,7 +8,7 @@ use crate::accounting::{Accounts, settled_cpu_ns_of};
 use crate::cores::Cores;
 use crate::processes::{Generator, Server};
 use crate::progress::Progress;
-use crate::protocol::{Order, Reply, ServerKind, Setup, Storm};
+use crate::protocol::{Arrivals, Order, Reply, ServerKind, Setup};
 use crate::report::{Comparison, ContenderReport, Shared};
 use crate::statistics::Summary;
 use multibeam::load::{Amount, Latencies, Pattern, Plan, RunReport};
@@ -41,7 +41,7 @@ pub(crate) struct Contender {
     servers: Vec<Accounts>,
     pattern: Pattern,
     subscribers: usize,
-    pub(crate) storm: Storm,
+    pub(crate) arrivals: Arrivals,
     generator: Generator,
     /// Ends after the generator, as fields are dropped in order.
     server: Option<Server>,
@@ -93,7 +93,7 @@ impl Contender {
             servers,
             pattern,
             subscribers,
-            storm: Storm::DEFAULT,
+            arrivals: Arrivals::DEFAULT,
             generator,
             server: None,
         })
@@ -143,7 +143,7 @@ impl Contender {
     /// A round without messages is one client, which connects, subscribes and, with all others, disconnects.
     fn run(&mut self, rounds: usize) -> Result<RunReport, String> {
         if self.pattern == Pattern::Idle {
-            let order = Order::Storm { clients: rounds, storm: self.storm };
+            let order = Order::ConnectAndLeave { clients: rounds, arrivals: self.arrivals };
             return self.order(order, |_| {}).map(|_| RunReport::default());
         }
         let amount = Amount {

@@ -55,9 +55,9 @@ fn process_orders() -> Result<(), String> {
                 load.disconnect(false);
                 Reply::Disconnected
             }
-            Order::Storm { clients, storm } => {
-                load.connect_at_most(storm.outstanding, clients, |clients| progress(clients as u64))?;
-                load.disconnect(storm.resets);
+            Order::ConnectAndLeave { clients, arrivals } => {
+                load.connect_at_most(arrivals.outstanding, clients, |clients| progress(clients as u64))?;
+                load.disconnect(arrivals.resets);
                 Reply::Disconnected
             }
         })?;

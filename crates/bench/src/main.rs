@@ -43,7 +43,7 @@ use cores::Cores;
 use idle::IdleCase;
 use multibeam::load::reserve_descriptors;
 use progress::Progress;
-use protocol::Storm;
+use protocol::Arrivals;
 use report::{Machine, Report, print};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -162,7 +162,7 @@ struct ConnectArgs {
     #[command(flatten)]
     of: RoundsArgs,
     /// Clients that connect at a time.
-    #[arg(long, value_name = "N", default_value_t = Storm::DEFAULT.outstanding as u16, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    #[arg(long, value_name = "N", default_value_t = Arrivals::DEFAULT.outstanding as u16, value_parser = clap::value_parser!(u16).range(1..=1024))]
     outstanding: u16,
     /// Clients leave by RST instead of FIN.
     #[arg(long)]
@@ -220,8 +220,8 @@ fn bench(bench: Bench) -> Result<(), String> {
         Bench::Unicast(args) => run(&args.options, &args.unicast(), args.rounds, &[1]),
         Bench::Pingpong(args) => run(&args.options, &[Job::Load(Case::ping_pong())], args.rounds, &[1]),
         Bench::Connect(ConnectArgs { of: args, outstanding, reset }) => {
-            let storm = Storm { outstanding: outstanding.into(), resets: reset };
-            run(&args.options, &[Job::Load(Case::connect(storm))], args.rounds, &[1])
+            let arrivals = Arrivals { outstanding: outstanding.into(), resets: reset };
+            run(&args.options, &[Job::Load(Case::connect(arrivals))], args.rounds, &[1])
         }
         Bench::Idle(args) => run(&args.options, &[args.idle()], None, &[1]),
         Bench::All(options) => run(&options, &all(), None, &[1, 2]),
@@ -241,7 +241,7 @@ fn all() -> Vec<Job> {
     let mut jobs = fanouts();
     jobs.push(Job::Load(Case::unicast(SUBSCRIBERS, UNICAST_OUTSTANDING)));
     jobs.push(Job::Load(Case::ping_pong()));
-    jobs.push(Job::Load(Case::connect(Storm::DEFAULT)));
+    jobs.push(Job::Load(Case::connect(Arrivals::DEFAULT)));
     jobs.push(Job::Idle(IdleCase::DEFAULT));
     jobs
 }

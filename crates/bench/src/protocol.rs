@@ -33,19 +33,19 @@ pub(crate) enum Order {
     /// Disconnect all clients.
     Disconnect,
     /// Connect so many clients, then disconnect them.
-    Storm { clients: usize, storm: Storm },
+    ConnectAndLeave { clients: usize, arrivals: Arrivals },
 }
 
 /// How the clients of `connect` arrive and leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Storm {
+pub(crate) struct Arrivals {
     /// Clients that connect at a time.
     pub(crate) outstanding: usize,
     /// They leave by RST instead of FIN.
     pub(crate) resets: bool,
 }
 
-impl Storm {
+impl Arrivals {
     pub(crate) const DEFAULT: Self = Self { outstanding: OPENING_MAX, resets: false };
 }
 

@@ -98,9 +98,11 @@ fn commands_between_shards_are_counted() {
 
 #[test]
 fn connect_compares_with_floor_or_with_a_node_without_monitoring() {
-    for (flags, other) in
-        [(&["--outstanding", "1", "--reset"][..], "floor"), (&["--unmonitored"], "unmonitored")]
-    {
+    for (flags, other) in [
+        (&[][..], "floor"),
+        (&["--outstanding", "1", "--reset"], "floor"),
+        (&["--unmonitored"], "unmonitored"),
+    ] {
         let case = case(&[&["connect", "--rounds", "20"], flags].concat());
         assert_eq!(comparisons(&case), [("CPU a connection", "1 shard", other)]);
         assert!(case["comparisons"][0]["to_value"].as_f64().unwrap() > 0.0, "{case}");
