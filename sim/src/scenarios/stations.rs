@@ -18,24 +18,29 @@ const fn subscribers(topic: usize) -> usize {
 
 pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
     let clients = [0, 1, 2].map(|node| stage.client(node).0);
-    for topic in 0..TOPICS {
-        for client in &clients[..subscribers(topic)] {
-            let mut subscription =
-                client.subscribe(&format!("work.{topic}.x"), Start::New).map_err(|it| it.to_string())?;
+    let subscribe = async |node: usize| {
+        for topic in (0..TOPICS).filter(|topic| node < subscribers(*topic)) {
+            let mut subscription = clients[node]
+                .subscribe(&format!("work.{topic}.x"), Start::First)
+                .map_err(|it| it.to_string())?;
             subscription.next().await;
             tokio::task::spawn_local(async move { while subscription.next().await.is_some() {} });
         }
-    }
+        Ok::<_, String>(())
+    };
+    subscribe(0).await?;
+    subscribe(1).await?;
     let publisher = stage.any_client();
     let publishes: Vec<_> =
         (0..MESSAGES).map(|at| publisher.publish(format!("work.{}.x", at % TOPICS), "")).collect();
-    for (at, publish) in publishes.into_iter().enumerate() {
-        let receipt = *publish
-            .await
-            .map_err(|it| it.to_string())?
-            .receipts
-            .first()
-            .ok_or("a publish has no receipt")?;
+    let mut receipts = Vec::new();
+    for publish in publishes {
+        let published = publish.await.map_err(|it| it.to_string())?;
+        receipts.push(*published.receipts.first().ok_or("a publish has no receipt")?);
+    }
+    // This client gets several messages of a topic in one send, and those of other topics have positions between them.
+    subscribe(2).await?;
+    for (at, receipt) in receipts.into_iter().enumerate() {
         // One message of each topic, of different rounds.
         if at % TOPICS % 8 == at / TOPICS {
             let path = format!(
