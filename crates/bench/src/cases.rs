@@ -7,7 +7,7 @@ use crate::processes::{Server, piped};
 use crate::progress::Progress;
 use crate::protocol::{Arrivals, ServerKind};
 use crate::report::{CaseReport, Comparison};
-use multibeam::load::{Pattern, Stopwatch};
+use multibeam::load::{Amount, Pattern, Stopwatch};
 use std::path::Path;
 
 pub(crate) const FLOOR: &str = "floor";
@@ -79,6 +79,10 @@ impl Case {
     /// Highest ratio to uWebSockets.
     fn peer_target(&self) -> f64 {
         if self.pattern == Pattern::Idle { 0.8 } else { 1.0 }
+    }
+
+    fn cpu(&self) -> Quantity {
+        if self.pattern == Pattern::Idle { Quantity::CpuPerConnection } else { Quantity::CpuPerDelivery }
     }
 
     fn bench(&self) -> &'static str {
@@ -166,6 +170,10 @@ pub(crate) struct Setting<'a> {
     pub(crate) beside: Option<&'a Path>,
     pub(crate) peer: Option<&'a Path>,
     pub(crate) is_unmonitored: bool,
+    /// The floor runs beside them.
+    pub(crate) keeps_floor: bool,
+    /// What all runs have in common.
+    pub(crate) amount: Amount,
     pub(crate) pairs: usize,
     pub(crate) turns: usize,
     pub(crate) rounds: Option<usize>,
@@ -192,7 +200,8 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
         setting.progress.pair(pair, effort.pairs);
         samples.add_pair(&mut contenders, effort)?;
     }
-    let comparisons = setting.shards.iter().flat_map(|shards| comparisons(case, &samples, *shards)).collect();
+    let of_nodes = setting.shards.iter().flat_map(|shards| comparisons(case, &samples, *shards));
+    let comparisons = of_nodes.chain(samples.compare(case.cpu(), FLOOR, PEER, None)).collect();
     Ok(CaseReport {
         name: case.name(),
         bench: case.bench(),
@@ -209,8 +218,7 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
 /// The node with so many shards, relative to each other server that ran.
 fn comparisons(case: &Case, samples: &Samples, shards: usize) -> Vec<Comparison> {
     let (of, one, is_ping_pong) = (node_name(shards), node_name(1), case.pattern == Pattern::PingPong);
-    let cpu =
-        if case.pattern == Pattern::Idle { Quantity::CpuPerConnection } else { Quantity::CpuPerDelivery };
+    let cpu = case.cpu();
     let for_one = |target: Option<f64>| target.filter(|_| shards == 1);
     let latency = is_ping_pong.then_some((Quantity::Latency, FLOOR, for_one(case.target)));
     let others = [
@@ -249,13 +257,13 @@ fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>, Stri
             ServerKind::Node,
         ));
     }
-    if servers.len() == setting.shards.len() {
+    if setting.keeps_floor || servers.len() == setting.shards.len() {
         let kind = case.floor();
         servers.insert(1, (FLOOR.to_owned(), Server::floor(cores, kind, &[])?, ServerKind::Floor(kind)));
     }
     let contender = |(name, server, kind): (String, _, _)| {
         let mut contender = Contender::new(&name, server, kind, case.pattern, cores)?;
-        contender.arrivals = case.arrivals;
+        (contender.arrivals, contender.amount) = (case.arrivals, setting.amount);
         Ok(contender)
     };
     servers.into_iter().map(contender).collect()

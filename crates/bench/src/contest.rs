@@ -42,6 +42,8 @@ pub(crate) struct Contender {
     pattern: Pattern,
     subscribers: usize,
     pub(crate) arrivals: Arrivals,
+    /// What all runs have in common.
+    pub(crate) amount: Amount,
     generator: Generator,
     /// Ends after the generator, as fields are dropped in order.
     server: Option<Server>,
@@ -94,6 +96,7 @@ impl Contender {
             pattern,
             subscribers,
             arrivals: Arrivals::DEFAULT,
+            amount: Amount::default(),
             generator,
             server: None,
         })
@@ -149,7 +152,7 @@ impl Contender {
         let amount = Amount {
             messages: (rounds * self.pattern.outstanding()) as u64,
             is_continued: true,
-            ..Amount::default()
+            ..self.amount
         };
         let Reply::Ran(report) = self.order(Order::Run(amount), |_| {})? else {
             return Err(format!("{}: the load generator sent an unexpected reply", self.name));

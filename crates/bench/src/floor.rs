@@ -20,13 +20,13 @@ pub(crate) use frames::forwarder;
 
 use clap::{Args, ValueEnum};
 use handshake::{Handshake, Role};
+use multibeam_node::epoll::{defer_accept, listen_shards};
 use relay::Relay;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, SocketFlags};
 use serde::{Deserialize, Serialize};
-use socket2::{Domain, Socket, Type};
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -36,9 +36,6 @@ const EVENTS_MAX: usize = 1024;
 
 /// Bytes that one receive takes: as many as a node's shard reads from a connection in a turn.
 const SCRATCH_BYTES: usize = 64 * 1024;
-
-/// Connections that may wait to be accepted: as many as at a node's shard.
-const BACKLOG: i32 = 4096;
 
 const LISTENER: u64 = u64::MAX;
 const STDIN: u64 = u64::MAX - 1;
@@ -91,14 +88,12 @@ struct Floor {
 }
 
 impl Floor {
-    /// Listens on a free port and prints it.
+    /// Listens on a free port, with the options of a node, and prints it.
     fn start(args: &FloorArgs) -> io::Result<Self> {
         let FloorArgs { kind, heartbeat_interval_ms } = *args;
-        let socket = Socket::new(Domain::IPV4, Type::STREAM.nonblocking().cloexec(), None)?;
-        socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
-        socket.listen(BACKLOG)?;
-        let address = socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("no IP address"))?;
-        let listener = OwnedFd::from(socket);
+        let (address, mut listeners) = listen_shards(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1)?;
+        let listener = listeners.remove(0);
+        defer_accept(&listener)?;
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let level = epoll::EventFlags::IN;
         epoll::add(&epoll, &listener, epoll::EventData::new_u64(LISTENER), level)?;
@@ -143,7 +138,6 @@ impl Floor {
                 Err(Errno::INTR) => continue,
                 Err(error) => return Err(error.into()),
             };
-            rustix::net::sockopt::set_tcp_nodelay(&socket, true)?;
             let edges = epoll::EventFlags::IN | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;
             epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(self.sockets.len() as u64), edges)?;
             self.sockets.push(Some(socket));

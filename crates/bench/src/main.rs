@@ -41,7 +41,7 @@ use cases::{Case, Setting};
 use clap::{Args, Parser, Subcommand};
 use cores::Cores;
 use idle::IdleCase;
-use multibeam::load::reserve_descriptors;
+use multibeam::load::{Amount, reserve_descriptors};
 use progress::Progress;
 use protocol::Arrivals;
 use report::{Machine, Report, print};
@@ -131,6 +131,15 @@ struct Options {
     /// Compares it with that of a node without tracking, stamps and sampling instead of the floor.
     #[arg(long)]
     unmonitored: bool,
+    /// Keeps the floor beside those.
+    #[arg(long)]
+    floor: bool,
+    /// Bodies are longer by 0 to so many bytes, in turn, so that consecutive messages differ in length.
+    #[arg(long, value_name = "BYTES", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=64))]
+    spread: u16,
+    /// Clients set TCP_QUICKACK after each ACK frame, so that the load's processor handles TCP's acknowledgements, as with --peer.
+    #[arg(long)]
+    quick_acks: bool,
 }
 
 #[derive(Debug, Args)]
@@ -289,6 +298,12 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
         beside: options.beside.as_deref(),
         peer: options.peer.as_deref(),
         is_unmonitored: options.unmonitored,
+        keeps_floor: options.floor,
+        amount: Amount {
+            spread_bytes: options.spread,
+            has_quick_acks: options.quick_acks,
+            ..Amount::default()
+        },
         pairs: options.pairs.into(),
         turns: options.turns.into(),
         rounds,

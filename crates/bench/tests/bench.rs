@@ -76,6 +76,14 @@ fn fanout_measures_nodes_and_floor() {
     all_counted(&case, TURNS * 5 * 3, TURNS * 5 * 3 * 20);
 }
 
+#[test]
+fn floor_stays_beside_other_servers_and_gets_bodies_of_several_lengths() {
+    let sizes = ["fanout", "--subscribers", "20", "--outstanding", "3", "--rounds", "5"];
+    let case = case(&[&sizes[..], &["--unmonitored", "--floor", "--spread", "7", "--quick-acks"]].concat());
+    assert_eq!(names(&case), ["1 shard", "floor", "unmonitored"]);
+    all_counted(&case, TURNS * 5 * 3, TURNS * 5 * 3 * 20);
+}
+
 /// 300 outstanding messages need two publishers.
 #[test]
 fn unicast_measures_node_and_floor() {

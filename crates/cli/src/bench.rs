@@ -125,7 +125,7 @@ fn run(name: &'static str, args: &LoadArgs, pattern: Pattern) -> Result<Report, 
         messages: args.messages.unwrap_or(default),
         duration: args.duration,
         rate: args.rate,
-        is_continued: false,
+        ..Amount::default()
     };
     let progress = Progress::new(true, Some(amount.messages).filter(|&messages| messages < u64::MAX));
     progress.above(&format!("{name}: publishing"));

@@ -226,7 +226,7 @@ impl Client {
 
     /// Appends the next message to what [`Self::flush`] sends.
     pub(super) fn put_message(&mut self, context: &mut Context) {
-        let mut body = Vec::with_capacity(context.traffic.body_bytes());
+        let mut body = Vec::with_capacity(context.traffic.publish_bytes_max() as usize);
         let message = context.traffic.next_message(&mut body);
         let topic = context.traffic.topic_name(message.topic);
         if let Some(forwarder) = context.forwarder {
@@ -246,7 +246,12 @@ impl Client {
         }
         self.put(&Payload::Ack, context);
         context.tally.acks += 1;
-        self.flush()
+        self.flush()?;
+        if context.traffic.has_quick_acks() {
+            // Fails only for a descriptor that is no TCP socket.
+            let _ = rustix::net::sockopt::set_tcp_quickack(&self.socket, true);
+        }
+        Ok(())
     }
 
     /// A timer is due, which may have been moved since it was set.
@@ -458,7 +463,7 @@ impl Client {
     fn check(&mut self, delivery: &Delivery<'_>, context: &mut Context) -> Result<(), String> {
         let chain = self.chain.as_mut().filter(|chain| chain.channel() == delivery.channel);
         let chain = chain.ok_or("the server sent a message without a subscription")?;
-        let body = Body::read(delivery.body, context.traffic.body_bytes());
+        let body = Body::read(delivery.body, |number| context.traffic.body_bytes(number));
         let fault = chain.check(delivery, body).err();
         let settled = context.tally.count(fault);
         if let Some(body) = body.filter(|_| settled > 0) {
@@ -554,6 +559,55 @@ impl Tally {
                 self.damaged += 1;
                 1
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::load::{Amount, BODY_BYTES_MIN, LoadGenerator, Pattern, Plan};
+    use rustix::net::sockopt::{set_tcp_quickack, tcp_quickack};
+    use std::io::Read;
+    use std::net::{TcpListener, TcpStream};
+
+    /// A generator with one client, and the other end of its connection.
+    fn connected() -> (LoadGenerator, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let plan = Plan {
+            servers: vec![listener.local_addr().unwrap()],
+            publish_at: None,
+            pattern: Pattern::Idle,
+            topic: "user.*.msg".to_owned(),
+            first_topic: 0,
+            has_notices: false,
+            body_bytes: BODY_BYTES_MIN,
+            seed: 1,
+        };
+        let mut load = LoadGenerator::new(plan, None).unwrap();
+        load.open(1).unwrap();
+        (load, listener.accept().unwrap().0)
+    }
+
+    #[test]
+    fn quick_acks_are_set_after_an_ack_frame_on_request() {
+        for has_quick_acks in [false, true] {
+            let (LoadGenerator { mut clients, mut context, .. }, _server) = connected();
+            context.traffic.begin(Amount { has_quick_acks, ..Amount::default() }, 0);
+            // As for a client that has answered quickly before.
+            set_tcp_quickack(&clients[0].socket, false).unwrap();
+            clients[0].received = Seq(1);
+            clients[0].acknowledge(&mut context).unwrap();
+            assert_eq!(tcp_quickack(&clients[0].socket), Ok(has_quick_acks));
+        }
+    }
+
+    #[test]
+    fn clients_leave_by_fin_or_by_reset() {
+        for (resets, read) in [(false, Ok(0)), (true, Err(io::ErrorKind::ConnectionReset))] {
+            let (mut load, mut server) = connected();
+            load.disconnect(resets);
+            assert_eq!(server.read(&mut [0]).map_err(|error| error.kind()), read);
         }
     }
 }

@@ -90,6 +90,11 @@ pub struct Amount {
     pub rate: Option<f64>,
     /// Another run follows after a [pause](super::LoadGenerator::pause), so acknowledgements wait until they are due.
     pub is_continued: bool,
+    /// Bodies are longer than planned by 0 to so many bytes, in turn.
+    pub spread_bytes: u16,
+    /// After an ACK frame, the client's TCP acknowledges when the client reads, like that of a client that never sends. Otherwise
+    /// it acknowledges when segments arrive, which on loopback takes the CPU time of the server.
+    pub has_quick_acks: bool,
 }
 
 /// A message to publish.
@@ -223,7 +228,7 @@ impl Traffic {
         self.numbers[topic as usize] = number;
         self.published += 1;
         self.awaited += self.pattern.copies();
-        Body { number, stamp_ns, topic }.write(self.body_bytes, body);
+        Body { number, stamp_ns, topic }.write(self.body_bytes(number), body);
         Message { topic, number, body }
     }
 
@@ -233,13 +238,18 @@ impl Traffic {
         self.ended_ns = now_ns;
     }
 
-    pub(super) const fn body_bytes(&self) -> usize {
-        self.body_bytes
+    pub(super) const fn has_quick_acks(&self) -> bool {
+        self.amount.has_quick_acks
+    }
+
+    /// Length of the message with this number.
+    pub(super) const fn body_bytes(&self, number: u64) -> usize {
+        self.body_bytes + (number % (self.amount.spread_bytes as u64 + 1)) as usize
     }
 
     /// Payload bytes of a publish.
     pub(super) const fn publish_bytes_max(&self) -> u64 {
-        (PUBLISH_HEAD_BYTES_MAX + self.topic.len() + self.body_bytes) as u64
+        (PUBLISH_HEAD_BYTES_MAX + self.topic.len() + self.body_bytes) as u64 + self.amount.spread_bytes as u64
     }
 
     /// Messages of this run.
@@ -294,6 +304,18 @@ mod tests {
     }
 
     #[test]
+    fn lengths_of_bodies_vary_within_the_spread() {
+        let (mut traffic, mut body) =
+            (traffic(Pattern::Fanout { subscribers: 1, outstanding: 1 }), Vec::new());
+        traffic.grow(1);
+        traffic.begin(Amount { spread_bytes: 2, ..Amount::default() }, 0);
+        assert_eq!(
+            [(); 4].map(|()| traffic.next_message(&mut body).body.len() - BODY_BYTES_MIN),
+            [1, 2, 0, 1]
+        );
+    }
+
+    #[test]
     fn next_round_waits_for_deliveries_and_acknowledgements() {
         let mut traffic = traffic(Pattern::Fanout { subscribers: 2, outstanding: 3 });
         traffic.grow(1);
@@ -332,7 +354,7 @@ mod tests {
             while traffic.next_publisher().is_some() {
                 let mut body = Vec::new();
                 traffic.next_message(&mut body);
-                stamps.push(Body::read(&body, BODY_BYTES_MIN).unwrap().stamp_ns / 1_000_000);
+                stamps.push(Body::read(&body, |_| BODY_BYTES_MIN).unwrap().stamp_ns / 1_000_000);
             }
         }
         assert_eq!((stamps, traffic.next_ns()), (vec![0, 1, 2, 3, 4], Some(5_000_000)));

@@ -40,15 +40,15 @@ impl Body {
         }
     }
 
-    /// Reads a message that was written with so many bytes; `None`: it was changed.
-    pub(super) fn read(bytes: &[u8], written: usize) -> Option<Self> {
+    /// Reads a message; `None`: it was changed. `written` returns the length of the message with a number.
+    pub(super) fn read(bytes: &[u8], written: impl Fn(u64) -> usize) -> Option<Self> {
         let (named, filler) = bytes.split_at_checked(NAMED_WORDS * WORD_BYTES)?;
         let (words, _) = named.as_chunks::<WORD_BYTES>();
         let word = |at: usize| u64::from_be_bytes(words[at]);
         let body = Self { number: word(0), stamp_ns: word(1), topic: word(2) };
         let mut places = filler.chunks(WORD_BYTES).zip(body.filler());
         let is_same = places.all(|(found, word)| *found == word.to_be_bytes()[..found.len()]);
-        (is_same && bytes.len() == written).then_some(body)
+        (is_same && bytes.len() == written(body.number)).then_some(body)
     }
 
     /// Differs from message to message and from word to word.
@@ -181,7 +181,7 @@ mod tests {
     }
 
     fn check(chain: &mut Chain, delivery: &Delivery<'_>) -> Result<(), Fault> {
-        chain.check(delivery, Body::read(delivery.body, BYTES))
+        chain.check(delivery, Body::read(delivery.body, |_| BYTES))
     }
 
     /// Faults that a new subscriber finds in messages with these numbers.
@@ -222,15 +222,15 @@ mod tests {
         for bytes in [BODY_BYTES_MIN, BYTES] {
             let mut body = Vec::new();
             Body { number: 1, stamp_ns: 1_000, topic: 5 }.write(bytes, &mut body);
-            assert_eq!((body.len(), Body::read(&body, bytes).unwrap().number), (bytes, 1));
-            assert_eq!(Body::read(&body, bytes + 1), None);
+            assert_eq!((body.len(), Body::read(&body, |_| bytes).unwrap().number), (bytes, 1));
+            assert_eq!(Body::read(&body, |_| bytes + 1), None);
             for bit in 0..8 * bytes {
                 body[bit / 8] ^= 1 << (bit % 8);
-                assert_eq!(Body::read(&body, bytes), None, "bit {bit} of {bytes} bytes");
+                assert_eq!(Body::read(&body, |_| bytes), None, "bit {bit} of {bytes} bytes");
                 body[bit / 8] ^= 1 << (bit % 8);
             }
         }
-        assert_eq!(Body::read(&[0; 10], 10), None);
+        assert_eq!(Body::read(&[0; 10], |_| 10), None);
     }
 
     #[test]
