@@ -198,7 +198,7 @@ impl World {
         self.generations[slot] += 1;
         let id = ConnectionId { slot: slot as u32, generation: self.generations[slot] };
         self.shard.opened(id, self.now);
-        self.noted.insert(id.slot, self.shard.next_deadline(id));
+        self.noted.insert(id.slot, self.shard.needs(id).deadline);
         let mut client = Client::new(id, bytes);
         if !bytes.rarely(8) {
             client.hello(bytes);
@@ -241,12 +241,12 @@ impl World {
         for slot in 0..CLIENTS_MAX {
             let Some(client) = &self.clients[slot] else { continue };
             let (id, unread) = (client.id, !client.outgoing.is_empty());
-            if self.shard.next_deadline(id).is_none_or(|at| at > self.now) {
+            if self.shard.needs(id).deadline.is_none_or(|at| at > self.now) {
                 continue;
             }
             if self.shard.timeout(id, unread, self.now) {
                 self.close(slot);
-            } else if self.shard.next_deadline(id).is_some_and(|at| at <= self.now) {
+            } else if self.shard.needs(id).deadline.is_some_and(|at| at <= self.now) {
                 return Err(format!("{id:?} has a deadline in the past"));
             }
         }
@@ -289,7 +289,7 @@ impl World {
             if self.shard.wants_to_send(id) && !self.queued.contains(&id.slot) {
                 return Err(format!("{id:?} has output, but was not reported"));
             }
-            let (noted, next) = (self.noted.get(&id.slot).copied().flatten(), self.shard.next_deadline(id));
+            let (noted, next) = (self.noted.get(&id.slot).copied().flatten(), self.shard.needs(id).deadline);
             if next.is_some_and(|next| noted.is_none_or(|noted| next < noted)) {
                 return Err(format!("{id:?} has deadline {next:?}, but reported {noted:?}"));
             }
@@ -305,7 +305,7 @@ impl World {
         if self.shard.wants_to_send(id) {
             self.queued.insert(id.slot);
         }
-        self.noted.insert(id.slot, self.shard.next_deadline(id));
+        self.noted.insert(id.slot, self.shard.needs(id).deadline);
         let tail = self.clients[slot].as_ref().is_some_and(|client| !client.tail.is_empty());
         if self.shard.finished(id) && !tail {
             self.close(slot);

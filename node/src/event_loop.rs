@@ -39,8 +39,8 @@ use connections::{Connections, Flags};
 use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
-    CACHE_LINE_BYTES, ClientAddress, Command, FrameRange, Redirect, Shard, ShardId, Staged, Stat, Time,
-    TurnQueue,
+    CACHE_LINE_BYTES, ClientAddress, Command, FrameRange, Needs, Redirect, Shard, ShardId, Staged, Stat,
+    Time, TurnQueue,
 };
 use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_transport::websocket::Origins;
@@ -371,7 +371,7 @@ impl<K: Kernel> Loop<K> {
                                 connection.flags.set(Flags::ENDING);
                             }
                         }
-                        self.enqueue(slot);
+                        self.enqueue(slot, self.shard.needs(self.connections.id(slot)));
                     }
                 },
             }
@@ -452,25 +452,22 @@ impl<K: Kernel> Loop<K> {
 
     /// Queues a connection for reading and sending if it has such work. Must be called after each change of
     /// what it checks.
-    fn enqueue(&mut self, slot: u32) {
-        let id = self.connections.id(slot);
+    #[inline]
+    fn enqueue(&mut self, slot: u32, needs: Needs) {
         let Some(connection) = self.connections.at_mut(slot) else { return };
         let has_parked_frame = connection.parked().is_some_and(|id| self.parked.is_ready(id));
         let readable = connection.flags.has(Flags::READABLE) && !connection.flags.has(Flags::ENDED);
-        let output = !connection.tail().is_empty() || self.shard.wants_to_send(id);
+        let output = !connection.tail().is_empty() || needs.wants_to_send;
         if output && connection.flags.has(Flags::WRITABLE) && !connection.flags.has(Flags::WRITE_QUEUED) {
             connection.flags.set(Flags::WRITE_QUEUED);
             self.writers.push_back(slot);
         }
-        if (readable || has_parked_frame)
-            && !connection.flags.has(Flags::READ_QUEUED)
-            && self.shard.stalled(id).is_none()
-        {
+        if (readable || has_parked_frame) && !connection.flags.has(Flags::READ_QUEUED) && !needs.is_stalled {
             connection.flags.set(Flags::READ_QUEUED);
             // Behind a load balancer, the address is known after the PROXY header.
             let is_newcomer =
                 connection.flags.has(Flags::NEWCOMER) && !connection.flags.has(Flags::PROXY_HEADER);
-            if is_newcomer && self.shard.awaits_hello(id) {
+            if is_newcomer && self.shard.awaits_hello(self.connections.id(slot)) {
                 self.queue_newcomer(slot);
             } else {
                 self.readers.push_back(slot);
@@ -486,21 +483,15 @@ impl<K: Kernel> Loop<K> {
 
     /// Updates queues, deadline and closing state of a connection whose session may have changed.
     fn refresh(&mut self, slot: u32, now: Time) {
-        if !self.connections.is_open(slot) {
+        let needs = self.shard.needs(self.connections.id(slot));
+        if needs.is_ending && self.advance_close(slot, now) {
             return;
         }
-        if self.advance_close(slot, now) {
-            return;
-        }
-        self.enqueue(slot);
-        self.renew_deadline(slot);
-    }
-
-    fn renew_deadline(&mut self, slot: u32) {
-        let session = self.shard.next_deadline(self.connections.id(slot));
+        self.enqueue(slot, needs);
         let Some(connection) = self.connections.at(slot) else { return };
         let linger = connection.closing().map(|closing| closing.deadline);
-        if let Some(deadline) = Time::earliest(Time::earliest(session, linger), connection.retry_at()) {
+        if let Some(deadline) = Time::earliest(Time::earliest(needs.deadline, linger), connection.retry_at())
+        {
             self.timers.set(slot, deadline);
         }
     }

@@ -173,7 +173,8 @@ impl Control {
     /// stored. Dropping the future does not cancel the publish.
     pub async fn publish(&self, home: ShardId, topic: String, body: Vec<u8>) -> Option<PublishResult> {
         let (result, published) = oneshot::channel();
-        let request = Some(Box::new(PublishRequest { topic, body, ..PublishRequest::default() }));
+        let request =
+            Some(Box::new(PublishRequest { topic: topic.into(), body, ..PublishRequest::default() }));
         self.publishes.try_send(Publish { home: home.0.into(), request, result }).ok()?;
         published.await.ok()
     }

@@ -42,7 +42,7 @@ pub use routes::Routes;
 pub use session::{FrameRange, Output, Staged, Stall};
 pub use shard::{
     CONNECTIONS_UNCOUNTED, CONSOLE_PREFIX, ConnectionFilter, ConnectionList, ConnectionRow, Denial, Finding,
-    LISTED_MAX, PROBE_MAX, Probed, Question, Received, Room, Shard, ShardSetup, SocketId, Subscriber,
+    LISTED_MAX, Needs, PROBE_MAX, Probed, Question, Received, Room, Shard, ShardSetup, SocketId, Subscriber,
 };
 pub use stats::{Stat, StatKind, Stats};
 pub use turn_queue::TurnQueue;

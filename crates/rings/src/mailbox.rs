@@ -130,6 +130,7 @@ impl<T, W: Wake> Endpoint<T, W> {
     ///
     /// # Panics
     /// If a command is pushed without [`room`](Self::room); at the flush, if a reply has no reserved slot.
+    #[inline]
     pub fn push(&mut self, to: u16, lane: Lane, item: T) {
         let outbox = &mut self.outboxes[usize::from(to)];
         match lane {

@@ -158,7 +158,7 @@ impl Nodes {
 
     fn publish(&mut self, at: usize, number: u64, retry_of: Option<Generation>) {
         let request = PublishRequest {
-            topic: self.topic.clone(),
+            topic: self.topic.as_str().into(),
             producer: ProducerId(1),
             number,
             retry_of,

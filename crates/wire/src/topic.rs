@@ -74,10 +74,12 @@ fn check_with(name: &str, is_bad: impl Fn(char) -> bool) -> Result<(), TopicErro
     if name.len() > TOPIC_BYTES_MAX {
         return Err(TopicError::TooLong);
     }
-    if name.split('.').any(str::is_empty) {
+    // Splitting a string at a character takes several times as long.
+    let segments = name.as_bytes().split(|byte| *byte == b'.');
+    if segments.clone().any(<[u8]>::is_empty) {
         return Err(TopicError::EmptySegment);
     }
-    if name.split('.').count() > TOPIC_SEGMENTS_MAX {
+    if segments.count() > TOPIC_SEGMENTS_MAX {
         return Err(TopicError::TooManySegments);
     }
     if name.chars().any(|c| c.is_whitespace() || c.is_control() || is_bad(c)) {

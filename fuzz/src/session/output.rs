@@ -91,7 +91,7 @@ impl World {
         if !self.shard.wants_to_send(id) {
             self.queued.remove(&id.slot);
         }
-        self.noted.insert(id.slot, self.shard.next_deadline(id));
+        self.noted.insert(id.slot, self.shard.needs(id).deadline);
         Ok(())
     }
 }

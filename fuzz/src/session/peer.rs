@@ -261,7 +261,7 @@ impl Peer {
         history: &mut History,
         now: Time,
     ) -> Check {
-        let mut topics = vec![(request.number, request.topic.clone())];
+        let mut topics = vec![(request.number, request.topic.to_string())];
         if !request.keys.is_empty() {
             topics.clear();
             for (index, key) in &request.keys {
@@ -406,7 +406,7 @@ impl Peer {
         history.received(*sent, now);
         Some(Command::Publish(Box::new(PublishRequest {
             connection: ConnectionId::default(),
-            topic: (*topic).to_owned(),
+            topic: (*topic).into(),
             producer: PRODUCER,
             number,
             retry_of: again.then_some(multibeam_wire::Generation(GENERATION)),

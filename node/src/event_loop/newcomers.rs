@@ -41,7 +41,7 @@ impl<K: Kernel> Loop<K> {
             if connection.flags.has(Flags::NEWCOMER) && connection.flags.take(Flags::READ_QUEUED) {
                 connection.flags.clear(Flags::NEWCOMER);
                 self.refuse(slot, CloseCode::HandshakesMax, now);
-                self.enqueue(slot);
+                self.enqueue(slot, self.shard.needs(self.connections.id(slot)));
             }
         }
     }

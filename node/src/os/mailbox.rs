@@ -68,6 +68,7 @@ impl Mailbox for RingMailbox {
         self.0.want_room(index(to))
     }
 
+    #[inline]
     fn push(&mut self, to: usize, command: Command) {
         let lane = if command.is_reply() { Lane::Reply } else { Lane::Command };
         self.0.push(index(to), lane, command);
@@ -77,6 +78,7 @@ impl Mailbox for RingMailbox {
         self.0.flush();
     }
 
+    #[inline]
     fn pop(&mut self) -> Option<(usize, Command)> {
         self.0.pop().map(|(from, command)| (usize::from(from), command))
     }

@@ -23,6 +23,7 @@ use crate::class::PartitionId;
 use crate::ids::{ConnectionId, Replica, TopicLogId};
 use crate::time::Time;
 use multibeam_wire::{Delivery, ErrorCode, Generation, Offset, Outcome, Position, ProducerId, Seq};
+use smallvec::SmallVec;
 use smol_str::SmolStr;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -166,8 +167,9 @@ impl Command {
     pub fn cache_lines(&self) -> usize {
         let lines = |blocks: &[usize]| blocks.iter().map(|bytes| bytes.div_ceil(CACHE_LINE_BYTES)).sum();
         if let Self::Publish(request) | Self::Published(request) | Self::PublishedLate(request) = self {
-            let results = size_of_val(&request.results[..]);
-            let [topic, body] = if results == 0 { [request.topic.len(), request.body.len()] } else { [0; 2] };
+            let results = if request.results.spilled() { size_of_val(&request.results[..]) } else { 0 };
+            let topic = if request.topic.is_heap_allocated() { request.topic.len() } else { 0 };
+            let [topic, body] = if request.results.is_empty() { [topic, request.body.len()] } else { [0; 2] };
             lines(&[size_of::<PublishRequest>(), topic, body, results])
         } else if let Self::Append { message, .. } = self {
             lines(&[size_of::<Message>(), message.topic.len(), message.body.len()])
@@ -265,7 +267,7 @@ pub struct PublishRequest {
     /// Sequence number of the DATA frame.
     pub seq: Seq,
     /// Topic name; with keys, a template.
-    pub topic: String,
+    pub topic: SmolStr,
     /// Keys with partitions on this home shard, each with its index in the publish.
     pub keys: Vec<(usize, String)>,
     pub producer: ProducerId,
@@ -280,7 +282,7 @@ pub struct PublishRequest {
     /// When the shard of the publisher has read it; `None` for the admin server.
     pub accepted_at: Option<Time>,
     /// Results, filled by the home shard: one per key, or one.
-    pub results: Vec<Result<Stored, PublishRefusal>>,
+    pub results: SmallVec<[Result<Stored, PublishRefusal>; 1]>,
 }
 
 /// Position of a stored message.

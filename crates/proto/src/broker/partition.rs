@@ -356,7 +356,12 @@ impl Partition {
             return None;
         }
         self.in_progress -= 1;
-        Some((offset, self.publishes.pop_front()?))
+        let publish = self.publishes.pop_front()?;
+        if self.publishes.is_empty() {
+            // The queue begins at the start of its buffer again, so that it uses few cache lines.
+            self.publishes.clear();
+        }
+        Some((offset, publish))
     }
 
     pub(crate) fn has_publishes(&self) -> bool {

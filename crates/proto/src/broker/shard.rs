@@ -6,7 +6,8 @@
 //! [`Shard::timeout`], [`Shard::closed`], [`Shard::command`], [`Shard::set_quota`]) and then drains the
 //! results: [`Shard::poll_touched`] returns connections whose output, deadline or stall may have changed,
 //! [`Shard::poll_command`] commands for other threads. [`Shard::stage`] encodes output when a socket is
-//! writable, [`Shard::commit`] applies what the socket has accepted.
+//! writable, [`Shard::commit`] applies what the socket has accepted. Topic logs get messages only from commands and
+//! [`Shard::commit_publishes`], which ends the input of each turn; neither is called between a staging and its commit.
 //!
 //! A connection that closes with a code exists until [`Shard::closed`] is called. The event loop discards its
 //! further input.
@@ -121,6 +122,19 @@ pub struct Received {
     pub needed: usize,
 }
 
+/// Result of [`Shard::needs`]: what the event loop has to do for a session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Needs {
+    /// The session has a close code, or its peer has ended.
+    pub is_ending: bool,
+    /// As [`Shard::wants_to_send`].
+    pub wants_to_send: bool,
+    /// See [`Shard::stalled`].
+    pub is_stalled: bool,
+    /// When [`Shard::timeout`] has to be called.
+    pub deadline: Option<Time>,
+}
+
 /// The last frame of a session, if its close code does not say all.
 #[derive(Debug)]
 pub(crate) enum Farewell {
@@ -188,6 +202,8 @@ pub struct Shard {
     uncommitted: VecDeque<PartitionId>,
     /// Topic logs that will get a message with the commits of this turn, and were not prefetched yet.
     unfetched: Vec<u32>,
+    /// A topic log whose members do not know of its last messages yet. The commits of each turn end with that.
+    unnotified: Option<u32>,
     /// The last commit ended at the limit of work.
     commits_cut: bool,
     /// When partitions have to be checked.
@@ -294,6 +310,7 @@ impl Shard {
             checks: AccessChecks::default(),
             uncommitted: VecDeque::new(),
             unfetched: Vec::new(),
+            unnotified: None,
             commits_cut: false,
             timers: BTreeSet::new(),
             proposals: Vec::new(),
@@ -575,10 +592,16 @@ impl Shard {
         self.session(id).is_some_and(|session| session.wants_to_send(self.status))
     }
 
-    /// When [`Shard::timeout`] has to be called.
+    /// What the event loop checks whenever a session may have changed.
     #[must_use]
-    pub fn next_deadline(&self, id: ConnectionId) -> Option<Time> {
-        self.session(id)?.next_deadline(&self.config)
+    #[inline]
+    pub fn needs(&self, id: ConnectionId) -> Needs {
+        self.session(id).map_or_else(Needs::default, |session| Needs {
+            is_ending: !session.accepts_frames(),
+            wants_to_send: session.wants_to_send(self.status),
+            is_stalled: session.stalled.is_some(),
+            deadline: session.next_deadline(&self.config),
+        })
     }
 
     /// Handles expired deadlines. `unread` means that the connection may have unread input, so that its

@@ -184,6 +184,13 @@ impl Topics {
         self.table.prefetch(slot);
     }
 
+    /// Prefetches the log that is most likely that of a topic.
+    pub(crate) fn prefetch_topic(&self, topic: &str) {
+        if let Some(slot) = self.names.find(hash(self.secret, topic, None, false), |_| true) {
+            self.prefetch(slot);
+        }
+    }
+
     pub(crate) fn at_mut(&mut self, slot: u32) -> Option<&mut TopicLog> {
         self.table.at_mut(slot)
     }

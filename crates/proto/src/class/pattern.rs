@@ -78,7 +78,8 @@ impl Pattern {
             return None;
         }
         match self.key {
-            Some(at) => topic.split('.').nth(at),
+            // Faster for short segments than the pattern '.'.
+            Some(at) => topic.split(['.']).nth(at),
             None => Some(topic),
         }
     }

@@ -17,17 +17,16 @@ pub(crate) const RUN_BYTES: usize = size_of::<Run>();
 
 const NONE: u32 = u32::MAX;
 
-/// Value of [`Run::each`] if the sizes differ.
-const MIXED: u32 = u32::MAX;
-
-/// Consecutive frames of equal size.
+/// Consecutive frames with the same [`flow::credit`], which is 0 for gaps.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     frames: u32,
     bytes: u32,
-    /// Credit per frame, see [`flow::credit`]; 0 for gaps; or [`MIXED`].
-    each: u32,
     next: u32,
+    /// Counts the runs of its session, with wrap-around.
+    number: u16,
+    /// The credits differ.
+    is_mixed: bool,
 }
 
 /// Pool of the runs of all sessions of a shard.
@@ -140,13 +139,13 @@ impl Credit {
                     self.last = NONE;
                 }
             } else {
-                run.frames -= left;
-                if run.each != MIXED {
-                    let bytes =
-                        if mutations::on(Mutation::AckReleasesRun) { run.bytes } else { left * run.each };
+                if !run.is_mixed {
+                    let released = if mutations::on(Mutation::AckReleasesRun) { run.frames } else { left };
+                    let bytes = run.bytes / run.frames * released;
                     run.bytes -= bytes;
                     self.bytes -= bytes;
                 }
+                run.frames -= left;
                 left = 0;
             }
         }
@@ -166,28 +165,27 @@ impl Credit {
         flow::fits_window(self.window.into(), bytes.into(), credit.into())
     }
 
-    /// Records that the kernel has accepted one more frame, at least in part.
-    pub(crate) fn took(&mut self, runs: &mut Runs, credit: u32, now: Time) {
+    /// Records that the kernel has accepted so many frames of equal credit, the last one at least in part.
+    #[inline]
+    pub(crate) fn took(&mut self, runs: &mut Runs, frames: u32, each: u32, now: Time) {
         if self.frames == 0 {
             self.since = now;
         }
-        self.sent = self.sent.next();
-        self.frames += 1;
-        self.bytes += credit;
-        if self.last != NONE {
-            let full = runs.records[self.last as usize].each != credit && self.records(runs) >= RUNS_MAX;
-            let run = &mut runs.records[self.last as usize];
-            let mixed = run.each != credit && full;
-            if run.each == credit || mixed {
-                if mixed {
-                    run.each = MIXED;
-                }
-                run.frames += 1;
-                run.bytes += credit;
+        let bytes = frames * each;
+        self.sent = self.sent.plus(frames);
+        self.frames += frames;
+        self.bytes += bytes;
+        let mut number = 0;
+        if let Some(&run) = runs.records.get(self.last as usize) {
+            let is_same = !run.is_mixed && u64::from(run.bytes) == u64::from(run.frames) * u64::from(each);
+            if is_same || self.records(runs) >= RUNS_MAX {
+                let last = &mut runs.records[self.last as usize];
+                (last.frames, last.bytes, last.is_mixed) = (run.frames + frames, run.bytes + bytes, !is_same);
                 return;
             }
+            number = run.number.wrapping_add(1);
         }
-        let at = runs.take(Run { frames: 1, bytes: credit, each: credit, next: NONE });
+        let at = runs.take(Run { frames, bytes, next: NONE, number, is_mixed: false });
         match self.last {
             NONE => self.first = at,
             last => runs.records[last as usize].next = at,
@@ -201,15 +199,10 @@ impl Credit {
         if self.frames == 0 { None } else { Some(self.since) }
     }
 
-    /// Number of runs.
+    /// Number of runs. Frames of different sizes need it each, so the list is not walked.
     fn records(&self, runs: &Runs) -> u16 {
-        let (mut count, mut at) = (0, self.first);
-        while at != NONE {
-            count += 1;
-            at = runs.records[at as usize].next;
-        }
-        debug_assert!(count <= RUNS_MAX);
-        count
+        let number = |at: u32| runs.records.get(at as usize).map(|run| run.number);
+        number(self.first).zip(number(self.last)).map_or(0, |(first, last)| last.wrapping_sub(first) + 1)
     }
 
     fn invariants(&self) {
@@ -233,8 +226,8 @@ mod tests {
     fn ack_outside_of_sent_frames_is_rejected() {
         let (mut credit, mut runs) = (Credit::new(Time(0)), Runs::default());
         credit.acknowledged(&mut runs, &acking(Seq(0)), 100, Time(0)).unwrap();
-        credit.took(&mut runs, 10, Time(1));
-        credit.took(&mut runs, 0, Time(2));
+        credit.took(&mut runs, 1, 10, Time(1));
+        credit.took(&mut runs, 1, 0, Time(2));
         let invalid =
             |acked, ack| Err(Misbehaved::AckInvalid { frame: "ACK", acked, ack, sent: Seq(2) }.into());
         assert_eq!(credit.acknowledged(&mut runs, &acking(Seq(3)), 100, Time(3)), invalid(Seq(0), Seq(3)));
@@ -255,6 +248,17 @@ mod tests {
         assert!(!credit.allows(10, 7));
     }
 
+    #[test]
+    fn runs_are_counted_when_their_numbers_wrap_around() {
+        let (mut credit, mut runs) = (Credit::new(Time(0)), Runs::default());
+        for frame in 0..u32::from(u16::MAX) + 10 {
+            credit.took(&mut runs, 1, 20 + frame % 2, Time(0));
+            credit.acknowledged(&mut runs, &acking(Seq(frame.saturating_sub(4))), 1, Time(0)).unwrap();
+            assert_eq!(usize::from(credit.records(&runs)), runs.used);
+        }
+        assert_eq!(runs.used, 5);
+    }
+
     proptest! {
         /// Equal to a list of frames, except that mixed runs may count more bytes.
         #[test]
@@ -273,12 +277,12 @@ mod tests {
                     }
                     1 => {
                         list.push_back(n);
-                        credit.took(&mut runs, n, Time(0));
+                        credit.took(&mut runs, 1, n, Time(0));
                     }
-                    _ => for _ in 0..n {
-                        list.push_back(100);
-                        credit.took(&mut runs, 100, Time(0));
-                    },
+                    _ => {
+                        list.extend((0..n).map(|_| 100));
+                        credit.took(&mut runs, n, 100, Time(0));
+                    }
                 }
                 let bytes: u32 = list.iter().sum();
                 prop_assert_eq!(credit.frames as usize, list.len());

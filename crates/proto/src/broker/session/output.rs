@@ -17,7 +17,7 @@ mod staged;
 
 pub use staged::Staged;
 
-use staged::{Effect, OutputBuilder, varint_bytes};
+use staged::{Deliveries, Effect, Framing, OutputBuilder};
 
 use super::{Answer, BALANCED, NodeStatus, Phase, Session, SubState};
 use crate::broker::command::Redirect;
@@ -27,7 +27,7 @@ use crate::broker::record::{self, Record};
 use crate::broker::shard::Farewell;
 use crate::broker::shard::redirect::Redirects;
 use crate::broker::stats::{Stat, Stats};
-use crate::broker::topic_log::frames::{StoredFrame, payload_bytes};
+use crate::broker::topic_log::frames::StoredFrame;
 use crate::broker::topic_log::{NextStep, TopicLog};
 use crate::broker::topics::Topics;
 use crate::broker::topics::reading::FilterFrames;
@@ -38,8 +38,8 @@ use crate::time::Time;
 use multibeam_random::mix;
 use multibeam_wire::limits::{ADDRESSES_MAX, RECEIPT_RANGES_MAX};
 use multibeam_wire::{
-    Addresses, Authorized, Bye, Features, Gap, GapReason, Generation, GoAway, GoAwayReason, HEADER_BYTES,
-    Part, Parts, Payload, Position, Receipts, Refusal, Reject, Results, Subscribed, Welcome, flow,
+    Addresses, Authorized, Bye, Features, Gap, GapReason, Generation, GoAway, GoAwayReason, Part, Parts,
+    Payload, Position, Receipts, Refusal, Reject, Results, Subscribed, Welcome,
 };
 use smallvec::SmallVec;
 use smol_str::SmolStr;
@@ -323,7 +323,7 @@ impl Session {
                 // The next message of its topic log adds it to the queue again.
                 Walk::Empty => self.subscriptions.unlink(place),
                 // It leaves the queue when its last frame was sent.
-                Walk::Exhausted => {}
+                Walk::Exhausted => output.staged.last_mut().into_iter().for_each(|part| part.is_last = true),
                 Walk::Full => break,
                 Walk::OutOfCredit => {
                     context.stats.add(Stat::WindowFull, 1);
@@ -378,7 +378,8 @@ impl Session {
                 if topic_log.filter {
                     context.filter_frames.start(context.topics, topic_log, message);
                 }
-                let credit = flow::credit(self.payload_bytes(topic_log, place, message, context));
+                let (credit, _) =
+                    self.framing(topic_log, place).sizes(frame_len(topic_log, message, context));
                 if !self.credit.allows(output.in_flight, credit) {
                     return Walk::OutOfCredit;
                 }
@@ -395,10 +396,9 @@ impl Session {
                 index = topic_log.index_after(cursor);
                 continue;
             };
-            let count =
+            let Deliveries { count, to, .. } =
                 self.stage_messages(place, topic_log, first, Form { skipped, direct }, output, context);
-            index = first + u64::from(count);
-            cursor = topic_log.offset(index - 1).map_or(cursor, |last| topic_log.position(last));
+            (cursor, index) = (to, first + u64::from(count));
             if output.range.is_some() {
                 // Nothing can follow a range in one send.
                 let more = context.topics.next_step(topic_log, cursor, index, context.now).is_some();
@@ -422,7 +422,7 @@ impl Session {
     }
 
     /// Stages the message at `first`, which the window allows, and following messages until there is a gap or
-    /// a limit is reached. Returns their number.
+    /// a limit is reached.
     fn stage_messages(
         &self,
         place: u32,
@@ -431,30 +431,33 @@ impl Session {
         form: Form,
         output: &mut OutputBuilder<'_>,
         context: &mut Context<'_>,
-    ) -> u32 {
+    ) -> Deliveries {
         let Form { skipped, direct } = form;
         output.write_ack();
-        let shared = self.shares_bytes(place) && !skipped;
-        let mut bytes = 0;
-        let mut count = 0;
+        let framing = self.framing(topic_log, place);
+        let shared = framing.is_stored() && !skipped;
         // The flag *skipped* makes the first frame different from the stored one.
-        let count_max = if skipped { 1 } else { u32::MAX };
-        while count < count_max {
-            let index = first + u64::from(count);
-            let fits = count == 0
-                || (output.bytes() + bytes < output.bytes_max
-                    && context.topics.chained(topic_log, index, context.now));
-            if !fits {
-                break;
+        let room = if skipped { 0 } else { output.bytes_max.saturating_sub(output.bytes()) };
+        let (mut count, mut bytes, mut each, mut in_flight) = (0, 0, None, output.in_flight);
+        // Returns whether there is room for another frame.
+        let mut add = |stored_bytes| {
+            let (credit, frame_bytes) = framing.sizes(stored_bytes);
+            if count > 0 && !self.credit.allows(in_flight, credit) {
+                return false;
             }
-            let credit = flow::credit(self.payload_bytes(topic_log, place, index, context));
-            if count > 0 && !self.credit.allows(output.in_flight, credit) {
-                break;
-            }
-            bytes += self.frame_bytes(topic_log, place, index, context);
-            output.in_flight += credit;
-            count += 1;
+            each = (count == 0 || each == Some(credit)).then_some(credit);
+            (count, bytes, in_flight) = (count + 1, bytes + frame_bytes, in_flight + credit);
+            bytes < room
+        };
+        if let Some(frames) = topic_log.frames() {
+            frames.chain(topic_log.place(first), context.now).all(add);
+        } else {
+            (first..).all(|index| {
+                add(frame_len(topic_log, index, context))
+                    && context.topics.chained(topic_log, index + 1, context.now)
+            });
         }
+        output.in_flight = in_flight;
         let (frames, at) = if topic_log.filter {
             let (frames, at) = context.filter_frames.frames(first);
             (Some(frames), at)
@@ -479,40 +482,25 @@ impl Session {
                 }
             }
         }
-        let effect = Effect::Deliveries { sub: place, first, count, skipped };
-        output.staged.push(Staged { bytes, ack: output.sent_ack, effect });
-        count
+        let offset =
+            |index| topic_log.offset(index).unwrap_or_else(|| unreachable!("a staged message is missing"));
+        let (from, to) = (offset(first), topic_log.position(offset(first + u64::from(count) - 1)));
+        let partition = topic_log.partition;
+        let deliveries = Deliveries { sub: place, partition, first, from, count, to, each, skipped };
+        let effect = Effect::Deliveries(deliveries);
+        output.staged.push(Staged { bytes, ack: output.sent_ack, effect, is_last: false });
+        deliveries
     }
 
-    /// Whether the stored frames can be sent unchanged.
-    fn shares_bytes(&self, place: u32) -> bool {
-        self.compact && self.subscriptions.at(place).is_some_and(super::Sub::shares_channel)
-    }
-
-    /// Payload bytes of the message at `index`. For a filter, [`FilterFrames::start`] was called before.
-    fn payload_bytes(&self, topic_log: &TopicLog, place: u32, index: u64, context: &mut Context<'_>) -> u32 {
-        let payload = payload_bytes(frame_len(topic_log, index, context));
-        let own = match self.subscriptions.at(place) {
-            Some(sub) if !sub.shares_channel() => {
-                payload - varint_bytes(topic_log.channel.0)
-                    + varint_bytes(self.subscriptions.channel(place).0)
-            }
-            Some(_) | None => payload,
-        };
-        own as u32
-    }
-
-    /// Length of the frame on the wire.
-    fn frame_bytes(&self, topic_log: &TopicLog, place: u32, index: u64, context: &mut Context<'_>) -> usize {
-        if self.shares_bytes(place) {
-            return frame_len(topic_log, index, context);
-        }
-        let payload = self.payload_bytes(topic_log, place, index, context);
-        payload as usize + if self.compact { 1 + varint_bytes(payload) } else { HEADER_BYTES }
+    fn framing(&self, topic_log: &TopicLog, place: u32) -> Framing {
+        let is_own = self.subscriptions.at(place).is_some_and(|sub| !sub.shares_channel());
+        let channels = is_own.then(|| (topic_log.channel, self.subscriptions.channel(place)));
+        Framing { compact: self.compact, channels }
     }
 }
 
-/// Length of the frame that all subscribers of a topic log can share.
+/// Length of the frame that all subscribers of a topic log can share. For a filter, [`FilterFrames::start`] was called before.
+#[inline]
 fn frame_len(topic_log: &TopicLog, index: u64, context: &mut Context<'_>) -> usize {
     if topic_log.filter {
         return context.filter_frames.frame_len(context.topics, topic_log, index);

@@ -139,6 +139,9 @@ impl Shard {
         self.send_to_peers(now);
         self.send_proposals();
         self.free_removed();
+        if let Some(slot) = self.unnotified.take() {
+            self.notify_members(slot);
+        }
     }
 
     /// Frees the memory of removed topic logs: that of one, and more while the turn has done little work.
@@ -474,6 +477,7 @@ mod tests {
     use crate::broker::shard::ShardSetup;
     use crate::ids::{Replica, ShardId, TopicLogId};
     use multibeam_wire::link::{Incarnation, NodeId};
+    use smol_str::SmolStr;
 
     #[test]
     fn leader_that_cannot_drop_a_silent_replica_sleeps() {
@@ -524,7 +528,8 @@ mod tests {
         let other = Replica { node: NodeId(2), incarnation: Incarnation(1) };
         let classes = ShardConfig::default().classes;
         let mut topics = (0..).map(|n| format!("a.{n}"));
-        let topic = topics.find(|topic| classes.partition_of(topic).home(2) == ShardId(0)).unwrap();
+        let topic: SmolStr =
+            topics.find(|topic| classes.partition_of(topic).home(2) == ShardId(0)).unwrap().into();
         let routes = |epoch, leader: Replica| {
             let facts = PartitionFacts { leader: Some(leader.node), ..PartitionFacts::of_two([own, other]) };
             let facts =
@@ -582,7 +587,7 @@ mod tests {
         let (publisher, runtime, links) = (ShardId(1), ShardId(2), ShardId(3));
         shard.command(runtime, Command::Routes(routes), start);
         shard.command(links, Command::PeerLink { peer: replica(2), link: Some(1) }, start);
-        let request = PublishRequest { number: 1, topic, ..PublishRequest::default() };
+        let request = PublishRequest { number: 1, topic: topic.into(), ..PublishRequest::default() };
         shard.command(publisher, Command::Publish(Box::new(request)), start);
         let mut is_freed = |now| {
             shard.turn_started(Time(0));

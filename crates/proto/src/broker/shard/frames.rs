@@ -58,13 +58,15 @@ impl Shard {
                 self.stall(id, Stall::Turn);
                 return Received { used, needed: 0 };
             }
-            let (handled, length) = match session.decoder.step(&bytes[used..]) {
+            // The frame stays in place: copying it would wait for the stores of the last one.
+            let step = session.decoder.step(&bytes[used..]);
+            let (handled, length) = match step {
                 Ok(Step::Partial(needed)) => {
                     self.touch(id);
                     return Received { used, needed };
                 }
-                Ok(Step::Frame(frame, length)) => {
-                    let handled = self.frame(id, &frame, now);
+                Ok(Step::Frame(ref frame, length)) => {
+                    let handled = self.frame(id, frame, now);
                     let done =
                         matches!(handled, Handled::Done) || mutations::on(Mutation::StalledFrameCounts);
                     if done && let Some(session) = session_mut(&mut self.sessions, id) {

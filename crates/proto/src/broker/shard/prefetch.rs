@@ -26,7 +26,7 @@ impl Shard {
             if let Command::Append { message, .. } = command {
                 prefetch_bytes(message.body.as_ptr(), message.body.len());
             } else if let Command::Publish(request) = command {
-                prefetch_bytes(request.topic.as_ptr(), request.topic.len());
+                self.topics.prefetch_topic(&request.topic);
                 prefetch_bytes(request.body.as_ptr(), request.body.len());
             }
         }

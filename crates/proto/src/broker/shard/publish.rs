@@ -140,7 +140,7 @@ impl Shard {
             };
             self.store(target, &storing, Origin::Session(id, seq), now);
         } else {
-            let request = self.request(id, seq, publish, producer);
+            let request = self.request(id, seq, publish, target.topic, producer);
             self.outbox.push_back((home, Command::Publish(request)));
         }
         Handled::Done
@@ -181,7 +181,7 @@ impl Shard {
         let deadline = now + self.config.publish_deadline;
         let seq = session.requests.open_keys(credit, deadline, publish.keys.iter().count(), parts.len());
         for (home, keys) in parts {
-            let mut request = self.request(id, seq, publish, producer);
+            let mut request = self.request(id, seq, publish, publish.topic.into(), producer);
             request.keys = keys;
             if home == self.setup.id {
                 self.store_all(home, request, now);
@@ -214,11 +214,11 @@ impl Shard {
         connection: ConnectionId,
         seq: Seq,
         publish: &Publish<'_>,
+        topic: SmolStr,
         producer: ProducerId,
     ) -> Box<PublishRequest> {
         let mut request = self.spare_requests.pop().unwrap_or_default();
         if let [.., behind, next] = &self.spare_requests[..] {
-            prefetch_bytes(next.topic.as_ptr(), next.topic.len());
             prefetch_bytes(next.body.as_ptr(), next.body.len());
             prefetch(&**behind);
         }
@@ -226,8 +226,7 @@ impl Shard {
         (request.number, request.retry_of) = (publish.number, publish.retry_of);
         request.ttl_ms = publish.ttl_ms.unwrap_or(0);
         request.accepted_at = Some(self.now);
-        request.topic.clear();
-        request.topic.push_str(publish.topic);
+        request.topic = topic;
         request.keys.clear();
         request.body.clear();
         request.body.extend_from_slice(publish.body);

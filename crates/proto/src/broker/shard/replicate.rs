@@ -141,15 +141,17 @@ impl Shard {
         self.quotas.requests_wait(to, wait);
     }
 
-    /// Notifies the members and followers of a topic log of a new message.
+    /// Notifies the followers of a topic log of a new message, and its members after the last of consecutive ones.
     pub(super) fn notify(&mut self, slot: u32) {
-        self.notify_members(slot);
+        self.work += self.topics.at(slot).map_or(0, |topic_log| work::of_members(topic_log.members.len()));
+        if let Some(other) = self.unnotified.replace(slot).filter(|other| *other != slot) {
+            self.notify_members(other);
+        }
         self.notify_followers(slot);
     }
 
     pub(super) fn notify_members(&mut self, slot: u32) {
         let Some(topic_log) = self.topics.at(slot) else { return };
-        self.work += work::of_members(topic_log.members.len());
         for member in &topic_log.members {
             let Some(session) = self.sessions.at_mut(member.slot) else { continue };
             let waiting = session.subscriptions.at(member.sub).is_none_or(|sub| sub.is_waiting());
@@ -184,6 +186,7 @@ impl Shard {
     pub(super) fn notify_lost(&mut self, slot: u32) {
         self.notify_members(slot);
         let Some(topic_log) = self.topics.at(slot) else { return };
+        self.work += work::of_members(topic_log.members.len());
         for to in topic_log.followers().iter().map(|follower| follower.shard).collect::<Vec<_>>() {
             self.fall_behind(slot, to);
             self.serve_lagging(to);

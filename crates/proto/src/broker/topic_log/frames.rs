@@ -11,6 +11,7 @@
 //! a third of it, the others are moved to its start. So appending does not allocate after warm-up.
 
 use crate::broker::prefetch::prefetch_bytes;
+use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Delivery, Encoder, Offset, Payload, Position, Seq};
 use std::collections::VecDeque;
@@ -126,7 +127,20 @@ impl Frames {
         self.entry(at + 1).map_or(self.bytes.len(), |next| self.place(next.at))
     }
 
+    /// Lengths of the frame at `at` and of those behind it, until there is a gap or an expired message.
+    pub(crate) fn chain(&self, at: usize, now: Time) -> impl Iterator<Item = usize> {
+        let (mut entry, mut later) = (self.entry(at), self.entries.range(self.len().min(at + 1)..));
+        std::iter::from_fn(move || {
+            let (this, next) = (entry?, later.next());
+            entry = next.filter(|next| {
+                next.prev == this.offset && (!next.expired(now) || mutations::on(Mutation::ExpiredDelivered))
+            });
+            Some(next.map_or(self.bytes.len(), |next| self.place(next.at)) - self.place(this.at))
+        })
+    }
+
     /// Length of the frame at `at`.
+    #[inline]
     pub(crate) fn frame_len(&self, at: usize) -> usize {
         self.entry(at).map_or(0, |entry| self.end(at) - self.place(entry.at))
     }
@@ -248,6 +262,25 @@ mod tests {
     use super::*;
     use multibeam_wire::{ChannelId, Decoder, Direction, Step};
     use proptest::prelude::*;
+
+    #[test]
+    fn chain_ends_before_a_gap_and_before_an_expired_message() {
+        let mut frames = Frames::default();
+        for (offset, prev, ttl_ms) in [(1, 0, 0), (3, 1, 0), (5, 4, 0), (6, 5, 2), (7, 6, 0)] {
+            let (position, prev, body) = (Position::new(1, offset), Offset(prev), &vec![0; offset as usize]);
+            let delivery =
+                Delivery { channel: ChannelId(1), position, prev, skipped: false, topic: None, body };
+            frames.push(&delivery, Time(0), ttl_ms);
+        }
+        for (places, now) in [(0..2, 0), (1..2, 0), (2..5, 1999), (2..3, 2000), (4..5, 2000), (5..5, 0)] {
+            let lengths: Vec<_> = places.clone().map(|at| frames.frame_len(at)).collect();
+            assert_eq!(
+                frames.chain(places.start, Time(now)).collect::<Vec<_>>(),
+                lengths,
+                "{places:?} at {now}"
+            );
+        }
+    }
 
     proptest! {
         #[test]

@@ -48,7 +48,7 @@ impl Topics {
         }
     }
 
-    /// Whether the message at `index` follows the previous one without a gap.
+    /// Whether the message at `index` of a filter follows the previous one without a gap.
     pub(crate) fn chained(&self, topic_log: &TopicLog, index: u64, now: Time) -> bool {
         let place = topic_log.place(index);
         let Some(next) = self.item(topic_log, place, now).filter(|next| !next.is_evicted) else {

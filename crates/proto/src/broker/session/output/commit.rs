@@ -1,14 +1,13 @@
 //! Commit: applies the effects of frames that the socket has accepted.
 
-use super::Context;
-use super::staged::{Effect, Staged};
+use super::staged::{Deliveries, Effect, Staged};
+use super::{Context, frame_len};
 use crate::broker::latency::Tracing;
 use crate::broker::record::{Event, Send};
 use crate::broker::session::{Phase, Runs, Session, SubState};
 use crate::broker::stats::Stat;
 use crate::class::PartitionId;
-use multibeam_wire::{GapReason, Position, flow};
-use std::ops::Range;
+use multibeam_wire::{GapReason, Position};
 use std::time::Duration;
 
 impl Session {
@@ -37,17 +36,18 @@ impl Session {
             }
             self.sent_ack = part.ack;
             match part.effect {
-                Effect::Deliveries { sub, first, count, skipped } => {
-                    if skipped {
-                        self.record_conflated(sub, first, context);
-                    }
-                    let enough = taken.saturating_sub(end);
-                    let (frames, bytes) =
-                        self.begun(sub, first..first + u64::from(count), part.bytes, enough, context);
-                    self.delivered(sub, first, frames, runs, context);
-                    end += bytes;
+                Effect::Deliveries(mut sent) => {
+                    let (count, accepted) = (sent.count, taken.saturating_sub(end));
+                    end += match sent.each {
+                        Some(each) if accepted >= part.bytes && !self.is_in_group => {
+                            self.credit.took(runs, count, each, context.now);
+                            part.bytes
+                        }
+                        Some(_) | None => self.take_frames(&mut sent, accepted, runs, context),
+                    };
+                    self.delivered(&sent, context);
                     joined = false;
-                    if frames < count {
+                    if sent.count < count {
                         all = false;
                         break;
                     }
@@ -64,7 +64,7 @@ impl Session {
                 }
             }
         }
-        self.requeue(staged, end, context);
+        self.requeue(staged, end);
         // If only the rest of an earlier frame was sent, the window was not checked.
         if all && !staged.is_empty() {
             self.blocked = self.blocked_after_send;
@@ -76,63 +76,47 @@ impl Session {
         end
     }
 
-    /// Number of frames that the kernel has accepted at least in part, given `taken` bytes, and their total
-    /// length. At least one.
-    fn begun(
-        &self,
-        place: u32,
-        range: Range<u64>,
-        bytes: usize,
-        taken: usize,
+    /// Counts the frames that begin within `accepted` bytes as in flight, one by one and at least one. Shortens `sent` to
+    /// them, and returns their length.
+    fn take_frames(
+        &mut self,
+        sent: &mut Deliveries,
+        accepted: usize,
+        runs: &mut Runs,
         context: &mut Context<'_>,
-    ) -> (u32, usize) {
-        let count = (range.end - range.start) as u32;
-        if taken >= bytes {
-            return (count, bytes);
-        }
+    ) -> usize {
+        let Deliveries { sub: place, partition, first, count, .. } = *sent;
         let topic_log = self.subscriptions.at(place).and_then(|sub| context.topics.at(sub.topic_log));
-        let Some(topic_log) = topic_log else { return (count, bytes) };
-        if topic_log.filter {
-            context.filter_frames.start(context.topics, topic_log, range.start);
-        }
-        let mut end = self.frame_bytes(topic_log, place, range.start, context);
-        let mut frames = 1;
-        while end < taken {
-            end += self.frame_bytes(topic_log, place, range.start + u64::from(frames), context);
-            frames += 1;
-        }
-        (frames, end)
-    }
-
-    fn delivered(&mut self, place: u32, first: u64, frames: u32, runs: &mut Runs, context: &mut Context<'_>) {
-        let Some(sub) = self.subscriptions.at(place) else { return };
-        let Some(topic_log) = context.topics.at(sub.topic_log) else { return };
+        let Some(topic_log) = topic_log else { unreachable!("a subscription has ended since it was staged") };
         if topic_log.filter {
             context.filter_frames.start(context.topics, topic_log, first);
         }
-        let partition = topic_log.partition;
-        for index in first..first + u64::from(frames) {
-            let credit = flow::credit(self.payload_bytes(topic_log, place, index, context));
-            self.credit.took(runs, credit, context.now);
-            if self.is_in_group
-                && let Some(offset) = topic_log.offset(index)
-            {
-                context.sent_to_member.push(Send {
-                    place,
-                    seq: self.credit.sent(),
-                    to: topic_log.position(offset),
-                    partition,
-                    span: 0,
-                });
+        let position = |index| topic_log.position(topic_log.offset(index).unwrap_or_default());
+        let (framing, mut bytes) = (self.framing(topic_log, place), 0);
+        for (frames, index) in (1..=count).zip(first..) {
+            let (credit, frame_bytes) = framing.sizes(frame_len(topic_log, index, context));
+            self.credit.took(runs, 1, credit, context.now);
+            if self.is_in_group {
+                let (seq, to) = (self.credit.sent(), position(index));
+                context.sent_to_member.push(Send { place, seq, to, partition, span: 0 });
+            }
+            bytes += frame_bytes;
+            if bytes >= accepted {
+                (sent.count, sent.to) = (frames, position(index));
+                break;
             }
         }
-        context.stats.add(Stat::Delivered, frames.into());
-        let next = first + u64::from(frames);
-        let Some(last) = topic_log.offset(next - 1) else { return };
-        let to = topic_log.position(last);
-        self.moved(place, to, next);
-        let first = if frames > 1 { topic_log.offset(first).unwrap_or(last) } else { last };
-        let (seq, span) = (self.credit.sent(), u32::try_from(last.0 - first.0).unwrap_or(u32::MAX));
+        bytes
+    }
+
+    fn delivered(&mut self, sent: &Deliveries, context: &mut Context<'_>) {
+        let Deliveries { sub: place, partition, first, from, count, to, .. } = *sent;
+        if sent.skipped {
+            self.record_conflated(place, first, context);
+        }
+        context.stats.add(Stat::Delivered, count.into());
+        self.moved(place, to, first + u64::from(count));
+        let (seq, span) = (self.credit.sent(), u32::try_from(to.offset.0 - from.0).unwrap_or(u32::MAX));
         context.record.sends.push(context.connection, context.now, Send { place, seq, to, partition, span });
         if self.tracing == Tracing::Send
             && context.latencies.handle_sent(context.connection, place, to, seq, context.now)
@@ -160,7 +144,7 @@ impl Session {
 
     fn apply(&mut self, effect: Effect, runs: &mut Runs, context: &mut Context<'_>) {
         match effect {
-            Effect::Header | Effect::Deliveries { .. } => {}
+            Effect::Header | Effect::Deliveries(_) => {}
             Effect::Redirect(number) => self.redirect_seen = number,
             Effect::Bye => self.bye_sent = true,
             Effect::Receipts(count) => self.requests.receipts_taken(count),
@@ -168,7 +152,7 @@ impl Session {
             Effect::Gap { sub, to, reason, .. } => {
                 self.record_gap(sub, to, reason, context);
                 context.stats.add(Stat::Gaps, 1);
-                self.credit.took(runs, 0, context.now);
+                self.credit.took(runs, 1, 0, context.now);
                 if self.is_in_group {
                     let (seq, partition) = (self.credit.sent(), PartitionId::default());
                     context.sent_to_member.push(Send { place: sub, seq, to, partition, span: 0 });
@@ -189,25 +173,16 @@ impl Session {
 
     /// Moves served subscriptions to the end of the queue, so that busy topics do not starve others. Only
     /// sent frames count, so that the order does not depend on how much was staged.
-    fn requeue(&mut self, staged: &[Staged], end: usize, context: &Context<'_>) {
-        let (mut at, mut served) = (0, None);
-        for part in staged {
+    fn requeue(&mut self, staged: &[Staged], end: usize) {
+        let mut at = 0;
+        for parts in staged.chunk_by(|a, b| a.effect.sub() == b.effect.sub()) {
             if at >= end {
                 break;
             }
-            at += part.bytes;
-            let (Effect::Deliveries { sub, .. } | Effect::Gap { sub, .. }) = part.effect else { continue };
-            if served.replace(sub) == Some(sub) {
-                continue;
-            }
+            at += parts.iter().map(|part| part.bytes).sum::<usize>();
+            let Some(sub) = parts[0].effect.sub() else { continue };
             self.subscriptions.unlink(sub);
-            let more = self.subscriptions.at(sub).is_some_and(|known| {
-                let topic_log = context.topics.at(known.topic_log);
-                topic_log.is_some_and(|topic_log| {
-                    context.topics.next_step(topic_log, known.cursor, known.index, context.now).is_some()
-                })
-            });
-            if more {
+            if at > end || !parts[parts.len() - 1].is_last {
                 self.subscriptions.push_pending(sub);
             }
         }

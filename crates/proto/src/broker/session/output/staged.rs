@@ -1,8 +1,11 @@
 //! Staged output: encoded, unsent frames and their effects.
 
 use super::FrameRange;
-use crate::broker::topic_log::frames::StoredFrame;
-use multibeam_wire::{ChannelId, Encoder, FrameType, GapReason, Header, Payload, Position, Seq};
+use crate::broker::topic_log::frames::{StoredFrame, payload_bytes};
+use crate::class::PartitionId;
+use multibeam_wire::{
+    ChannelId, Encoder, FrameType, GapReason, HEADER_BYTES, Header, Offset, Payload, Position, Seq, flow,
+};
 
 /// A part of the staged output with its effect.
 #[derive(Clone, Copy, Debug)]
@@ -11,6 +14,8 @@ pub struct Staged {
     /// The acknowledgement that it carries.
     pub(super) ack: Seq,
     pub(super) effect: Effect,
+    /// Its subscription has nothing to send after it.
+    pub(super) is_last: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -31,15 +36,66 @@ pub(super) enum Effect {
         reason: GapReason,
         joined: bool,
     },
-    /// Moves the cursor past `count` messages from index `first` on.
-    Deliveries {
-        sub: u32,
-        first: u64,
-        count: u32,
-        /// The first one replaces others.
-        skipped: bool,
-    },
+    /// Moves the cursor past messages.
+    Deliveries(Deliveries),
     Bye,
+}
+
+impl Effect {
+    /// The subscription whose cursor it moves.
+    pub(super) const fn sub(&self) -> Option<u32> {
+        match *self {
+            Self::Gap { sub, .. } | Self::Deliveries(Deliveries { sub, .. }) => Some(sub),
+            Self::Answer | Self::Receipts(_) | Self::Header | Self::Redirect(_) | Self::Bye => None,
+        }
+    }
+}
+
+/// Consecutive messages of a subscription. If they have equal lengths and are all accepted, their commit does not read the
+/// topic log, which the sends have displaced from the caches.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Deliveries {
+    pub(super) sub: u32,
+    pub(super) partition: PartitionId,
+    /// Index and offset of the first one.
+    pub(super) first: u64,
+    pub(super) from: Offset,
+    pub(super) count: u32,
+    /// Position of the last one.
+    pub(super) to: Position,
+    /// Credit of each one; `None` if they differ.
+    pub(super) each: Option<u32>,
+    /// The first one replaces others.
+    pub(super) skipped: bool,
+}
+
+/// How the frames for a subscription differ from the stored ones.
+#[derive(Clone, Copy)]
+pub(super) struct Framing {
+    pub(super) compact: bool,
+    /// The stored channel and that of the subscription, if they differ.
+    pub(super) channels: Option<(ChannelId, ChannelId)>,
+}
+
+impl Framing {
+    /// Whether stored frames can be sent unchanged.
+    pub(super) const fn is_stored(self) -> bool {
+        self.compact && self.channels.is_none()
+    }
+
+    /// Credit and length on the wire of a stored frame with this length.
+    #[inline]
+    pub(super) fn sizes(self, stored_bytes: usize) -> (u32, usize) {
+        let payload = payload_bytes(stored_bytes);
+        if self.is_stored() {
+            return (flow::credit(payload as u32), stored_bytes);
+        }
+        let payload = self
+            .channels
+            .map_or(payload, |(stored, own)| payload - varint_bytes(stored.0) + varint_bytes(own.0));
+        let header = if self.compact { 1 + varint_bytes(payload as u32) } else { HEADER_BYTES };
+        (flow::credit(payload as u32), header + payload)
+    }
 }
 
 /// Encodes frames one after the other, as if all previous ones were sent.
@@ -80,7 +136,7 @@ impl OutputBuilder<'_> {
         let before = self.out.len();
         encoder.encode(payload, self.seq, self.ack, self.window, self.out);
         self.sent_ack = self.ack;
-        self.staged.push(Staged { bytes: self.out.len() - before, ack: self.ack, effect });
+        self.staged.push(Staged { bytes: self.out.len() - before, ack: self.ack, effect, is_last: false });
     }
 
     /// Stages an ACK if the latest acknowledgement was not sent yet, because stored frames imply it.
@@ -120,7 +176,7 @@ impl OutputBuilder<'_> {
 /// Bit in the flags of a delivery.
 const SKIPPED: u8 = 1;
 
-pub(super) fn varint_bytes(value: u32) -> usize {
+fn varint_bytes(value: u32) -> usize {
     (31 - (value | 1).leading_zeros()) as usize / 7 + 1
 }
 
