@@ -369,6 +369,15 @@ fn error_precedes_the_acknowledgement_of_its_request() {
 }
 
 #[test]
+fn half_closed_connection_is_answered_and_closed_without_a_timer() {
+    let mut node = small();
+    let mut peer = client_sending(&mut node, &publish(1, "a", b"x"));
+    node.sockets.borrow_mut().end(peer.socket);
+    assert_eq!(peer.receive(&mut node), ["Ack"]);
+    assert_eq!(node.sockets.borrow().held(), 0);
+}
+
+#[test]
 fn stop_sends_bye_to_all_clients_and_ends() {
     let mut node = small();
     let mut peers: Vec<Peer> = (0..3).map(|_| node.client()).collect();
