@@ -202,7 +202,7 @@ pub struct Shard {
     uncommitted: VecDeque<PartitionId>,
     /// Topic logs that will get a message with the commits of this turn, and were not prefetched yet.
     unfetched: Vec<u32>,
-    /// A topic log whose members do not know of its last messages yet. The commits of each turn end with that.
+    /// A topic log whose members were not notified of its last messages; at the latest, [`Shard::commit_publishes`] does that.
     unnotified: Option<u32>,
     /// The last commit ended at the limit of work.
     commits_cut: bool,

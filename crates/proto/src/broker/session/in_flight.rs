@@ -199,7 +199,7 @@ impl Credit {
         if self.frames == 0 { None } else { Some(self.since) }
     }
 
-    /// Number of runs. Frames of different sizes need it each, so the list is not walked.
+    /// Number of runs, in constant time: it is needed for each frame whose size differs from that of the last one.
     fn records(&self, runs: &Runs) -> u16 {
         let number = |at: u32| runs.records.get(at as usize).map(|run| run.number);
         number(self.first).zip(number(self.last)).map_or(0, |(first, last)| last.wrapping_sub(first) + 1)

@@ -58,7 +58,7 @@ impl Shard {
                 self.stall(id, Stall::Turn);
                 return Received { used, needed: 0 };
             }
-            // The frame stays in place: copying it would wait for the stores of the last one.
+            // The frame is borrowed: a copy would wait until the stores for the previous frame are done.
             let step = session.decoder.step(&bytes[used..]);
             let (handled, length) = match step {
                 Ok(Step::Partial(needed)) => {
