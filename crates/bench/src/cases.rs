@@ -94,7 +94,7 @@ impl Case {
         }
     }
 
-    fn name(&self) -> String {
+    fn name(&self, amount: Amount) -> String {
         if self.pattern == Pattern::Idle {
             let (outstanding, close) =
                 (self.arrivals.outstanding, if self.arrivals.resets { "RST" } else { "FIN" });
@@ -103,7 +103,14 @@ impl Case {
             );
         }
         let (subscribers, outstanding) = (self.subscribers(), self.pattern.outstanding());
-        format!("{}: {subscribers} subscribers, {outstanding} outstanding", self.bench())
+        let mut name = format!("{}: {subscribers} subscribers, {outstanding} outstanding", self.bench());
+        if amount.spread_bytes > 0 {
+            name += &format!(", bodies up to {} B longer", amount.spread_bytes);
+        }
+        if amount.has_quick_acks {
+            name += ", TCP_QUICKACK";
+        }
+        name
     }
 
     const fn subscribers(&self) -> usize {
@@ -170,7 +177,7 @@ pub(crate) struct Setting<'a> {
     pub(crate) beside: Option<&'a Path>,
     pub(crate) peer: Option<&'a Path>,
     pub(crate) is_unmonitored: bool,
-    /// The floor runs beside them.
+    /// The floor runs although one of those three is given.
     pub(crate) keeps_floor: bool,
     /// What all runs have in common.
     pub(crate) amount: Amount,
@@ -191,7 +198,7 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
         turns: setting.turns,
         pairs: setting.pairs,
     };
-    setting.progress.case(&case.name(), case.estimate(&effort, setting.shards.len() + 1));
+    setting.progress.case(&case.name(setting.amount), case.estimate(&effort, setting.shards.len() + 1));
     let mut samples = Samples::default();
     for pair in 0..effort.pairs {
         // Processes of one program differ by some percent for as long as they run, so each pair has new ones.
@@ -203,7 +210,7 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
     let of_nodes = setting.shards.iter().flat_map(|shards| comparisons(case, &samples, *shards));
     let comparisons = of_nodes.chain(samples.compare(case.cpu(), FLOOR, PEER, None)).collect();
     Ok(CaseReport {
-        name: case.name(),
+        name: case.name(setting.amount),
         bench: case.bench(),
         subscribers: case.subscribers(),
         outstanding: case.pattern.outstanding(),

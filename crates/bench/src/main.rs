@@ -131,7 +131,7 @@ struct Options {
     /// Compares it with that of a node without tracking, stamps and sampling instead of the floor.
     #[arg(long)]
     unmonitored: bool,
-    /// Keeps the floor beside those.
+    /// Also runs the floor with --beside, --peer or --unmonitored.
     #[arg(long)]
     floor: bool,
     /// Bodies are longer by 0 to so many bytes, in turn, so that consecutive messages differ in length.

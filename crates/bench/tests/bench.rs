@@ -77,10 +77,11 @@ fn fanout_measures_nodes_and_floor() {
 }
 
 #[test]
-fn floor_stays_beside_other_servers_and_gets_bodies_of_several_lengths() {
+fn floor_runs_on_request_and_the_report_names_the_options_of_the_load() {
     let sizes = ["fanout", "--subscribers", "20", "--outstanding", "3", "--rounds", "5"];
     let case = case(&[&sizes[..], &["--unmonitored", "--floor", "--spread", "7", "--quick-acks"]].concat());
     assert_eq!(names(&case), ["1 shard", "floor", "unmonitored"]);
+    assert_eq!(case["name"], "fanout: 20 subscribers, 3 outstanding, bodies up to 7 B longer, TCP_QUICKACK");
     all_counted(&case, TURNS * 5 * 3, TURNS * 5 * 3 * 20);
 }
 
