@@ -59,7 +59,7 @@ use links::outbox::StateToSend;
 use multibeam_consensus::{Consensus, Rpc, Setup, Store};
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_proto::cluster::{Agent, Balance, ClusterConfig, FenceTarget, NodeIdentity};
-use multibeam_proto::{Class, Replica, Time};
+use multibeam_proto::{Replica, Time};
 use multibeam_wire::link::DiskId;
 use routes::WaitingChanges;
 use std::cell::{Cell, RefCell};
@@ -110,8 +110,6 @@ struct Inner<P: Platform> {
     /// Numbers of clients, for the controller.
     balance: RefCell<Balance>,
     surveys: Semaphore,
-    /// Those of the configuration.
-    configured_classes: Vec<Class>,
     metrics: Arc<[Arc<ShardMetrics>]>,
     monitor: Option<Monitor>,
     /// Number of reports of the consensus about itself, and when the last one was noticed.
@@ -185,7 +183,6 @@ impl<P: Platform> Cluster<P> {
         addresses: Addresses,
     ) -> Result<(Self, mpsc::Receiver<Rpc>), ClusterError> {
         let Opened { store, identity } = opened;
-        let configured_classes = config.classes.clone();
         let mut seed = [0; 8];
         platform.entropy(&mut seed);
         let (rpcs, rpcs_receiver) = mpsc::channel(RPCS_MAX);
@@ -210,6 +207,7 @@ impl<P: Platform> Cluster<P> {
             address: addresses.links.into(),
             clients: addresses.clients.into(),
             weight: settings.weight,
+            zone: settings.zone.as_str().into(),
         };
         let fences = identity.fences.as_deref();
         // The classes of a node without a section [cluster] are applied at each start.
@@ -244,7 +242,6 @@ impl<P: Platform> Cluster<P> {
             draining: Cell::default(),
             balance: RefCell::default(),
             surveys: Semaphore::new(survey::SURVEYS_MAX),
-            configured_classes,
             metrics: threads.metrics,
             monitor: threads.monitor,
             consensus_reported: Cell::default(),

@@ -81,8 +81,6 @@ impl LinkEnd {
 #[derive(Debug)]
 struct DataLink<S> {
     peer: Replica,
-    /// The peer sends fewer keep-alives while no messages are exchanged, and expects no more.
-    is_quiet: bool,
     stream: MaybeTls<S>,
     input: Vec<u8>,
     ended: oneshot::Sender<LinkEnd>,
@@ -111,11 +109,10 @@ pub fn data_links<S>() -> (DataLinks<S>, NewLinks<S>) {
 
 impl<S> DataLinks<S> {
     /// Hands over a connection whose handshake is complete, with the bytes that were received after it. Returns when
-    /// the connection has ended. `is_quiet`: the peer supports
-    /// [`QUIET_LINKS`](multibeam_proto::cluster::metadata::QUIET_LINKS).
-    pub async fn run(&self, peer: Replica, is_quiet: bool, stream: MaybeTls<S>, input: Vec<u8>) -> LinkEnd {
+    /// the connection has ended.
+    pub async fn run(&self, peer: Replica, stream: MaybeTls<S>, input: Vec<u8>) -> LinkEnd {
         let (ended, end) = oneshot::channel();
-        let _ = self.links.send(DataLink { peer, is_quiet, stream, input, ended }).await;
+        let _ = self.links.send(DataLink { peer, stream, input, ended }).await;
         end.await.unwrap_or(LinkEnd::Stopping)
     }
 
@@ -202,12 +199,12 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
 }
 
 async fn run_link<T: LinkThread>(thread: T, link: DataLink<T::Stream>, port: Rc<Port>, shared: Rc<Shared>) {
-    let DataLink { is_quiet, mut stream, input, ended, .. } = link;
+    let DataLink { mut stream, input, ended, .. } = link;
     let (node, peer) = (shared.setup.node.clone(), format!("{:016x}", port.peer.node.0));
     let number = port.number;
     tracing::info!(%node, %peer, link = number, "data link up");
     let adopted = thread.adopt(stream.transport());
-    let connection = Connection::new(thread, stream, port, shared, is_quiet);
+    let connection = Connection::new(thread, stream, port, shared);
     let end = match adopted {
         Ok(()) => connection.run(&input).await,
         Err(error) => connection.end(error.into()),

@@ -7,7 +7,6 @@
 //! ```
 //!
 //! Each node has a host of its own (network namespaces). It is killed, suspended, asked to stop, cut off, or finds its disk full.
-//! If `MULTIBEAM_EARLIER` names the binary of an earlier build, one node runs that for the first half, and is updated then.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
@@ -50,20 +49,16 @@ fn main() -> ExitCode {
     };
     let (seconds, seed) = (number("--seconds", 60), number("--seed", 1));
     let layout = Layout::prepare(NODES, FEW_SHARDS, 7400, None).unwrap();
-    let mut layout = match layout.on_hosts(&settings(&plan())) {
+    let layout = match layout.on_hosts(&settings(&plan())) {
         Ok(layout) => layout,
         Err(error) => {
             println!("*** SKIPPED: the twin needs hosts for its nodes: {error}");
             return ExitCode::SUCCESS;
         }
     };
-    let earlier = std::env::var("MULTIBEAM_EARLIER").ok();
-    if let Some(earlier) = &earlier {
-        layout.places[usize::from(NODES) - 1].program = earlier.into();
-    }
     let result = layout.on_clients(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let twin = run(&layout, Duration::from_secs(seconds), seed, earlier.is_some());
+        let twin = run(&layout, Duration::from_secs(seconds), seed);
         tokio::task::LocalSet::new().block_on(&runtime, twin)
     });
     match result {
@@ -80,7 +75,7 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(layout: &Layout, time: Duration, seed: u64, is_updated: bool) -> Result<String, Failure> {
+async fn run(layout: &Layout, time: Duration, seed: u64) -> Result<String, Failure> {
     let plan = plan();
     let mut stopper = Stopper::new(None)?;
     let mut nodes = Nodes::start(layout, false)?;
@@ -88,12 +83,7 @@ async fn run(layout: &Layout, time: Duration, seed: u64, is_updated: bool) -> Re
     let world = World::start(layout, &plan, seed);
     let mut faults = Faults::new(layout, seed);
     let begun = Stopwatch::start();
-    let mut awaits_update = is_updated;
     while begun.elapsed() < time {
-        if awaits_update && begun.elapsed() > time / 2 {
-            awaits_update = false;
-            faults.update(&mut nodes, usize::from(NODES) - 1).await?;
-        }
         faults.next(&mut nodes).await?;
         if let Some(failure) = world.failure() {
             return Err(failure.into());

@@ -51,7 +51,7 @@ pub async fn begin(layout: &Layout, nodes: &mut Nodes<'_>, timeout: Duration) ->
     Ok(begun.unwrap_or_else(|_| late())?)
 }
 
-/// What is needed of `GET /cluster`; earlier builds may lack other fields.
+/// What is needed of `GET /cluster`.
 #[derive(Deserialize)]
 struct Joined {
     cluster: String,

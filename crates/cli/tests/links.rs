@@ -88,6 +88,7 @@ impl Wire {
             address: &address,
             clients: "",
             weight: 1,
+            zone: "",
         };
         wire.send(&LinkPayload::Hello(hello));
         wire.next(|payload| matches!(payload, LinkPayload::Welcome(_)).then_some(())).unwrap();
@@ -168,6 +169,7 @@ fn metadata(epoch: u64) -> ClusterMetadata {
         address: "127.0.0.1:1".into(),
         clients: "".into(),
         weight: 1,
+        zone: "".into(),
         feature_level: 1,
     };
     metadata.apply(&Batch { if_epoch: None, ops: vec![join] });
@@ -311,6 +313,7 @@ fn plain_links_are_limited_to_loopback() {
         address: far,
         clients: "",
         weight: 1,
+        zone: "",
     };
     wire.send(&LinkPayload::Hello(hello));
     wire.next(|payload| matches!(payload, LinkPayload::Welcome(_)).then_some(())).unwrap();
@@ -360,6 +363,7 @@ impl ForgedLink {
                 address: &address,
                 clients: "",
                 weight: 1,
+                zone: "",
             }));
             let beat = frame(LinkPayload::Heartbeat(LinkHeartbeat { number: 1, epoch: Epoch(1) }));
             let mut connections = 0;

@@ -10,7 +10,6 @@ mod cluster_cut_off;
 mod cluster_messages;
 mod cluster_process;
 mod cluster_stopped;
-mod cluster_upgraded;
 #[path = "support/command_line.rs"]
 mod command_line;
 mod doctor;

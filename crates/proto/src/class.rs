@@ -369,16 +369,6 @@ impl ClassSet {
         first.is_some_and(|class| class.pattern.as_str() == OWN_PATTERN && class.route == Route::Unicast)
     }
 
-    /// These classes and that of `other` for [`OWN_PATTERN`], if only `other` has one.
-    #[must_use]
-    pub fn with_own_class(&self, other: &[Class]) -> Option<Vec<Class>> {
-        let is_own = |class: &&Class| class.pattern.as_str() == OWN_PATTERN;
-        let own = other.iter().find(is_own).filter(|_| !self.classes.iter().any(|class| is_own(&class)))?;
-        let mut classes = self.classes.clone();
-        insert_own(&mut classes, own.clone());
-        Some(classes)
-    }
-
     /// The class with [`Class::on_connect`].
     #[must_use]
     pub fn on_connect(&self) -> Option<ClassId> {
@@ -552,10 +542,6 @@ mod tests {
         let everything = built_in().pop().unwrap();
         let tenants = Class { pattern: Pattern::new("{tenant}.>").unwrap(), ..everything.clone() };
         assert!(ClassSet::new(vec![tenants.clone()]).unwrap().has_own_class());
-        let earlier = ClassSet::complete(vec![tenants, everything]).unwrap();
-        let later = earlier.replaced_by(earlier.with_own_class(&built_in()).unwrap()).unwrap();
-        assert!(!earlier.has_own_class() && later.has_own_class());
-        assert_eq!(ids(&later), [(OWN_PATTERN, 2), ("{tenant}.>", 0), (">", 1)]);
-        assert_eq!(later.with_own_class(&built_in()), None);
+        assert!(!ClassSet::complete(vec![tenants, everything]).unwrap().has_own_class());
     }
 }

@@ -275,7 +275,7 @@ mutations! {
     SurplusKept "surplus-kept",
     /// A leader never gives its partition to the replica that should lead.
     LeadershipKept "leadership-kept",
-    /// Replicas are placed by the rules of a feature level that the cluster does not have yet.
+    /// The feature level is raised although a node that is away does not support it.
     LevelIgnored "level-ignored",
     /// Encoded bytes are lost if the socket accepts none of them.
     UnsentRecordsDropped "unsent-records-dropped",

@@ -79,6 +79,7 @@ fn duplicate_node_and_disk_ids_are_refused() {
         address: "b:1".into(),
         clients: "b:2".into(),
         weight: 1,
+        zone: "".into(),
         feature_level: 1,
     };
     metadata.apply(&Batch { if_epoch: None, ops: vec![join] });

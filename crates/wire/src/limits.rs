@@ -128,7 +128,11 @@ const _: () = assert!(GOAWAY_MAX <= PAYLOAD_BYTES_MAX);
 const BYE_MAX: usize = 3 + 2 + DETAIL_BYTES_MAX;
 const _: () = assert!(BYE_MAX <= HELLO_BYTES_MAX && BYE_MAX <= LINK_HELLO_BYTES_MAX);
 
-/// Longest LINK_HELLO: feature level, cluster, disk id, node, incarnation, epoch, purpose, two addresses, weight.
-const LINK_HELLO_MAX: usize = 3 + 16 + 8 + 10 + 10 + 10 + 1 + 2 * (2 + ADDRESS_BYTES_MAX) + 3;
+/// Longest name of a zone, which is that of a label's value in Kubernetes.
+pub const ZONE_BYTES_MAX: usize = 63;
+
+/// Longest LINK_HELLO: feature level, cluster, disk id, node, incarnation, epoch, purpose, two addresses, weight, zone.
+const LINK_HELLO_MAX: usize =
+    3 + 16 + 8 + 10 + 10 + 10 + 1 + 2 * (2 + ADDRESS_BYTES_MAX) + 3 + 1 + ZONE_BYTES_MAX;
 const _: () = assert!(LINK_HELLO_MAX <= LINK_HELLO_BYTES_MAX);
 const _: () = assert!(LINK_PART_BYTES_MAX + 5 * 10 <= PAYLOAD_BYTES_MAX);

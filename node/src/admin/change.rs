@@ -96,7 +96,7 @@ pub(super) async fn drain(State(admin): State<Admin>, body: Body) -> Response {
         Ok(Err(error)) => {
             let status = match error {
                 DrainError::Unknown(_) => StatusCode::NOT_FOUND,
-                DrainError::Last | DrainError::TooOld => StatusCode::CONFLICT,
+                DrainError::Last => StatusCode::CONFLICT,
                 DrainError::NotAgreed => StatusCode::SERVICE_UNAVAILABLE,
             };
             failed(status, error.to_string())

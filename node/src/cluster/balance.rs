@@ -19,7 +19,6 @@ impl<P: Platform> Cluster<P> {
         loop {
             // Together with a heartbeat, but not with the reports of all other nodes: each answer builds on the earlier ones.
             wait_until((self.now() + (REPORT_INTERVAL - heartbeat / 2)).next_multiple(heartbeat)).await?;
-            self.add_own_class();
             let room = self.room(&mut counted);
             let is_alone = self.metadata().members().len() < 2;
             let is_quiet = is_alone || self.is_isolated() || self.inner.draining.get().is_some();
@@ -45,7 +44,7 @@ impl<P: Platform> Cluster<P> {
         room.checked_ilog2().map_or(0, |bits| 1 << bits.min(u32::BITS - 1))
     }
 
-    /// `None` if the controller is unknown or of an earlier version.
+    /// `None` if the controller is unknown.
     async fn report_clients(&self, room: u32) -> Option<(Surplus, Room)> {
         let (node, clients) = (self.own().node, self.clients());
         let is_controller = self.inner.agent.borrow().facts().is_controller;
@@ -55,7 +54,7 @@ impl<P: Platform> Cluster<P> {
         let bytes = requests::encode(&(Load { clients }, room));
         // Only the controller's answer has content.
         let (Leaving { clients, to_nodes }, room): (_, Vec<(SmolStr, u32)>) =
-            self.ask_controller(requests::LOAD, &bytes, requests::decode_extended).await?;
+            self.ask_controller(requests::LOAD, &bytes, requests::decode).await?;
         Some((Surplus { clients, to_nodes: to_nodes.into_iter().map(Into::into).collect() }, room.into()))
     }
 

@@ -2,7 +2,7 @@
 
 use super::Cluster;
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::{Batch, OWN_TOPICS, Op};
+use multibeam_proto::cluster::metadata::Op;
 use multibeam_proto::{Class, ClassError, ClassSet};
 use std::time::Duration;
 
@@ -29,22 +29,6 @@ pub enum ClassesError {
 }
 
 impl<P: Platform> Cluster<P> {
-    /// As controller of a cluster that an earlier build has created: adds the class for groups and probes.
-    pub(super) fn add_own_class(&self) {
-        let metadata = self.metadata();
-        if self.inner.agent.borrow().facts().is_controller
-            && metadata.feature_level() >= OWN_TOPICS
-            && let Some(present) = metadata.classes()
-            && let Some(classes) = present.with_own_class(&self.inner.configured_classes)
-            && present.replaced_by(classes.clone()).is_ok()
-        {
-            let (cluster, ops) = (self.clone(), vec![Op::SetClasses { classes }]);
-            // On this epoch only, so that it reverts no change of an operator.
-            let batch = Batch { if_epoch: Some(metadata.epoch()), ops };
-            self.inner.platform.spawn(async move { drop(cluster.propose(batch).await) });
-        }
-    }
-
     /// Replaces the topic classes on all nodes. Works at each of them.
     ///
     /// # Errors

@@ -11,7 +11,7 @@
 use super::Cluster;
 use crate::platform::Platform;
 use multibeam_proto::cluster::Contact;
-use multibeam_proto::cluster::metadata::{ASSIGNMENT, Member, MemberState, Op};
+use multibeam_proto::cluster::metadata::{Member, MemberState, Op};
 use multibeam_proto::{NodeId, Redirect, Time};
 use std::time::Duration;
 
@@ -36,8 +36,6 @@ pub enum DrainError {
     Unknown(String),
     #[error("no other node could take over its partitions: start another one first, or stop the node")]
     Last,
-    #[error("some members are of an earlier version, which can't drain: update them first")]
-    TooOld,
     #[error(
         "the cluster has not agreed on it within {} s: see 'multibeam cluster status', and repeat the command",
         AGREED_MAX.as_secs()
@@ -56,9 +54,6 @@ impl<P: Platform> Cluster<P> {
         let is_meant = |(node, member): &(&NodeId, &Member)| Some(**node) == by_id || member.address == name;
         let found = metadata.members().iter().find(is_meant);
         let (node, member) = found.ok_or_else(|| DrainError::Unknown(name.to_owned()))?;
-        if metadata.feature_level() < ASSIGNMENT {
-            return Err(DrainError::TooOld);
-        }
         if !self.has_successor(*node) {
             return Err(DrainError::Last);
         }
@@ -72,7 +67,12 @@ impl<P: Platform> Cluster<P> {
             if self.now() >= deadline {
                 return Err(DrainError::NotAgreed);
             }
-            self.propose_changes(vec![Op::Drain { node: *node, incarnation: member.incarnation }]).await;
+            self.propose_changes(vec![Op::Drain {
+                node: *node,
+                incarnation: member.incarnation,
+                for_good: true,
+            }])
+            .await;
             self.inner.platform.sleep(LOOK_EACH).await;
         }
         Ok(*node)
@@ -90,7 +90,7 @@ impl<P: Platform> Cluster<P> {
         let agent = self.inner.agent.borrow();
         let own = agent.node_identity();
         let member = agent.metadata().members().get(&own.node);
-        member.is_some_and(|it| it.incarnation == own.incarnation && it.state == MemberState::Draining)
+        member.is_some_and(|it| it.incarnation == own.incarnation && it.state != MemberState::Up)
     }
 
     /// Whether another member is alive that does not drain.
@@ -108,11 +108,7 @@ impl<P: Platform> Cluster<P> {
     /// or `drain_max` has passed.
     pub async fn drain(&self) {
         let (own, until) = (self.own(), self.now() + self.inner.settings.drain_max);
-        let can_drain = || {
-            self.metadata().feature_level() >= ASSIGNMENT
-                && self.has_successor(own.node)
-                && self.inner.lease.until() > self.now()
-        };
+        let can_drain = || self.has_successor(own.node) && self.inner.lease.until() > self.now();
         if !can_drain() || self.now() >= until {
             return;
         }
@@ -122,7 +118,7 @@ impl<P: Platform> Cluster<P> {
         self.update_redirect();
         while can_drain() {
             if !self.is_draining() {
-                let drain = Op::Drain { node: own.node, incarnation: own.incarnation };
+                let drain = Op::Drain { node: own.node, incarnation: own.incarnation, for_good: false };
                 self.propose_changes(vec![drain]).await;
             }
             let left = self.left();

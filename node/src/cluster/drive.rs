@@ -7,7 +7,7 @@ use super::{Cluster, count};
 use crate::cluster::links::outbox::StateToSend;
 use crate::platform::Platform;
 use multibeam_consensus::{ProposeError, Role, Rpc, Status};
-use multibeam_proto::cluster::metadata::Batch;
+use multibeam_proto::cluster::metadata::{Batch, Departure, Op};
 use multibeam_proto::cluster::{Action, ConsensusFacts, FenceRequest, Output};
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Stat, Time};
@@ -310,10 +310,8 @@ impl<P: Platform> Cluster<P> {
             return;
         }
         if leads {
-            let remove = multibeam_proto::cluster::metadata::Op::Remove {
-                node: own.node,
-                incarnation: own.incarnation,
-            };
+            let remove =
+                Op::Remove { node: own.node, reason: Departure::Stopped, incarnation: own.incarnation };
             let _ = self.propose(Batch { if_epoch: None, ops: vec![remove] }).await;
             return;
         }

@@ -263,6 +263,7 @@ mod tests {
             address: String::new(),
             clients: String::new(),
             weight: 1,
+            zone: String::new(),
             input: Vec::new(),
         };
         links.register(&established(3), &Outbox::new(now));

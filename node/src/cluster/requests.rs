@@ -20,7 +20,7 @@ pub(super) const SIGN_OFF: u16 = OWN_KINDS + 1;
 pub(super) const CHANGES: u16 = OWN_KINDS + 2;
 
 /// A node tells the controller how many clients it has: [`Load`], answered by [`Leaving`], or by
-/// nothing if the receiver is not the controller. Since feature level 8 the room of the node follows the request, and
+/// nothing if the receiver is not the controller. The room of the node follows the request, and
 /// that of other nodes the answer.
 pub(super) const LOAD: u16 = OWN_KINDS + 3;
 
@@ -75,12 +75,4 @@ pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
-}
-
-/// Decodes a value and an addition that earlier builds do not send.
-pub(super) fn decode_extended<T: DeserializeOwned, A: DeserializeOwned + Default>(
-    bytes: &[u8],
-) -> Option<(T, A)> {
-    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
-    Some((value, decode(rest).unwrap_or_default()))
 }

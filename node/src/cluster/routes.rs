@@ -3,7 +3,7 @@
 use super::requests::{self, ProposeChanges};
 use super::{Cluster, Proposals};
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::{Batch, Member, MemberState, OWN_TOPICS, Op};
+use multibeam_proto::cluster::metadata::{Batch, Member, MemberState, Op};
 use multibeam_proto::replication::{PartitionFacts, Proposal};
 use multibeam_proto::{PartitionId, Replica, Routes};
 use multibeam_wire::link::{DiskId, NodeId};
@@ -93,7 +93,6 @@ impl<P: Platform> Cluster<P> {
         let replica =
             |(node, member): (&NodeId, &Member)| Replica { node: *node, incarnation: member.incarnation };
         routes.members = metadata.members().iter().map(replica).collect();
-        routes.has_own_topics = metadata.feature_level() >= OWN_TOPICS;
         routes.removed = metadata.removed().collect();
         let others = client_addresses(metadata.members(), own.node);
         self.inner.control.set_routes(Arc::new(routes.with_others(others)));
@@ -222,6 +221,7 @@ mod tests {
             address: "".into(),
             clients: if node == 4 { "".into() } else { format!("n{node}:1").into() },
             weight: 1,
+            zone: "".into(),
             feature_level: 1,
             state: MemberState::Up,
             joined: 1,

@@ -26,7 +26,6 @@ pub struct ClusterStatus {
     /// Digest of the metadata, 16 digits: equal on all nodes with the same epoch.
     pub metadata: String,
     /// Size of the metadata, as a node that joins gets it.
-    #[serde(default)]
     pub metadata_bytes: usize,
     /// Feature level that all nodes use.
     pub feature_level: u16,
@@ -86,7 +85,7 @@ pub struct MemberStatus {
     pub weight: u8,
     /// Highest feature level that its build supports.
     pub feature_level: u16,
-    /// up or draining.
+    /// up, stopping, or draining: it leaves for good.
     pub state: String,
     /// Partitions led by this member.
     pub leader_of: usize,
@@ -372,6 +371,7 @@ impl<P: Platform> Cluster<P> {
                 feature_level: member.feature_level,
                 state: match member.state {
                     MemberState::Up => "up",
+                    MemberState::Stopping => "stopping",
                     MemberState::Draining => "draining",
                 }
                 .to_owned(),

@@ -8,7 +8,7 @@ use multibeam_consensus::Settings;
 use multibeam_proto::ClassSet;
 use multibeam_proto::cluster::ClusterConfig;
 use multibeam_proto::cluster::WEIGHT_MAX;
-use multibeam_wire::limits::VOTERS_MAX;
+use multibeam_wire::limits::{VOTERS_MAX, ZONE_BYTES_MAX};
 use serde::{Deserialize, Deserializer};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -49,6 +49,8 @@ pub struct ClusterSettings {
     pub join: Vec<String>,
     /// Relative share of the partitions.
     pub weight: u8,
+    /// The group of nodes that may fail together; empty if it is not set.
+    pub zone: String,
     pub tls: Option<LinkTlsFiles>,
     /// Time for a node that stops to give its partitions and clients to others.
     pub drain_max: Duration,
@@ -69,6 +71,7 @@ impl Default for ClusterSettings {
             initial_voters: Vec::new(),
             join: Vec::new(),
             weight: 1,
+            zone: String::new(),
             tls: None,
             drain_max: Duration::from_secs(20),
             redirect_rate: 1000,
@@ -244,6 +247,9 @@ cluster_settings! {
         /// Name of the node, which determines its id. A change needs an empty data directory; a node that had
         /// no name keeps its id.
         name: String, "`advertise`, when the data directory is new", "a text";
+        /// The group of nodes that may fail together with this one, such as an availability zone or a rack. Replicas
+        /// and voters are spread over the zones.
+        zone: String, "none", "a text of at most 63 bytes";
         /// Link addresses of the first voters, the same list on all of them. An odd number, at most 7;
         /// together with `join` at most 32.
         initial_voters: Vec<String>, "none", "a list of HOST:PORT";
@@ -289,7 +295,7 @@ cluster_settings! {
 }
 
 // The values of the table below match the checks.
-const _: () = assert!(WEIGHT_MAX == 8 && VOTERS_MAX == 7 && SEEDS_MAX == 32);
+const _: () = assert!(WEIGHT_MAX == 8 && VOTERS_MAX == 7 && SEEDS_MAX == 32 && ZONE_BYTES_MAX == 63);
 
 impl ClusterFile {
     pub(super) fn apply(self, source: Source<'_>, settings: &mut ClusterSettings) -> Result<(), ConfigError> {
@@ -307,6 +313,13 @@ impl ClusterFile {
         settings.advertise = self.advertise.or_else(|| settings.listen.map(|listen| listen.to_string()));
         settings.advertise_clients = self.advertise_clients;
         settings.name = self.name;
+        settings.zone = self.zone.unwrap_or_default();
+        if settings.zone.len() > ZONE_BYTES_MAX || settings.zone.contains(char::is_control) {
+            let detail = format!(
+                "cluster.zone: choose a name of at most {ZONE_BYTES_MAX} bytes, without control characters"
+            );
+            return Err(source.invalid("cluster.zone", detail));
+        }
         settings.initial_voters = initial_voters;
         settings.join = join;
         settings.tls = self.tls.map(|TlsFile { ca, certificate, key }| LinkTlsFiles { ca, certificate, key });

@@ -17,7 +17,7 @@ use toml::de::{DeTable, DeValue};
 const CONFIG_VARIABLE: &str = "MULTIBEAM_CONFIG";
 
 /// Variables of this project that are not settings.
-const OTHER_VARIABLES: [&str; 3] = [CONFIG_VARIABLE, "MULTIBEAM_TOKEN", "MULTIBEAM_EARLIER"];
+const OTHER_VARIABLES: [&str; 2] = [CONFIG_VARIABLE, "MULTIBEAM_TOKEN"];
 
 /// Where a value comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -42,20 +42,12 @@ pub(super) struct Connection<T: LinkThread> {
     idle: bool,
     /// Intervals that began since the peer was heard.
     silent_intervals: u32,
-    /// Whether this connection may be quiet.
-    is_quiet: bool,
-    /// Intervals until it is.
+    /// Intervals until the connection is quiet.
     busy_intervals: u32,
 }
 
 impl<T: LinkThread> Connection<T> {
-    pub(super) fn new(
-        thread: T,
-        stream: MaybeTls<T::Stream>,
-        port: Rc<Port>,
-        shared: Rc<Shared>,
-        is_quiet: bool,
-    ) -> Self {
+    pub(super) fn new(thread: T, stream: MaybeTls<T::Stream>, port: Rc<Port>, shared: Rc<Shared>) -> Self {
         Self {
             thread,
             stream,
@@ -66,7 +58,6 @@ impl<T: LinkThread> Connection<T> {
             flushed: true,
             idle: true,
             silent_intervals: 0,
-            is_quiet,
             busy_intervals: BUSY_INTERVALS,
         }
     }
@@ -89,7 +80,7 @@ impl<T: LinkThread> Connection<T> {
     async fn exchange(&mut self) -> LinkEnd {
         let (thread, port) = (self.thread.clone(), Rc::clone(&self.port));
         loop {
-            let was_quiet = self.is_quiet && self.busy_intervals == 0;
+            let was_quiet = self.busy_intervals == 0;
             let mut interval = pin!(thread.sleep(self.interval(was_quiet)));
             let is_over = loop {
                 // The timer comes first: a connection that is never idle must not starve it.

@@ -17,7 +17,7 @@ impl Oracles {
     ) {
         let drains = |metadata: &ClusterMetadata| {
             let members = metadata.members().iter();
-            let draining = members.filter(|(_, member)| member.state == MemberState::Draining);
+            let draining = members.filter(|(_, member)| member.state != MemberState::Up);
             draining.map(|(node, member)| (*node, member.incarnation)).collect::<Vec<_>>()
         };
         let now = drains(metadata);

@@ -14,10 +14,6 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
     (Mutation::CloseLeaks, "for the comparison with the table of Linux; detected by node/tests/planted.rs"),
     (Mutation::DrainingPlaced, "other faults follow too soon after a stop; detected by sim/tests/proxies.rs"),
     (
-        Mutation::LevelIgnored,
-        "all simulated nodes have one build; detected by the tests of crates/proto/src/cluster/assignment.rs",
-    ),
-    (
         Mutation::CloseOvertakesFrames,
         "clients that close expect no results; detected by crates/testkit/tests/transports.rs",
     ),

@@ -115,16 +115,6 @@ impl<'a> Faults<'a> {
         Ok(true)
     }
 
-    /// Replaces the program of a node by this one.
-    pub(crate) async fn update(&mut self, nodes: &mut Nodes<'_>, index: usize) -> Result<(), Failure> {
-        println!("{} is updated", self.layout.places[index].name);
-        self.end(nodes, index).await?;
-        nodes.set_program(index, std::env::current_exe().map_err(|error| error.to_string())?);
-        nodes.start_again(index)?;
-        *self.counts.entry("update").or_default() += 1;
-        self.wait_until_served(nodes, READY_MAX).await
-    }
-
     /// Waits until all nodes are ready, as an operator would before the next restart. A node that has ended by itself, such as
     /// on a full disk, is started again.
     pub(crate) async fn wait_until_served(

@@ -211,7 +211,7 @@ fn start(layout: &Layout, place: &Place, program: &Path) -> Result<Child, String
         Some(_) => {
             let mut command = Command::new("nsenter");
             command.arg(format!("--net={}", network::path(&place.name))).arg(program);
-            // A variable, because an earlier build would reject the setting.
+            // Its clients are on another host, and have no tokens.
             command.env("MULTIBEAM_AUTH_ANONYMOUS", "all");
             command
         }

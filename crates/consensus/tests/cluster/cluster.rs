@@ -46,6 +46,7 @@ pub(crate) fn batch(number: u64) -> Batch {
         disk: DiskId(99),
         address: "node-7:7500".into(),
         weight: 1,
+        zone: "".into(),
         feature_level: 1,
         clients: "127.0.0.1:7400".into(),
     };

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, WITHIN, batch, run};
 use multibeam_consensus::{PROPOSALS_MAX, ProposeError, UNDECIDED_MAX};
 use multibeam_proto::NodeId;
-use multibeam_proto::cluster::metadata::{BATCH_BYTES_MAX, Batch, Op, Refusal};
+use multibeam_proto::cluster::metadata::{BATCH_BYTES_MAX, Batch, Departure, Op, Refusal};
 use multibeam_wire::link::{DiskId, Incarnation};
 use std::time::Duration;
 
@@ -23,7 +23,11 @@ fn batch_size_is_limited() {
     run(async || {
         let cluster = Cluster::of(2, 3).await;
         let leader = cluster.leader().await;
-        let remove = |node| Op::Remove { node: NodeId(node), incarnation: Incarnation(u64::MAX) };
+        let remove = |node| Op::Remove {
+            node: NodeId(node),
+            incarnation: Incarnation(u64::MAX),
+            reason: Departure::Failed,
+        };
         let mut large = Batch { if_epoch: None, ops: vec![] };
         while large.encode().len() <= BATCH_BYTES_MAX {
             large.ops.extend((0..100).map(remove));

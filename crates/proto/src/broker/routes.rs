@@ -26,8 +26,6 @@ pub struct Routes {
     pub revoked: Arc<Revocations>,
     /// Ordered by node.
     pub members: Vec<Replica>,
-    /// All members support [`crate::cluster::metadata::OWN_TOPICS`].
-    pub has_own_topics: bool,
     /// Former members, each with the epoch in which it was removed.
     pub removed: BTreeMap<Replica, u64>,
     partitions: BTreeMap<PartitionId, PartitionFacts>,
@@ -61,7 +59,7 @@ impl Routes {
     #[must_use]
     pub fn alone(own: Replica, generation: Generation) -> Self {
         let routes = Self::new(own, generation.0, None, BTreeMap::new());
-        Self { alone: Some(generation), members: vec![own], has_own_topics: true, ..routes }
+        Self { alone: Some(generation), members: vec![own], ..routes }
     }
 
     pub(crate) fn is_member(&self, node: Replica) -> bool {

@@ -8,7 +8,7 @@ use super::handshake::{HandshakeVerdict, check_peer};
 use super::lease::{DamagedFences, FenceRequest, FenceTarget, FenceVote, Grantor, Isolation, LeaseHolder};
 use super::peers::{Contact, PeerState, PeerStatus, Peers};
 use super::proof::{LinkCheck, PeerLink, check_link};
-use crate::cluster::metadata::{ClusterMetadata, FEATURE_LEVEL, HEARTBEATS_OF_VOTERS, Outcome, QUIET_LINKS};
+use crate::cluster::metadata::{ClusterMetadata, Outcome};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::{
@@ -40,6 +40,8 @@ pub struct NodeIdentity {
     pub clients: SmolStr,
     /// Its share of the partitions.
     pub weight: u8,
+    /// See [`super::metadata::Member::zone`].
+    pub zone: SmolStr,
 }
 
 /// Something for the driver to do.
@@ -141,7 +143,7 @@ impl Agent {
     pub fn handshake_identity(&self) -> Identity {
         let NodeIdentity { cluster, node, disk, incarnation, .. } = self.own;
         let epoch = self.epoch();
-        Identity { feature_level: FEATURE_LEVEL, cluster, node, disk, incarnation, epoch }
+        Identity { feature_level: self.config.feature_level, cluster, node, disk, incarnation, epoch }
     }
 
     fn epoch(&self) -> Epoch {
@@ -453,17 +455,14 @@ impl Agent {
         let is_member = |node: NodeId, incarnation: Incarnation| {
             metadata.members().get(&node).is_some_and(|member| member.incarnation == incarnation)
         };
-        let watches_all = metadata.feature_level() < HEARTBEATS_OF_VOTERS
-            || voters.present.is_empty()
-            || !is_member(self.own.node, self.own.incarnation);
+        let watches_all = voters.present.is_empty() || !is_member(self.own.node, self.own.incarnation);
         let votes = voters.contains(self.own.disk);
         let directions = |disk: DiskId, peer: &PeerState| {
-            let is_earlier = peer.feature_level < QUIET_LINKS;
             let all = watches_all || !is_member(peer.node, peer.incarnation);
             let peer_votes = voters.contains(disk);
             // The first answer tells a voter how long the leases are that the peer may have granted as a voter.
-            let sends = all || peer_votes || (votes && (is_earlier || peer.lease.is_zero()));
-            (sends, all || votes || (peer_votes && is_earlier))
+            let sends = all || peer_votes || (votes && peer.lease.is_zero());
+            (sends, all || votes)
         };
         self.peers.watch(directions, has_changed, now);
     }

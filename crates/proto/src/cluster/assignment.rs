@@ -12,9 +12,9 @@
 //! The order begins with the leader. That is the first node by placement which does not lead more than its share of all
 //! partitions already: by hashing alone, one of a few nodes often leads 1.3 times the mean.
 
-use super::metadata::{ASSIGNMENT, ClusterMetadata, Member, MemberState, PROXIES};
+use super::metadata::{ClusterMetadata, Member, MemberState};
 use super::placement::{MEMBERS_MAX, Placement};
-use crate::class::{ClassSet, PartitionId, REPLICAS_MAX};
+use crate::class::{ClassSet, PartitionId};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -38,8 +38,6 @@ struct Place {
 struct Basis {
     nodes: Vec<(NodeId, u8)>,
     classes: Option<Arc<ClassSet>>,
-    /// Earlier builds let the first node by placement lead.
-    is_balanced: bool,
 }
 
 /// See the module's documentation. Each node has its own, so they may differ while a node is away.
@@ -71,40 +69,31 @@ impl Assignment {
     /// its replicas.
     pub fn update(&mut self, metadata: &ClusterMetadata, replace_after: Duration, now: Time) {
         let members = metadata.members();
-        let is_balanced = metadata.feature_level() >= ASSIGNMENT || mutations::on(Mutation::LevelIgnored);
         for (node, member) in members {
             self.places.insert(*node, Place { weight: member.weight, away_since: None });
         }
         self.places.retain(|node, place| {
-            members.contains_key(node)
-                || (is_balanced && now.since(*place.away_since.get_or_insert(now)) < replace_after)
+            members.contains_key(node) || now.since(*place.away_since.get_or_insert(now)) < replace_after
         });
         self.settled = (self.places.len() == members.len()).then_some(metadata.epoch());
-        // Earlier builds leave out members that drain.
-        let is_on_ring = |node: &NodeId| {
-            is_balanced || members.get(node).is_some_and(|member| member.state == MemberState::Up)
-        };
-        let nodes = self.places.iter().filter(|(node, _)| is_on_ring(node));
-        let mut nodes: Vec<_> = nodes.map(|(node, place)| (*node, place.weight)).collect();
+        let mut nodes: Vec<_> = self.places.iter().map(|(node, place)| (*node, place.weight)).collect();
         if nodes.len() > MEMBERS_MAX {
             nodes.retain(|(node, _)| members.contains_key(node));
         }
-        let is_same = nodes == self.basis.nodes
-            && is_balanced == self.basis.is_balanced
-            && metadata.classes() == self.basis.classes.as_ref();
+        let is_same = nodes == self.basis.nodes && metadata.classes() == self.basis.classes.as_ref();
         if is_same {
             return;
         }
         if nodes != self.basis.nodes {
             self.placement = Placement::among(&nodes).ok().filter(|_| !nodes.is_empty());
         }
-        self.basis = Basis { nodes, classes: metadata.classes().cloned(), is_balanced };
+        self.basis = Basis { nodes, classes: metadata.classes().cloned() };
         self.leaders = self.balanced_leaders();
         self.version += 1;
     }
 
     fn balanced_leaders(&self) -> BTreeMap<PartitionId, NodeId> {
-        let Basis { nodes, classes: Some(classes), is_balanced: true } = &self.basis else {
+        let Basis { nodes, classes: Some(classes) } = &self.basis else {
             return BTreeMap::new();
         };
         let Some(placement) = &self.placement else { return BTreeMap::new() };
@@ -133,12 +122,7 @@ impl Assignment {
     #[must_use]
     pub fn placed(&self, metadata: &ClusterMetadata, partition: PartitionId) -> Vec<Replica> {
         let classes = metadata.classes().filter(|classes| classes.contains(partition));
-        // Earlier builds need one on each node.
-        let replicas = if metadata.feature_level() < PROXIES {
-            REPLICAS_MAX
-        } else {
-            classes.map_or(1, |classes| classes.class(partition.class).replicas)
-        };
+        let replicas = classes.map_or(1, |classes| classes.class(partition.class).replicas);
         let (replicas, least) = (usize::from(replicas), usize::from(metadata.min_in_sync(partition)));
         let mut placed = Vec::new();
         for (at, node) in self.order(partition).enumerate() {
@@ -173,7 +157,7 @@ impl Assignment {
 pub(super) mod tests {
     use super::*;
     use crate::class::{Class, built_in};
-    use crate::cluster::metadata::{Batch, FEATURE_LEVEL, Op};
+    use crate::cluster::metadata::{Batch, Departure, FEATURE_LEVEL, Op};
     use multibeam_random::Random;
     use multibeam_wire::link::{DiskId, Incarnation};
 
@@ -191,8 +175,7 @@ pub(super) mod tests {
             let classes = built_in().into_iter().map(class).collect();
             let assignment = Assignment::default();
             let mut cluster = Self { metadata: ClusterMetadata::default(), assignment, now: Time(1_000_000) };
-            let others = [Op::SetClasses { classes }, Op::RaiseFeatureLevel { to: FEATURE_LEVEL }];
-            cluster.apply(nodes.iter().map(|node| join(*node)).chain(others));
+            cluster.apply(nodes.iter().map(|node| join(*node)).chain([Op::SetClasses { classes }]));
             cluster
         }
 
@@ -234,12 +217,13 @@ pub(super) mod tests {
             address: format!("n{node}:1").into(),
             clients: format!("n{node}:2").into(),
             weight: 1,
+            zone: "".into(),
             feature_level: FEATURE_LEVEL,
         }
     }
 
     fn remove(node: u64) -> Op {
-        Op::Remove { node: NodeId(node), incarnation: Incarnation(1) }
+        Op::Remove { node: NodeId(node), incarnation: Incarnation(1), reason: Departure::Failed }
     }
 
     #[test]
@@ -283,7 +267,7 @@ pub(super) mod tests {
     #[test]
     fn member_that_drains_is_no_place_and_leads_only_alone() {
         let mut cluster = Cluster::of(&[1, 2, 3], 3);
-        cluster.apply([Op::Drain { node: NodeId(2), incarnation: Incarnation(1) }]);
+        cluster.apply([Op::Drain { node: NodeId(2), incarnation: Incarnation(1), for_good: false }]);
         assert!(cluster.placed().values().all(|placed| placed.len() == 2 && !placed.contains(&2)));
         let leader = |in_sync: &[u64]| {
             let in_sync: Vec<NodeId> = in_sync.iter().copied().map(NodeId).collect();
@@ -293,29 +277,5 @@ pub(super) mod tests {
             [leader(&[2, 3]), leader(&[1, 2]), leader(&[2]), leader(&[])],
             [Some(3), Some(1), Some(2), None]
         );
-    }
-
-    /// They place a replica on each node, and none on one that drains.
-    #[test]
-    fn earlier_builds_agree_on_the_placement() {
-        let mut metadata = ClusterMetadata::default();
-        let classes = Op::SetClasses { classes: built_in() };
-        metadata.apply(&Batch { if_epoch: None, ops: (1..=5).map(join).chain([classes]).collect() });
-        let mut cluster = Cluster { metadata, assignment: Assignment::default(), now: Time(1_000_000) };
-        cluster.wait(Duration::ZERO);
-        assert!(cluster.placed().values().all(|placed| placed.len() == 5));
-        let is_as_before = |cluster: &Cluster, nodes: &[u64]| {
-            let nodes: Vec<_> = nodes.iter().map(|node| (NodeId(*node), 1)).collect();
-            let placement = Placement::among(&nodes).unwrap();
-            cluster.placed().into_iter().all(|(partition, placed)| {
-                placement.preferred_nodes(partition).take(3).map(|node| node.0).eq(placed)
-            })
-        };
-        cluster.apply([remove(5), Op::RaiseFeatureLevel { to: PROXIES }]);
-        assert!(is_as_before(&cluster, &[1, 2, 3, 4]));
-        mutations::activate(Some(Mutation::LevelIgnored));
-        cluster.apply([remove(4)]);
-        mutations::activate(None);
-        assert!(!is_as_before(&cluster, &[1, 2, 3]), "the mutation has no effect");
     }
 }

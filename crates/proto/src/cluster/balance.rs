@@ -178,7 +178,7 @@ mod tests {
             balance.report(metadata, NodeId(1), 900, 100, now)
         };
         assert_eq!(report(&mut balance, &metadata, now + REPORT_AGE_MAX), Surplus::default());
-        let drain = |node| Op::Drain { node: NodeId(node), incarnation: Incarnation(1) };
+        let drain = |node| Op::Drain { node: NodeId(node), incarnation: Incarnation(1), for_good: false };
         metadata.apply(&Batch { if_epoch: None, ops: vec![drain(2)] });
         assert_eq!(report(&mut balance, &metadata, now).to_nodes[..], ["n3:2"], "the other one drains");
         metadata.apply(&Batch { if_epoch: None, ops: vec![drain(1)] });

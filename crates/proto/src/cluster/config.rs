@@ -1,5 +1,6 @@
 //! Settings of a cluster: times, and the number of voters. They should be the same on all nodes.
 
+use super::metadata::FEATURE_LEVEL;
 use crate::class::Class;
 use multibeam_wire::limits::VOTERS_MAX;
 use std::time::Duration;
@@ -31,6 +32,8 @@ pub struct ClusterConfig {
     pub proposal_timeout: Duration,
     /// The topic classes of a cluster that has none yet.
     pub classes: Vec<Class>,
+    /// Highest feature level that this node supports. Only the simulator changes it, to play a later build.
+    pub feature_level: u16,
 }
 
 impl Default for ClusterConfig {
@@ -47,6 +50,7 @@ impl Default for ClusterConfig {
             voters: 3,
             proposal_timeout: Duration::from_secs(1),
             classes: Vec::new(),
+            feature_level: FEATURE_LEVEL,
         }
     }
 }

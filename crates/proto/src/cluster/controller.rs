@@ -17,10 +17,10 @@ mod voters;
 
 use super::config::ClusterConfig;
 use super::lease::{FenceRequest, FenceTarget, FenceVote};
-use super::peers::{Contact, PeerState};
+use super::peers::Contact;
 use super::with_clock_drift;
 use super::{NodeIdentity, Peers, Proof};
-use crate::cluster::metadata::{Batch, ClusterMetadata, FEATURE_LEVEL, Op, Outcome, Refusal};
+use crate::cluster::metadata::{Batch, ClusterMetadata, Op, Outcome, Refusal};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use fencing::Fencing;
@@ -39,9 +39,6 @@ const FENCE_REQUEST_IDLE: Duration = Duration::from_secs(1);
 
 /// Pause after a batch that changed nothing: the next one would most likely be refused as well.
 const REFUSED_PAUSE: Duration = Duration::from_secs(2);
-
-/// The feature level does not exceed that of a node that was heard this long ago.
-const RETURNS_WITHIN: Duration = Duration::from_secs(600);
 
 /// Pause after an operation without an outcome: Raft may have refused it at once, and would again.
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(100);
@@ -187,7 +184,7 @@ impl Controller {
         if input.metadata.classes().is_none() && !input.config.classes.is_empty() {
             ops.insert(0, Op::SetClasses { classes: input.config.classes.clone() });
         }
-        let to = supported_level(input, now);
+        let to = supported_level(input);
         if to > input.metadata.feature_level() {
             ops.push(Op::RaiseFeatureLevel { to });
         }
@@ -331,23 +328,17 @@ const fn joining(op: &Op) -> Option<(NodeId, Incarnation)> {
 }
 
 /// The highest feature level that all members support, and all nodes that may become members. A node that is away for a
-/// moment could not join any more if the others used a level that its build does not know.
-fn supported_level(input: &ControllerInput<'_>, now: Time) -> u16 {
-    let members = || input.metadata.members().values();
-    let may_join = |peer: &PeerState| {
-        peer.proof != Proof::None && (peer.is_linked() || now.since(peer.heard) < RETURNS_WITHIN)
-    };
-    let peers = input.peers.iter().filter(|(_, peer)| may_join(peer)).map(|(_, peer)| peer.feature_level);
-    let is_known = |disk: DiskId| {
-        disk == input.own.disk
-            || input.peers.get(disk).is_some()
-            || members().any(|member| member.disk == disk)
-    };
-    if !input.facts.voters.all().all(is_known) {
-        // This controller has never heard of that voter, which may return.
-        return input.metadata.feature_level();
-    }
-    members().map(|member| member.feature_level).chain(peers).fold(FEATURE_LEVEL, u16::min)
+/// while could not join any more if the others used a level that its build does not know.
+fn supported_level(input: &ControllerInput<'_>) -> u16 {
+    let members = input.metadata.members().values().map(|member| member.feature_level);
+    let away = input
+        .metadata
+        .departed()
+        .values()
+        .filter(|gone| gone.reason.may_return() && !mutations::on(Mutation::LevelIgnored));
+    let peers = input.peers.iter().filter(|(_, peer)| peer.proof != Proof::None && peer.is_linked());
+    let others = away.map(|gone| gone.feature_level).chain(peers.map(|(_, peer)| peer.feature_level));
+    members.chain(others).fold(input.config.feature_level, u16::min)
 }
 
 /// A `Join` for this node and each connected and proven peer that is not a member in its present incarnation.
@@ -369,7 +360,8 @@ fn joins(input: &ControllerInput<'_>, now: Time) -> Vec<Op> {
             address: own.address.clone(),
             clients: own.clients.clone(),
             weight: own.weight,
-            feature_level: FEATURE_LEVEL,
+            zone: own.zone.clone(),
+            feature_level: input.config.feature_level,
         });
     }
     for (disk, peer) in input.peers.iter() {
@@ -396,6 +388,7 @@ fn joins(input: &ControllerInput<'_>, now: Time) -> Vec<Op> {
                 address: peer.address.clone(),
                 clients: peer.clients.clone(),
                 weight: peer.weight,
+                zone: peer.zone.clone(),
                 feature_level: peer.feature_level,
             });
         }

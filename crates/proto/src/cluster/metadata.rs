@@ -44,8 +44,40 @@ pub const LOST_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub enum MemberState {
     Up,
-    /// The member gets no partitions any more.
+    /// The member stops, and is expected back. It gets no partitions any more, and keeps its vote if the others have a
+    /// majority without it.
+    Stopping,
+    /// The member leaves for good. Other members take over its replicas and its vote (R11).
     Draining,
+}
+
+/// Why a node is not a member any more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub enum Departure {
+    /// It stopped responding. Its process may still run.
+    Failed,
+    /// It runs, but could not exchange data with some members (R12).
+    Excluded,
+    /// Its process stopped in order, and is expected to start again.
+    Stopped,
+    /// It was drained, and its process stopped in order.
+    Drained,
+    /// An operator has declared it lost, with its disk.
+    Lost,
+}
+
+impl Departure {
+    /// Whether the cluster expects the node back, and keeps its vote and its share of the replicas for some time.
+    #[must_use]
+    pub const fn may_return(self) -> bool {
+        matches!(self, Self::Failed | Self::Excluded | Self::Stopped)
+    }
+
+    /// Whether the process counts as ended. Its replicas are dead then, and only a later incarnation may join.
+    #[must_use]
+    pub const fn ends_process(self) -> bool {
+        matches!(self, Self::Stopped | Self::Drained | Self::Lost)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -58,6 +90,8 @@ pub struct Member {
     pub clients: SmolStr,
     /// Its share of the partitions; see [`crate::cluster::Placement`].
     pub weight: u8,
+    /// The group of nodes that may fail together, such as an availability zone. Empty if it is not set.
+    pub zone: SmolStr,
     pub state: MemberState,
     /// Highest [feature level](FEATURE_LEVEL) that it supports.
     pub feature_level: u16,
@@ -66,31 +100,8 @@ pub struct Member {
 }
 
 /// Formats and rules that this build supports: of messages between nodes, of the metadata, and of what applying a batch
-/// does. A change needs the next level, and is only used once the cluster has that level.
-pub const FEATURE_LEVEL: u16 = OWN_TOPICS;
-
-/// From this level on, members without a vote send each other no heartbeats.
-pub const HEARTBEATS_OF_VOTERS: u16 = 2;
-
-/// From this level on, nodes without a replica of a partition serve its subscribers. Below it, all nodes have one.
-pub const PROXIES: u16 = 3;
-
-/// From this level on, nodes that are away or drain keep their place, and leaders are balanced, see
-/// [`crate::cluster::Assignment`]. Heartbeats tell the number of clients.
-pub const ASSIGNMENT: u16 = 4;
-
-/// Nodes that both support this level exchange less while nothing happens: voters send members without a vote no
-/// heartbeats, and data connections have fewer keep-alives.
-pub const QUIET_LINKS: u16 = 5;
-
-/// From this level on, the metadata may have keys for TLS session tickets.
-pub const TICKET_KEYS: u16 = 6;
-
-/// From this level on, the metadata may have revoked tokens.
-pub const REVOCATIONS: u16 = 7;
-
-/// From this level on, nodes use the topics that begin with `$.`, and follow filters in unicast classes.
-pub const OWN_TOPICS: u16 = 8;
+/// does. After the first release, a change needs the next level, and is only used once the cluster has that level.
+pub const FEATURE_LEVEL: u16 = 1;
 
 /// The agreed facts of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -113,15 +124,17 @@ pub struct PartitionRecord {
 
 /// A former member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-struct Departed {
-    incarnation: Incarnation,
-    disk: DiskId,
+pub struct Departed {
+    pub incarnation: Incarnation,
+    pub disk: DiskId,
     /// It may still be a voter that others have to reach.
-    address: SmolStr,
+    pub address: SmolStr,
+    pub zone: SmolStr,
+    /// Highest [feature level](FEATURE_LEVEL) that it supports.
+    pub feature_level: u16,
     /// The epoch in which it was removed.
-    at: u64,
-    /// An operator has declared it lost. Its replicas count as dead, so that incarnation must not join again.
-    is_lost: bool,
+    pub at: u64,
+    pub reason: Departure,
 }
 
 /// A member or former member.
@@ -146,11 +159,7 @@ pub struct ClusterMetadata {
     departed: BTreeMap<NodeId, Departed>,
     /// Disks that will not return, the newest last.
     lost: Vec<DiskId>,
-    /// Encoded behind the other fields, in version 4.
-    #[serde(skip)]
     ticket_keys: Vec<TicketKey>,
-    /// Encoded behind the ticket keys, in version 5.
-    #[serde(skip)]
     revoked: Arc<Revocations>,
 }
 
@@ -164,6 +173,12 @@ impl ClusterMetadata {
     #[must_use]
     pub const fn members(&self) -> &BTreeMap<NodeId, Member> {
         &self.members
+    }
+
+    /// The last [`DEPARTED_MAX`] former members that have not joined again.
+    #[must_use]
+    pub const fn departed(&self) -> &BTreeMap<NodeId, Departed> {
+        &self.departed
     }
 
     /// The [feature level](FEATURE_LEVEL) that all nodes use. A new cluster has level 1.
@@ -254,11 +269,11 @@ impl ClusterMetadata {
         removed.filter(|(replica, _)| !self.is_current(replica))
     }
 
-    /// Whether a replica is lost for good (R3): a later incarnation of its node has joined, or an operator has
-    /// declared the node lost. A node that is only away may return with it.
+    /// Whether a replica is lost for good (R3): a later incarnation of its node has joined, its process has stopped
+    /// in order, or an operator has declared the node lost. A node that is only away may return with it.
     #[must_use]
     pub fn is_dead(&self, replica: &Replica) -> bool {
-        let is_lost = |gone: &Departed| gone.is_lost && gone.incarnation == replica.incarnation;
+        let is_lost = |gone: &Departed| gone.reason.ends_process() && gone.incarnation == replica.incarnation;
         self.last_incarnation(replica.node).is_some_and(|last| last > replica.incarnation)
             || self.departed.get(&replica.node).is_some_and(is_lost)
     }

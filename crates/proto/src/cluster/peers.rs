@@ -67,6 +67,8 @@ pub struct PeerState {
     pub clients: SmolStr,
     /// Its share of the partitions.
     pub weight: u8,
+    /// See [`super::metadata::Member::zone`].
+    pub zone: SmolStr,
     /// Highest feature level that it supports.
     pub feature_level: u16,
     /// When the last frame arrived.
@@ -103,6 +105,7 @@ impl PeerState {
             address: SmolStr::default(),
             clients: SmolStr::default(),
             weight: 1,
+            zone: SmolStr::default(),
             feature_level: peer.feature_level,
             heard: now,
             linked_since: None,
@@ -228,6 +231,7 @@ impl Peers {
                 known.accepted = true;
                 known.address = hello.address.into();
                 known.clients = hello.clients.into();
+                known.zone = hello.zone.into();
                 let weight = u8::try_from(hello.weight).unwrap_or(WEIGHT_MAX);
                 known.weight = weight.clamp(1, WEIGHT_MAX);
             }

@@ -9,7 +9,7 @@ mod removals;
 mod voters;
 
 use super::{Action, Agent, ClusterConfig, ConsensusFacts, NodeIdentity, Output, PeerLink};
-use crate::cluster::metadata::{Batch, ClusterMetadata, Op};
+use crate::cluster::metadata::{Batch, ClusterMetadata, Departure, Op};
 use crate::time::Time;
 use multibeam_wire::link::{
     ClusterId, DiskId, Epoch, Identity, Incarnation, LinkHello, LinkPurpose, NodeId, VoterSet, Voters,
@@ -36,6 +36,7 @@ fn agent_with(config: ClusterConfig) -> Agent {
         address: "a:1".into(),
         clients: "".into(),
         weight: 1,
+        zone: "".into(),
     };
     Agent::new(own, config, None, ms(0)).unwrap()
 }
@@ -62,7 +63,7 @@ fn accepted<'a>(peer: &'a Identity, address: &'a str) -> PeerLink<'a> {
 }
 
 fn hello(identity: Identity, address: &str) -> LinkHello<'_> {
-    LinkHello { identity, purpose: LinkPurpose::Control, address, clients: "", weight: 1 }
+    LinkHello { identity, purpose: LinkPurpose::Control, address, clients: "", weight: 1, zone: "" }
 }
 
 /// Opens control connections in both directions.
@@ -84,8 +85,14 @@ fn join(node: u64, incarnation: u64, disk: u64) -> Op {
         address: "b:1".into(),
         clients: "".into(),
         weight: 1,
+        zone: "".into(),
         feature_level: 1,
     }
+}
+
+/// Removes a node that has failed in its first incarnation.
+fn remove(node: u64) -> Op {
+    Op::Remove { node: NodeId(node), incarnation: Incarnation(1), reason: Departure::Failed }
 }
 
 /// Metadata after these batches.

@@ -101,6 +101,7 @@ impl World {
             address: &address,
             clients: "",
             weight: 1,
+            zone: "",
         };
         let link =
             |peer, dialled| PeerLink { peer, address: &address, dialled, certified: true, configured: false };

@@ -1,7 +1,9 @@
 //! Rules of the partition records. Without one of them, acknowledged messages are lost or a partition stops for ever.
 //! Each test has the history in its documentation, and fails with the mutation that removes the rule.
 
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op, PartitionRecord, Refusal, RenewReason};
+use multibeam_proto::cluster::metadata::{
+    Batch, ClusterMetadata, Departure, Op, PartitionRecord, Refusal, RenewReason,
+};
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ClassId, NodeId, PartitionId, Replica};
 use multibeam_testkit::detects;
@@ -37,13 +39,14 @@ impl History {
             address: "10.0.0.1:7500".into(),
             clients: "".into(),
             weight: 1,
+            zone: "".into(),
             feature_level: 1,
         })
     }
 
     fn remove(&mut self, node: u64) {
         let incarnation = self.0.members()[&NodeId(node)].incarnation;
-        self.apply(Op::Remove { node: NodeId(node), incarnation }).unwrap();
+        self.apply(Op::Remove { node: NodeId(node), incarnation, reason: Departure::Failed }).unwrap();
     }
 
     fn record(&self) -> &PartitionRecord {

@@ -3,7 +3,7 @@
 //! The controller is any valid operation at any time. It removes a member only after its lease has ended (R7).
 
 use crate::oracle::Oracle;
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op, RenewReason};
+use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Departure, Op, RenewReason};
 use multibeam_proto::replication::{
     Committed, Entry, PartitionFacts, Proposal, ReplicaMessage, Replication, Retained, StatePart,
 };
@@ -507,7 +507,16 @@ impl World {
         let (disk, weight) = (DiskId(node.0), 1);
         let address = format!("10.0.0.{}:1", node.0);
         let (address, clients) = (address.as_str().into(), "".into());
-        self.apply(Op::Join { node, incarnation, disk, address, clients, weight, feature_level: 1 });
+        self.apply(Op::Join {
+            node,
+            incarnation,
+            disk,
+            address,
+            clients,
+            weight,
+            zone: "".into(),
+            feature_level: 1,
+        });
     }
 
     /// One valid operation of the controller.
@@ -535,7 +544,7 @@ impl World {
         if self.fenced.insert((node, member.joined)) {
             tell!(self, "the lease of {at} has ended");
         } else {
-            self.apply(Op::Remove { node, incarnation });
+            self.apply(Op::Remove { node, incarnation, reason: Departure::Failed });
         }
     }
 
@@ -613,7 +622,11 @@ impl World {
                 match member {
                     Some(member) if member.incarnation == own.incarnation => {
                         if self.fenced.contains(&(own.node, member.joined)) {
-                            self.apply(Op::Remove { node: own.node, incarnation: own.incarnation });
+                            self.apply(Op::Remove {
+                                node: own.node,
+                                incarnation: own.incarnation,
+                                reason: Departure::Failed,
+                            });
                         }
                     }
                     _ => self.join(at),

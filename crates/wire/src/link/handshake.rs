@@ -1,7 +1,7 @@
 //! LINK_HELLO and LINK_WELCOME: ids and addresses of both nodes.
 
 use crate::codec::{Reader, Sink, Unreadable};
-use crate::limits::ADDRESS_BYTES_MAX;
+use crate::limits::{ADDRESS_BYTES_MAX, ZONE_BYTES_MAX};
 
 /// Random id of a cluster, drawn when it is bootstrapped. 0: the node belongs to no cluster yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -85,6 +85,8 @@ pub struct LinkHello<'a> {
     pub clients: &'a str,
     /// The dialler's share of the partitions; the range is not checked here.
     pub weight: u16,
+    /// The dialler's zone; empty if it has none.
+    pub zone: &'a str,
 }
 
 impl<'a> LinkHello<'a> {
@@ -97,6 +99,7 @@ impl<'a> LinkHello<'a> {
         sink.str(self.address, ADDRESS_BYTES_MAX);
         sink.str(self.clients, ADDRESS_BYTES_MAX);
         sink.varint(u64::from(self.weight));
+        sink.str(self.zone, ZONE_BYTES_MAX);
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
@@ -110,6 +113,7 @@ impl<'a> LinkHello<'a> {
             address: reader.str("address", ADDRESS_BYTES_MAX)?,
             clients: reader.str("client address", ADDRESS_BYTES_MAX)?,
             weight: reader.varint_u16("weight")?,
+            zone: reader.str("zone", ZONE_BYTES_MAX)?,
         })
     }
 }

@@ -110,7 +110,7 @@ fn hello() -> BoxedStrategy<DrawnLink> {
         number_u16(),
     )
         .prop_map(|(identity, purpose, text, weight)| {
-            let hello = LinkHello { identity, purpose, address: "", clients: "", weight };
+            let hello = LinkHello { identity, purpose, address: "", clients: "", weight, zone: "eu-1a" };
             DrawnLink { text, ..LinkPayload::Hello(hello).into() }
         })
         .boxed()

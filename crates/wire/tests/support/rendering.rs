@@ -176,6 +176,7 @@ pub(crate) fn link_frame(frame: &LinkFrame<'_>) -> String {
             line.text("address", hello.address);
             line.text("clients", hello.clients);
             line.plain("weight", hello.weight);
+            line.text("zone", hello.zone);
         }
         LinkPayload::Welcome(identity) => line.identity(identity),
         LinkPayload::Heartbeat(heartbeat) => {

@@ -53,6 +53,7 @@ pub(super) struct Established {
     pub(super) address: String,
     pub(super) clients: String,
     pub(super) weight: u16,
+    pub(super) zone: String,
     /// Bytes received after the handshake frame.
     pub(super) input: Vec<u8>,
 }
@@ -164,6 +165,7 @@ async fn run_control<P: Platform>(
         address: &established.address,
         clients: &established.clients,
         weight: established.weight,
+        zone: &established.zone,
     };
     let hello = (!established.dialled).then_some(&hello);
     cluster.inner.agent.borrow_mut().handle_link_opened(&established.link(cluster), hello, now);
@@ -517,7 +519,7 @@ async fn handle_request<P: Platform>(
             }
             Some(_) | None => Reply::Close,
         },
-        requests::LOAD => match requests::decode_extended(bytes) {
+        requests::LOAD => match requests::decode(bytes) {
             Some((Load { clients }, room)) if cluster.inner.agent.borrow().facts().is_controller => {
                 let (Surplus { clients, to_nodes }, room) = cluster.weigh_clients(peer.node, clients, room);
                 let to_nodes = to_nodes.iter().map(ToString::to_string).collect();

@@ -5,7 +5,6 @@ use crate::cluster::Cluster;
 use crate::link_tls::MaybeTls;
 use crate::platform::Platform;
 use multibeam_proto::Replica;
-use multibeam_proto::cluster::metadata::QUIET_LINKS;
 
 /// Hands a connection over to the link thread, and waits until it has ended.
 pub(super) async fn run<P: Platform>(
@@ -17,8 +16,7 @@ pub(super) async fn run<P: Platform>(
     let key = (peer.disk, dialled);
     cluster.inner.links.borrow_mut().data.push(key);
     let replica = Replica { node: peer.node, incarnation: peer.incarnation };
-    let is_quiet = peer.feature_level >= QUIET_LINKS;
-    let end = cluster.inner.data_links.run(replica, is_quiet, stream, input).await;
+    let end = cluster.inner.data_links.run(replica, stream, input).await;
     let data = &mut cluster.inner.links.borrow_mut().data;
     if let Some(at) = data.iter().position(|known| *known == key) {
         data.swap_remove(at);

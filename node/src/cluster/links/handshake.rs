@@ -84,7 +84,7 @@ impl HandshakeError {
 /// The decoded handshake frame of the peer.
 struct HandshakeFrame {
     identity: Identity,
-    hello: Option<(LinkPurpose, String, String, u16)>,
+    hello: Option<(LinkPurpose, String, String, u16, String)>,
 }
 
 /// The dialling side.
@@ -104,6 +104,7 @@ pub(super) async fn dial<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
         address: &own.address,
         clients: &own.clients,
         weight: own.weight.into(),
+        zone: &own.zone,
     };
     send(stream, &LinkPayload::Hello(hello)).await?;
     let mut input = Vec::new();
@@ -119,6 +120,7 @@ pub(super) async fn dial<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
         address: address.to_owned(),
         clients: String::new(),
         weight: 1,
+        zone: String::new(),
         input,
     };
     let checked = cluster.inner.agent.borrow().check_link(&established.link(cluster));
@@ -135,7 +137,7 @@ pub(super) async fn accept<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<Established, Failed> {
     let mut input = Vec::new();
     let received = read_frame(stream, LinkDirection::ToAcceptor, &mut input).await?;
-    let Some((purpose, address, clients, weight)) = received.hello else {
+    let Some((purpose, address, clients, weight, zone)) = received.hello else {
         return Err(HandshakeError::NotALink.into());
     };
     let invited = cluster.inner.settings.names(&address);
@@ -169,7 +171,16 @@ pub(super) async fn accept<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
         // This node joined a cluster meanwhile. The peer dials again and learns that.
         return Err(HandshakeError::Closed.into());
     }
-    Ok(Established { peer: received.identity, purpose, dialled: false, address, clients, weight, input })
+    Ok(Established {
+        peer: received.identity,
+        purpose,
+        dialled: false,
+        address,
+        clients,
+        weight,
+        zone,
+        input,
+    })
 }
 
 /// Checks the peer's identity. Returns the cluster that this node should join, if it has none.
@@ -252,8 +263,9 @@ async fn read_frame<S: AsyncRead + Unpin>(
             Step::Frame(frame, taken) => {
                 let received = match frame.payload {
                     LinkPayload::Welcome(identity) => HandshakeFrame { identity, hello: None },
-                    LinkPayload::Hello(LinkHello { identity, purpose, address, clients, weight }) => {
-                        let hello = Some((purpose, address.to_owned(), clients.to_owned(), weight));
+                    LinkPayload::Hello(LinkHello { identity, purpose, address, clients, weight, zone }) => {
+                        let hello =
+                            Some((purpose, address.to_owned(), clients.to_owned(), weight, zone.to_owned()));
                         HandshakeFrame { identity, hello }
                     }
                     LinkPayload::Bye(bye) => {

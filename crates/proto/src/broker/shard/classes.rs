@@ -27,7 +27,7 @@ impl Shard {
 
     /// Whether groups and probes can be used.
     pub(super) fn has_own_topics(&self) -> bool {
-        self.topics.routes().has_own_topics && self.config.classes.has_own_class()
+        self.config.classes.has_own_class()
     }
 
     pub(super) fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {

@@ -3,7 +3,7 @@
 use super::{ConsensusFacts, ControllerInput};
 use crate::cluster::Contact;
 use crate::cluster::lease::{FenceRequest, FenceTarget, FenceVote};
-use crate::cluster::metadata::{Member, Op};
+use crate::cluster::metadata::{Departure, Member, Op};
 use crate::cluster::with_clock_drift;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -137,6 +137,12 @@ impl Fencing {
             fence.signed_off || (in_effect && voters_settled) || mutations::on(Mutation::TakeoverWithoutFence)
         };
         let safe = self.by_node.iter().filter(|(_, fence)| is_safe(fence));
-        safe.map(|(node, fence)| Op::Remove { node: *node, incarnation: fence.incarnation }).collect()
+        let reason = |fence: &Fence| if fence.signed_off { Departure::Stopped } else { Departure::Failed };
+        safe.map(|(node, fence)| Op::Remove {
+            node: *node,
+            incarnation: fence.incarnation,
+            reason: reason(fence),
+        })
+        .collect()
     }
 }

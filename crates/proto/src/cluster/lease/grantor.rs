@@ -181,7 +181,7 @@ impl Grantor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::metadata::{Batch, Op};
+    use crate::cluster::metadata::{Batch, Departure, Op};
     use multibeam_wire::link::DiskId;
 
     const LEASE: Duration = Duration::from_millis(400);
@@ -209,12 +209,13 @@ mod tests {
             address,
             clients,
             weight: 1,
+            zone: "".into(),
             feature_level: 1,
         }
     }
 
     fn remove(incarnation: u64) -> Op {
-        Op::Remove { node: NODE, incarnation: Incarnation(incarnation) }
+        Op::Remove { node: NODE, incarnation: Incarnation(incarnation), reason: Departure::Failed }
     }
 
     /// Metadata after these operations, each of which makes an epoch. The first is 1, like the incarnation of the first

@@ -2,7 +2,7 @@
 
 use super::codec::EPOCH_MAX;
 use super::{
-    ADDRESS_BYTES_MAX, ClusterMetadata, DEPARTED_MAX, Departed, LOST_MAX, Member, MemberState,
+    ADDRESS_BYTES_MAX, ClusterMetadata, DEPARTED_MAX, Departed, Departure, LOST_MAX, Member, MemberState,
     PartitionRecord, Replica, TicketKey,
 };
 use crate::class::{Class, ClassSet, PartitionId};
@@ -10,6 +10,7 @@ use crate::cluster::placement::{MEMBERS_MAX, WEIGHT_MAX};
 use crate::mutations::{self, Mutation};
 use multibeam_token::{REVOCATIONS_MAX, Revocation};
 use multibeam_wire::Generation;
+use multibeam_wire::limits::ZONE_BYTES_MAX;
 use multibeam_wire::link::{DiskId, Incarnation, NodeId};
 use smol_str::SmolStr;
 use std::sync::Arc;
@@ -27,13 +28,24 @@ pub enum Op {
         clients: SmolStr,
         /// 1 to [`WEIGHT_MAX`].
         weight: u8,
+        zone: SmolStr,
         feature_level: u16,
     },
-    /// The member gets no partitions any more.
-    Drain { node: NodeId, incarnation: Incarnation },
+    /// The member is about to stop, and gets no partitions any more.
+    Drain {
+        node: NodeId,
+        incarnation: Incarnation,
+        /// The node is not expected back: [`MemberState::Draining`] instead of [`MemberState::Stopping`].
+        for_good: bool,
+    },
     /// Ends the membership of a node and its leadership of partitions. Its replicas stay in the records: they
     /// may be the only ones with the newest messages.
-    Remove { node: NodeId, incarnation: Incarnation },
+    Remove {
+        node: NodeId,
+        incarnation: Incarnation,
+        /// [`Departure::Stopped`] is recorded as [`Departure::Drained`] if the member was draining.
+        reason: Departure,
+    },
     /// An operator declares a former member lost: its disk and its replicas will not return, and that
     /// incarnation may not join again.
     DeclareLost { node: NodeId },
@@ -129,7 +141,7 @@ pub enum Refusal {
     DiskTaken(NodeId),
     #[error("the cluster already has {MEMBERS_MAX} members")]
     TooManyMembers,
-    #[error("address or weight is out of range")]
+    #[error("address, zone or weight is out of range")]
     BadMember,
     #[error("the topic classes are invalid; 'multibeam classes apply' says why")]
     BadClasses,
@@ -162,13 +174,11 @@ pub enum Refusal {
     #[error("the build of node {:016x} is too old for feature level {level}; upgrade it", .0.0, level = .1)]
     TooOld(NodeId, u16),
     /// The process has replicas that count as dead.
-    #[error("node {:016x} was declared lost; restart it, so that it joins without its messages", .0.0)]
+    #[error("node {:016x} has signed off or was declared lost; restart it, so that it joins without its messages", .0.0)]
     DeclaredLost(NodeId),
     /// The earlier process may still run, and is not fenced.
     #[error("node {:016x} is a member with another disk; that one has to be removed first", .0.0)]
     OtherDisk(NodeId),
-    #[error("the operation needs feature level {0}; upgrade all nodes")]
-    LevelNeeded(u16),
     #[error(
         "{REVOCATIONS_MAX} subjects are revoked already; remove the key of the tokens instead, or use tokens that last less long"
     )]
@@ -199,29 +209,30 @@ impl ClusterMetadata {
     /// been done already is no error.
     fn apply_op(&mut self, op: &Op) -> Result<bool, Refusal> {
         match op {
-            Op::Join { node, incarnation, disk, address, clients, weight, feature_level } => {
+            Op::Join { node, incarnation, disk, address, clients, weight, zone, feature_level } => {
                 let member = Member {
                     incarnation: *incarnation,
                     disk: *disk,
                     address: address.clone(),
                     clients: clients.clone(),
                     weight: *weight,
+                    zone: zone.clone(),
                     state: MemberState::Up,
                     feature_level: *feature_level,
                     joined: self.epoch,
                 };
                 self.join(*node, member)
             }
-            Op::Drain { node, incarnation } => self.drain(*node, *incarnation),
-            Op::Remove { node, incarnation } => self.remove(*node, *incarnation),
+            Op::Drain { node, incarnation, for_good } => self.drain(*node, *incarnation, *for_good),
+            Op::Remove { node, incarnation, reason } => self.remove(*node, *incarnation, *reason),
             Op::DeclareLost { node } => {
                 let gone = self.departed.get_mut(node).ok_or(Refusal::NotFormerMember(*node))?;
-                let (was_lost, disk) = (std::mem::replace(&mut gone.is_lost, true), gone.disk);
-                Ok(self.declare_lost(disk) || !was_lost)
+                let (before, disk) = (std::mem::replace(&mut gone.reason, Departure::Lost), gone.disk);
+                Ok(self.declare_lost(disk) || before != Departure::Lost)
             }
             Op::SetClasses { classes } => self.set_classes(classes),
             Op::RaiseFeatureLevel { to } => self.raise_feature_level(*to),
-            Op::AddTicketKey(key) => self.add_ticket_key(key),
+            Op::AddTicketKey(key) => Ok(self.add_ticket_key(key)),
             Op::Revoke(revocation) => self.revoke(revocation),
             Op::Create { partition, leader, in_sync } => {
                 if self.records.contains_key(partition) {
@@ -258,6 +269,7 @@ impl ClusterMetadata {
         let Member { incarnation, disk, ref address, ref clients, weight, .. } = member;
         let fits = (1..=ADDRESS_BYTES_MAX).contains(&address.len())
             && clients.len() <= ADDRESS_BYTES_MAX
+            && member.zone.len() <= ZONE_BYTES_MAX
             && (1..=WEIGHT_MAX).contains(&weight);
         if !fits {
             return Err(Refusal::BadMember);
@@ -284,7 +296,10 @@ impl ClusterMetadata {
         {
             return Err(Refusal::StaleIncarnation(node, gone.incarnation));
         }
-        if self.departed.get(&node).is_some_and(|gone| gone.is_lost && gone.incarnation == incarnation)
+        if self
+            .departed
+            .get(&node)
+            .is_some_and(|gone| gone.reason.ends_process() && gone.incarnation == incarnation)
             && !mutations::on(Mutation::LostNodeJoins)
         {
             return Err(Refusal::DeclaredLost(node));
@@ -315,18 +330,19 @@ impl ClusterMetadata {
         Ok(true)
     }
 
-    fn drain(&mut self, node: NodeId, incarnation: Incarnation) -> Result<bool, Refusal> {
+    fn drain(&mut self, node: NodeId, incarnation: Incarnation, for_good: bool) -> Result<bool, Refusal> {
         let member = self.members.get_mut(&node).filter(|member| member.incarnation == incarnation);
         let member = member.ok_or(Refusal::NoSuchMember(node))?;
-        let changed = member.state != MemberState::Draining;
-        member.state = MemberState::Draining;
-        Ok(changed)
+        let state = member.state.max(if for_good { MemberState::Draining } else { MemberState::Stopping });
+        Ok(std::mem::replace(&mut member.state, state) != state)
     }
 
-    fn remove(&mut self, node: NodeId, incarnation: Incarnation) -> Result<bool, Refusal> {
+    fn remove(&mut self, node: NodeId, incarnation: Incarnation, reason: Departure) -> Result<bool, Refusal> {
         let member = self.members.get(&node).filter(|member| member.incarnation == incarnation);
-        let member = member.ok_or(Refusal::NoSuchMember(node))?;
-        let (disk, address) = (member.disk, member.address.clone());
+        let Member { disk, address, zone, feature_level, state, .. } =
+            member.ok_or(Refusal::NoSuchMember(node))?.clone();
+        let is_drained = reason == Departure::Stopped && state == MemberState::Draining;
+        let reason = if is_drained { Departure::Drained } else { reason };
         self.members.remove(&node);
         if self.departed.len() >= DEPARTED_MAX
             && let Some((oldest, _)) = self.departed.iter().min_by_key(|(_, departed)| departed.at)
@@ -334,7 +350,10 @@ impl ClusterMetadata {
             let oldest = *oldest;
             self.departed.remove(&oldest);
         }
-        self.departed.insert(node, Departed { incarnation, disk, address, at: self.epoch, is_lost: false });
+        self.departed.insert(
+            node,
+            Departed { incarnation, disk, address, zone, feature_level, at: self.epoch, reason },
+        );
         self.end_leadership(node);
         if mutations::on(Mutation::RemovedLeavesInSync) {
             for record in self.records.values_mut().filter(|record| record.in_sync.len() > 1) {

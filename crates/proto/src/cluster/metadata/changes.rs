@@ -73,6 +73,7 @@ mod tests {
             address,
             clients,
             weight: 1,
+            zone: "".into(),
             feature_level: 1,
         };
         Batch { if_epoch: None, ops: vec![op] }

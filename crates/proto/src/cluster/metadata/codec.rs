@@ -1,22 +1,15 @@
 //! Encoding of batches and metadata in the Raft log, in snapshots and between nodes.
 //!
-//! A version byte, then the fields as `postcard` writes them: in order, integers as varints. A new field
-//! needs the next version, and this one must still be read. New operations go to the end of [`super::Op`].
+//! A version byte, then the fields as `postcard` writes them: in order, integers as varints. After the first
+//! release, a new field needs the next version, and new operations go to the end of [`super::Op`].
 
 use super::tickets::KEYS_MAX;
 use super::{Batch, ClusterMetadata};
 use multibeam_token::REVOCATIONS_MAX;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
-const VERSION: u8 = 3;
-
-/// Version of metadata that has ticket keys.
-const WITH_TICKET_KEYS: u8 = 4;
-
-/// Version of metadata that has revocations.
-const WITH_REVOCATIONS: u8 = 5;
+const VERSION: u8 = 6;
 
 /// Most bytes of an encoded batch, far below the limit of a Raft message. 4,096 records with three replicas
 /// each have 37 KB.
@@ -29,7 +22,7 @@ pub(super) const EPOCH_MAX: u64 = 1 << 53;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Undecodable {
     #[error(
-        "cluster metadata has version {0}, this build supports versions {VERSION} to {WITH_REVOCATIONS}; upgrade it"
+        "cluster metadata has version {0}, and this build supports version {VERSION}; use the build that wrote it"
     )]
     Version(u8),
     #[error("cluster metadata is damaged")]
@@ -37,21 +30,13 @@ pub enum Undecodable {
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
-    encode_as(VERSION, value)
-}
-
-fn encode_as(version: u8, value: &impl Serialize) -> Vec<u8> {
-    let fields = postcard::to_extend(value, vec![version]);
+    let fields = postcard::to_extend(value, vec![VERSION]);
     fields.expect("postcard fails only for sequences of unknown length, and ours have one")
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Undecodable> {
-    decode_as(VERSION, bytes)
-}
-
-fn decode_as<T: DeserializeOwned>(expected: u8, bytes: &[u8]) -> Result<T, Undecodable> {
     let (&version, fields) = bytes.split_first().ok_or(Undecodable::Damaged)?;
-    if version != expected {
+    if version != VERSION {
         return Err(Undecodable::Version(version));
     }
     match postcard::take_from_bytes(fields) {
@@ -76,27 +61,13 @@ impl Batch {
 impl ClusterMetadata {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        if !self.revoked.is_empty() {
-            encode_as(WITH_REVOCATIONS, &(self, &self.ticket_keys, &self.revoked))
-        } else if self.ticket_keys.is_empty() {
-            encode(self)
-        } else {
-            encode_as(WITH_TICKET_KEYS, &(self, &self.ticket_keys))
-        }
+        encode(self)
     }
 
     /// # Errors
     /// The bytes are damaged or of another version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Undecodable> {
-        let (mut metadata, ticket_keys, revoked): (Self, Vec<_>, Arc<_>) = match bytes.first() {
-            Some(&WITH_REVOCATIONS) => decode_as(WITH_REVOCATIONS, bytes)?,
-            Some(&WITH_TICKET_KEYS) => {
-                let (metadata, ticket_keys) = decode_as(WITH_TICKET_KEYS, bytes)?;
-                (metadata, ticket_keys, Arc::default())
-            }
-            Some(_) | None => (decode(bytes)?, Vec::new(), Arc::default()),
-        };
-        (metadata.ticket_keys, metadata.revoked) = (ticket_keys, revoked);
+        let metadata: Self = decode(bytes)?;
         let fits = metadata.ticket_keys.len() <= KEYS_MAX && metadata.revoked.len() <= REVOCATIONS_MAX;
         let joined = metadata.members.values().all(|member| member.joined <= metadata.epoch);
         let records = metadata.records.values().all(|record| {
@@ -130,6 +101,7 @@ mod tests {
             address: "10.20.30.40:7500".into(),
             clients: "10.20.30.40:7400".into(),
             weight: 1,
+            zone: "".into(),
             feature_level: 1,
         };
         metadata.apply(&Batch { if_epoch: None, ops: (0..nodes).map(join).collect() });
@@ -179,14 +151,6 @@ mod tests {
         let mut last = joined(2, 1);
         last.epoch = EPOCH_MAX;
         assert_eq!(ClusterMetadata::decode(&last.encode()), Ok(last));
-    }
-
-    #[test]
-    fn version_3_is_still_read() {
-        let ops = vec![Op::Remove { node: NodeId(300), incarnation: Incarnation(5) }];
-        let batch = Batch { if_epoch: Some(7), ops };
-        let bytes = [3, 1, 7, 1, 2, 0xAC, 2, 5];
-        assert_eq!((batch.encode(), Batch::decode(&bytes)), (bytes.to_vec(), Ok(batch)));
     }
 
     proptest! {

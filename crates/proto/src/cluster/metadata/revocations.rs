@@ -1,6 +1,6 @@
 //! Revoked tokens: all nodes refuse them, also those that join or restart later.
 
-use super::{ClusterMetadata, REVOCATIONS, Refusal};
+use super::{ClusterMetadata, Refusal};
 use multibeam_token::{Revocation, Revocations};
 use std::sync::Arc;
 
@@ -13,9 +13,6 @@ impl ClusterMetadata {
     /// # Errors
     /// Why [`super::Op::Revoke`] would be refused.
     pub fn check_revocation(&self, revocation: &Revocation) -> Result<(), Refusal> {
-        if self.feature_level() < REVOCATIONS {
-            return Err(Refusal::LevelNeeded(REVOCATIONS));
-        }
         if self.revoked.has_room_for(revocation) { Ok(()) } else { Err(Refusal::RevocationsFull) }
     }
 
@@ -37,13 +34,11 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn revocations_need_their_feature_level_and_survive_encoding() {
+    fn revocations_survive_encoding() {
         let mut metadata = ClusterMetadata::default();
         let mut apply = |op| metadata.apply(&Batch { if_epoch: None, ops: vec![op] });
         let revocation = Revocation::new("42", 5000, Duration::from_secs(1));
         apply(join(1));
-        assert_eq!(apply(Op::Revoke(revocation)).refused, [(0, Refusal::LevelNeeded(REVOCATIONS))]);
-        apply(Op::RaiseFeatureLevel { to: REVOCATIONS });
         assert!(apply(Op::Revoke(revocation)).changed && !apply(Op::Revoke(revocation)).changed);
         assert!(ClusterMetadata::decode(&metadata.encode()).unwrap().revoked().has(&revocation));
     }

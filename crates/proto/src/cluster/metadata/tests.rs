@@ -19,12 +19,13 @@ fn join(id: u64, incarnation: u64, disk: u64) -> Op {
         address: "10.0.0.1:7500".into(),
         clients: "10.0.0.1:7400".into(),
         weight: 1,
+        zone: "".into(),
         feature_level: 1,
     }
 }
 
 fn remove(id: u64, incarnation: u64) -> Op {
-    Op::Remove { node: node(id), incarnation: Incarnation(incarnation) }
+    Op::Remove { node: node(id), incarnation: Incarnation(incarnation), reason: Departure::Failed }
 }
 
 fn replica(id: u64, incarnation: u64) -> Replica {
@@ -76,7 +77,10 @@ fn member_records_the_epoch_in_which_it_joined() {
     let mut metadata = three();
     assert_eq!(apply(&mut metadata, remove(2, 1)), None);
     assert_eq!(apply(&mut metadata, join(1, 1, 11)), None);
-    assert_eq!(apply(&mut metadata, Op::Drain { node: node(3), incarnation: Incarnation(1) }), None);
+    assert_eq!(
+        apply(&mut metadata, Op::Drain { node: node(3), incarnation: Incarnation(1), for_good: false }),
+        None
+    );
     let joined = |metadata: &ClusterMetadata| {
         metadata.members.values().map(|member| member.joined).collect::<Vec<_>>()
     };
@@ -141,6 +145,7 @@ fn invalid_members_and_replicas_are_refused() {
         address: address.into(),
         clients: "".into(),
         weight,
+        zone: "".into(),
         feature_level: 1,
     };
     for op in [invalid("", 1), invalid(&"x".repeat(256), 1), invalid("a:1", 0), invalid("a:1", 9)] {
@@ -405,6 +410,7 @@ impl Draw {
             5 => Op::Drain {
                 node: id,
                 incarnation: Incarnation(last.map_or(1, |(incarnation, _)| incarnation)),
+                for_good: false,
             },
             6 => Op::Create { partition, leader: some_leader, in_sync },
             7 => Op::DeclareLost { node: id },

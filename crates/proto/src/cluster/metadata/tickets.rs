@@ -1,6 +1,6 @@
 //! Keys with which all nodes encrypt TLS session tickets, so that a client can resume its session at any of them.
 
-use super::{ClusterMetadata, Refusal, TICKET_KEYS};
+use super::ClusterMetadata;
 use std::fmt;
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ impl ClusterMetadata {
     #[must_use]
     pub fn due_ticket_key(&self, rotation: Duration, wall_ms: u64) -> Option<u64> {
         let is_fresh = |key: &TicketKey| Duration::from_millis(key.created_ms.abs_diff(wall_ms)) < rotation;
-        let is_due = self.feature_level() >= TICKET_KEYS && !self.ticket_keys.last().is_some_and(is_fresh);
+        let is_due = !self.ticket_keys.last().is_some_and(is_fresh);
         is_due.then(|| self.next_ticket_key())
     }
 
@@ -43,18 +43,15 @@ impl ClusterMetadata {
     }
 
     /// Of several keys that are proposed with one number, the first is added.
-    pub(super) fn add_ticket_key(&mut self, key: &TicketKey) -> Result<bool, Refusal> {
-        if self.feature_level() < TICKET_KEYS {
-            return Err(Refusal::LevelNeeded(TICKET_KEYS));
-        }
+    pub(super) fn add_ticket_key(&mut self, key: &TicketKey) -> bool {
         if key.number != self.next_ticket_key() {
-            return Ok(false);
+            return false;
         }
         if self.ticket_keys.len() == KEYS_MAX {
             self.ticket_keys.remove(0);
         }
         self.ticket_keys.push(key.clone());
-        Ok(true)
+        true
     }
 }
 
@@ -75,13 +72,9 @@ mod tests {
     }
 
     #[test]
-    fn keys_need_their_feature_level_and_leave_the_earlier_encoding_until_then() {
+    fn keys_survive_encoding() {
         let mut metadata = ClusterMetadata::default();
         apply(&mut metadata, join(1));
-        assert_eq!(metadata.due_ticket_key(ROTATION, 0), None);
-        assert_eq!(apply(&mut metadata, add(1, 0)).refused, [(0, Refusal::LevelNeeded(TICKET_KEYS))]);
-        assert_eq!(metadata.encode()[0], 3);
-        apply(&mut metadata, Op::RaiseFeatureLevel { to: TICKET_KEYS });
         assert!(apply(&mut metadata, add(1, 0)).changed);
         assert_eq!(ClusterMetadata::decode(&metadata.encode()), Ok(metadata));
     }
@@ -90,7 +83,6 @@ mod tests {
     fn each_rotation_adds_one_key_and_keeps_the_one_before() {
         let mut metadata = ClusterMetadata::default();
         apply(&mut metadata, join(1));
-        apply(&mut metadata, Op::RaiseFeatureLevel { to: TICKET_KEYS });
         for (now, due) in [(50_000, Some(1)), (59_999, None), (60_000, Some(2)), (55_000, None), (9, Some(3))]
         {
             assert_eq!(metadata.due_ticket_key(ROTATION, now), due, "at {now} ms");

@@ -118,7 +118,7 @@ fn earlier_proof_does_not_replace_a_node_that_has_joined_since() {
     let forged = Identity { disk: DiskId(999), ..incarnation(9) };
     assert_eq!(dial(&mut agent, forged, "x:1", ms(0)), BY_ADDRESS);
     assert_eq!(claim(&mut agent, forged, "x:1", ms(0)), BY_ADDRESS);
-    let left = [Op::Remove { node: NodeId(2), incarnation: Incarnation(1) }];
+    let left = [Op::Remove { node: NodeId(2), incarnation: Incarnation(1), reason: Departure::Failed }];
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)], &left]), ms(0));
     agent.handle_consensus_facts(as_controller(set(&[1]), set(&[])), ms(0));
     assert_eq!(operations_until(&mut agent, &[999], 100, 1000), []);

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::cluster::Contact;
-use crate::cluster::metadata::{FEATURE_LEVEL, QUIET_LINKS};
 use multibeam_wire::link::{Lease, LinkHeartbeat};
 use std::time::Duration;
 
@@ -18,14 +17,8 @@ fn contact(agent: &Agent, node: u64, now: Time) -> Contact {
     agent.peers(now).find(|status| status.peer.node == NodeId(node)).unwrap().contact
 }
 
-/// Nodes of this build join.
 fn joins(count: u64) -> Vec<Op> {
-    let mut joins: Vec<Op> = (1..=count).map(|node| join(node, 1, 100 + node)).collect();
-    for op in &mut joins {
-        let Op::Join { feature_level, .. } = op else { unreachable!() };
-        *feature_level = FEATURE_LEVEL;
-    }
-    joins
+    (1..=count).map(|node| join(node, 1, 100 + node)).collect()
 }
 
 #[test]
@@ -42,8 +35,7 @@ fn heartbeats_are_sent_at_multiples_of_their_interval() {
 #[test]
 fn members_without_a_vote_send_each_other_no_heartbeats() {
     let members = joins(4);
-    let raised = [Op::RaiseFeatureLevel { to: FEATURE_LEVEL }];
-    let removed = [Op::Remove { node: NodeId(4), incarnation: Incarnation(1) }];
+    let removed = [Op::Remove { node: NodeId(4), incarnation: Incarnation(1), reason: Departure::Failed }];
     let mut agent = agent();
     agent.handle_metadata(metadata(&[&members]), ms(0));
     for node in 2..=4 {
@@ -51,16 +43,13 @@ fn members_without_a_vote_send_each_other_no_heartbeats() {
     }
     let facts = ConsensusFacts { is_controller: false, ..as_controller(set(&[2]), set(&[])) };
     agent.handle_consensus_facts(facts, ms(0));
-    assert_eq!(heartbeats(&mut agent, ms(0)), [2, 3, 4], "at feature level 1");
-
-    agent.handle_metadata(metadata(&[&members, &raised]), ms(100));
     assert_eq!(heartbeats(&mut agent, ms(100)), [2]);
     assert_eq!(agent.watched(), [DiskId(102)]);
     assert_eq!(contact(&agent, 2, ms(5000)), Contact::Silent);
     assert_eq!(contact(&agent, 4, ms(5000)), Contact::Alive);
 
     // A node that was removed is watched until its connections are closed.
-    agent.handle_metadata(metadata(&[&members, &raised, &removed]), ms(5000));
+    agent.handle_metadata(metadata(&[&members, &removed]), ms(5000));
     assert_eq!(heartbeats(&mut agent, ms(5000)), [2, 4]);
     assert_eq!(contact(&agent, 4, ms(5100)), Contact::Alive);
     assert_eq!(contact(&agent, 4, ms(5400)), Contact::Silent);
@@ -70,15 +59,10 @@ fn members_without_a_vote_send_each_other_no_heartbeats() {
 #[test]
 fn voter_sends_members_no_heartbeats() {
     let members = joins(3);
-    let raised = [Op::RaiseFeatureLevel { to: FEATURE_LEVEL }];
     let mut agent = agent();
-    agent.handle_metadata(metadata(&[&members, &raised]), ms(0));
-    // Node 3 runs an earlier build, which expects them.
-    for (node, feature_level) in [(2, QUIET_LINKS), (3, QUIET_LINKS - 1)] {
-        let peer = Identity { feature_level, ..identity(node) };
-        agent.handle_link_opened(&dialled(&peer, "b:1"), None, ms(0));
-        agent.handle_link_opened(&accepted(&peer, "b:1"), Some(&hello(peer, "b:1")), ms(0));
-    }
+    agent.handle_metadata(metadata(&[&members]), ms(0));
+    link(&mut agent, 2, ms(0));
+    link(&mut agent, 3, ms(0));
     let facts = ConsensusFacts { is_controller: false, ..as_controller(set(&[1]), set(&[])) };
     agent.handle_consensus_facts(facts, ms(0));
     assert_eq!(heartbeats(&mut agent, ms(0)), [2, 3], "the voter does not know the lease of node 2");
@@ -91,8 +75,7 @@ fn voter_sends_members_no_heartbeats() {
         lease_ms: 400,
     };
     agent.handle_lease(DiskId(102), &lease, ms(50));
-    agent.handle_lease(DiskId(103), &lease, ms(50));
-    assert_eq!(heartbeats(&mut agent, ms(100)), [3]);
+    assert_eq!(heartbeats(&mut agent, ms(100)), [3], "node 3 has not answered");
 
     // The connection that node 1 dialled ends only with the other one.
     let is_silent = |agent: &Agent, node: u64, dialled, now| {

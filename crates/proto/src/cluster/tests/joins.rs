@@ -78,24 +78,19 @@ fn batch_that_changed_nothing_is_repeated_only_after_a_pause() {
     assert!(!operations(&mut agent).is_empty());
 }
 
-/// Node 2 has an earlier build, and is cut off before or after it has joined.
+/// Node 2 has an earlier build than node 1, and has failed.
 #[test]
-fn feature_level_waits_for_a_node_that_is_away() {
-    let mut agent = agent();
-    let Op::Join { node, incarnation, disk, address, clients, weight, .. } = join(1, 1, 101) else {
-        panic!()
-    };
-    let own = Op::Join { node, incarnation, disk, address, clients, weight, feature_level: FEATURE_LEVEL };
-    link(&mut agent, 2, ms(0));
-    for dialled in [true, false] {
-        agent.handle_link_closed(DiskId(102), Incarnation(1), dialled, ms(10));
-    }
-    agent.handle_metadata(metadata(&[&[own]]), ms(20));
-    agent.handle_consensus_facts(as_controller(set(&[1]), set(&[])), ms(20));
+fn feature_level_waits_for_a_node_that_is_away_until_it_is_declared_lost() {
+    let to = FEATURE_LEVEL + 1;
+    let mut agent = agent_with(ClusterConfig { feature_level: to, ..ClusterConfig::default() });
+    let mut own = join(1, 1, 101);
+    let Op::Join { feature_level, .. } = &mut own else { unreachable!() };
+    *feature_level = to;
+    let (members, failed) = ([own, join(2, 1, 102)], [remove(2)]);
+    agent.handle_metadata(metadata(&[&members, &failed]), ms(0));
+    agent.handle_consensus_facts(as_controller(set(&[1]), set(&[])), ms(0));
     assert_eq!(operations(&mut agent), []);
-    agent.tick(ms(599_000));
-    assert_eq!(operations(&mut agent), []);
-    agent.tick(ms(601_000));
-    let raise = vec![Op::RaiseFeatureLevel { to: FEATURE_LEVEL }];
+    agent.handle_metadata(metadata(&[&members, &failed, &[Op::DeclareLost { node: NodeId(2) }]]), ms(20));
+    let raise = vec![Op::RaiseFeatureLevel { to }];
     assert_eq!(operations(&mut agent), [Action::Propose(Batch { if_epoch: None, ops: raise })]);
 }

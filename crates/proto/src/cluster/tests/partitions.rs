@@ -24,10 +24,6 @@ fn controller(config: ClusterConfig) -> Agent {
     agent
 }
 
-fn remove(node: u64) -> Op {
-    Op::Remove { node: NodeId(node), incarnation: Incarnation(1) }
-}
-
 /// Ticks every 100 ms until the controller proposes something, at most until `until`.
 fn proposal(agent: &mut Agent, from: u64, until: u64) -> Option<(u64, Vec<Op>)> {
     (from..=until).step_by(100).find_map(|at| {

@@ -37,7 +37,8 @@ fn fenced_controller_removes_itself() {
     agent.tick(ms(440));
     assert_eq!(operations(&mut agent), []);
     agent.tick(ms(441));
-    let removed = vec![Op::Remove { node: own.node, incarnation: own.incarnation }];
+    let removed =
+        vec![Op::Remove { node: own.node, incarnation: own.incarnation, reason: Departure::Failed }];
     assert_eq!(operations(&mut agent), [Action::Propose(Batch { if_epoch: None, ops: removed })]);
 }
 
@@ -47,7 +48,7 @@ fn fenced_controller_removes_itself() {
 fn fence_votes_about_an_earlier_membership_are_ignored() {
     let mut agent = agent();
     let members = [join(1, 1, 101), join(2, 1, 102), join(3, 1, 103)];
-    let out = Op::Remove { node: NodeId(3), incarnation: Incarnation(1) };
+    let out = Op::Remove { node: NodeId(3), incarnation: Incarnation(1), reason: Departure::Failed };
     agent.handle_metadata(metadata(&[&members, std::slice::from_ref(&out), &[join(3, 1, 103)]]), ms(0));
     link(&mut agent, 2, ms(0));
     link(&mut agent, 3, ms(0));
@@ -187,7 +188,7 @@ fn new_controller_removes_a_member_that_was_silent_before_the_election() {
         let second = [request(101, &requests), request(102, &[]), request(103, &requests)];
         assert_eq!(actions(&mut agent), second, "the own vote follows at once");
         agent.handle_fence_votes(DiskId(101), &votes, &[target(3, 1)], ms(954));
-        let removal = Op::Remove { node: NodeId(3), incarnation: Incarnation(1) };
+        let removal = Op::Remove { node: NodeId(3), incarnation: Incarnation(1), reason: Departure::Failed };
         let removed = [Action::Propose(Batch { if_epoch: None, ops: vec![removal] })];
         if index_changes {
             assert_eq!(operations(&mut agent), [], "leases of earlier voters may be in force");

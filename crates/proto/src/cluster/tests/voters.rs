@@ -22,7 +22,7 @@ fn unfinished_change_of_voters_is_finished_by_the_next_controller() {
 fn lost_disk_keeps_its_vote_until_a_majority_of_the_others_is_heard() {
     let mut agent = agent();
     let members = [join(1, 1, 101), join(2, 1, 102)];
-    let out = [Op::Remove { node: NodeId(2), incarnation: Incarnation(1) }];
+    let out = [Op::Remove { node: NodeId(2), incarnation: Incarnation(1), reason: Departure::Failed }];
     agent.handle_metadata(metadata(&[&members, &out, &[join(2, 2, 202)]]), ms(0));
     agent.handle_consensus_facts(as_controller(set(&[1, 2, 3]), set(&[])), ms(1));
     assert_eq!(operations(&mut agent), []);
