@@ -33,7 +33,7 @@ use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::rc::Rc;
@@ -41,7 +41,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::LocalSet;
 
 /// [`Platform`] of one node on Linux.
@@ -237,7 +237,15 @@ impl Platform for OsPlatform {
         })
     }
 
-    async fn dial(&self, address: &str) -> io::Result<tokio::net::TcpStream> {
+    /// The runtime would wait for a thread of its own pool when the node stops, for as long as the resolver takes.
+    async fn look_up(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        let (name, (result, answer)) = (name.to_owned(), oneshot::channel());
+        let work = move || drop(result.send(name.to_socket_addrs().map(Iterator::collect)));
+        std::thread::Builder::new().name("look-up".to_owned()).spawn(work)?;
+        answer.await.map_err(io::Error::other)?
+    }
+
+    async fn dial(&self, address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
         let stream = tokio::net::TcpStream::connect(address).await?;
         // Heartbeats are small and must not be delayed.
         stream.set_nodelay(true)?;

@@ -118,8 +118,12 @@ pub trait Platform: Clone + 'static {
     /// Names the address.
     fn bind_links(&self, address: SocketAddr) -> impl Future<Output = io::Result<Self::LinkListener>>;
 
-    /// Connects to the link port of another node, `host:port`. The caller sets the timeout.
-    fn dial(&self, address: &str) -> impl Future<Output = io::Result<Self::LinkStream>>;
+    /// Looks up the addresses of `host:port`. This may take many seconds, and occupies a thread until it ends even if the
+    /// future is dropped, so the caller limits the number of look-ups.
+    fn look_up(&self, name: &str) -> impl Future<Output = io::Result<Vec<SocketAddr>>>;
+
+    /// Connects to the link port of another node. The caller sets the timeout.
+    fn dial(&self, address: SocketAddr) -> impl Future<Output = io::Result<Self::LinkStream>>;
 
     /// The wall clock for the validity of certificates and TLS sessions.
     fn certificate_clock(&self) -> Arc<dyn TimeProvider>;

@@ -3,7 +3,7 @@
 use crate::cluster::plan::ClusterPlan;
 use crate::log;
 use crate::plan::{CLIENT_PORT, HostKnobs, Plan, at_port};
-use crate::platform::{Incarnation, SimDisk, SimPlatform};
+use crate::platform::{Incarnation, Resolver, SimDisk, SimPlatform};
 use crate::random::{self, Random};
 use crate::world::World;
 use multibeam_consensus::Settings;
@@ -42,6 +42,7 @@ pub struct Node {
     pub incarnations: RefCell<Vec<Rc<Incarnation>>>,
     /// The running incarnation.
     pub cluster: RefCell<Option<Cluster<SimPlatform>>>,
+    pub resolver: Cell<Resolver>,
     up: Cell<bool>,
     /// Lets it move a topic to another partition; whether by a class more or fewer.
     class_change: Rc<(Notify, Cell<bool>)>,
@@ -68,6 +69,7 @@ impl Node {
                 disks: RefCell::default(),
                 incarnations: RefCell::default(),
                 cluster: RefCell::new(None),
+                resolver: Cell::new(Resolver::Healthy),
                 up: Cell::new(true),
                 class_change: Rc::default(),
                 revocations: RefCell::default(),

@@ -19,7 +19,7 @@ mod relay;
 pub use admin::SimAdminListener;
 pub use disk::{OpenDisk, SimDisk};
 pub(crate) use links::WallClock;
-pub use links::{Pause, SimLink, SimLinkListener};
+pub use links::{Pause, Resolver, SimLink, SimLinkListener};
 pub use mailbox::SimMailbox;
 
 use crate::node_monitor::NodeMonitor;
@@ -237,7 +237,13 @@ impl Platform for SimPlatform {
         SimLinkListener::bind(address, self.link_world(), self.child("links")).await
     }
 
-    async fn dial(&self, address: &str) -> io::Result<SimLink> {
+    async fn look_up(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        let found = links::look_up(name, &self.node().resolver).await;
+        self.incarnation.pause.resumed().await;
+        found
+    }
+
+    async fn dial(&self, address: SocketAddr) -> io::Result<SimLink> {
         links::dial(address, self.link_world(), self.child("dialled link")).await
     }
 

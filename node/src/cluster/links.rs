@@ -5,6 +5,7 @@ mod connection;
 mod data;
 pub(super) mod dial;
 mod handshake;
+mod names;
 pub(super) mod outbox;
 mod parts;
 
@@ -12,11 +13,12 @@ use connection::Established;
 use multibeam_consensus::Unreachable;
 use multibeam_proto::Time;
 use multibeam_wire::link::{DiskId, Identity, LinkPayload, LinkPurpose};
+use names::{Name, Names};
 use outbox::Outbox;
 use smol_str::SmolStr;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
@@ -44,6 +46,9 @@ struct EstablishedLink {
 /// An address that this node keeps a link to.
 #[derive(Debug, Default)]
 struct DialTarget {
+    name: Rc<Name>,
+    /// Where the control connection leads, while it is established.
+    connected_to: Cell<Option<SocketAddr>>,
     wanted: Cell<bool>,
     /// The disk that answered last. Kept after the connection closes: two addresses may lead to one node,
     /// which gets one connection for each purpose.
@@ -77,6 +82,7 @@ pub(super) struct Links {
     /// Data connections, which run on the link thread. One that replaces another is listed beside it for a moment.
     data: Vec<Key>,
     targets: BTreeMap<String, Rc<DialTarget>>,
+    pub(super) names: Names,
     /// Addresses that turned out to lead to this node.
     own: BTreeSet<String>,
     accepted: usize,

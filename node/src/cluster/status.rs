@@ -54,6 +54,8 @@ pub struct ClusterStatus {
     pub link_errors: Vec<(String, String)>,
     /// Why the last proposal was rejected; empty if it was not.
     pub proposal_error: String,
+    /// What an operator should attend to, as full sentences with a remedy.
+    pub warnings: Vec<String>,
 }
 
 /// A voter.
@@ -345,7 +347,14 @@ impl<P: Platform> Cluster<P> {
                 .controller()
                 .last_refusal()
                 .map_or_else(String::new, |refusal| refusal.to_string()),
+            warnings: self.warnings(),
         }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        warnings.extend(self.inner.links.borrow().names.warning());
+        warnings
     }
 
     fn members(&self, agent: &multibeam_proto::cluster::Agent) -> Vec<MemberStatus> {

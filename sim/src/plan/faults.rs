@@ -102,6 +102,10 @@ pub enum NodeFault {
     RestartAll { power: bool, for_ms: u64 },
     /// Suspends a node's process. Its connections stay open.
     Pause { node: usize, for_ms: u64 },
+    /// Suspends a node's process for `pause_ms` of every second.
+    Stutter { node: usize, pause_ms: u64, for_ms: u64 },
+    /// Lets the name look-ups of a node take `delay_ms`, or fail if that is `None`. It outlasts restarts of the node.
+    NameLookups { node: usize, delay_ms: Option<u64>, for_ms: u64 },
     /// Lets calls to a node's disk fail.
     DiskFails { node: usize, for_ms: u64 },
     /// Lets writes to a node's disk wait until the end of the fault. No node may leave the cluster for that.
@@ -148,6 +152,8 @@ labels! {
         Wipe => "wipe",
         RestartAll => "restart all",
         Pause => "pause",
+        Stutter => "stutter",
+        NameLookups => "name look-ups",
         DiskFails => "disk fails",
         DiskStalls => "disk stalls",
         CutOff => "cut off",
@@ -172,6 +178,8 @@ impl NodeFault {
             | Self::Stop { node, for_ms }
             | Self::Wipe { node, for_ms }
             | Self::Pause { node, for_ms }
+            | Self::Stutter { node, for_ms, .. }
+            | Self::NameLookups { node, for_ms, .. }
             | Self::DiskFails { node, for_ms } => (vec![node], for_ms),
             Self::LinkPartition { a, b, for_ms }
             | Self::LinkHold { a, b, for_ms }

@@ -4,6 +4,7 @@
 use crate::random::Random;
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
+use std::cell::Cell;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -167,8 +168,40 @@ impl axum::serve::Listener for SimLinkListener {
     }
 }
 
+/// The name server of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resolver {
+    Healthy,
+    /// It answers after so many milliseconds.
+    Slow(u64),
+    Dead,
+}
+
+/// Time after which a look-up at a dead name server fails.
+const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval at which a look-up repeats its query, and so notices that the fault is over.
+const QUERY_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) async fn look_up(name: &str, resolver: &Cell<Resolver>) -> io::Result<Vec<SocketAddr>> {
+    let began = Instant::now();
+    loop {
+        match resolver.get() {
+            Resolver::Healthy => break,
+            Resolver::Slow(delay_ms) if began.elapsed() >= Duration::from_millis(delay_ms) => break,
+            Resolver::Dead if began.elapsed() >= LOOK_UP_TIMEOUT => {
+                return Err(io::Error::other("temporary failure in name resolution"));
+            }
+            Resolver::Slow(_) | Resolver::Dead => tokio::time::sleep(QUERY_INTERVAL).await,
+        }
+    }
+    let (host, port) = name.rsplit_once(':').ok_or(io::ErrorKind::InvalidInput)?;
+    let port = port.parse().map_err(|_| io::ErrorKind::InvalidInput)?;
+    Ok(vec![SocketAddr::new(turmoil::lookup(host), port)])
+}
+
 /// Connects to a node. Turmoil refuses at once where a real network would time out, so errors are delayed.
-pub(super) async fn dial(address: &str, world: LinkWorld, random: Random) -> io::Result<SimLink> {
+pub(super) async fn dial(address: SocketAddr, world: LinkWorld, random: Random) -> io::Result<SimLink> {
     world.pause.resumed().await;
     match TcpStream::connect(address).await {
         Ok(stream) => Ok(SimLink::new(stream, random, world.bytes_max, world.pause)),

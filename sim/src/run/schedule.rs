@@ -5,6 +5,7 @@ mod clients;
 use super::CLIENTS;
 use crate::network_faults::NetworkFaults;
 use crate::plan::{FaultEvent, HOSTILE_HOST, NodeFault, QUIET_MS};
+use crate::platform::Resolver;
 use crate::world::World;
 use clients::HostFault;
 use multibeam_testkit::Fault;
@@ -28,6 +29,9 @@ const NO_DESCRIPTORS: u16 = 60_000;
 /// Share of calls that fail on a failing disk, in 1/1000.
 const DISK_FAILS_PERMILLE: u64 = 300;
 
+/// Interval of the pauses of a node that stutters.
+const STUTTER_EACH_MS: u64 = 1_000;
+
 /// The end of a fault.
 #[derive(Clone, Debug)]
 enum Undo {
@@ -37,6 +41,13 @@ enum Undo {
     Release(usize, usize),
     /// The process resumes by itself.
     Resume,
+    /// The next pause is due, unless the fault is over.
+    Stutter {
+        node: usize,
+        pause_ms: u64,
+        until_ms: u64,
+    },
+    RepairResolver(usize),
     /// `without_power`: it is partitioned from all hosts.
     Start {
         node: usize,
@@ -110,6 +121,12 @@ impl Schedule {
                 break;
             }
             let undo = entry.remove();
+            if let Undo::Stutter { node, pause_ms, until_ms } = undo
+                && now_ms < until_ms
+            {
+                self.stutter(node, pause_ms, now_ms, until_ms);
+                continue;
+            }
             self.end(sim, undo, now_ms);
         }
         if now_ms >= STRANGER_MS
@@ -210,6 +227,8 @@ impl Schedule {
                 Undo::RepairOneWay(..)
                 | Undo::Release(..)
                 | Undo::Resume
+                | Undo::Stutter { .. }
+                | Undo::RepairResolver(_)
                 | Undo::RestoreLatency(..)
                 | Undo::RepairDisk(_)
                 | Undo::Descriptors(_)
@@ -315,6 +334,14 @@ impl Schedule {
                 self.later(now_ms + for_ms, Undo::Resume);
                 self.world.nodes[node].pause(Duration::from_millis(for_ms))
             }
+            NodeFault::Stutter { node, pause_ms, for_ms } => {
+                self.stutter(node, pause_ms, now_ms, now_ms + for_ms)
+            }
+            NodeFault::NameLookups { node, delay_ms, for_ms } => {
+                self.world.nodes[node].resolver.set(delay_ms.map_or(Resolver::Dead, Resolver::Slow));
+                self.later(now_ms + for_ms, Undo::RepairResolver(node));
+                true
+            }
             NodeFault::DiskFails { node, for_ms } => {
                 self.world.nodes[node].consensus_disk().fail(DISK_FAILS_PERMILLE);
                 self.world.nodes[node].expect_exit();
@@ -339,6 +366,12 @@ impl Schedule {
                 self.is_up(node)
             }
         }
+    }
+
+    /// Begins one pause of a node that stutters.
+    fn stutter(&mut self, node: usize, pause_ms: u64, now_ms: u64, until_ms: u64) -> bool {
+        self.later(until_ms.min(now_ms + STUTTER_EACH_MS), Undo::Stutter { node, pause_ms, until_ms });
+        self.world.nodes[node].pause(Duration::from_millis(pause_ms.min(until_ms - now_ms)))
     }
 
     fn partition(&mut self, sim: &Sim<'_>, pairs: Vec<(usize, usize)>, until_ms: u64) {
@@ -398,7 +431,8 @@ impl Schedule {
             }
             Undo::RepairOneWay(from, to) => self.network.repair_oneway(sim, world.name(from), world.name(to)),
             Undo::Release(a, b) => self.network.release(sim, world.name(a), world.name(b)),
-            Undo::Resume => {}
+            Undo::Resume | Undo::Stutter { .. } => {}
+            Undo::RepairResolver(node) => world.nodes[node].resolver.set(Resolver::Healthy),
             Undo::Start { node, without_power } => {
                 if without_power {
                     self.cut_power(sim, node, false);

@@ -119,6 +119,7 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     if !status.proposal_error.is_empty() {
         problems.push(format!("the last proposal was refused: {}", status.proposal_error));
     }
+    problems.extend(status.warnings.iter().cloned());
     problems
 }
 
@@ -312,6 +313,7 @@ mod tests {
             }],
             link_errors: vec![("127.0.0.1:7421".into(), "refused".into())],
             proposal_error: String::new(),
+            warnings: vec!["A certificate expires soon. Replace it.".into()],
         }
     }
 
@@ -323,6 +325,7 @@ mod tests {
              'multibeam cluster abandon' (0/7)\n\
              two nodes have no failover: start a third one\n\
              127.0.0.1:7421: refused\n\
+             A certificate expires soon. Replace it.\n\
              \n\
              cluster     c1\n\
              metadata    epoch 4, digest d1, feature level 1\n\
@@ -353,7 +356,12 @@ mod tests {
     #[test]
     fn healthy_cluster_of_many_partitions_is_short() {
         let partitions = (0..4096).map(|index| record(&format!("0/{index}"), "served"));
-        let healthy = ClusterStatus { records: partitions.collect(), link_errors: Vec::new(), ..status() };
+        let healthy = ClusterStatus {
+            records: partitions.collect(),
+            link_errors: Vec::new(),
+            warnings: Vec::new(),
+            ..status()
+        };
         let members = vec![healthy.members[0].clone(); 3];
         let links = vec![LinkStatus { accepted: true, contact: "alive".into(), ..healthy.links[0].clone() }];
         let text = text(&ClusterStatus { members, links, ..healthy.clone() });

@@ -86,6 +86,7 @@ function problems(cluster, readiness, metrics) {
   for (const [address, error] of cluster.link_errors) found.push(["warn", `Link to ${address}: ${error}`]);
   if (cluster.proposal_error)
     found.push(["warn", `The last proposal was refused: ${cluster.proposal_error}`]);
+  for (const warning of cluster.warnings) found.push(["warn", warning]);
   const days = metrics.tls_certificate_left_seconds / 86_400;
   if (days < 0) found.push(["bad", "The certificate for clients has expired."]);
   else if (days < CERTIFICATE_DAYS_MIN) {

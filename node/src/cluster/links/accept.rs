@@ -71,6 +71,10 @@ impl<P: Platform> Accept<P> {
             return self.reject(&error);
         }
         self.end_handshake();
+        // Without TLS the address is the proof of a node's identity, so only the resolver may tell it.
+        if cluster.inner.tls.is_some() {
+            cluster.inner.links.borrow().names.seen_at(&established.address, self.from);
+        }
         cluster.inner.links.borrow_mut().accepted += 1;
         connection::run(cluster, stream, established).await;
         cluster.inner.links.borrow_mut().accepted -= 1;

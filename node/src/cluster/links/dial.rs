@@ -1,20 +1,27 @@
 //! Dials other nodes: the addresses of the configuration, of all members and voters, and of linked peers.
-//! Each address has a task for the control connection and one for the data connection.
+//! Each address has a task for the control connection and one for the data connection, and a third one that looks up
+//! its name.
 
 use super::connection::{self, Ended};
 use super::handshake::{self, HandshakeError};
-use super::{DIALS_MAX, DialTarget};
+use super::{DIALS_MAX, DialTarget, names};
 use crate::cluster::{Cluster, count, identity};
 use crate::link_tls::MaybeTls;
 use crate::platform::Platform;
 use multibeam_wire::link::{DiskId, LinkPurpose};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Time to connect, and again for each half of the handshake.
+/// Time to connect, and again for each half of the handshake. Each of them takes one round trip.
 const DIAL_MAX: Duration = Duration::from_secs(1);
+
+/// Time after which the next address of a name is tried beside one that does not answer, as in RFC 8305.
+const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
 /// First pause after a failed dial. It doubles up to [`PAUSE_MAX`], which lets a restarted node be linked
 /// again within a few heartbeats.
@@ -50,10 +57,15 @@ pub(in crate::cluster) fn update_targets<P: Platform>(cluster: &Cluster<P>) {
     let mut links = cluster.inner.links.borrow_mut();
     links.targets.retain(|address, target| {
         let expected = wanted.remove(address);
-        if expected.is_none() {
+        let Some(expected) = expected else {
             target.stop();
+            return false;
+        };
+        *target.expected.borrow_mut() = expected;
+        if target.misdirected_to().is_some() {
+            target.name.refresh();
         }
-        expected.map(|expected| *target.expected.borrow_mut() = expected).is_some()
+        true
     });
     for (address, expected) in wanted {
         if links.targets.len() >= DIALS_MAX {
@@ -62,7 +74,14 @@ pub(in crate::cluster) fn update_targets<P: Platform>(cluster: &Cluster<P>) {
         if links.own.contains(&address) {
             continue;
         }
-        let target = Rc::new(DialTarget::default());
+        let target = Rc::new(DialTarget { name: links.names.name(&address), ..DialTarget::default() });
+        if target.name.start_task() {
+            cluster.inner.platform.spawn(names::look_up(
+                cluster.clone(),
+                address.clone(),
+                Rc::clone(&target.name),
+            ));
+        }
         target.wanted.set(true);
         *target.expected.borrow_mut() = expected;
         links.targets.insert(address.clone(), Rc::clone(&target));
@@ -114,6 +133,13 @@ impl DialTarget {
     fn stop(&self) {
         self.wanted.set(false);
         self.changed.notify_one();
+    }
+
+    /// Where the control connection leads, if another node answers there than the expected ones: it may have got the
+    /// former IP address of the name.
+    pub(super) fn misdirected_to(&self) -> Option<SocketAddr> {
+        let (disk, expected) = (self.disk.get()?, self.expected.borrow());
+        self.connected_to.get().filter(|_| !expected.is_empty() && !expected.contains(&disk))
     }
 }
 
@@ -173,11 +199,11 @@ impl<P: Platform> Dialler<P> {
         }
     }
 
-    /// Ends when the control connection should be dialled at once.
+    /// Ends when the connection should be dialled at once.
     async fn due(&self) {
         match self.purpose {
             LinkPurpose::Control => self.target.due.notified().await,
-            LinkPurpose::Data => std::future::pending().await,
+            LinkPurpose::Data => self.target.changed.notified().await,
         }
     }
 
@@ -244,16 +270,34 @@ impl<P: Platform> Dialler<P> {
     async fn dial(&self) -> Result<(Ended, Duration), HandshakeError> {
         let cluster = &self.cluster;
         count(&cluster.inner.counters.dials);
-        let stream = self.connect().await?;
+        if self.purpose == LinkPurpose::Control {
+            self.target.name.refresh();
+        }
+        let no_answer = |_| io::Error::other("the name server has not answered yet");
+        self.in_time(self.target.name.resolved()).await.map_err(no_answer)??;
+        let (stream, at) = self.connect().await?;
+        let result = self.secure_and_run(stream, at).await;
+        if result.is_err() {
+            self.target.name.failed_at(at);
+        }
+        result
+    }
+
+    async fn secure_and_run(
+        &self,
+        stream: P::LinkStream,
+        at: SocketAddr,
+    ) -> Result<(Ended, Duration), HandshakeError> {
+        let cluster = &self.cluster;
         match cluster.inner.tls.clone() {
-            None => self.run_connection(MaybeTls::Plain(stream)).await,
+            None => self.run_connection(MaybeTls::Plain(stream), at).await,
             Some(tls) => {
                 // If the peer rejects this node's certificate, the first read reports it.
                 let host = self.address.rsplit_once(':').map_or(self.address.as_str(), |(host, _)| host);
                 let host = host.trim_start_matches('[').trim_end_matches(']');
                 let secured = self.in_time(tls.dial(stream, host)).await??;
                 cluster.inner.counters.count_tls_handshake(&secured);
-                let exchanged = self.run_connection(MaybeTls::Tls(Box::new(secured))).await;
+                let exchanged = self.run_connection(MaybeTls::Tls(Box::new(secured)), at).await;
                 exchanged.map_err(|error| error.of_tls(&format!("the node at {host}")))
             }
         }
@@ -262,22 +306,21 @@ impl<P: Platform> Dialler<P> {
     /// Starts anew if the dial becomes due meanwhile: the system repeats a packet that was lost while the peer was down
     /// only after a second. A forged LINK_HELLO also makes it due, so the second attempt gets its whole time, and further
     /// ones run beside it.
-    async fn connect(&self) -> Result<P::LinkStream, HandshakeError> {
-        let platform = &self.cluster.inner.platform;
+    async fn connect(&self) -> Result<(P::LinkStream, SocketAddr), HandshakeError> {
         tokio::select! {
             biased;
-            stream = self.in_time(platform.dial(&self.address)) => return Ok(stream??),
+            stream = self.in_time(self.connect_once()) => return Ok(stream??),
             () = self.due() => {}
         }
         tokio::select! {
             biased;
-            stream = self.in_time(platform.dial(&self.address)) => Ok(stream??),
+            stream = self.in_time(self.connect_once()) => Ok(stream??),
             stream = self.connect_when_due() => Ok(stream),
         }
     }
 
     /// Makes an attempt each time the dial becomes due, in place of the last one, and at most each [`PAUSE_MIN`].
-    async fn connect_when_due(&self) -> P::LinkStream {
+    async fn connect_when_due(&self) -> (P::LinkStream, SocketAddr) {
         let platform = &self.cluster.inner.platform;
         let due_again = async || {
             platform.sleep(PAUSE_MIN).await;
@@ -287,26 +330,60 @@ impl<P: Platform> Dialler<P> {
         loop {
             tokio::select! {
                 biased;
-                Ok(stream) = platform.dial(&self.address) => return stream,
+                Ok(stream) = self.connect_once() => return stream,
                 () = due_again() => {}
             }
+        }
+    }
+
+    async fn connect_once(&self) -> io::Result<(P::LinkStream, SocketAddr)> {
+        self.connect_to_any(&self.target.name.addresses()).await
+    }
+
+    /// Tries the addresses in their order, and returns the first connection.
+    async fn connect_to_any(&self, addresses: &[SocketAddr]) -> io::Result<(P::LinkStream, SocketAddr)> {
+        let platform = &self.cluster.inner.platform;
+        let [first, others @ ..] = addresses else { return Err(io::Error::other("the name has no address")) };
+        let mut attempt = pin!(async { Ok((platform.dial(*first).await?, *first)) });
+        if others.is_empty() {
+            return attempt.await;
+        }
+        let mut others = Box::pin(self.connect_to_any(others));
+        tokio::select! {
+            biased;
+            result = &mut attempt => return if result.is_ok() { result } else { others.await },
+            () = platform.sleep(NEXT_ADDRESS_AFTER) => {}
+        }
+        tokio::select! {
+            biased;
+            result = &mut attempt => if result.is_ok() { result } else { others.await },
+            result = &mut others => if result.is_ok() { result } else { attempt.await },
         }
     }
 
     async fn run_connection(
         &self,
         mut stream: MaybeTls<P::LinkStream>,
+        at: SocketAddr,
     ) -> Result<(Ended, Duration), HandshakeError> {
         let cluster = &self.cluster;
         let established =
             self.in_time(handshake::dial(cluster, &mut stream, self.purpose, &self.address)).await??;
         if self.purpose == LinkPurpose::Control {
             self.target.disk.set(Some(established.peer.disk));
+            self.target.connected_to.set(Some(at));
+            self.target.name.worked_at(at);
+            if self.target.misdirected_to().is_some() {
+                self.target.name.refresh();
+            }
             self.target.changed.notify_one();
             *self.target.last_error.borrow_mut() = None;
         }
         let began = cluster.now();
         let ended = connection::run(cluster, stream, established).await;
+        if self.purpose == LinkPurpose::Control {
+            self.target.connected_to.set(None);
+        }
         Ok((ended, cluster.now().since(began)))
     }
 
@@ -316,7 +393,7 @@ impl<P: Platform> Dialler<P> {
             done = work => Ok(done),
             () = self.cluster.inner.platform.sleep(DIAL_MAX) => {
                 let text = format!("no answer within {} ms", DIAL_MAX.as_millis());
-                Err(std::io::Error::new(std::io::ErrorKind::TimedOut, text).into())
+                Err(io::Error::new(io::ErrorKind::TimedOut, text).into())
             }
         }
     }

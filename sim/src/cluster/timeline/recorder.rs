@@ -82,6 +82,8 @@ impl Recorder {
             | NodeFault::LinkOneWay { .. }
             | NodeFault::LinkHold { .. }
             | NodeFault::SlowLink { .. }
+            | NodeFault::Stutter { .. }
+            | NodeFault::NameLookups { .. }
             | NodeFault::NoDescriptors { .. }
             | NodeFault::Unreachable { .. } => {}
         }
@@ -171,6 +173,13 @@ fn network_fault(world: &World, fault: NodeFault) -> Option<(Network, String, u6
         }
         NodeFault::SlowLink { a, b, latency_ms, for_ms } => {
             (Network::Slow, format!("{} and {}: {latency_ms} ms", name(a), name(b)), for_ms)
+        }
+        NodeFault::Stutter { node, pause_ms, for_ms } => {
+            (Network::Slow, format!("{} pauses for {pause_ms} ms every second", name(node)), for_ms)
+        }
+        NodeFault::NameLookups { node, delay_ms, for_ms } => {
+            let how = delay_ms.map_or("fail".to_owned(), |delay_ms| format!("take {delay_ms} ms"));
+            (Network::Slow, format!("look-ups of {} {how}", name(node)), for_ms)
         }
         NodeFault::Unreachable { node, for_ms } => {
             (Network::Apart, format!("{} and clients partitioned", name(node)), for_ms)

@@ -12,7 +12,7 @@ const CLIENT_KINDS: usize = 10;
 const SINGLE_NODE_KINDS: usize = 4;
 
 /// Kinds of faults of clusters.
-const CLUSTER_KINDS: usize = 17;
+const CLUSTER_KINDS: usize = 19;
 
 pub(super) fn faults(
     random: &mut Random,
@@ -121,6 +121,17 @@ fn several_nodes(random: &mut Random, cluster: &ClusterPlan) -> Vec<FaultEvent> 
             13 => NodeFault::DiskStalls { node, for_ms },
             14 => NodeFault::DiskFails { node, for_ms: for_ms.min(800) },
             15 => NodeFault::NoDescriptors { node, for_ms },
+            16 => NodeFault::Stutter {
+                node,
+                pause_ms: random.pick(&[150, 300, 600]),
+                for_ms: random.pick(&[4_000, 9_000]),
+            },
+            // Long, since it matters only together with another fault.
+            17 => NodeFault::NameLookups {
+                node,
+                delay_ms: random.pick(&[None, Some(1_200), Some(3_000)]),
+                for_ms: random.pick(&[4_000, 9_000]),
+            },
             _ => NodeFault::Classes { node, split: random.chance(50) },
         }));
     }
