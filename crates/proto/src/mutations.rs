@@ -303,6 +303,8 @@ mutations! {
     SlotNotKept "slot-not-kept",
     /// An address that is refused again and again postpones the slots of all others.
     SlotsNotShared "slots-not-shared",
+    /// A shard at which returning clients pile up borrows no tokens from the others.
+    AdmissionsNotBorrowed "admissions-not-borrowed",
     /// All clients that are refused are sent to a node that has room for some.
     RoomUnlimited "room-unlimited",
     /// The progress of a group includes what a member was sent before it left.

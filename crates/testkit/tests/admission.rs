@@ -2,12 +2,13 @@
 
 use crate::support::{Node, Peer, hello};
 use multibeam_node::event_loop::LoopLimits;
-use multibeam_proto::ShardConfig;
 use multibeam_proto::mutations::Mutation;
+use multibeam_proto::{ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Time};
 use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
-use multibeam_wire::CloseCode;
+use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Seq};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) const ADMISSION_CODES: [CloseCode; 3] =
@@ -53,6 +54,90 @@ fn flood_of_one_address_takes_neither_the_places_nor_the_slots_of_others() {
         let mut others: Vec<Peer> = (2..8).map(|host| arrive(&mut node, host)).collect();
         let slots: Vec<u32> = others.iter_mut().filter_map(|peer| Some(peer.reject(&mut node)?.1)).collect();
         assert!(slots.len() == 3 && slots.iter().all(|slot_ms| *slot_ms < 3000), "{slots:?}");
+    });
+}
+
+/// The shards of one node without event loops, so that the test chooses the shard of each client.
+struct Shards {
+    shards: Vec<Shard>,
+    /// Clients without an answer: their shard and connection, and whether they return.
+    waiting: Vec<(usize, ConnectionId, bool)>,
+    arrived: u32,
+    admitted: u64,
+}
+
+impl Shards {
+    fn new(shards: u16, admissions_per_second: u32) -> Self {
+        let routes = Arc::new(Routes::alone(Replica::default(), Generation(1)));
+        let shard = |id| {
+            let setup = ShardSetup { id: ShardId(id), shards, routes: Arc::clone(&routes), seed: 1 };
+            Shard::new(ShardConfig { admissions_per_second, ..ShardConfig::default() }, setup)
+        };
+        Self { shards: (0..shards).map(shard).collect(), waiting: Vec::new(), arrived: 0, admitted: 0 }
+    }
+
+    fn arrive(&mut self, shard: usize, is_returning: bool, now: Time) {
+        let id = ConnectionId { slot: self.arrived, generation: 1 };
+        self.arrived += 1;
+        self.shards[shard].opened(id, now);
+        self.waiting.push((shard, id, is_returning));
+    }
+
+    /// Panics if a returning client is refused.
+    fn turn(&mut self, now: Time) {
+        let count = self.shards.len();
+        for shard in &mut self.shards {
+            shard.turn_started(now);
+            (0..count).for_each(|to| shard.set_quota(ShardId(to as u16), 8));
+        }
+        self.waiting.retain(|&(shard, id, is_returning)| {
+            let shard = &mut self.shards[shard];
+            shard.timeout(id, false, now);
+            if shard.stalled(id).is_none() {
+                shard.received(id, &hello_bytes(is_returning), now);
+            }
+            let (is_refused, waits) = (shard.closing(id).is_some(), shard.stalled(id).is_some());
+            assert!(!(is_returning && is_refused), "a returning client is refused at {now:?}");
+            self.admitted += u64::from(!is_refused && !waits);
+            waits && !is_refused
+        });
+        for from in 0..count {
+            while let Some((to, command)) = self.shards[from].poll_command() {
+                self.shards[usize::from(to.0)].command(ShardId(from as u16), command, now);
+            }
+        }
+    }
+}
+
+fn hello_bytes(is_returning: bool) -> Vec<u8> {
+    let Payload::Hello(hello) = hello() else { unreachable!() };
+    let features = if is_returning { Features::RETURNING } else { Features::NONE };
+    let mut bytes = Vec::new();
+    Payload::Hello(Hello { features, ..hello }).encode(Seq(0), Seq(0), 1, &mut bytes);
+    bytes
+}
+
+/// Clients return at the pace of the slots of the node, while new ones keep all shards busy.
+#[test]
+fn returning_clients_are_admitted_although_all_reach_the_same_shard() {
+    const RATE: u64 = 20;
+    detects(Mutation::AdmissionsNotBorrowed, || {
+        for count in [2, 3, 8] {
+            let (mut node, mut returned) = (Shards::new(count, RATE as u32), 0);
+            for ms in (0..20_000).step_by(10) {
+                let now = Time(1_000_000 + ms * 1000);
+                if returned < ms * RATE * 7 / 8 / 1000 {
+                    returned += 1;
+                    node.arrive(0, true, now);
+                }
+                if ms % 50 == 0 {
+                    node.arrive((ms / 50 % u64::from(count)) as usize, false, now);
+                }
+                node.turn(now);
+                assert!(node.admitted <= RATE + RATE * ms / 1000, "{} admitted in {ms} ms", node.admitted);
+            }
+            assert!(node.admitted >= RATE * 19, "only {} are admitted", node.admitted);
+        }
     });
 }
 

@@ -98,6 +98,7 @@ const SIMULATOR_ONLY: &[Mutation] = &[
     Mutation::ClassIdKept,
     // See `admission.rs` and `why.rs`.
     Mutation::SlotsNotShared,
+    Mutation::AdmissionsNotBorrowed,
     Mutation::SentCalledAcknowledged,
     // See `partitions/earlier_attempt.rs`.
     Mutation::RemovedNodeBelieved,

@@ -133,6 +133,8 @@ impl Peer {
             | Command::Ask(..)
             | Command::Answer(..)
             | Command::Reachable { .. }
+            | Command::BorrowAdmission
+            | Command::LentAdmission(_)
             | Command::Stop) => Err(format!("{command:?} to another shard")),
         }
     }

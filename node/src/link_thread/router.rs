@@ -152,6 +152,8 @@ impl<M: Mailbox> Router<M> {
             | Command::UseTurns { .. }
             | Command::Unfollow { .. }
             | Command::Reachable { .. }
+            | Command::BorrowAdmission
+            | Command::LentAdmission(_)
             | Command::SentToPeer(_)
             | Command::FromPeer(_)
             | Command::PeerLink { .. }

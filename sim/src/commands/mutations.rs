@@ -65,6 +65,7 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
     (Mutation::FirstGenerationIgnored, PARTITIONS),
     (Mutation::EarlierErrorBelieved, PARTITIONS),
     (Mutation::RemovedNodeBelieved, PARTITIONS),
+    (Mutation::AdmissionsNotBorrowed, "too rare by chance; detected by crates/testkit/tests/admission.rs"),
     (Mutation::SlotsNotShared, "needs many addresses; detected by crates/testkit/tests/admission.rs"),
     (
         Mutation::SentCalledAcknowledged,

@@ -3,7 +3,8 @@
 //! Each command belongs to one of three kinds of flow, so that threads cannot deadlock:
 //!
 //! * *request with a reserved reply slot*: [`Command::Publish`], [`Command::Follow`], [`Command::Probe`],
-//!   [`Command::SendToPeer`], [`Command::FromPeer`], [`Command::Routes`]. The sender has reserved the slot for the reply.
+//!   [`Command::SendToPeer`], [`Command::FromPeer`], [`Command::Routes`], [`Command::BorrowAdmission`].
+//!   The sender has reserved the slot for the reply.
 //! * *cursor with credit*: [`Command::Append`], [`Command::Lost`]. Sent while the ring has space. Otherwise the follower's
 //!   cursor in the home shard's log waits; if messages are evicted meanwhile, the `prev` of the next message
 //!   shows it.
@@ -93,6 +94,11 @@ pub enum Command {
     /// Home shard → shard: topic logs of the partition can be followed again. Sent after [`Command::Followed`] with
     /// `OFFLINE`: no node that has the partition could be reached. So requests for it hold no reply slots meanwhile.
     Reachable { partition: PartitionId },
+    /// Shard → shard: returning clients have piled up at the sender, which asks for a token of the surge control. Answered
+    /// by [`Command::LentAdmission`].
+    BorrowAdmission,
+    /// Shard → shard: from when the lent token may be used; `None` if the sender needs its tokens for returning clients.
+    LentAdmission(Option<Time>),
     /// Shard → link thread: messages for a node. Answered by [`Command::SentToPeer`]. Messages of a shard are sent
     /// in order.
     SendToPeer(Box<PeerMessages>),
@@ -187,6 +193,7 @@ impl Command {
             Self::Published(_)
             | Self::PublishWaits
             | Self::Followed { .. }
+            | Self::LentAdmission(_)
             | Self::SentToPeer(_)
             | Self::HandledFromPeer(_)
             | Self::RoutesApplied { .. }
@@ -198,6 +205,7 @@ impl Command {
             | Self::UseTurns { .. }
             | Self::Unfollow { .. }
             | Self::Reachable { .. }
+            | Self::BorrowAdmission
             | Self::SendToPeer(_)
             | Self::FromPeer(_)
             | Self::PeerLink { .. }
@@ -223,6 +231,7 @@ impl Command {
             self,
             Self::Publish(_)
                 | Self::Follow { .. }
+                | Self::BorrowAdmission
                 | Self::SendToPeer(_)
                 | Self::FromPeer(_)
                 | Self::Routes(_)

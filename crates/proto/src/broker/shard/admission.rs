@@ -11,23 +11,29 @@
 //! Slots are given at seven eighths of the rate, and the queue of returning clients gets at least that. So a client that
 //! keeps its slot is admitted, however many new ones arrive. Within a queue the addresses take turns, and the one with the
 //! most is refused first. That also limits a client that claims to return although it has no slot.
+//!
+//! The shard that gave a slot is not always the one at which the client returns, because the system chooses the shard of
+//! a connection. So only the node as a whole gets returning clients at the pace of the slots. A shard that gets more than
+//! its share borrows tokens from the others, which would spend them on new clients.
 
 use super::frames::Handled;
 use super::{Farewell, Shard, session_mut};
 use crate::broker::client::ClientAddress;
+use crate::broker::command::Command;
 use crate::broker::session::{Gate, Stall};
 use crate::broker::stats::Stat;
 use crate::broker::turn_queue::TurnQueue;
 use crate::broker::work;
-use crate::ids::ConnectionId;
+use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_token::Authorization;
 use multibeam_wire::CloseCode;
 use multibeam_wire::limits::ADDRESSES_MAX;
 use smol_str::SmolStr;
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,6 +60,10 @@ pub(super) struct Admission {
     new: Queue,
     returning: Queue,
     admitted: u64,
+    /// Tokens of other shards, by the time from which each may be used. At most one for each returning client.
+    borrowed: BinaryHeap<Reverse<Time>>,
+    /// Number of requests for such tokens, which go to the other shards round-robin.
+    borrow_requests: u64,
     /// The next slot, in nanoseconds.
     slot_ns: u64,
     /// The same for addresses that fill most of a queue, so that their slots do not postpone those of others.
@@ -79,9 +89,16 @@ impl Bucket {
     fn take(&mut self, interval_ns: u64, now: Time) -> bool {
         let has_token = self.next_token(interval_ns) <= now;
         if has_token {
-            self.full_at_ns = self.full_at_ns.max(now.0.saturating_mul(1000)).saturating_add(interval_ns);
+            self.reserve(interval_ns, now);
         }
         has_token
+    }
+
+    /// Takes the next token, even if it is not there yet. Returns the time from which it may be used.
+    fn reserve(&mut self, interval_ns: u64, now: Time) -> Time {
+        let at = self.next_token(interval_ns);
+        self.full_at_ns = self.full_at_ns.max(now.0.saturating_mul(1000)).saturating_add(interval_ns);
+        at
     }
 }
 
@@ -90,16 +107,47 @@ impl Admission {
         self.new.len() + self.returning.len()
     }
 
-    fn next_queue(&mut self, interval_ns: u64) -> &mut Queue {
+    pub(super) fn add_borrowed(&mut self, at: Option<Time>) {
+        if self.borrowed.len() < self.returning.len() {
+            self.borrowed.extend(at.map(Reverse));
+        }
+    }
+
+    /// Whether more returning clients wait for this shard's own tokens than it has in a second.
+    fn is_behind(&self, interval_ns: u64) -> bool {
+        self.returning.len().saturating_sub(self.borrowed.len()) as u64 > SECOND_NS / interval_ns
+    }
+
+    fn next_token(&self, interval_ns: u64) -> Time {
+        let own = self.bucket.next_token(interval_ns);
+        self.borrowed.peek().map_or(own, |Reverse(at)| own.min(*at))
+    }
+
+    /// The next waiting client, for a token that is due.
+    fn pop(&mut self, interval_ns: u64, now: Time) -> Option<ConnectionId> {
         // Returning clients come as fast as their share serves them, so chance alone would fill their queue.
-        let is_behind = self.returning.len() as u64 > SECOND_NS / interval_ns;
+        let is_behind = self.is_behind(interval_ns) || self.has_borrowed(now);
         let is_turn_of_new =
             (self.admitted.is_multiple_of(NEW_EACH) && !is_behind) || mutations::on(Mutation::SlotNotKept);
         if self.returning.is_empty() || (is_turn_of_new && !self.new.is_empty()) {
-            &mut self.new
+            self.new.pop()
         } else {
-            &mut self.returning
+            self.returning.pop()
         }
+    }
+
+    /// Uses a token that is due, a borrowed one first.
+    fn take_token(&mut self, interval_ns: u64, now: Time) {
+        if self.has_borrowed(now) {
+            self.borrowed.pop();
+        } else {
+            self.bucket.reserve(interval_ns, now);
+        }
+        self.admitted += 1;
+    }
+
+    fn has_borrowed(&self, now: Time) -> bool {
+        self.borrowed.peek().is_some_and(|Reverse(at)| *at <= now)
     }
 }
 
@@ -127,45 +175,75 @@ impl Shard {
         session.gate = Gate::Queued;
         self.stats.add(Stat::AdmissionsDelayed, 1);
         // The clients of one second; of two for returning ones, whose shards are chosen by chance.
-        let (queue, seconds) = if is_returning && !mutations::on(Mutation::SlotNotKept) {
-            (&mut self.admission.returning, 2)
+        let (queue, seconds, borrowed) = if is_returning && !mutations::on(Mutation::SlotNotKept) {
+            (&mut self.admission.returning, 2, self.admission.borrowed.len())
         } else {
-            (&mut self.admission.new, 1)
+            (&mut self.admission.new, 1, 0)
         };
         queue.push(address, id);
-        if queue.len() as u64 > (seconds * SECOND_NS / interval_ns).max(1) {
+        if queue.len() as u64 > (seconds * SECOND_NS / interval_ns).max(1) + borrowed as u64 {
             let is_of_crowd = queue.lead_of_last() > queue.len() as u64 / 2;
             if let Some(last) = queue.pop_last() {
                 self.refuse_in_surge(last, is_of_crowd && !mutations::on(Mutation::SlotsNotShared), now);
             }
         }
+        if is_returning && self.admission.is_behind(interval_ns) {
+            self.borrow_admission();
+        }
         Some(if self.closing(id).is_some() { Handled::Done } else { Handled::Stall(Stall::Admission) })
+    }
+
+    /// Asks another shard for a token. If that has none or its ring is full, the next returning client asks the next one.
+    fn borrow_admission(&mut self) {
+        let shards = u64::from(self.setup.shards);
+        let Some(step) = self.admission.borrow_requests.checked_rem(shards - 1) else { return };
+        self.admission.borrow_requests += 1;
+        let to = ShardId(((u64::from(self.setup.id.0) + 1 + step) % shards) as u16);
+        if !mutations::on(Mutation::AdmissionsNotBorrowed)
+            && self.quotas.requests(to) > 0
+            && self.quotas.take_request(to)
+        {
+            self.outbox.push_back((to, Command::BorrowAdmission));
+        }
+    }
+
+    /// Lends the next token unless the returning clients here would then wait for more than a second.
+    pub(super) fn lend_admission(&mut self, to: ShardId, now: Time) {
+        let interval_ns = self.interval_ns(self.config.admissions_per_second);
+        let Admission { bucket, returning, .. } = &mut self.admission;
+        let served_at = bucket.next_token(interval_ns).max(now)
+            + Duration::from_nanos(returning.len() as u64 * interval_ns);
+        let at = (served_at < now + Duration::from_secs(1)).then(|| bucket.reserve(interval_ns, now));
+        self.outbox.push_back((to, Command::LentAdmission(at)));
     }
 
     /// When the next waiting session can be admitted.
     #[must_use]
     pub fn next_admission(&self) -> Option<Time> {
         (self.admission.waiting() > 0)
-            .then(|| self.admission.bucket.next_token(self.interval_ns(self.config.admissions_per_second)))
+            .then(|| self.admission.next_token(self.interval_ns(self.config.admissions_per_second)))
     }
 
-    /// Resumes waiting sessions while the bucket has tokens.
+    /// Resumes waiting sessions while there are tokens.
     pub(super) fn admit_waiting(&mut self, now: Time) {
         let interval_ns = self.interval_ns(self.config.admissions_per_second);
         let work_max = self.work + self.config.connection_work_max;
         while self.work < work_max
-            && self.admission.bucket.next_token(interval_ns) <= now
-            && let Some(id) = self.admission.next_queue(interval_ns).pop()
+            && self.admission.next_token(interval_ns) <= now
+            && let Some(id) = self.admission.pop(interval_ns, now)
         {
             self.work += work::SUBSCRIPTION;
             if let Some(session) = session_mut(&mut self.sessions, id)
                 && session.stalled == Some(Stall::Admission)
             {
                 (session.gate, session.stalled) = (Gate::Admitted, None);
-                self.admission.bucket.take(interval_ns, now);
-                self.admission.admitted += 1;
+                self.admission.take_token(interval_ns, now);
                 self.touch(id);
             }
+        }
+        if self.admission.waiting() == 0 {
+            // Saved tokens would add to the burst that the bucket allows.
+            self.admission.borrowed.clear();
         }
     }
 

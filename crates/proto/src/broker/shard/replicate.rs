@@ -54,6 +54,8 @@ impl Shard {
             Command::Unfollow { topic_log, name } => self.unfollow(from, topic_log, &name),
             Command::Lost { topic_log, to } => self.lost(topic_log, to),
             Command::Reachable { partition } => self.follow_reachable(partition),
+            Command::BorrowAdmission => self.lend_admission(from, now),
+            Command::LentAdmission(at) => self.admission.add_borrowed(at),
             Command::PeerLink { peer, link } => self.peer_link(peer, link, now),
             Command::FromPeer(messages) => self.receive_from_peer(from, messages, now),
             Command::SentToPeer(messages) => self.sent_to_peer(messages),
