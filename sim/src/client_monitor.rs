@@ -110,6 +110,9 @@ impl MonitoredConnection {
     pub fn client_received(&self, bytes: &[u8]) {
         self.with(|connection, failures| {
             let Connection { client, to_client, ledger, liveness, interval_ms, .. } = connection;
+            if !bytes.is_empty() {
+                liveness.bytes_received(now_us());
+            }
             to_client.push(bytes, |frame| {
                 liveness.received(frame, now_us());
                 if let Some(announced_ms) = heartbeat_interval_ms(frame) {

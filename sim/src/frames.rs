@@ -16,6 +16,7 @@ pub mod kind {
     pub const BYE: u8 = 13;
     pub const RECEIPTS: u8 = 15;
     pub const AUTHORIZED: u8 = 17;
+    pub const PING: u8 = 18;
 }
 
 const MAGIC: [u8; 2] = [0x4d, 0x42];
@@ -119,7 +120,7 @@ impl FrameReader {
 fn next(bytes: &[u8], last: &Frame) -> Option<Result<(Frame, usize), ()>> {
     let (mut frame, start, len) =
         if *bytes.first()? == MAGIC[0] { fixed(bytes)? } else { compact(bytes, last)? };
-    if frame.kind > kind::AUTHORIZED {
+    if frame.kind > kind::PING {
         return Some(Err(()));
     }
     let end = start + usize::try_from(len).ok().filter(|len| *len <= usize::from(u16::MAX))?;

@@ -33,7 +33,7 @@ export interface Settings {
   connectTimeoutMs: number;
   /** Time limit for the answer to HELLO. Default 5 s. */
   handshakeTimeoutMs: number;
-  /** The client looks for another node if its own answers no request for this time. Default 3 s. */
+  /** The client looks for another node if its own answers no request, or no PING, for this time. Default 3 s. */
   answerTimeoutMs: number;
   /** Time limit for a publish, counted from the call and over reconnects. Default 30 s; may be `Infinity`. */
   publishDeadlineMs: number;

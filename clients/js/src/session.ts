@@ -193,17 +193,23 @@ export class Session {
 
   #nextServer(): string {
     const servers = [...new Set([...this.context.config.servers, ...this.context.others])];
-    const index = this.#nextServerIndex % servers.length;
+    const { server, lastError } = this.status;
+    let index = this.#nextServerIndex % servers.length;
+    // A redirect may have led to the server whose turn it is.
+    if (lastError?.code === "silent" && servers[index] === server) index = (index + 1) % servers.length;
     this.#nextServerIndex = index + 1;
     return servers[index]!;
   }
 
-  /** Begins or ends a redirect, after a GOAWAY or while the node answers no request. */
+  /** Begins or ends a redirect, after a GOAWAY or while the node answers no request or is silent. */
   #checkNode(current: Connection, nowMs: number): void {
     const { goAway } = current;
     current.goAway = undefined;
     const isLate = nowMs >= current.lateAtMs;
-    if (goAway || (!isLate && this.#redirect?.isRequested === false)) this.#cancelRedirect(nowMs);
+    const { isSilent } = current.silence;
+    const cause = this.#redirect?.cause.code;
+    const hasAnswered = cause === "silent" || (cause === "unanswered" && !isLate);
+    if (goAway || (hasAnswered && !isSilent)) this.#cancelRedirect(nowMs);
     if (goAway && goAway.reason !== GoAwayReason.WITHDRAWN) {
       const { reason, addresses, retryAfterMs: slotMs } = goAway;
       const cause = current.error(
@@ -213,12 +219,16 @@ export class Session {
       const stays = reason === GoAwayReason.ISOLATED || reason === GoAwayReason.BALANCE;
       const deadlineMs = stays ? Infinity : goAway.deadlineMs;
       this.#startRedirect({ cause, slotMs, deadlineMs, addresses }, current, nowMs);
-    } else if (isLate && !this.#redirect) {
+    } else if ((isLate || isSilent) && !this.#redirect) {
       const { config, others: addresses } = this.context;
       const cause = current.error("unanswered", `answered no request for ${config.answerTimeoutMs} ms`);
-      // Many clients may wait for the same node.
-      const slotMs = this.context.between(0, config.answerTimeoutMs / 3);
+      // Many clients may wait for the same node. Their PINGs were spread already.
+      const slotMs = isLate ? this.context.between(0, config.answerTimeoutMs / 3) : 0;
       this.#startRedirect({ cause, slotMs, deadlineMs: Infinity, addresses }, current, nowMs);
+    }
+    if (isSilent && !this.#redirect!.hasSeenSilence) {
+      const earliestMs = this.#slot.schedule(undefined, 0, nowMs);
+      this.#redirect!.handleSilence(current, this.context.config.servers, earliestMs, nowMs);
     }
     const state = current.isIsolated ? "stale" : "connected";
     if (state !== this.status.state) this.#setStatus({ state });
@@ -243,7 +253,12 @@ export class Session {
       redirect.attemptAtMs = this.#slot.schedule(hint, this.#redirectBackoff.nextMs(), nowMs);
       this.#setStatus({ lastError: error });
     }
-    if (!redirect.attempt && nowMs >= redirect.attemptAtMs && this.credentials.isUsable) {
+    if (
+      !redirect.attempt &&
+      redirect.hasServers &&
+      nowMs >= redirect.attemptAtMs &&
+      this.credentials.isUsable
+    ) {
       redirect.attempt = this.#dial(this.#slot.named.shift() ?? redirect.nextServer(), nowMs);
     }
     redirect.attempt?.poll(nowMs);

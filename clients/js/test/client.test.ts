@@ -11,7 +11,7 @@ import { read } from "./support/files.js";
 import { NodeEnd } from "./support/node-end.js";
 import { OPTIONS } from "./support/processes.js";
 
-const BUNDLE_GZIPPED_BYTES_MAX = 15_000;
+const BUNDLE_GZIPPED_BYTES_MAX = 16_000;
 
 /** A client whose WebSockets are in the hands of the test. */
 function scripted(t: TestContext, urls: string | string[] = "ws://node:1", options?: ClientOptions) {

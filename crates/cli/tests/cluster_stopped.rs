@@ -26,6 +26,25 @@ fn stand_still(node: &NodeProcess) {
     wait_until("it stands still", || node.stands_still());
 }
 
+/// A stopped process sends no reset, like a machine that has vanished. Heartbeats alone would show that after half an hour.
+#[test]
+fn subscriber_of_a_steady_stream_leaves_a_stopped_node() {
+    let nodes = three("[limits]\nheartbeat_interval_ms = 600000");
+    let subscriber =
+        User::with_answer_timeout(&nodes[0].clients().to_string(), "sdk.news", Duration::from_secs(3));
+    let publisher = User::start(&nodes[1].clients().to_string(), "sdk.news");
+    for _ in 0..4 {
+        std::thread::sleep(Duration::from_millis(700));
+        publisher.publish("tick");
+        assert_eq!(subscriber.message(), b"tick");
+    }
+    stand_still(&nodes[0]);
+    agree(&[&nodes[1], &nodes[2]], 2);
+    publisher.publish("elsewhere");
+    assert_eq!(subscriber.message(), b"elsewhere");
+    nodes[0].signal(Signal::CONT);
+}
+
 /// While the other nodes are stopped, no voter grants a lease.
 #[test]
 fn stopped_process_acknowledges_nothing_after_its_lease_expired() {

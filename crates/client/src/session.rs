@@ -151,7 +151,12 @@ impl Session {
         let configured = &self.config.servers;
         let others = self.state.others.iter().filter(|server| !configured.contains(server));
         let servers: Vec<&String> = configured.iter().chain(others).collect();
-        let index = self.dials.checked_rem(servers.len())?;
+        let mut index = self.dials.checked_rem(servers.len())?;
+        // A redirect may have led to the server whose turn it is.
+        if matches!(&self.status.last_error, Some(ConnectionError::Silent { server, .. }) if server == servers[index])
+        {
+            index = (index + 1) % servers.len();
+        }
         self.dials = index + 1;
         Some(servers[index].clone())
     }

@@ -69,6 +69,7 @@ async fn message_is_acknowledged_when_next_event_is_requested() {
     let Some(ClientFrame::Subscribe { id, .. }) = server.next().await else {
         panic!("SUBSCRIBE after HELLO")
     };
+    server.node.ack = Seq(1);
     let bytes = [server.node.subscribed(id, 0, 0), server.node.delivery(id, 1, 0, b"1")].concat();
     server.send(&bytes).await;
     assert_eq!(subscription.next().await, Some(subscribed_event(0, 0)));
@@ -163,8 +164,10 @@ async fn driver_sleeps_while_socket_is_blocked() {
     // Nothing reads from the socket, so the connection times out after three heartbeat intervals. Paused time
     // advances only while the driver sleeps.
     assert_eq!(publish.await, Err(PublishError::Unknown));
-    let version = client.status().version;
-    let status = client.status_after(version).await;
+    let mut status = client.status();
+    while status.state == State::Connected {
+        status = client.status_after(status.version).await;
+    }
     assert!(matches!(status.last_error, Some(ConnectionError::Silent { .. })), "{status:?}");
     drop(server);
 }

@@ -74,7 +74,7 @@ impl Runner {
             ..defaults
         };
         let mut runner = Self {
-            network: Network::new(Session::new(config)),
+            network: Network::new(Session::new(config), line.flag_or("answer_pings", true)),
             subscriptions: BTreeMap::new(),
             ack_ids: BTreeMap::new(),
             publishes: BTreeMap::new(),
@@ -133,6 +133,7 @@ impl Runner {
             ["drop", name] => self.network.fail(name),
             [name, arrow @ ("<" | "<<"), _] => self.network.send(name, &line.skip(2), arrow == "<<"),
             ["wait", range] => self.wait(range),
+            ["freeze", ms] => *now_ms += ms.parse::<u64>().unwrap(),
             ["publish", name] => self.publish(name, line),
             ["subscribe", name] => self.subscribe(name, line),
             ["next", name, _] => line.skip(2).assert_matches(&self.next(name)),

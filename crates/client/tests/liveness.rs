@@ -2,8 +2,8 @@
 
 use crate::support::{ClientFrame, Rig, config};
 use multibeam_client::session::Dial;
-use multibeam_client::{CloseClass, Config, ConnectionError, Session, State};
-use multibeam_wire::{CloseCode, Payload};
+use multibeam_client::{CloseClass, Config, ConnectionError, Session, Start, State};
+use multibeam_wire::{CloseCode, Payload, Seq};
 use std::io;
 use std::time::Duration;
 
@@ -25,6 +25,69 @@ fn connection_is_closed_after_three_silent_intervals() {
     rig.open();
     rig.welcome();
     assert_eq!(rig.session.status().state, State::Connected);
+}
+
+/// A client of a node with the default heartbeat interval, which got `count` messages, `gap_ms` apart.
+fn subscriber(seed: u64, count: u64, gap_ms: u64) -> Rig {
+    let mut rig = Rig::new(Config { seed, ..config() });
+    rig.open();
+    (rig.node.others, rig.node.interval_ms) = (vec!["b:9"], 20_000);
+    rig.welcome();
+    let id = rig.subscribe(Start::New);
+    rig.node.ack = Seq(1);
+    let subscribed = rig.node.subscribed(id, 0, 0);
+    rig.input(&subscribed);
+    for offset in 1..=count {
+        rig.advance(gap_ms);
+        let delivery = rig.node.delivery(id, offset, offset - 1, b"tick");
+        rig.input(&delivery);
+        while rig.next(id).is_some() {}
+    }
+    rig
+}
+
+/// The node vanishes now. Returns the time until the client dials another one.
+fn time_to_leave(mut rig: Rig) -> u64 {
+    let vanished_ms = rig.now_ms;
+    rig.advance(59_000);
+    let (dialled_ms, server) = rig.replacement_dials.first().expect("an attempt at another node");
+    assert_eq!(server, "b:9");
+    dialled_ms - vanished_ms
+}
+
+/// Some time of each limit is left for the new connection.
+#[test]
+fn subscribers_leave_a_vanished_node_in_time() {
+    for seed in 0..50 {
+        for (count, gap_ms) in [(200, 10), (3, 1_000), (20, 1_000), (5, 3_000), (5, 5_000)] {
+            let waited_ms = time_to_leave(subscriber(seed, count, gap_ms));
+            assert!(waited_ms <= 9_400, "seed {seed}: {waited_ms} ms after messages {gap_ms} ms apart");
+        }
+        for count in 0..3 {
+            let waited_ms = time_to_leave(subscriber(seed, count, 10));
+            assert!(waited_ms <= 23_400, "seed {seed}: {waited_ms} ms when idle");
+        }
+    }
+}
+
+#[test]
+fn pause_of_a_broadcast_spreads_the_pings_of_its_subscribers() {
+    let mut per_half_second = [0; 13];
+    for seed in 0..400 {
+        let mut rig = subscriber(seed, 20, 100);
+        let paused_ms = rig.now_ms;
+        rig.advance(6_000);
+        let [at_ms] = rig.times(&ClientFrame::Ping)[..] else { panic!("not one PING: {:?}", rig.received) };
+        per_half_second[(at_ms - paused_ms) as usize / 500] += 1;
+    }
+    assert!(per_half_second.iter().all(|count| *count < 80), "{per_half_second:?}");
+}
+
+#[test]
+fn regular_messages_cause_no_ping() {
+    for gap_ms in [100, 700, 2_500, 4_000, 5_000, 5_500, 9_000, 14_000] {
+        assert_eq!(subscriber(gap_ms, 50, gap_ms).times(&ClientFrame::Ping), [0; 0], "{gap_ms} ms apart");
+    }
 }
 
 #[test]

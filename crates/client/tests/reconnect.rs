@@ -12,7 +12,7 @@ fn go_away<'a>(retry_after_ms: u32, deadline_ms: u32, addresses: &'a [&'a str]) 
 #[test]
 fn client_disconnects_at_redirect_deadline_and_tries_named_servers_first() {
     let mut rig = Rig::connected(Config { servers: vec!["node:1".into(), "node:2".into()], ..config() });
-    rig.advance(15_000);
+    rig.advance(10_000);
     let beat = rig.node.frame(&Payload::Heartbeat);
     rig.input(&beat);
     let bytes = rig.node.frame(&go_away(700, 2_000, &["b:9", "c:9"]));

@@ -147,7 +147,9 @@ fn with_another_node() -> Rig {
 #[test]
 fn client_uses_another_node_if_its_own_answers_no_request() {
     let mut rig = with_another_node();
-    rig.advance(11_000);
+    rig.advance(10_000);
+    let answer_to_ping = rig.node.frame(&Payload::Heartbeat);
+    rig.input(&answer_to_ping);
     let publish_id = rig.publish(b"held up");
     rig.advance(2_999);
     assert_eq!(servers(&rig), [""; 0]);

@@ -112,6 +112,10 @@ mutations! {
     AckTimeoutNever "ack-timeout-never",
     /// A client is disconnected after one missed heartbeat.
     HeartbeatHasty "heartbeat-hasty",
+    /// A PING is handled like a plain heartbeat.
+    PingUnanswered "ping-unanswered",
+    /// A node that does not read from a client sends it no additional heartbeats.
+    StallLooksSilent "stall-looks-silent",
     /// A lease counts from when the answer arrived, not from when it was requested.
     LeaseFromAnswer "lease-from-answer",
     /// A grant counts before its holder has the voter's epoch.

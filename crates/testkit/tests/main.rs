@@ -14,6 +14,7 @@ mod late_answers;
 mod lease;
 mod out_of_reach;
 mod partitions;
+mod pings;
 mod scripts;
 mod support;
 mod tokens;

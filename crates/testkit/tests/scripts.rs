@@ -20,8 +20,8 @@ fn failure(script: &[u8]) -> Option<String> {
 }
 
 /// States that need TLS, or other classes and budgets than those of scripts. The simulator reaches them.
-const SIMULATOR_ONLY_STATS: [Stat; 4] =
-    [Stat::EvictedByAge, Stat::EvictedByBudget, Stat::TooSlow, Stat::TlsResumed];
+const SIMULATOR_ONLY_STATS: [Stat; 5] =
+    [Stat::EvictedByAge, Stat::EvictedByBudget, Stat::TooSlow, Stat::TlsResumed, Stat::Pings];
 
 #[test]
 fn random_scripts_keep_guarantees_and_reach_rare_states() {
@@ -83,6 +83,9 @@ const SIMULATOR_ONLY: &[Mutation] = &[
     Mutation::ClustersJoined,
     Mutation::CompareAndSetSkipped,
     Mutation::VoteBeforeFsync,
+    // See `pings.rs`.
+    Mutation::PingUnanswered,
+    Mutation::StallLooksSilent,
     // See `fairness.rs`.
     Mutation::ClassShareIgnored,
     Mutation::FloodEvictsOthers,

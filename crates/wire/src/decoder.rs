@@ -100,9 +100,11 @@ fn travels(frame_type: FrameType, direction: Direction) -> Result<(), Rejection>
         | FrameType::Ack
         | FrameType::WindowUpdate
         | FrameType::Bye => true,
-        FrameType::Hello | FrameType::Subscribe | FrameType::Unsubscribe | FrameType::Token => {
-            direction == Direction::ToNode
-        }
+        FrameType::Hello
+        | FrameType::Subscribe
+        | FrameType::Unsubscribe
+        | FrameType::Token
+        | FrameType::Ping => direction == Direction::ToNode,
         FrameType::Welcome
         | FrameType::Subscribed
         | FrameType::Gap

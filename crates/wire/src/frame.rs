@@ -65,6 +65,7 @@ pub enum Payload<'a> {
     Receipts(Receipts<'a>),
     Token(&'a str),
     Authorized(Authorized<'a>),
+    Ping,
 }
 
 impl<'a> Payload<'a> {
@@ -95,6 +96,7 @@ impl<'a> Payload<'a> {
             Self::Receipts(_) => FrameType::Receipts,
             Self::Token(_) => FrameType::Token,
             Self::Authorized(_) => FrameType::Authorized,
+            Self::Ping => FrameType::Ping,
         }
     }
 
@@ -102,7 +104,7 @@ impl<'a> Payload<'a> {
     #[inline]
     pub(crate) fn put_head<S: Sink>(&self, sink: &mut S) {
         match self {
-            Self::Heartbeat | Self::Ack | Self::WindowUpdate => {}
+            Self::Heartbeat | Self::Ack | Self::WindowUpdate | Self::Ping => {}
             Self::Publish(publish) => publish.put_head(sink),
             Self::Delivery(delivery) => delivery.put_head(sink),
             Self::Hello(hello) => hello.put(sink),
@@ -144,7 +146,8 @@ impl<'a> Payload<'a> {
             | Self::Results(_)
             | Self::Receipts(_)
             | Self::Token(_)
-            | Self::Authorized(_) => &[],
+            | Self::Authorized(_)
+            | Self::Ping => &[],
         }
     }
 
@@ -189,6 +192,7 @@ impl<'a> Payload<'a> {
             FrameType::Receipts => Self::Receipts(Receipts::decode(reader)?),
             FrameType::Token => Self::Token(reader.str("token", TOKEN_BYTES_MAX)?),
             FrameType::Authorized => Self::Authorized(Authorized::decode(reader)?),
+            FrameType::Ping => Self::Ping,
         })
     }
 }

@@ -39,7 +39,7 @@ macro_rules! frame_types {
             }
 
             /// Whether frames of this type may have a compact header. Frames of the handshake, those about tokens,
-            /// and BYE always have a fixed one.
+            /// PING and BYE always have a fixed one.
             #[must_use]
             pub const fn has_compact_form(self) -> bool {
                 match self { $(Self::$name => $compact,)* }
@@ -94,6 +94,8 @@ frame_types! {
     Token = 16 "TOKEN" false false,
     /// Answer to a token: it is accepted.
     Authorized = 17 "AUTHORIZED" false false,
+    /// A heartbeat of a client that asks for an answer: any frame, at once.
+    Ping = 18 "PING" false false,
 }
 
 /// A set of frame types: [`FrameType`], or that of the links between nodes.

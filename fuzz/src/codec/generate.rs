@@ -101,6 +101,7 @@ impl<'a> Bytes<'a> {
             FrameType::Heartbeat => Payload::Heartbeat,
             FrameType::Ack => Payload::Ack,
             FrameType::WindowUpdate => Payload::WindowUpdate,
+            FrameType::Ping if to_node => Payload::Ping,
             FrameType::Hello if to_node => Payload::Hello(self.hello()),
             FrameType::Subscribe if to_node => return self.subscribe(each),
             FrameType::Unsubscribe if to_node => Payload::Unsubscribe(SubscriptionId(self.number_u32())),
@@ -158,6 +159,7 @@ impl<'a> Bytes<'a> {
             | FrameType::Results
             | FrameType::Receipts
             | FrameType::Token
+            | FrameType::Ping
             | FrameType::Authorized => return,
         };
         each(&payload);

@@ -212,6 +212,7 @@ impl Received {
             | Payload::Subscribe(_)
             | Payload::Unsubscribe(_)
             | Payload::Reject(_)
+            | Payload::Ping
             | Payload::Token(_)
             | Payload::Authorized(_)
             | Payload::Bye(_) => return Err(format!("{:?} from a shard", header.frame_type)),

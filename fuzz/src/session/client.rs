@@ -258,7 +258,7 @@ impl Client {
             let owed = self.received.acked.distance(self.received.last).unsigned_abs();
             let part = [owed, owed / 2, 1.min(owed), 0, owed.saturating_sub(1)];
             self.received.acked = self.received.acked.plus(bytes.of(&part));
-            let payload = bytes.of(&[Payload::Ack, Payload::WindowUpdate, Payload::Heartbeat]);
+            let payload = bytes.of(&[Payload::Ack, Payload::WindowUpdate, Payload::Heartbeat, Payload::Ping]);
             self.send_valid(&payload);
         }
     }

@@ -346,6 +346,7 @@ impl Client {
                 | Payload::Reject(_)
                 | Payload::Results(_)
                 | Payload::Receipts(_)
+                | Payload::Ping
                 | Payload::Token(_)
                 | Payload::Authorized(_) => {}
             }

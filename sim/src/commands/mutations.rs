@@ -29,6 +29,8 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
     (Mutation::StartIsNoGrant, AGENTS),
     (Mutation::TakeoverAfterVoters, AGENTS),
     (Mutation::CompareAndSetSkipped, AGENTS),
+    (Mutation::PingUnanswered, PINGS),
+    (Mutation::StallLooksSilent, PINGS),
     (Mutation::ClassShareIgnored, FAIRNESS),
     (Mutation::FloodEvictsOthers, FAIRNESS),
     (Mutation::SearchNotSliced, FAIRNESS),
@@ -82,6 +84,8 @@ const FAIRNESS: &str =
     "needs more topics and messages than a plan has; detected by crates/testkit/tests/fairness.rs";
 
 const FULL_RING: &str = "needs thousands of filters; detected by sim/tests/full_ring.rs";
+
+const PINGS: &str = "plans have short heartbeat intervals; detected by crates/testkit/tests/pings.rs";
 
 const AGENTS: &str = "too rare with whole nodes; detected by crates/testkit/tests/agents";
 

@@ -15,7 +15,7 @@ const FILTERS: &[&str] =
 /// Time for the node to handle everything.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Sends thousands of the smallest frames at once.
+/// Sends thousands of the smallest frames at once, or of those that ask for an answer.
 pub(super) async fn frames(raw: &mut Raw, random: &mut Random) {
     raw.end.excused = true;
     // With an even id the client gets compact headers: two bytes a frame.
@@ -25,7 +25,10 @@ pub(super) async fn frames(raw: &mut Raw, random: &mut Random) {
         return;
     }
     let count = random.range(1_000..=4_000);
-    let bytes: Vec<u8> = (0..count).flat_map(|_| raw.frame(&Payload::Heartbeat, WIDE)).collect();
+    // A PING has eight times as many bytes.
+    let (payload, count) =
+        if random.chance(50) { (Payload::Heartbeat, count) } else { (Payload::Ping, count / 8) };
+    let bytes: Vec<u8> = (0..count).flat_map(|_| raw.frame(&payload, WIDE)).collect();
     raw.send(&bytes).await;
     raw.listen(PATIENCE, |_| {}).await;
 }

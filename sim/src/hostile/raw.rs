@@ -244,6 +244,7 @@ fn reduce(frame: &Frame<'_>) -> Received {
         | Payload::GoAway(_)
         | Payload::Results(_)
         | Payload::Receipts(_)
+        | Payload::Ping
         | Payload::Token(_)
         | Payload::Authorized(_)
         | Payload::Unsubscribe(_) => Received::Other,

@@ -35,6 +35,8 @@ pub struct Liveness {
     /// Time of the last complete frame, and the longest pause between two.
     received_us: u64,
     pause_us: u64,
+    /// Time of the last input of a client, which may be a part of a frame.
+    bytes_us: u64,
     hello_us: Option<u64>,
     /// Time of the last new acknowledgement, and the longest pause between two.
     acked_us: u64,
@@ -59,6 +61,7 @@ impl Liveness {
             opened_us: now_us,
             received_us: now_us,
             pause_us: 0,
+            bytes_us: now_us,
             hello_us: None,
             acked_us: now_us,
             ack_pause_us: 0,
@@ -82,6 +85,10 @@ impl Liveness {
         if self.received_us < now_us {
             self.received_us = now_us;
         }
+    }
+
+    pub const fn bytes_received(&mut self, now_us: u64) {
+        self.bytes_us = now_us;
     }
 
     pub fn received(&mut self, frame: &Frame, now_us: u64) {
@@ -171,7 +178,7 @@ impl Liveness {
         now_us: u64,
     ) -> Result<(), String> {
         let (since_us, patience_ms) = match interval_ms {
-            Some(interval_ms) => (self.received_us, INTERVALS * interval_ms),
+            Some(interval_ms) => (self.received_us.max(self.bytes_us), INTERVALS * interval_ms),
             None => (self.opened_us, handshake_ms),
         };
         let silent_us = now_us.saturating_sub(since_us);

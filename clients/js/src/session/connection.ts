@@ -18,12 +18,13 @@ import type { Credentials } from "./credentials.js";
 import { Deliveries } from "./deliveries.js";
 import type { Publish, Publishes } from "./publishes.js";
 import { Requests } from "./requests.js";
+import { Silence } from "./silence.js";
 import type { Subscriptions } from "./subscriptions.js";
 import type { TokenTopics } from "./token-topics.js";
 
 const FEATURES = Feature.receipts | Feature.compact | Feature.nodes;
 
-/** Heartbeat intervals without a frame after which the connection counts as dead. */
+/** Heartbeat intervals without input after which the connection to a silent node is closed in any case. */
 const SILENT_INTERVALS_MAX = 3;
 
 /** Shortest accepted heartbeat interval, so that a node can't make a client busy. */
@@ -69,6 +70,7 @@ export class Connection {
   goAway: GoAway | undefined;
   /** Whether the node said that it is cut off from its cluster. */
   isIsolated = false;
+  readonly silence: Silence;
   readonly #context: Context;
   readonly #session: SessionState;
   readonly #decoder = new Decoder();
@@ -88,7 +90,7 @@ export class Connection {
   /** A publish that did not fit into the send window. Saves encoding it again until it fits. */
   #blocked: { publish: Publish; credit: number } | undefined;
   #intervalMs = 0;
-  /** When dialling, the handshake or the silence of the node has taken too long. */
+  /** When dialling or the handshake has taken too long. */
   #timeoutAtMs: number;
   #heartbeatAtMs = Infinity;
   #stableAtMs = Infinity;
@@ -104,12 +106,18 @@ export class Connection {
     this.#context = state.context;
     this.#session = state;
     this.#deliveries = new Deliveries(state.context);
+    this.silence = new Silence(state.context, nowMs);
     this.#timeoutAtMs = nowMs + state.context.config.connectTimeoutMs;
     this.#context.outputs.push({ kind: OutputKind.DIAL, connection: id, server });
   }
 
   get nextDeadlineMs(): number {
-    return Math.min(this.#timeoutAtMs, this.#heartbeatAtMs, this.#deliveries.ackDueMs);
+    return Math.min(
+      this.#expiresAtMs,
+      this.#pingAtMs,
+      this.silence.nextDeadlineMs,
+      this.#deliveries.ackDueMs,
+    );
   }
 
   /** When the node has taken too long to answer a request. */
@@ -136,6 +144,10 @@ export class Connection {
   /** An error whose subject is the server. */
   error(code: ConnectionError["code"], fact: string, details?: { number: number; retryable?: boolean }) {
     return new ConnectionError(code, `${this.server} ${fact}`, details);
+  }
+
+  silentError(nowMs: number): ConnectionError {
+    return this.error("silent", `sent nothing for ${nowMs - this.silence.receivedMs} ms`);
   }
 
   /** Ends the connection, unless it is ending already. */
@@ -171,6 +183,7 @@ export class Connection {
 
   handleBytes(bytes: Uint8Array, nowMs: number): void {
     if (this.ending) return;
+    if (bytes.length > 0) this.silence.handleBytes(nowMs);
     this.#decoder.push(bytes);
     try {
       while (!this.ending && (this.#isActive || !this.welcome)) {
@@ -187,10 +200,10 @@ export class Connection {
   }
 
   handleTimeout(nowMs: number): void {
-    if (nowMs < this.#timeoutAtMs) return;
+    this.silence.handleTimeout(nowMs);
+    if (nowMs < this.#expiresAtMs) return;
     if (this.welcome) {
-      const fact = `sent nothing for ${SILENT_INTERVALS_MAX * this.#intervalMs} ms`;
-      this.end(this.error("silent", fact), CloseCode.HEARTBEAT_TIMEOUT);
+      this.end(this.silentError(nowMs), CloseCode.HEARTBEAT_TIMEOUT);
     } else if (this.isOpen) {
       this.end(this.error("handshake_timeout", "did not answer HELLO in time; is this a client port?"));
     } else {
@@ -208,9 +221,11 @@ export class Connection {
       this.#deliveries.update(nowMs);
       if (this.welcome) {
         this.#putPublishes(this.welcome.generation, nowMs);
-        if (nowMs >= this.#deliveries.ackDueMs) this.#put({ type: FrameType.ACK }, nowMs);
+        if (nowMs >= this.#pingAtMs) {
+          this.#put({ type: FrameType.PING }, nowMs);
+          this.silence.pingSent(this.#intervalMs, nowMs);
+        } else if (nowMs >= this.#deliveries.ackDueMs) this.#put({ type: FrameType.ACK }, nowMs);
         else if (this.#deliveries.isWindowUpdateDue) this.#put({ type: FrameType.WINDOW_UPDATE }, nowMs);
-        else if (nowMs >= this.#heartbeatAtMs) this.#put({ type: FrameType.HEARTBEAT }, nowMs);
       }
     }
     this.#flush();
@@ -226,6 +241,21 @@ export class Connection {
     }
     if (this.#isActive) this.#session.subscriptions.handleDisconnected();
     this.#context.outputs.push({ kind: OutputKind.CLOSE, connection: this.id });
+  }
+
+  get #expiresAtMs(): number {
+    if (!this.welcome) return this.#timeoutAtMs;
+    const { isSilent, receivedMs } = this.silence;
+    return isSilent ? receivedMs + SILENT_INTERVALS_MAX * this.#intervalMs : Infinity;
+  }
+
+  /** When to send a PING: as the heartbeat of this side, or because the node is quiet. */
+  get #pingAtMs(): number {
+    if (!this.welcome) return Infinity;
+    return Math.min(
+      this.#heartbeatAtMs,
+      this.silence.pingAtMs(this.#intervalMs, this.#requests.waitsSinceMs),
+    );
   }
 
   #handleFrame(header: Header, payload: Uint8Array, nowMs: number): void {
@@ -252,7 +282,6 @@ export class Connection {
     if (frame.type === FrameType.WELCOME) this.#handleWelcome(frame, nowMs);
     const { unitLog2, generation } = this.welcome!;
     this.#requests.windowBytes = header.window << unitLog2;
-    this.#timeoutAtMs = nowMs + SILENT_INTERVALS_MAX * this.#intervalMs;
 
     if (frame.type === FrameType.DATA || frame.type === FrameType.GAP) {
       const credit = frame.type === FrameType.DATA ? creditOf(payload) : 0;

@@ -1,4 +1,4 @@
-// State of a redirect: the node sent GOAWAY, or answers no request, and the client looks for another node.
+// State of a redirect: the node sent GOAWAY, answers no request or is silent, and the client looks for another node.
 //
 //   GOAWAY ──slot──► dialling ──open──► handshake ──WELCOME with a lease──► switch
 //                    ▲   └────────────────┴── failed, no lease ──┐
@@ -21,7 +21,8 @@ export interface RedirectRequest {
 }
 
 export class Redirect {
-  readonly cause: ConnectionError;
+  cause: ConnectionError;
+  hasSeenSilence = false;
   readonly addresses: string[];
   /** When to close the current connection even without a replacement. */
   readonly leaveAtMs: number;
@@ -48,23 +49,47 @@ export class Redirect {
     const last = current.isIsolated && configured.includes(current.server) ? [current.server] : [];
     const others = configured.filter((server) => server !== current.server);
     this.#servers = [...new Set([...addresses, ...others, ...last])];
-    const isAlone = this.#servers.length === 0;
     this.cause = cause;
     this.addresses = addresses;
     this.#slotAtMs = nowMs + slotMs;
     // Without another server there is nothing to connect to before leaving; only the slot matters.
-    this.leaveAtMs = nowMs + (isAlone && deadlineMs < Infinity ? Math.min(deadlineMs, slotMs) : deadlineMs);
-    this.attemptAtMs = isAlone ? Infinity : Math.max(nowMs + slotMs, earliestMs);
+    this.leaveAtMs =
+      nowMs + (!this.hasServers && deadlineMs < Infinity ? Math.min(deadlineMs, slotMs) : deadlineMs);
+    this.attemptAtMs = Math.max(nowMs + slotMs, earliestMs);
   }
 
   /** Without `mayDial`, the next attempt waits for a token. */
   nextDeadlineMs(mayDial: boolean): number {
-    return Math.min(this.attempt?.nextDeadlineMs ?? (mayDial ? this.attemptAtMs : Infinity), this.leaveAtMs);
+    return Math.min(
+      this.attempt?.nextDeadlineMs ?? (mayDial && this.hasServers ? this.attemptAtMs : Infinity),
+      this.leaveAtMs,
+    );
   }
 
   /** Whether the node has asked the client to leave, and so knows when it comes back. */
   get isRequested(): boolean {
-    return this.cause.code !== "unanswered";
+    return this.cause.code === "redirected";
+  }
+
+  /**
+   * The current node is silent. If the client reached it by a configured name, that is tried last: it may lead to
+   * another node (DNS, load balancer), or only this connection may be broken. The slot of a GOAWAY no longer counts,
+   * because it assumed that the node serves the client until then.
+   */
+  handleSilence(current: Connection, configured: string[], earliestMs: number, nowMs: number): void {
+    const { server } = current;
+    this.hasSeenSilence = true;
+    if (configured.includes(server) && !this.#servers.includes(server)) {
+      // An empty queue begins a new round, with the other servers first.
+      if (this.#untried.length > 0) this.#untried.push(server);
+      this.#servers.push(server);
+    }
+    if (this.isRequested) this.attemptAtMs = Math.min(this.attemptAtMs, earliestMs);
+    else this.cause = current.silentError(nowMs);
+  }
+
+  get hasServers(): boolean {
+    return this.#servers.length > 0;
   }
 
   /** What remains of the redirect if the current connection ends first. */

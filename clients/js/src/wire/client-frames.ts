@@ -47,7 +47,7 @@ export type ClientFrame =
   | { type: FrameType.UNSUBSCRIBE; subscription: number }
   | { type: FrameType.TOKEN; token: string }
   | { type: FrameType.BYE; code: number; detail: string }
-  | { type: FrameType.HEARTBEAT | FrameType.ACK | FrameType.WINDOW_UPDATE };
+  | { type: FrameType.HEARTBEAT | FrameType.ACK | FrameType.WINDOW_UPDATE | FrameType.PING };
 
 /** The caller has checked the limits of all fields. */
 export function encodePayload(frame: ClientFrame): Uint8Array {

@@ -24,6 +24,7 @@ export enum FrameType {
   RECEIPTS,
   TOKEN,
   AUTHORIZED,
+  PING,
 }
 
 const SEQUENCED: FrameType[] = [FrameType.DATA, FrameType.SUBSCRIBE, FrameType.UNSUBSCRIBE, FrameType.GAP];
@@ -34,12 +35,14 @@ export const FIXED_ONLY: FrameType[] = [
   FrameType.BYE,
   FrameType.TOKEN,
   FrameType.AUTHORIZED,
+  FrameType.PING,
 ];
 const CLIENT_ONLY: FrameType[] = [
   FrameType.HELLO,
   FrameType.SUBSCRIBE,
   FrameType.UNSUBSCRIBE,
   FrameType.TOKEN,
+  FrameType.PING,
 ];
 
 const HEADER_BYTES = 16;
@@ -151,8 +154,7 @@ export class Decoder {
   }
 
   #type(type: number): FrameType {
-    if (type > FrameType.AUTHORIZED)
-      throw new Violation(CloseCode.UNKNOWN_TYPE, `frame type ${type} is unknown`);
+    if (type > FrameType.PING) throw new Violation(CloseCode.UNKNOWN_TYPE, `frame type ${type} is unknown`);
     if (this.forbidden.includes(type)) {
       throw new Violation(CloseCode.WRONG_DIRECTION, `frame type ${type} is not allowed in this direction`);
     }

@@ -36,6 +36,7 @@ interface Reading {
 
 export class Runner {
   readonly #session: Session;
+  readonly #answersPings: boolean;
   #nowMs = 0;
   readonly #connections: Connection[] = [];
   readonly #subscriptions = new Map<string, Reading>();
@@ -55,6 +56,7 @@ export class Runner {
       token: line.flag("token_function") ? () => assert.fail() : line.field("token"),
       backoffMsMax,
     });
+    this.#answersPings = line.flag("answer_pings", true);
     this.#session = new Session(config, new Uint8Array(16), random);
     this.#poll();
   }
@@ -123,6 +125,9 @@ export class Runner {
         return session.handleDisconnected(this.#connection(name).id, "dropped");
       case "wait":
         return this.#wait(...parseRange(name));
+      case "freeze":
+        this.#nowMs += Number(name);
+        return;
       case "publish":
         return this.#publish(name, line);
       case "subscribe":
@@ -226,6 +231,12 @@ export class Runner {
       } else if (output.kind === OutputKind.PUBLISHED) {
         this.#results.push(describeResult(this.#publishes.get(output.publish)!, output.result));
       }
+    }
+    for (const { id, node, frames } of this.#answersPings ? this.#connections : []) {
+      if (frames.at(-1)?.words[0] !== "PING") continue;
+      frames.pop();
+      this.#session.handleBytes(id, node.encode(Line.parse("HEARTBEAT")), this.#nowMs);
+      this.#poll();
     }
   }
 

@@ -86,6 +86,7 @@ impl Handshake {
                 | Payload::Bye(_)
                 | Payload::Results(_)
                 | Payload::Receipts(_)
+                | Payload::Ping
                 | Payload::Token(_)
                 | Payload::Authorized(_) => {
                     return Err(io::Error::other("a floor accepts only HELLO and SUBSCRIBE"));

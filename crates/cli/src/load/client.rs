@@ -433,6 +433,7 @@ impl Client {
             | Payload::Hello(_)
             | Payload::Subscribe(_)
             | Payload::Unsubscribe(_)
+            | Payload::Ping
             | Payload::Token(_) => Err("the server sent a frame that only clients send".to_owned()),
         }
     }

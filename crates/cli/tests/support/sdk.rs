@@ -27,14 +27,18 @@ pub(crate) struct User {
 impl User {
     /// Returns once it follows its topic. Its connections are made where this was called.
     pub(crate) fn start(server: &str, topic: &str) -> Self {
+        // It stays with its node, also while that is stopped.
+        Self::with_answer_timeout(server, topic, 10 * PATIENCE)
+    }
+
+    pub(crate) fn with_answer_timeout(server: &str, topic: &str, answer_timeout: Duration) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.unwrap();
         let seed =
             server.bytes().chain(topic.bytes()).fold(1, |seed, byte| seed * 31 % 1_000_003 + u64::from(byte));
         let client = {
             let _entered = runtime.enter();
-            // It stays with its node, also while that is stopped.
-            let config = Config { answer_timeout: 10 * PATIENCE, ..Config::new(server, seed) };
+            let config = Config { answer_timeout, ..Config::new(server, seed) };
             Client::connect(config, TcpConnector)
         };
         let news = Mutex::new(client.subscribe(topic, Start::New).unwrap());

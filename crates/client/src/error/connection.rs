@@ -47,12 +47,13 @@ pub enum ConnectionError {
         /// Text of the I/O error.
         detail: String,
     },
-    /// Nothing was received for three heartbeat intervals.
+    /// The node did not answer a PING. The client has moved to another node, or has waited for three heartbeat
+    /// intervals.
     #[error("{server} sent nothing for {silent_ms} ms; connection closed")]
     Silent {
         /// The server.
         server: String,
-        /// Time since the last frame.
+        /// Time from the last input until the client noticed the silence or gave up.
         silent_ms: u64,
     },
     /// The node closed the connection and gave a reason.

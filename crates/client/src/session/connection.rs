@@ -6,6 +6,7 @@
 
 mod events;
 mod exchange;
+mod silence;
 mod timers;
 
 pub(super) use events::{Ending, Established, ReconnectHint, RedirectRequest, RedirectSignal};
@@ -84,6 +85,11 @@ impl Connection {
         self.exchange.waits_since_ms()
     }
 
+    /// The error to report if the node has not answered a PING in time, and has sent nothing since.
+    pub(super) fn silence(&self, now_ms: u64) -> Option<ConnectionError> {
+        self.exchange.silence(now_ms)
+    }
+
     /// Whether the node said that it is cut off from its cluster.
     pub(super) const fn node_is_isolated(&self) -> bool {
         self.exchange.node_is_isolated()
@@ -101,6 +107,9 @@ impl Connection {
     pub(super) fn handle_bytes(&mut self, bytes: &[u8], now_ms: u64, state: &mut SessionState) {
         if self.ending.is_some() {
             return;
+        }
+        if !bytes.is_empty() {
+            self.exchange.bytes_received(now_ms, &mut state.random);
         }
         self.inbound.push(bytes);
         loop {

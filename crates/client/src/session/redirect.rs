@@ -1,4 +1,4 @@
-//! State of a redirect: the node sent GOAWAY, or answers no request, and the client looks for another node.
+//! State of a redirect: the node sent GOAWAY, answers no request or is silent, and the client looks for another node.
 //!
 //! ```text
 //!   GOAWAY ──slot──► Dialing ──open──► Handshake ──WELCOME with a lease──► switch
@@ -43,6 +43,7 @@ pub(super) struct Redirect {
     /// Those of `servers` that were not tried in this round.
     untried: VecDeque<String>,
     pub(super) attempt: Attempt,
+    has_seen_silence: bool,
 }
 
 impl Redirect {
@@ -58,12 +59,34 @@ impl Redirect {
             servers,
             untried: VecDeque::new(),
             attempt: Attempt::Waiting { until_ms: earliest_ms.max(now_ms + slot_ms) },
+            has_seen_silence: false,
         }
     }
 
     /// Whether the node has asked the client to leave, and so knows when it comes back.
     pub(super) const fn is_requested(&self) -> bool {
-        !matches!(self.cause, ConnectionError::Unanswered { .. })
+        !matches!(self.cause, ConnectionError::Unanswered { .. } | ConnectionError::Silent { .. })
+    }
+
+    /// The current node is silent. If the client reached it by a configured `name`, that is tried last: it may lead to
+    /// another node (DNS, load balancer), or only this connection may be broken. The slot of a GOAWAY no longer counts,
+    /// because it assumed that the node serves the client until then.
+    pub(super) fn handle_silence(&mut self, cause: ConnectionError, name: Option<&String>, earliest_ms: u64) {
+        if std::mem::replace(&mut self.has_seen_silence, true) {
+            return;
+        }
+        if let Some(name) = name.filter(|name| !self.servers.contains(name)) {
+            // An empty queue begins a new round, with the other servers first.
+            if !self.untried.is_empty() {
+                self.untried.push_back(name.clone());
+            }
+            self.servers.push(name.clone());
+        }
+        if !self.is_requested() {
+            self.cause = cause;
+        } else if let Attempt::Waiting { until_ms } = &mut self.attempt {
+            *until_ms = earliest_ms.min(*until_ms);
+        }
     }
 
     /// What remains of the redirect if the current connection ends first.

@@ -123,25 +123,35 @@ impl Session {
         }
     }
 
-    /// Looks for another node while the current one answers no request.
+    /// Looks for another node while the current one answers no request, or is silent.
     pub(super) fn check_answers(&mut self, now_ms: u64) {
-        let late_at_ms = self.late_at_ms();
-        let is_late = late_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-        let cause = self.redirect.as_ref().map(|redirect| &redirect.cause);
-        match cause {
-            Some(ConnectionError::Unanswered { .. }) if !is_late => self.cancel_redirect(now_ms),
-            None if is_late => {
-                let Link::Open(connection) = &self.link else { return };
-                let timeout_ms = millis(self.config.answer_timeout);
-                let cause =
-                    ConnectionError::Unanswered { server: connection.server().to_owned(), timeout_ms };
-                let addresses = self.state.others.clone();
-                // Many clients may wait for the same node.
-                let slot_ms = self.state.random.between(0, timeout_ms / 3);
-                let request = RedirectRequest { cause, slot_ms, deadline_ms: None, addresses };
-                self.start_redirect(request, now_ms);
-            }
-            Some(_) | None => {}
+        let Link::Open(connection) = &self.link else { return };
+        let is_late = self.late_at_ms().is_some_and(|at_ms| at_ms <= now_ms);
+        let silence = connection.silence(now_ms);
+        let has_answered = match self.redirect.as_ref().map(|redirect| &redirect.cause) {
+            Some(ConnectionError::Unanswered { .. }) => !is_late,
+            Some(ConnectionError::Silent { .. }) => true,
+            Some(_) | None => false,
+        };
+        if has_answered && silence.is_none() {
+            self.cancel_redirect(now_ms);
+        }
+        if self.redirect.is_none()
+            && (is_late || silence.is_some())
+            && let Link::Open(connection) = &self.link
+        {
+            let timeout_ms = millis(self.config.answer_timeout);
+            let cause = ConnectionError::Unanswered { server: connection.server().to_owned(), timeout_ms };
+            let addresses = self.state.others.clone();
+            // Many clients may wait for the same node. Their PINGs were spread already.
+            let slot_ms = if is_late { self.state.random.between(0, timeout_ms / 3) } else { 0 };
+            self.start_redirect(RedirectRequest { cause, slot_ms, deadline_ms: None, addresses }, now_ms);
+        }
+        if let (Some(cause), Some(redirect), Link::Open(connection)) =
+            (silence, &mut self.redirect, &self.link)
+        {
+            let name = self.config.servers.iter().find(|server| *server == connection.server());
+            redirect.handle_silence(cause, name, self.slot.schedule(None, 0, now_ms));
         }
     }
 

@@ -28,11 +28,12 @@ pub(super) struct Network {
     connections: Vec<Connection>,
     current: Option<usize>,
     replacement: Option<usize>,
+    answers_pings: bool,
 }
 
 impl Network {
-    pub(super) const fn new(session: Session) -> Self {
-        Self { session, now_ms: 0, connections: Vec::new(), current: None, replacement: None }
+    pub(super) const fn new(session: Session, answers_pings: bool) -> Self {
+        Self { session, now_ms: 0, connections: Vec::new(), current: None, replacement: None, answers_pings }
     }
 
     pub(super) fn open(&mut self, name: &str) {
@@ -117,12 +118,26 @@ impl Network {
         }
         let mut bytes = Vec::new();
         match self.session.poll_output(self.now_ms, &mut bytes) {
-            Flow::Open => self.receive(self.current, &bytes),
+            Flow::Open => {
+                self.receive(self.current, &bytes);
+                self.answer_ping();
+            }
             Flow::Close => {
                 self.close_current(&bytes);
                 self.close_replacement(&[]);
                 self.session.handle_disconnected(None, self.now_ms);
             }
+        }
+    }
+
+    fn answer_ping(&mut self) {
+        let Some(index) = self.current.filter(|_| self.answers_pings) else { return };
+        let Connection { node, frames, .. } = &mut self.connections[index];
+        if frames.back().is_some_and(|frame| frame.words() == ["PING"]) {
+            frames.pop_back();
+            let mut bytes = Vec::new();
+            node.encode(&Line::parse("HEARTBEAT"), &mut bytes);
+            self.session.handle_bytes(&bytes, self.now_ms);
         }
     }
 

@@ -166,7 +166,7 @@ impl Link {
             }
             ClientFrame::Bye(code) => panic!("BYE {code}"),
             ClientFrame::Join(_) => panic!("the model has no groups"),
-            ClientFrame::Heartbeat | ClientFrame::Ack | ClientFrame::WindowUpdate => {}
+            ClientFrame::Ping | ClientFrame::Ack | ClientFrame::WindowUpdate => {}
         }
     }
 

@@ -31,7 +31,7 @@ pub enum ClientFrame {
     Join(SubscriptionId),
     Unsubscribe(SubscriptionId),
     Token(String),
-    Heartbeat,
+    Ping,
     Ack,
     WindowUpdate,
     Bye(u16),
@@ -239,7 +239,7 @@ fn owned(payload: &Payload<'_>) -> ClientFrame {
             start: start(&it.start),
         },
         Payload::Unsubscribe(id) => ClientFrame::Unsubscribe(*id),
-        Payload::Heartbeat => ClientFrame::Heartbeat,
+        Payload::Ping => ClientFrame::Ping,
         Payload::Ack => ClientFrame::Ack,
         Payload::WindowUpdate => ClientFrame::WindowUpdate,
         Payload::Bye(bye) => ClientFrame::Bye(bye.code),
@@ -253,6 +253,7 @@ fn owned(payload: &Payload<'_>) -> ClientFrame {
         | Payload::GoAway(_)
         | Payload::Reject(_)
         | Payload::Results(_)
+        | Payload::Heartbeat
         | Payload::Receipts(_) => panic!("{payload:?} from a client"),
     }
 }

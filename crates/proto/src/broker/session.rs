@@ -67,6 +67,10 @@ const QUEUED_MAX: Duration = Duration::from_secs(3);
 /// Time for the HELLO of a client that will be refused. Few sockets are kept for those.
 const FULL_HELLO_MAX: Duration = Duration::from_secs(1);
 
+/// Heartbeat interval while the node holds back the input of a client, in which a PING may wait. Clients wait 3 s for the
+/// answer to that.
+const STALLED_HEARTBEAT: Duration = Duration::from_secs(1);
+
 /// Phase of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -279,6 +283,22 @@ impl Session {
     pub(crate) fn answer_heartbeat(&mut self, config: &ShardConfig, now: Time) {
         if self.phase == Phase::Open && now + config.heartbeat_interval / 2 >= self.heartbeat_at {
             self.heartbeat_due();
+        }
+    }
+
+    /// Answers a PING with the next frame. That is a flag and not a queue, so one frame answers any number of them.
+    pub(crate) fn answer_ping(&mut self, config: &ShardConfig, now: Time) {
+        self.answer_heartbeat(config, now);
+        self.heartbeat_owed |= !mutations::on(Mutation::PingUnanswered);
+    }
+
+    /// Brings the next heartbeat forward if the input is held back for an unknown time.
+    pub(crate) fn hasten_heartbeat(&mut self, now: Time) {
+        if matches!(self.stalled, Some(Stall::Requests | Stall::RingFull(_)))
+            && self.phase == Phase::Open
+            && !mutations::on(Mutation::StallLooksSilent)
+        {
+            self.heartbeat_at = self.heartbeat_at.min(now + STALLED_HEARTBEAT);
         }
     }
 

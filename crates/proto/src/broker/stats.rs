@@ -91,6 +91,8 @@ stats! {
     Tokens "tokens" Count,
     /// Requests refused because the client has no right for their topic.
     Forbidden "forbidden" Count,
+    /// PING frames received: heartbeats of clients that ask for an answer.
+    Pings "pings" Rare,
     /// Connections closed, for any reason.
     Closed "closed" Count,
     /// Iterations of the event loop.

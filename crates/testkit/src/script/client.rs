@@ -338,6 +338,7 @@ impl Client {
             | Payload::Bye(_)
             | Payload::Results(_)
             | Payload::Receipts(_)
+            | Payload::Ping
             | Payload::Token(_)
             | Payload::Authorized(_) => return Err(format!("{:?} from a node", frame.header.frame_type)),
         }

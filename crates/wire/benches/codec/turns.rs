@@ -127,6 +127,7 @@ fn checksum(payload: &Payload<'_>) -> u64 {
         | Payload::Reject(_)
         | Payload::Bye(_)
         | Payload::Results(_)
+        | Payload::Ping
         | Payload::Token(_)
         | Payload::Authorized(_) => 0,
     }

@@ -28,6 +28,7 @@ pub(crate) const TO_NODE: &[FrameType] = &[
     FrameType::Unsubscribe,
     FrameType::Bye,
     FrameType::Token,
+    FrameType::Ping,
 ];
 
 /// Frame types that a node sends.
@@ -117,6 +118,7 @@ impl Drawn {
             bare @ (Payload::Heartbeat
             | Payload::Ack
             | Payload::WindowUpdate
+            | Payload::Ping
             | Payload::Unsubscribe(_)
             | Payload::Gap(_)) => bare,
         })
@@ -182,6 +184,7 @@ pub(crate) fn payload_of(frame_type: FrameType, direction: Direction) -> BoxedSt
         },
         FrameType::Heartbeat => Just(Drawn::from(Payload::Heartbeat)).boxed(),
         FrameType::Ack => Just(Drawn::from(Payload::Ack)).boxed(),
+        FrameType::Ping => Just(Drawn::from(Payload::Ping)).boxed(),
         FrameType::WindowUpdate => Just(Drawn::from(Payload::WindowUpdate)).boxed(),
         FrameType::Hello => hello(),
         FrameType::Welcome => welcome(),

@@ -35,7 +35,7 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
             }
             line.bytes("body", delivery.body);
         }
-        Payload::Heartbeat | Payload::Ack | Payload::WindowUpdate => {}
+        Payload::Heartbeat | Payload::Ack | Payload::WindowUpdate | Payload::Ping => {}
         Payload::Receipts(receipts) => {
             for receipt in receipts.iter() {
                 line.plain(

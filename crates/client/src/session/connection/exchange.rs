@@ -125,13 +125,21 @@ impl Exchange {
         self.redirect_signal.take()
     }
 
+    pub(super) fn silence(&self, now_ms: u64) -> Option<ConnectionError> {
+        let silent_ms = now_ms - self.timers.silent_since_ms()?;
+        Some(ConnectionError::Silent { server: self.server.clone(), silent_ms })
+    }
+
+    pub(super) fn bytes_received(&mut self, now_ms: u64, random: &mut Random) {
+        self.timers.bytes_received(now_ms, random);
+    }
+
     pub(super) fn handle_frame(
         &mut self,
         frame: &Frame<'_>,
         now_ms: u64,
         state: &mut SessionState,
     ) -> Result<(), Ending> {
-        self.timers.frame_received(now_ms);
         if let Payload::Bye(Bye { code, detail }) = frame.payload {
             let error =
                 ConnectionError::Bye { server: self.server.clone(), number: code, detail: detail.to_owned() };
@@ -222,6 +230,7 @@ impl Exchange {
             | Payload::Hello(_)
             | Payload::Subscribe(_)
             | Payload::Unsubscribe(_)
+            | Payload::Ping
             | Payload::Token(_) => {
                 return Err(self.violation(CloseCode::WrongDirection));
             }
@@ -481,17 +490,18 @@ impl Exchange {
         Ok(credit)
     }
 
-    /// Sends an acknowledgement, window update or heartbeat if one is due.
+    /// Sends a PING, acknowledgement or window update if one is due.
     fn put_due(&mut self, now_ms: u64, out: &mut Vec<u8>, random: &mut Random) {
         if self.established.is_none() {
             return;
         }
-        if self.deliveries.ack_due_ms().is_some_and(|due| due <= now_ms) {
+        if self.timers.ping_at_ms(self.waits_since_ms()) <= now_ms {
+            self.put(&Payload::Ping, now_ms, out, random);
+            self.timers.ping_sent(now_ms);
+        } else if self.deliveries.ack_due_ms().is_some_and(|due| due <= now_ms) {
             self.put(&Payload::Ack, now_ms, out, random);
         } else if self.deliveries.window_update_due() {
             self.put(&Payload::WindowUpdate, now_ms, out, random);
-        } else if self.timers.heartbeat_is_due(now_ms) {
-            self.put(&Payload::Heartbeat, now_ms, out, random);
         }
     }
 
@@ -505,7 +515,7 @@ impl Exchange {
 
     pub(super) fn check_timeout(&mut self, now_ms: u64) -> Option<Ending> {
         let server = self.server.clone();
-        Some(match self.timers.check(now_ms)? {
+        Some(match self.timers.handle_timeout(now_ms)? {
             Expired::Handshake { timeout_ms } => {
                 Ending::new(None, ConnectionError::HandshakeTimeout { server, timeout_ms })
             }
@@ -521,7 +531,7 @@ impl Exchange {
     }
 
     pub(super) fn next_deadline_ms(&self) -> u64 {
-        let due = self.timers.next_ms();
+        let due = self.timers.next_ms(self.waits_since_ms());
         self.deliveries.ack_due_ms().map_or(due, |ack| ack.min(due))
     }
 

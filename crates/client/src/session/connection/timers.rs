@@ -1,9 +1,11 @@
 //! Timers of one connection: handshake time-out, heartbeats to send, silence of the node.
 
+use super::silence::Silence;
 use crate::config::{Config, millis};
 use multibeam_random::Random;
 
-/// Heartbeat intervals without a frame after which the connection counts as dead.
+/// Heartbeat intervals without input after which the connection to a silent node is closed, even without a
+/// replacement.
 const SILENT_INTERVALS_MAX: u64 = 3;
 
 /// Shortest accepted heartbeat interval, so that a node can't make a client busy.
@@ -22,8 +24,8 @@ pub(super) struct Timers {
     handshake_until_ms: u64,
     /// Heartbeat interval; `None` before WELCOME.
     interval_ms: Option<u64>,
-    last_received_ms: u64,
     heartbeat_at_ms: u64,
+    silence: Silence,
 }
 
 impl Timers {
@@ -33,8 +35,8 @@ impl Timers {
             handshake_timeout_ms,
             handshake_until_ms: now_ms + handshake_timeout_ms,
             interval_ms: None,
-            last_received_ms: now_ms,
             heartbeat_at_ms: u64::MAX,
+            silence: Silence::new(millis(config.answer_timeout), now_ms),
         }
     }
 
@@ -51,8 +53,8 @@ impl Timers {
         interval_ms
     }
 
-    pub(super) const fn frame_received(&mut self, now_ms: u64) {
-        self.last_received_ms = now_ms;
+    pub(super) fn bytes_received(&mut self, now_ms: u64, random: &mut Random) {
+        self.silence.bytes_received(now_ms, random);
     }
 
     /// Postpones the next heartbeat, with up to a quarter of the interval as jitter.
@@ -62,31 +64,42 @@ impl Timers {
         }
     }
 
-    pub(super) const fn heartbeat_is_due(&self, now_ms: u64) -> bool {
-        self.heartbeat_at_ms <= now_ms
+    /// When to send a PING: as this side's heartbeat, or because the node is quiet. `waits_since_ms`: since when the
+    /// node has answered no request, if one is open.
+    pub(super) fn ping_at_ms(&self, waits_since_ms: Option<u64>) -> u64 {
+        let quiet =
+            self.interval_ms.and_then(|interval_ms| self.silence.ping_at_ms(interval_ms, waits_since_ms));
+        self.heartbeat_at_ms.min(quiet.unwrap_or(u64::MAX))
     }
 
-    /// Returns the time-out that has passed, if any.
-    pub(super) const fn check(&self, now_ms: u64) -> Option<Expired> {
-        match self.interval_ms {
-            None if self.handshake_until_ms <= now_ms => {
-                Some(Expired::Handshake { timeout_ms: self.handshake_timeout_ms })
-            }
-            Some(interval_ms) if self.silent_at_ms(interval_ms) <= now_ms => {
-                Some(Expired::Silent { silent_ms: now_ms - self.last_received_ms })
-            }
-            None | Some(_) => None,
+    pub(super) fn ping_sent(&mut self, now_ms: u64) {
+        if let Some(interval_ms) = self.interval_ms {
+            self.silence.ping_sent(interval_ms, now_ms);
         }
     }
 
-    /// The next time at which a timer is due.
-    pub(super) fn next_ms(&self) -> u64 {
-        self.interval_ms.map_or(self.handshake_until_ms, |interval_ms| {
-            self.heartbeat_at_ms.min(self.silent_at_ms(interval_ms))
+    /// When the node was last heard, if it is silent.
+    pub(super) fn silent_since_ms(&self) -> Option<u64> {
+        self.silence.silent_since_ms()
+    }
+
+    /// Returns the time-out that ends the connection, if it has passed.
+    pub(super) fn handle_timeout(&mut self, now_ms: u64) -> Option<Expired> {
+        self.silence.handle_timeout(now_ms);
+        (self.expires_at_ms() <= now_ms).then(|| match self.silent_since_ms() {
+            Some(since_ms) => Expired::Silent { silent_ms: now_ms - since_ms },
+            None => Expired::Handshake { timeout_ms: self.handshake_timeout_ms },
         })
     }
 
-    const fn silent_at_ms(&self, interval_ms: u64) -> u64 {
-        self.last_received_ms + SILENT_INTERVALS_MAX * interval_ms
+    /// The next time at which a timer is due.
+    pub(super) fn next_ms(&self, waits_since_ms: Option<u64>) -> u64 {
+        let answer_ms = self.silence.next_deadline_ms().unwrap_or(u64::MAX);
+        self.expires_at_ms().min(self.ping_at_ms(waits_since_ms)).min(answer_ms)
+    }
+
+    fn expires_at_ms(&self) -> u64 {
+        let Some(interval_ms) = self.interval_ms else { return self.handshake_until_ms };
+        self.silent_since_ms().map_or(u64::MAX, |since_ms| since_ms + SILENT_INTERVALS_MAX * interval_ms)
     }
 }

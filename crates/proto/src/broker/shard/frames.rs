@@ -55,7 +55,7 @@ impl Shard {
                 && used < bytes.len()
                 && !mutations::on(Mutation::WorkUnlimited)
             {
-                self.stall(id, Stall::Turn);
+                self.stall(id, Stall::Turn, now);
                 return Received { used, needed: 0 };
             }
             // The frame is borrowed: a copy would wait until the stores for the previous frame are done.
@@ -87,7 +87,7 @@ impl Shard {
                         .insert(id.slot, Farewell::Bye(format!("{} came before HELLO", frame_type.label())));
                 }
                 Handled::Stall(stall) => {
-                    self.stall(id, stall);
+                    self.stall(id, stall, now);
                     return Received { used, needed: 0 };
                 }
             }
@@ -95,7 +95,7 @@ impl Shard {
         Received { used: bytes.len(), needed: 0 }
     }
 
-    fn stall(&mut self, id: ConnectionId, stall: Stall) {
+    fn stall(&mut self, id: ConnectionId, stall: Stall, now: Time) {
         if let Stall::RingFull(to) = stall {
             self.stats.add(Stat::RingFull, 1);
             self.stalled[usize::from(to.0)].push_back(id);
@@ -106,6 +106,7 @@ impl Shard {
         }
         if let Some(session) = session_mut(&mut self.sessions, id) {
             session.stalled = Some(stall);
+            session.hasten_heartbeat(now);
         }
         self.touch(id);
     }
@@ -133,6 +134,7 @@ impl Shard {
                 | Payload::Reject(_)
                 | Payload::Results(_)
                 | Payload::Receipts(_)
+                | Payload::Ping
                 | Payload::Token(_)
                 | Payload::Authorized(_) => Handled::BeforeHello(frame.header.frame_type),
             };
@@ -169,6 +171,11 @@ impl Shard {
             Payload::Ack | Payload::WindowUpdate => Handled::Done,
             Payload::Heartbeat => {
                 session.answer_heartbeat(&self.config, now);
+                Handled::Done
+            }
+            Payload::Ping => {
+                self.stats.add(Stat::Pings, 1);
+                session.answer_ping(&self.config, now);
                 Handled::Done
             }
             Payload::Bye(_) => Handled::Close(CloseCode::Normal),

@@ -32,6 +32,7 @@ impl Session {
                 self.heartbeat_owed = false;
                 if self.phase == Phase::Open {
                     self.heartbeat_at = context.now + heartbeat_in;
+                    self.hasten_heartbeat(context.now);
                 }
             }
             self.sent_ack = part.ack;
