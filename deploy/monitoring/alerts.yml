@@ -92,10 +92,17 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} leaks descriptors"
           runbook: docs/RUNBOOK.md#multibeamdescriptorsleak
-      - alert: MultibeamCertificateExpires
-        expr: multibeam_tls_certificate_left_seconds < 1209600
-        for: 1h
+      - alert: MultibeamCertificateNotReloaded
+        expr: multibeam_tls_certificate_reload_failed == 1
+        for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          summary: "Node {{ $labels.instance }} can't use the files of its certificate ({{ $labels.certificate }})"
+          runbook: docs/RUNBOOK.md#multibeamcertificatenotreloaded
+      - alert: MultibeamCertificateExpires
+        expr: multibeam_tls_certificate_left_seconds < multibeam_tls_certificate_warning_seconds
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate ({{ $labels.certificate }}) of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/RUNBOOK.md#multibeamcertificateexpires

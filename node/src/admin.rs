@@ -27,6 +27,7 @@ pub use console::Console;
 pub use exposition::Exposition;
 
 use crate::auth::Auth;
+use crate::certificates::Certificates;
 use crate::client_tls::ClientTls;
 use crate::cluster::{ClusterControl, ControlError, LeaseStatus};
 use crate::config::NodeConfig;
@@ -90,8 +91,10 @@ pub struct Admin {
     pub control: Control,
     pub cluster: ClusterControl,
     pub exposition: Arc<Exposition>,
-    /// Its files are watched here, where a slow disk delays no heartbeat.
+    /// For HTTPS.
     pub client_tls: Option<ClientTls>,
+    /// Their files are watched here, where a slow disk delays no heartbeat.
+    pub certificates: Certificates,
     /// Advertised address of the client port, to which the page connects.
     pub clients: String,
     /// Number of shards over which partitions are spread.
@@ -163,9 +166,7 @@ impl Admin {
 
 /// Serves until `stop` is sent or dropped, then finishes the responses in progress.
 pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, stop: oneshot::Receiver<()>) {
-    if let Some(tls) = &admin.client_tls {
-        tokio::task::spawn_local(tls.clone().watch());
-    }
+    tokio::task::spawn_local(admin.certificates.clone().watch());
     tokio::task::spawn_local(Auth::watch(admin.config.subscribe(), admin.control.clone()));
     tokio::task::spawn_local(reload::on_signal(admin.clone()));
     tokio::task::spawn_local(console::feed(admin.clone()));

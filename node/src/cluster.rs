@@ -44,6 +44,7 @@ pub use status::{
 };
 pub use survey::Survey;
 
+use crate::certificates::Certificates;
 use crate::client_tls::ClientTls;
 use crate::config::ClusterSettings;
 use crate::lease::LeaseCell;
@@ -89,6 +90,7 @@ struct Inner<P: Platform> {
     settings: ClusterSettings,
     tls: Option<LinkTls>,
     client_tls: Option<ClientTls>,
+    certificates: Certificates,
     agent: RefCell<Agent>,
     consensus: Consensus,
     store: Store,
@@ -228,6 +230,7 @@ impl<P: Platform> Cluster<P> {
             settings,
             tls,
             client_tls: threads.client_tls,
+            certificates: threads.certificates,
             agent: RefCell::new(agent),
             consensus,
             store,
@@ -370,6 +373,8 @@ pub struct OtherThreads<S> {
     pub monitor: Option<Monitor>,
     /// Gets the keys of session tickets, which the shards use.
     pub client_tls: Option<ClientTls>,
+    /// Kept up to date by the admin thread.
+    pub certificates: Certificates,
 }
 
 /// The open store of a node and the identity that was read from it.

@@ -10,6 +10,7 @@
 pub mod admin;
 pub mod auth;
 pub mod capacity;
+pub mod certificates;
 pub mod client_tls;
 pub mod close;
 pub mod cluster;

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The link tasks call it, on any stream and with their own timeouts. It opens no socket and uses the given
-//! clock. Early data is off because it could be replayed.
+//! clock. Early data is off because it could be replayed. [`crate::certificates`] replaces the files; that affects only
+//! later handshakes.
 
 pub mod authority;
 mod error;
@@ -18,8 +19,10 @@ pub use error::{HandshakeFailure, LinkTlsError, LinkTlsFile};
 pub(crate) use material::read_pem;
 pub use maybe_tls::MaybeTls;
 
+use crate::certificates::{Install, Pem, Purpose, Renewable};
 use material::Material;
 use multibeam_proto::cluster::MEMBERS_MAX;
+use multibeam_transport::tls::Validity;
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::ServerName;
@@ -29,7 +32,7 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, CommonState, HandshakeKind, ServerConfig};
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use verifier::Verifier;
@@ -57,12 +60,56 @@ pub struct LinkTlsFiles {
     pub key: PathBuf,
 }
 
-/// TLS for links in both directions. Clones share the sessions kept for resumption.
+impl LinkTlsFiles {
+    fn read(&self) -> Result<Pem, LinkTlsError> {
+        Ok(Pem {
+            ca: material::read(LinkTlsFile::Ca, &self.ca)?,
+            certificate: material::read(LinkTlsFile::Certificate, &self.certificate)?,
+            key: material::read(LinkTlsFile::Key, &self.key)?,
+        })
+    }
+}
+
+/// TLS for links in both directions. Clones share the certificates, and the sessions kept for resumption.
 #[derive(Clone)]
 pub struct LinkTls {
+    /// `None` if it was made from their contents.
+    files: Option<LinkTlsFiles>,
+    clock: Arc<dyn TimeProvider>,
+    current: Arc<RwLock<Loaded>>,
+}
+
+/// What is made of one version of the files. Sessions end with it, so that none outlasts the CA that has admitted it.
+#[derive(Clone)]
+struct Loaded {
     connector: TlsConnector,
     acceptor: TlsAcceptor,
     verifier: Arc<Verifier>,
+    validities: Vec<(Purpose, Validity)>,
+}
+
+impl Loaded {
+    fn new(
+        ca: &[u8],
+        certificate: &[u8],
+        key: &[u8],
+        clock: &Arc<dyn TimeProvider>,
+    ) -> Result<Self, LinkTlsError> {
+        let provider = Arc::new(ring::default_provider());
+        let material = Material::from_pem(ca, certificate, key)?;
+        let verifier = Verifier::new(Arc::clone(&provider), Arc::clone(&material.roots), Arc::clone(clock));
+        let verifier = Arc::new(verifier.map_err(LinkTlsError::local)?);
+        material.check(&verifier)?;
+        let client = client_config(&provider, &material, clock)?;
+        let server = server_config(&provider, &material, clock, &verifier)?;
+        let validities = material.validities(&verifier);
+        Ok(Self {
+            connector: Arc::new(client).into(),
+            acceptor: Arc::new(server).into(),
+            verifier,
+            validities,
+        })
+    }
 }
 
 impl LinkTls {
@@ -72,10 +119,9 @@ impl LinkTls {
     /// Names the unusable file, the reason and the remedy. The node's own certificate gets the same checks as
     /// at its peers.
     pub fn load(files: &LinkTlsFiles, clock: Arc<dyn TimeProvider>) -> Result<Self, LinkTlsError> {
-        let ca = material::read(LinkTlsFile::Ca, &files.ca)?;
-        let certificate = material::read(LinkTlsFile::Certificate, &files.certificate)?;
-        let key = material::read(LinkTlsFile::Key, &files.key)?;
-        Self::from_pem(&ca, &certificate, &key, clock).map_err(|error| error.in_file_of(files))
+        let Pem { ca, certificate, key } = files.read()?;
+        let tls = Self::from_pem(&ca, &certificate, &key, clock).map_err(|error| error.in_file_of(files))?;
+        Ok(Self { files: Some(files.clone()), ..tls })
     }
 
     /// As [`LinkTls::load`], with the contents of the files.
@@ -88,14 +134,12 @@ impl LinkTls {
         key: &[u8],
         clock: Arc<dyn TimeProvider>,
     ) -> Result<Self, LinkTlsError> {
-        let provider = Arc::new(ring::default_provider());
-        let material = Material::from_pem(ca, certificate, key)?;
-        let verifier = Verifier::new(Arc::clone(&provider), Arc::clone(&material.roots), Arc::clone(&clock));
-        let verifier = Arc::new(verifier.map_err(LinkTlsError::local)?);
-        material.check(&verifier)?;
-        let client = client_config(&provider, &material, &clock)?;
-        let server = server_config(&provider, &material, &clock, &verifier)?;
-        Ok(Self { connector: Arc::new(client).into(), acceptor: Arc::new(server).into(), verifier })
+        let current = Arc::new(RwLock::new(Loaded::new(ca, certificate, key, &clock)?));
+        Ok(Self { files: None, clock, current })
+    }
+
+    fn current(&self) -> Loaded {
+        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Performs the client side of a handshake. `host` is the host part of the dialled HOST:PORT, a name or
@@ -112,10 +156,11 @@ impl LinkTls {
     {
         let name = server_name(host).ok_or_else(|| LinkTlsError::Host(host.to_owned()))?;
         let refused = |failure| LinkTlsError::Handshake { peer: format!("the node at {host}"), failure };
-        let dialled = self.connector.connect(name.clone(), stream).await;
+        let Loaded { connector, verifier, .. } = self.current();
+        let dialled = connector.connect(name.clone(), stream).await;
         let stream = dialled.map_err(|error| refused(HandshakeFailure::of(error)))?;
         let connection = stream.get_ref().1;
-        let verified = self.verifier.resumed_server(connection, &name);
+        let verified = verifier.resumed_server(connection, &name);
         verified.map_err(|error| refused(HandshakeFailure::of_tls(&error)))?;
         check_alpn(connection).map_err(refused)?;
         Ok(stream.into())
@@ -133,13 +178,37 @@ impl LinkTls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let refused = |failure| LinkTlsError::Handshake { peer: "the node that dialled".to_owned(), failure };
-        let accepted = self.acceptor.accept(stream).await;
+        let Loaded { acceptor, verifier, .. } = self.current();
+        let accepted = acceptor.accept(stream).await;
         let stream = accepted.map_err(|error| refused(HandshakeFailure::of(error)))?;
         let connection = stream.get_ref().1;
-        let verified = self.verifier.resumed_client(connection);
+        let verified = verifier.resumed_client(connection);
         verified.map_err(|error| refused(HandshakeFailure::of_tls(&error)))?;
         check_alpn(connection).map_err(refused)?;
         Ok(stream.into())
+    }
+}
+
+impl Renewable for LinkTls {
+    fn purpose(&self) -> Purpose {
+        Purpose::Links
+    }
+
+    fn read(&self) -> Result<Pem, String> {
+        let files = self.files.as_ref().ok_or("the certificate for links has no files")?;
+        files.read().map_err(|error| error.to_string())
+    }
+
+    fn check(&self, Pem { ca, certificate, key }: &Pem) -> Result<Install<'_>, String> {
+        let loaded = Loaded::new(ca, certificate, key, &self.clock).map_err(|error| match &self.files {
+            Some(files) => error.in_file_of(files).to_string(),
+            None => error.to_string(),
+        })?;
+        Ok(Box::new(|| *self.current.write().unwrap_or_else(PoisonError::into_inner) = loaded))
+    }
+
+    fn validities(&self) -> Vec<(Purpose, Validity)> {
+        self.current().validities
     }
 }
 

@@ -9,6 +9,7 @@
 //! All I/O goes through [`Platform`]. Nothing here handles clients, topics or messages.
 
 use crate::admin::{self, Admin, Api, Console, Exposition};
+use crate::certificates::Certificates;
 use crate::client_tls::ClientTls;
 use crate::cluster::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
 use crate::config::NodeConfig;
@@ -70,7 +71,7 @@ pub enum RunError {
     /// The admin address can't be bound.
     #[error("{0}")]
     Admin(io::Error),
-    /// The certificate for clients or a key for tokens can't be used.
+    /// A certificate or a key for tokens can't be used.
     #[error("{0}")]
     Keys(String),
     /// A shard ended without a stop request. Its topics have no other home shard, so the node ends.
@@ -96,6 +97,10 @@ pub async fn run<P: Platform>(
     let shutdown = platform.shutdown();
     let client_tls = config.tls.as_ref().map(|tls| ClientTls::load(tls, platform.certificate_clock()));
     let client_tls = client_tls.transpose().map_err(RunError::Keys)?;
+    let link_tls =
+        config.cluster.tls.as_ref().map(|files| LinkTls::load(files, platform.certificate_clock()));
+    let link_tls = link_tls.transpose().map_err(|error| RunError::Keys(error.to_string()))?;
+    let certificates = Certificates::new(client_tls.clone(), link_tls.clone(), platform.certificate_clock());
     let policy = config.auth.load().map_err(RunError::Keys)?;
     config.shard.access = Access::new(policy, platform.wall_ms(), platform.now());
     let mut secret = [0; 16];
@@ -131,8 +136,9 @@ pub async fn run<P: Platform>(
         control: control.clone(),
         metrics: Arc::clone(&metrics),
         client_tls: client_tls.clone(),
+        certificates: certificates.clone(),
     };
-    let cluster = join(&platform, &config, opened, (links, proposals), threads, listening).await?;
+    let cluster = join(&platform, &config, opened, (links, link_tls, proposals), threads, listening).await?;
     let (cluster_control, cluster_requests) = cluster::cluster_control();
     platform.spawn(cluster::serve_cluster(cluster.clone(), cluster_requests));
 
@@ -141,10 +147,11 @@ pub async fn run<P: Platform>(
         cluster: cluster_control,
         exposition: Arc::new(
             Exposition::new(metrics, platform.wall_ms())
-                .with_certificate(client_tls.clone())
+                .with_certificates(certificates.clone())
                 .with_tracker(monitor.as_ref().map(|it| Arc::clone(&it.tracker))),
         ),
         client_tls,
+        certificates,
         clients: cluster.own().clients.to_string(),
         shards: shard_count(&config),
         api: Arc::new(Api::new(
@@ -284,7 +291,7 @@ async fn join<P: Platform>(
     platform: &P,
     config: &NodeConfig,
     opened: Opened,
-    (links, proposals): (Option<P::LinkListener>, Proposals),
+    (links, tls, proposals): (Option<P::LinkListener>, Option<LinkTls>, Proposals),
     threads: OtherThreads<P::LinkStream>,
     listening: SocketAddr,
 ) -> Result<Cluster<P>, RunError> {
@@ -300,13 +307,6 @@ async fn join<P: Platform>(
     let cluster_config = settings.cluster_config(&config.shard.classes);
     let single_node = !settings.is_configured();
     let classes = cluster_config.classes.clone();
-    let tls = match &settings.tls {
-        None => None,
-        Some(files) => {
-            let tls = LinkTls::load(files, platform.certificate_clock());
-            Some(tls.map_err(|error| RunError::Cluster(error.to_string()))?)
-        }
-    };
     let started =
         Cluster::start(platform.clone(), settings, cluster_config, opened, tls, threads, addresses).await;
     let (cluster, asked) = started.map_err(cluster_error)?;

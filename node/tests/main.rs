@@ -14,6 +14,7 @@ mod layers;
 mod link_thread;
 mod link_tls;
 mod node_service;
+mod renewal;
 mod slow_readers;
 mod turns;
 #[path = "support/wires.rs"]

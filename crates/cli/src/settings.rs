@@ -5,6 +5,7 @@ use super::admin_client::{AdminArgs, Question, ask, print_answer};
 use super::serve::ServeArgs;
 use super::table::table;
 use clap::Args;
+use multibeam_node::certificates::Certificates;
 use multibeam_node::client_tls::ClientTls;
 use multibeam_node::config::{NodeConfig, keys, unknown_variables};
 use multibeam_node::link_tls::LinkTls;
@@ -12,9 +13,6 @@ use rustls::time_provider::DefaultTimeProvider;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
-
-/// A certificate with fewer days left gets a warning.
-const DAYS_MIN: f64 = 14.0;
 
 /// Longer values, such as the list of classes, are cut in the table.
 const VALUE_CHARS_MAX: usize = 48;
@@ -41,16 +39,12 @@ pub(super) fn check_config(args: &CheckConfigArgs) -> Result<(), Failure> {
     let config = args.node.settings()?;
     config.auth.load()?;
     let clock = Arc::new(DefaultTimeProvider);
-    config
-        .cluster
-        .tls
-        .as_ref()
-        .map(|files| LinkTls::load(files, clock.clone()))
-        .transpose()
-        .map_err(|error| error.to_string())?;
-    let tls = config.tls.as_ref().map(|tls| ClientTls::load(tls, clock)).transpose()?;
+    let links = config.cluster.tls.as_ref().map(|files| LinkTls::load(files, clock.clone()));
+    let links = links.transpose().map_err(|error| error.to_string())?;
+    let clients = config.tls.as_ref().map(|tls| ClientTls::load(tls, clock.clone())).transpose()?;
     let cores = std::thread::available_parallelism().map_or(usize::MAX, std::num::NonZero::get);
-    let mut warnings = warnings(&config, cores, tls.as_ref().map(ClientTls::days_left));
+    let mut warnings = warnings(&config, cores);
+    warnings.extend(Certificates::new(clients, links, clock).warnings());
     warnings.extend(unknown_variables(std::env::vars_os().map(|(name, _)| name)));
     let setting = |key: multibeam_node::config::Key| {
         let source = config.sources.get(&key.name).map_or("default".to_owned(), ToString::to_string);
@@ -81,8 +75,7 @@ fn short(value: &Value) -> String {
     text.char_indices().nth(VALUE_CHARS_MAX).map_or(text.clone(), |(end, _)| format!("{}…", &text[..end]))
 }
 
-/// `days_left`: of the certificate for clients.
-fn warnings(config: &NodeConfig, cores: usize, days_left: Option<f64>) -> Vec<String> {
+fn warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
     let NodeConfig { shard, cluster, auth, .. } = config;
     let is_public = !config.listen.ip().is_loopback();
     let is_open = auth.policy.anonymous.as_ref().is_some_and(|rights| rights.publish.allow(">"));
@@ -95,10 +88,6 @@ fn warnings(config: &NodeConfig, cores: usize, days_left: Option<f64>) -> Vec<St
         (
             is_public && auth.has_keys() && !requires_tls && config.limits.trusted_proxies.is_empty(),
             "tokens may cross the network unencrypted; set tls.certificate and tls.key, and keep tls.required",
-        ),
-        (
-            days_left.is_some_and(|days| days < DAYS_MIN),
-            "the certificate for clients expires within 14 days; replace its files",
         ),
         (
             cluster.initial_voters.len() == 2,

@@ -429,7 +429,7 @@ fn tls_of(printed: &str, node: &str) -> String {
 }
 
 #[test]
-fn certificate_of_another_ca_is_refused_and_reported() {
+fn certificate_of_another_ca_is_refused_and_reported_until_its_files_are_replaced() {
     let dir = scratch("links-tls");
     let folder = |name: &str| dir.join(name).to_str().unwrap().to_owned();
     let hosts = ["127.0.0.1", "127.0.0.2", "127.0.0.3", "127.0.0.4"];
@@ -476,6 +476,17 @@ fn certificate_of_another_ca_is_refused_and_reported() {
     shows(&nodes[0], &format!("127.0.0.1: {here}"));
     assert_eq!(status(&stranger)["cluster"], "");
     all(&nodes, 3);
+
+    init_ca("ours", 3..4);
+    let replace =
+        |file: &str| std::fs::copy(dir.join("ours").join(file), dir.join("others").join(file)).unwrap();
+    replace("node-3.pem");
+    shows(&stranger, "The certificate for links was not reloaded");
+    assert_eq!(stranger.metric("multibeam_tls_certificate_reload_failed", "links"), 1);
+    replace("node-3.key");
+    replace("ca.pem");
+    nodes.push(stranger);
+    all(&nodes, 4);
     std::fs::remove_dir_all(dir).unwrap();
 }
 

@@ -4,7 +4,7 @@ mod certificate;
 mod records;
 mod tickets;
 
-pub use certificate::{Certificate, CertificateError, CurrentCertificate};
+pub use certificate::{Certificate, CertificateError, CurrentCertificate, Validity};
 pub(crate) use records::{HELD_BYTES_MAX, Records};
 pub use tickets::Tickets;
 

@@ -112,7 +112,7 @@ fn certificate_tells_when_it_expires() {
         params.not_after = date_time_ymd(year, 2, 3);
         let pem = params.self_signed(&key).unwrap().pem();
         let certificate = Certificate::from_pem(pem.as_bytes(), key.serialize_pem().as_bytes()).unwrap();
-        assert_eq!(certificate.expires_at(), params.not_after.unix_timestamp());
+        assert_eq!(certificate.validity().until, params.not_after.unix_timestamp());
     }
 }
 

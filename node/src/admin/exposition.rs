@@ -3,7 +3,7 @@
 //! Each [`Stat`] is a family with one series per shard, `multibeam_<metric>{shard="0"}`. The metrics of the
 //! cluster follow as `multibeam_cluster_<metric>`.
 
-use crate::client_tls::ClientTls;
+use crate::certificates::{Certificates, Expiry, Purpose};
 use crate::close::CloseReason;
 use crate::cluster::{ClusterMetric, ClusterReadings};
 use crate::metrics::ShardMetrics;
@@ -40,12 +40,9 @@ impl Exposition {
         Self(registry)
     }
 
-    /// Adds the time until the certificate for clients expires, if there is one.
     #[must_use]
-    pub fn with_certificate(mut self, tls: Option<ClientTls>) -> Self {
-        if let Some(tls) = tls {
-            self.0.register_collector(Box::new(tls));
-        }
+    pub fn with_certificates(mut self, certificates: Certificates) -> Self {
+        self.0.register_collector(Box::new(certificates));
         self
     }
 
@@ -237,12 +234,28 @@ fn encode_number(kind: StatKind, number: u64, series: MetricEncoder<'_>) -> Resu
     }
 }
 
-impl Collector for ClientTls {
+impl Collector for Certificates {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let help = "Time until the certificate for clients expires";
-        let family =
-            encoder.encode_descriptor("tls_certificate_left_seconds", help, None, MetricType::Gauge)?;
-        ConstGauge::new((self.days_left() * 86_400.0).round()).encode(family)
+        let mut gauge = |name, help, series: Vec<(Purpose, i64)>| {
+            if series.is_empty() {
+                return Ok(());
+            }
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            series.into_iter().try_for_each(|(purpose, value)| {
+                ConstGauge::new(value).encode(family.encode_family(&[("certificate", purpose.label())])?)
+            })
+        };
+        let expiries = self.expiries();
+        let each = |value: fn(&Expiry) -> i64| expiries.iter().map(|it| (it.purpose, value(it))).collect();
+        gauge(
+            "tls_certificate_left_seconds",
+            "Time until a certificate expires",
+            each(|it| it.left_seconds),
+        )?;
+        let help = "Warnings begin when a certificate has less time left";
+        gauge("tls_certificate_warning_seconds", help, each(|it| it.warning_seconds))?;
+        let failed = self.errors().map(|(purpose, error)| (purpose, error.is_some().into())).collect();
+        gauge("tls_certificate_reload_failed", "1 while the files of a certificate can't be used", failed)
     }
 }
 

@@ -49,9 +49,7 @@ impl Admin {
         let reload = present.reload.as_ref().ok_or("this node has no source of settings to read again")?;
         let (config, changes) = present.reloaded(&(reload.load)()?)?;
         let policy = config.auth.load()?;
-        if let Some(tls) = &self.client_tls {
-            tls.reload()?;
-        }
+        self.certificates.reload()?;
         let driver =
             Box::new(LoopSettings { limits: config.limits.clone(), origins: config.origins.clone() });
         self.control.configure(Settings { version: config.reloads, shard: config.shard.clone(), driver });

@@ -26,7 +26,7 @@ pub fn self_signed(folder: &Path, address: IpAddr) -> Result<CertificateSource, 
     let (certificate, key) = (folder.join("tls.pem"), folder.join("tls.key"));
     let source = CertificateSource::Files { certificate: certificate.clone(), key: key.clone() };
     let now = OffsetDateTime::now_utc();
-    let lasts = |found: Certificate| found.expires_at() > (now + RENEWED_WITHIN).unix_timestamp();
+    let lasts = |found: Certificate| found.validity().until > (now + RENEWED_WITHIN).unix_timestamp();
     if source.read().and_then(|pem| source.parse(&pem)).is_ok_and(lasts) {
         return Ok(source);
     }

@@ -184,6 +184,11 @@ mod tests {
                 crate::runtime::control(multibeam_proto::Access::default());
             let threads = OtherThreads {
                 client_tls: None,
+                certificates: crate::certificates::Certificates::new(
+                    None,
+                    None,
+                    platform.certificate_clock(),
+                ),
                 monitor: None,
                 lease: LeaseCell::none(),
                 data_links,

@@ -353,6 +353,7 @@ impl<P: Platform> Cluster<P> {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
+        warnings.extend(self.inner.certificates.warnings());
         warnings.extend(self.inner.links.borrow().names.warning());
         warnings
     }

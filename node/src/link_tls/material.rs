@@ -3,6 +3,8 @@
 
 use super::verifier::Verifier;
 use super::{HandshakeFailure, LinkTlsError, LinkTlsFile};
+use crate::certificates::Purpose;
+use multibeam_transport::tls::Validity;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{Error, RootCertStore};
@@ -27,6 +29,7 @@ pub(crate) fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 pub(super) struct Material {
+    authorities: Vec<CertificateDer<'static>>,
     pub(super) roots: Arc<RootCertStore>,
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: PrivateKeyDer<'static>,
@@ -35,7 +38,8 @@ pub(super) struct Material {
 impl Material {
     pub(super) fn from_pem(ca: &[u8], certificate: &[u8], key: &[u8]) -> Result<Self, LinkTlsError> {
         let mut roots = RootCertStore::empty();
-        for root in certificates(LinkTlsFile::Ca, ca)? {
+        let authorities = certificates(LinkTlsFile::Ca, ca)?;
+        for root in authorities.iter().cloned() {
             let why = "holds a certificate that can't be read; copy the CA's certificate again";
             roots.add(root).map_err(|_| unusable(LinkTlsFile::Ca, why))?;
         }
@@ -44,7 +48,18 @@ impl Material {
             let why = "holds no private key in PEM form (-----BEGIN PRIVATE KEY-----); is it another file?";
             unusable(LinkTlsFile::Key, why)
         })?;
-        Ok(Self { roots: Arc::new(roots), chain, key })
+        Ok(Self { authorities, roots: Arc::new(roots), chain, key })
+    }
+
+    /// Of the certificate in the chain that ends first, and of the CA that has issued it. Other CAs of the file may be
+    /// about to be removed; nodes that still depend on one warn of its end themselves.
+    pub(super) fn validities(&self, verifier: &Verifier) -> Vec<(Purpose, Validity)> {
+        let chain = self.chain.iter().filter_map(|certificate| Validity::of(certificate));
+        let issuers = self.authorities.iter().filter(|ca| verifier.is_issued_by(&self.chain, ca));
+        let issuers = issuers.filter_map(|certificate| Validity::of(certificate));
+        let own = chain.min_by_key(|validity| validity.until).map(|validity| (Purpose::Links, validity));
+        let ca = issuers.max_by_key(|validity| validity.until).map(|validity| (Purpose::LinkCa, validity));
+        own.into_iter().chain(ca).collect()
     }
 
     /// Checks the node's certificate as a peer does, in both directions.

@@ -38,10 +38,19 @@ impl Verifier {
 
     /// Checks the certificate of a TLS server, for any host.
     pub(super) fn server(&self, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
+        self.server_of(&self.roots, chain)
+    }
+
+    pub(super) fn is_issued_by(&self, chain: &[CertificateDer<'_>], ca: &CertificateDer<'static>) -> bool {
+        let mut roots = RootCertStore::empty();
+        roots.add(ca.clone()).and_then(|()| self.server_of(&roots, chain)).is_ok()
+    }
+
+    fn server_of(&self, roots: &RootCertStore, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
         let (own, between) = split(chain)?;
         let algorithms = self.provider.signature_verification_algorithms.all;
         let own = ParsedCertificate::try_from(own)?;
-        verify_server_cert_signed_by_trust_anchor(&own, &self.roots, between, self.now()?, algorithms)
+        verify_server_cert_signed_by_trust_anchor(&own, roots, between, self.now()?, algorithms)
     }
 
     /// Checks the certificate of a TLS client.

@@ -12,7 +12,7 @@ use yasna::{ASN1Result, Tag};
 #[derive(Clone, Debug)]
 pub struct Certificate {
     key: Arc<CertifiedKey>,
-    expires_at: i64,
+    validity: Validity,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,27 +37,41 @@ impl Certificate {
     pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, CertificateError> {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
         let chain = chain.map_err(|_| CertificateError::Certificate)?;
-        let expires_at =
-            chain.first().and_then(|own| not_after(own).ok()).ok_or(CertificateError::Certificate)?;
+        let validity =
+            chain.first().and_then(|own| Validity::of(own)).ok_or(CertificateError::Certificate)?;
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| CertificateError::Key)?;
         let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| CertificateError::Key)?;
         let key = CertifiedKey::new(chain, key);
         match key.keys_match() {
-            Ok(()) => Ok(Self { key: Arc::new(key), expires_at }),
+            Ok(()) => Ok(Self { key: Arc::new(key), validity }),
             Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError::Pair),
             Err(_) => Err(CertificateError::Certificate),
         }
     }
 
-    /// End of its validity, in seconds since 1970.
     #[must_use]
-    pub const fn expires_at(&self) -> i64 {
-        self.expires_at
+    pub const fn validity(&self) -> Validity {
+        self.validity
     }
 }
 
-/// Reads the end of the validity (RFC 5280, section 4.1), which rustls does not tell.
-fn not_after(certificate: &[u8]) -> ASN1Result<i64> {
+/// When a certificate is valid, in seconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Validity {
+    pub from: i64,
+    pub until: i64,
+}
+
+impl Validity {
+    /// `None` if `certificate` is not X.509 in DER form.
+    #[must_use]
+    pub fn of(certificate: &[u8]) -> Option<Self> {
+        read_validity(certificate).ok()
+    }
+}
+
+/// Reads the validity (RFC 5280, section 4.1), which rustls does not tell.
+fn read_validity(certificate: &[u8]) -> ASN1Result<Validity> {
     let fields = |sequence: &[u8]| {
         yasna::parse_der(sequence, |reader| reader.collect_sequence_of(|field| field.read_der()))
     };
@@ -72,10 +86,13 @@ fn not_after(certificate: &[u8]) -> ASN1Result<i64> {
     };
     // After serial number, algorithm and issuer.
     let validity = field(&field(certificate, 0)?, 3)?;
-    yasna::parse_der(&field(&validity, 1)?, |reader| match reader.lookahead_tag()? {
-        TAG_UTCTIME => Ok(reader.read_utctime()?.datetime().unix_timestamp()),
-        _ => Ok(reader.read_generalized_time()?.datetime().unix_timestamp()),
-    })
+    let time = |index| {
+        yasna::parse_der(&field(&validity, index)?, |reader| match reader.lookahead_tag()? {
+            TAG_UTCTIME => Ok(reader.read_utctime()?.datetime().unix_timestamp()),
+            _ => Ok(reader.read_generalized_time()?.datetime().unix_timestamp()),
+        })
+    };
+    Ok(Validity { from: time(0)?, until: time(1)? })
 }
 
 /// The certificate that new handshakes use. All shards share it, and lock it once for each handshake.

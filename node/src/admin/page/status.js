@@ -6,8 +6,6 @@ import { askForToken, token, waitsForToken } from "./token.js";
 const POLL_INTERVAL_MS = 1000;
 const POLL_TIMEOUT_MS = 5000;
 
-/** The node warns in its log from the same number of days. */
-const CERTIFICATE_DAYS_MIN = 14;
 
 /** States of partitions, the worst first, as in `multibeam cluster status`. */
 const PARTITION_PROBLEMS = [
@@ -33,7 +31,7 @@ export async function watchStatus(onStatus) {
       ]);
       if (cluster.error) throw new Error(cluster.error);
       const metrics = { ...parseMetrics(text), atMs: performance.now() };
-      showProblems(problems(cluster, readiness, metrics));
+      showProblems(problems(cluster, readiness));
       showNumbers(metrics, previous);
       showNodes(cluster);
       onStatus(cluster);
@@ -70,7 +68,7 @@ function parseMetrics(text) {
 }
 
 /** Pairs of tone and sentence. */
-function problems(cluster, readiness, metrics) {
+function problems(cluster, readiness) {
   const found = [];
   if (!readiness.ready) found.push(["bad", `This node is not ready: ${readiness.why}.`]);
   if (cluster.cluster && !cluster.leader) found.push(["bad", "This node knows no controller."]);
@@ -87,11 +85,6 @@ function problems(cluster, readiness, metrics) {
   if (cluster.proposal_error)
     found.push(["warn", `The last proposal was refused: ${cluster.proposal_error}`]);
   for (const warning of cluster.warnings) found.push(["warn", warning]);
-  const days = metrics.tls_certificate_left_seconds / 86_400;
-  if (days < 0) found.push(["bad", "The certificate for clients has expired."]);
-  else if (days < CERTIFICATE_DAYS_MIN) {
-    found.push(["warn", `The certificate for clients expires within ${counted(Math.ceil(days), "day")}.`]);
-  }
   return found.sort(([a], [b]) => (b === "bad") - (a === "bad"));
 }
 
