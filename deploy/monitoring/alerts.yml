@@ -43,6 +43,12 @@ groups:
         annotations:
           summary: "The slowest publishes at {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           runbook: docs/RUNBOOK.md#multibeamslowpublishes
+      - alert: MultibeamSlowReplica
+        expr: avg_over_time(multibeam_cluster_slow_replicas[10m]) > 0.25
+        labels: {severity: warning}
+        annotations:
+          summary: "Another node keeps delaying the commits of {{ $labels.instance }}"
+          runbook: docs/RUNBOOK.md#multibeamslowreplica
       - alert: MultibeamPublishesRefused
         expr: sum by (job, instance) (rate(multibeam_refused_total[5m]) + rate(multibeam_deadline_passed_total[5m])) > 1
         for: 5m

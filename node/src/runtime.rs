@@ -11,10 +11,10 @@ use crate::kernel::Mailbox;
 use crate::platform::{Platform, RuntimeMailbox};
 use inquiries::Inquiry;
 use multibeam_proto::cluster::Surplus;
-use multibeam_proto::replication::Proposal;
+use multibeam_proto::replication::{PROBATION_MAX, Proposal};
 use multibeam_proto::{
-    Access, ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Room, Routes, Settings,
-    ShardId, Stored,
+    Access, ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Replica, Room, Routes,
+    Settings, ShardId, Stored, Time,
 };
 use multibeam_token::Policy;
 use multibeam_wire::ProducerId;
@@ -90,8 +90,12 @@ pub struct Control {
     room: watch::Sender<Room>,
     settings: watch::Sender<Option<Arc<Settings>>>,
     served: watch::Receiver<u64>,
+    slow: watch::Receiver<SlowUntil>,
     stop: mpsc::Sender<()>,
 }
+
+/// Until when a shard takes each replica for slow.
+type SlowUntil = BTreeMap<Replica, Time>;
 
 /// Changes of partition records that the leaders on this node propose.
 pub type Proposals = mpsc::Receiver<Box<[(PartitionId, Proposal)]>>;
@@ -113,6 +117,7 @@ pub struct Requests {
     /// What the shards have.
     access: Access,
     served: watch::Sender<u64>,
+    slow: watch::Sender<SlowUntil>,
     proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
     stop: mpsc::Receiver<()>,
 }
@@ -130,6 +135,7 @@ pub fn control(access: Access) -> (Control, Requests, Proposals) {
     let (room, room_out) = watch::channel(Room::default());
     let (settings, settings_out) = watch::channel(None);
     let (served, served_out) = watch::channel(0);
+    let (slow, slow_out) = watch::channel(SlowUntil::new());
     let (proposals, proposals_out) = mpsc::channel(PROPOSALS_MAX);
     let requests_out = Requests {
         requests: requests_out,
@@ -142,6 +148,7 @@ pub fn control(access: Access) -> (Control, Requests, Proposals) {
         settings: settings_out,
         access,
         served,
+        slow,
         proposals,
         stop: stop_out,
     };
@@ -155,6 +162,7 @@ pub fn control(access: Access) -> (Control, Requests, Proposals) {
         room,
         settings,
         served: served_out,
+        slow: slow_out,
         stop,
     };
     (control, requests_out, proposals_out)
@@ -182,6 +190,12 @@ impl Control {
     /// Tells every shard whether to redirect all its clients.
     pub fn set_redirect(&self, redirect: Redirect) {
         self.redirect.send_replace(redirect);
+    }
+
+    /// Replicas on other nodes that keep delaying the commits of this one.
+    #[must_use]
+    pub fn slow_replicas(&self, now: Time) -> Vec<Replica> {
+        self.slow.borrow().iter().filter(|(_, until)| now < **until).map(|(replica, _)| *replica).collect()
     }
 
     /// Asks some clients to use another node.
@@ -255,6 +269,7 @@ pub async fn serve_mailbox<P: Platform>(
         mut settings,
         access,
         served,
+        slow,
         proposals,
         mut stop,
     } = requests;
@@ -262,7 +277,7 @@ pub async fn serve_mailbox<P: Platform>(
     platform.entropy(&mut producer);
     let producer = ProducerId(u128::from_le_bytes(producer));
     let mut task = MailboxTask::new(mailbox, shards, producer, served, proposals);
-    task.access = access;
+    (task.access, task.slow) = (access, slow);
     let mut timeout = None;
     loop {
         if !task.settle() {
@@ -359,6 +374,7 @@ struct MailboxTask<M> {
     access: Access,
     routes: Arc<Routes>,
     served: watch::Sender<u64>,
+    slow: watch::Sender<SlowUntil>,
     proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
     stopping: bool,
     /// Health requests of the current round.
@@ -389,6 +405,7 @@ impl<M: Mailbox> MailboxTask<M> {
             access: Access::default(),
             routes: Arc::default(),
             served,
+            slow: watch::Sender::default(),
             proposals,
             stopping: false,
             round: None,
@@ -421,6 +438,13 @@ impl<M: Mailbox> MailboxTask<M> {
             // Those that find no place are made again.
             let _ = self.proposals.try_send(proposals);
             return;
+        }
+        if let Command::SlowReplica { replica, until } = command {
+            return self.slow.send_modify(|slow| {
+                // A verdict that ended so long before this one has ended by now.
+                slow.retain(|_, other| *other + PROBATION_MAX > until);
+                slow.entry(replica).and_modify(|known| *known = until.max(*known)).or_insert(until);
+            });
         }
         if let Command::Answer(id, finding) = command {
             return self.handle_answer(id, *finding);

@@ -3,6 +3,7 @@
 use multibeam_sim::cluster::plan::ClusterPlan;
 use multibeam_sim::plan::{FaultEvent, NodeFault, Plan};
 use multibeam_sim::run::{Options, run_plan};
+use multibeam_testkit::core::mutations::Mutation;
 use tracing::Level;
 
 /// Three voters with only these faults.
@@ -26,9 +27,9 @@ fn plan(faults: impl IntoIterator<Item = (u64, NodeFault)>) -> Plan {
 }
 
 /// The log from the last fault until the faults end.
-fn log_during_faults(plan: &Plan) -> String {
-    let outcome = run_plan(plan, Options { log_level: Some(Level::INFO), ..Options::default() });
-    assert!(outcome.failures.is_empty(), "{}", outcome.line());
+fn log_during_faults(plan: &Plan, mutation: Option<Mutation>) -> String {
+    let outcome = run_plan(plan, Options { log_level: Some(Level::INFO), mutation, ..Options::default() });
+    assert!(outcome.failures.is_empty() || mutation.is_some(), "{}", outcome.line());
     let log = outcome.log.join("\n");
     let (during, _) = log.split_once("healed").expect("a line for the end of the faults");
     during.rsplit_once("fault: ").expect("a line for the fault").1.to_owned()
@@ -40,14 +41,34 @@ fn look_ups(delay_ms: Option<u64>) -> impl Iterator<Item = (u64, NodeFault)> {
 
 #[test]
 fn links_are_opened_again_while_the_name_server_is_dead() {
-    let cut_off = (5_000, NodeFault::CutOff { node: 0, for_ms: 2_000 });
-    let log = log_during_faults(&plan(look_ups(None).chain([cut_off])));
-    assert!(log.contains("member removed") && log.contains("member joined"), "{log}");
+    let plan = plan(look_ups(None).chain([(5_000, NodeFault::CutOff { node: 0, for_ms: 2_000 })]));
+    let log = log_during_faults(&plan, None);
+    assert!(log.contains("member joined"), "{log}");
+    assert!(!log_during_faults(&plan, Some(Mutation::AddressesForgotten)).contains("member joined"));
 }
 
 #[test]
 fn restarted_node_joins_although_its_first_look_ups_take_seconds() {
     let kill = (5_000, NodeFault::Kill { node: 0, for_ms: 100 });
-    let log = log_during_faults(&plan(look_ups(Some(3_000)).chain([kill])));
+    let log = log_during_faults(&plan(look_ups(Some(3_000)).chain([kill])), None);
     assert!(log.contains("member joined"), "{log}");
+}
+
+#[test]
+fn pause_of_all_nodes_closes_no_link() {
+    let plan = plan((0..3).map(|node| (5_000, NodeFault::Pause { node, for_ms: 600 })));
+    let log = log_during_faults(&plan, None);
+    assert!(!log.contains("link closed") && !log.contains("link down"), "{log}");
+    assert!(log_during_faults(&plan, Some(Mutation::StandstillBlamedOnPeers)).contains("link closed"));
+}
+
+/// Each leader reports it once, and it reports none of them.
+#[test]
+fn node_that_stutters_is_found_to_be_slow() {
+    let mut plan = plan([(4_000, NodeFault::Stutter { node: 0, pause_ms: 200, for_ms: 60_000 })]);
+    plan.network.latency_ms_max = plan.network.latency_ms_max.min(2);
+    let log = log_during_faults(&plan, None);
+    let found: Vec<&str> = log.lines().filter(|line| line.contains("replica is slow")).collect();
+    assert!((1..=2).contains(&found.len()) && found.iter().all(|line| line.contains("node-a:")), "{log}");
+    assert!(!log_during_faults(&plan, Some(Mutation::SlowReplicaKept)).contains("replica is slow"));
 }

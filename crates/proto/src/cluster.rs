@@ -23,6 +23,7 @@ pub mod metadata;
 mod peers;
 mod placement;
 mod proof;
+mod standstill;
 #[cfg(test)]
 mod tests;
 

@@ -269,6 +269,12 @@ mutations! {
     RefusalNotPassedOn "refusal-not-passed-on",
     /// Commits do not wait for a replica that has almost caught up.
     JoinNotAwaited "join-not-awaited",
+    /// A replica that keeps delaying commits stays in the in-sync set.
+    SlowReplicaKept "slow-replica-kept",
+    /// The time in which a node stood still counts as silence or delay of its peers.
+    StandstillBlamedOnPeers "standstill-blamed-on-peers",
+    /// Each dial waits for a new look-up of its name.
+    AddressesForgotten "addresses-forgotten",
     /// Replicas that catch up get their state as fast as it can be read.
     CatchUpUnlimited "catch-up-unlimited",
     /// Publishes that wait for a leader keep the reply slots between two shards.
@@ -394,6 +400,10 @@ pub const OF_REPLICATION: &[Mutation] = &[
 /// Mutations of moves between nodes.
 pub const OF_MOVES: &[Mutation] =
     &[Mutation::DrainingPlaced, Mutation::SurplusKept, Mutation::LeadershipKept, Mutation::LevelIgnored];
+
+/// Mutations that show only while a node or a name server is slow.
+pub const OF_SLOW_NODES: &[Mutation] =
+    &[Mutation::SlowReplicaKept, Mutation::StandstillBlamedOnPeers, Mutation::AddressesForgotten];
 
 /// Mutations of TLS and WebSocket.
 pub const OF_TRANSPORTS: &[Mutation] = &[

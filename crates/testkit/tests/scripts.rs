@@ -1,7 +1,8 @@
 //! Random scripts: guarantees hold, all rare states are reached, and mutations are detected.
 
 use multibeam_proto::mutations::{
-    Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_SCENARIOS, OF_TOKENS, OF_TRANSPORTS, activate,
+    Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_SCENARIOS, OF_SLOW_NODES, OF_TOKENS, OF_TRANSPORTS,
+    activate,
 };
 use multibeam_proto::{Stat, StatKind};
 use multibeam_testkit::script::{self, Outcome};
@@ -114,9 +115,17 @@ fn one_percent_of_scripts_detect_each_mutation() {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
-    let elsewhere =
-        [SIMULATOR_ONLY, OF_MOVES, OF_REPLICATION, OF_PROXIES, OF_SCENARIOS, OF_TOKENS, OF_TRANSPORTS]
-            .concat();
+    let elsewhere = [
+        SIMULATOR_ONLY,
+        OF_MOVES,
+        OF_REPLICATION,
+        OF_PROXIES,
+        OF_SCENARIOS,
+        OF_SLOW_NODES,
+        OF_TOKENS,
+        OF_TRANSPORTS,
+    ]
+    .concat();
     let here = |mutation: &&Mutation| !elsewhere.contains(mutation);
     for mutation in Mutation::ALL.iter().filter(here) {
         activate(Some(*mutation));

@@ -122,6 +122,7 @@ impl Peer {
             | Command::PeerLink { .. }
             | Command::Routes(_)
             | Command::RoutesApplied { .. }
+            | Command::SlowReplica { .. }
             | Command::Propose(_)
             | Command::Probe { .. }
             | Command::Probed { .. }

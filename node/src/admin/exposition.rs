@@ -390,6 +390,8 @@ mod tests {
             "partitions_offline 6",
             "partitions_below_min_in_sync 5",
             "partitions_moving 16",
+            "slow_replicas 18",
+            "slow_replicas_found_total 19",
             "role{role=\"leader\"} 1",
             "role{role=\"follower\"} 0",
             "role{role=\"candidate\"} 0",

@@ -58,7 +58,7 @@ async fn tick<P: Platform>(cluster: &Cluster<P>) -> io::Result<Infallible> {
     let mut wait_until = cluster.inner.platform.timer()?;
     let (mut consensus_at, mut turns) = (Time::default(), 0);
     loop {
-        let next = cluster.inner.agent.borrow().next_tick(cluster.now());
+        let next = cluster.inner.agent.borrow_mut().next_tick(cluster.now());
         wait_until(next).await?;
         let now = cluster.now();
         if consensus_at <= now {
@@ -66,6 +66,7 @@ async fn tick<P: Platform>(cluster: &Cluster<P>) -> io::Result<Infallible> {
             // The age of the last quorum acknowledgement changes without a notification.
             cluster.update_consensus();
             cluster.rotate_ticket_key();
+            cluster.inner.events.borrow_mut().slow_replicas(cluster.inner.control.slow_replicas(now));
             let present = cluster.inner.metrics.iter().map(|shard| shard.load(Stat::Turns)).sum::<u64>();
             if std::mem::replace(&mut turns, present) != present {
                 cluster.inner.agent.borrow_mut().mark_active();

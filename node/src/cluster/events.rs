@@ -5,7 +5,7 @@
 use super::status::hex;
 use multibeam_proto::cluster::ConsensusFacts;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Refusal};
-use multibeam_proto::{Class, Time};
+use multibeam_proto::{Class, Replica, Time};
 use multibeam_wire::link::{DiskId, VoterSet};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -31,6 +31,9 @@ pub(super) struct EventLog {
     controller_term: Option<u64>,
     voters: VoterSet,
     refusal: Option<Refusal>,
+    slow_replicas: Vec<Replica>,
+    /// Times that a replica became slow.
+    slow_replicas_found: u64,
     rejections: BTreeMap<IpAddr, (String, Time)>,
 }
 
@@ -44,6 +47,8 @@ impl EventLog {
             controller_term: None,
             voters: VoterSet::default(),
             refusal: None,
+            slow_replicas: Vec::new(),
+            slow_replicas_found: 0,
             rejections: BTreeMap::new(),
         }
     }
@@ -119,6 +124,24 @@ impl EventLog {
             tracing::warn!(node = %self.node, %error, "proposal refused");
         }
         self.refusal = refusal;
+    }
+
+    pub(super) fn slow_replicas(&mut self, slow: Vec<Replica>) {
+        let node = self.node.as_str();
+        for replica in slow.iter().filter(|replica| !self.slow_replicas.contains(replica)) {
+            let address = self.metadata.members().get(&replica.node).map(|member| member.address.as_str());
+            let peer = hex(replica.node.0);
+            tracing::warn!(%node, %peer, address, "replica is slow; it is dropped from in-sync sets that have enough others");
+            self.slow_replicas_found += 1;
+        }
+        for replica in self.slow_replicas.iter().filter(|replica| !slow.contains(replica)) {
+            tracing::info!(%node, peer = %hex(replica.node.0), "replica no longer counts as slow");
+        }
+        self.slow_replicas = slow;
+    }
+
+    pub(super) const fn slow_replicas_found(&self) -> u64 {
+        self.slow_replicas_found
     }
 
     pub(super) fn peer_rejected(&mut self, address: IpAddr, error: &str, now: Time) {

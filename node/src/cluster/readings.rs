@@ -79,6 +79,8 @@ pub struct ClusterReadings {
     peers_rejected: u64,
     proposals: u64,
     partitions: PartitionCounts,
+    slow_replicas: usize,
+    slow_replicas_found: u64,
     role: Role,
     write_us_max: u64,
     term: u64,
@@ -205,6 +207,14 @@ impl ClusterMetric {
         gauge("partitions_moving", "Partitions whose replicas are not those that they should have.", |now| {
             one(now.partitions.moving as u64)
         }),
+        gauge("slow_replicas", "Other nodes whose replicas keep delaying the commits of this node.", |now| {
+            one(now.slow_replicas as u64)
+        }),
+        counter(
+            "slow_replicas_found",
+            "Times that this node found the replicas of another one to be slow.",
+            |now| one(now.slow_replicas_found),
+        ),
         gauge("role", "1 for the role of this node in the consensus, 0 for the other roles.", |now| {
             ROLES.map(|each| (Some(("role", role(each).to_owned())), u64::from(each == now.role))).to_vec()
         }),
@@ -285,6 +295,8 @@ impl<P: Platform> Cluster<P> {
             peers_rejected: counters.peers_rejected.get(),
             proposals: counters.proposals.get(),
             partitions: self.partition_counts(),
+            slow_replicas: self.inner.control.slow_replicas(now).len(),
+            slow_replicas_found: self.inner.events.borrow().slow_replicas_found(),
             role: status.role,
             write_us_max: u64::try_from(self.inner.store.longest_write().as_micros()).unwrap_or(u64::MAX),
             term: status.term,
@@ -344,6 +356,8 @@ impl ClusterReadings {
                 below_min_in_sync: 5,
                 moving: 16,
             },
+            slow_replicas: 18,
+            slow_replicas_found: 19,
             role: Role::Leader,
             write_us_max: 15,
             term: 8,

@@ -355,7 +355,21 @@ impl<P: Platform> Cluster<P> {
         let mut warnings = Vec::new();
         warnings.extend(self.inner.certificates.warnings());
         warnings.extend(self.inner.links.borrow().names.warning());
+        warnings.extend(
+            self.inner.control.slow_replicas(self.now()).iter().filter_map(|slow| self.slow_warning(slow)),
+        );
         warnings
+    }
+
+    fn slow_warning(&self, replica: &Replica) -> Option<String> {
+        let metadata = self.metadata();
+        let member = metadata.members().get(&replica.node).filter(|_| metadata.is_current(replica))?;
+        Some(format!(
+            "Node {} ({}) keeps delaying commits, so its replicas are left out of the in-sync sets that have enough \
+             others. Check its processor time and its network, or drain it.",
+            hex(replica.node.0),
+            member.address
+        ))
     }
 
     fn members(&self, agent: &multibeam_proto::cluster::Agent) -> Vec<MemberStatus> {

@@ -161,6 +161,7 @@ impl<M: Mailbox> Router<M> {
             | Command::Routes(_)
             | Command::RoutesApplied { .. }
             | Command::Propose(_)
+            | Command::SlowReplica { .. }
             | Command::Probe { .. }
             | Command::Probed { .. }
             | Command::Redirect(_)

@@ -50,6 +50,9 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
         Mutation::FormerUpstreamRead,
         "late messages of the earlier node are rare; detected by the tests of crates/proto/src/broker/shard/proxy.rs",
     ),
+    (Mutation::SlowReplicaKept, SLOW_NODES),
+    (Mutation::StandstillBlamedOnPeers, SLOW_NODES),
+    (Mutation::AddressesForgotten, SLOW_NODES),
     (Mutation::ContinuationRefused, PROXY),
     (Mutation::RefusalNotPassedOn, PROXY),
     (
@@ -82,6 +85,8 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
 
 const FAIRNESS: &str =
     "needs more topics and messages than a plan has; detected by crates/testkit/tests/fairness.rs";
+
+const SLOW_NODES: &str = "delays service only while a fault lasts; detected by sim/tests/slow_nodes.rs";
 
 const FULL_RING: &str = "needs thousands of filters; detected by sim/tests/full_ring.rs";
 

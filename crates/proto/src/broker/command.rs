@@ -124,6 +124,8 @@ pub enum Command {
     RoutesApplied { epoch: u64 },
     /// Shard → runtime: changes of partition records that leaders propose.
     Propose(Box<[(PartitionId, Proposal)]>),
+    /// Shard → runtime: a replica on another node keeps delaying commits, and counts as slow until that time.
+    SlowReplica { replica: Replica, until: Time },
     /// Runtime → shard: liveness check. Answered by [`Command::Probed`].
     Probe {
         /// Returned in the answer.
@@ -212,6 +214,7 @@ impl Command {
             | Self::Lost { .. }
             | Self::Routes(_)
             | Self::Propose(_)
+            | Self::SlowReplica { .. }
             | Self::Probe { .. }
             | Self::Redirect(_)
             | Self::Balance { .. }

@@ -19,10 +19,12 @@
 
 mod leader;
 mod message;
+mod pace;
 
 pub use leader::{HAND_OVER_AFTER, PROPOSAL_RETRY, Proposal, PublishStop, REPLICA_STALL_MAX, TAIL_BYTES_MAX};
 pub(crate) use message::ReceivedEntry;
 pub use message::{Entry, ReplicaMessage, Retained, StatePart};
+pub use pace::{PROBATION_MAX, SlowReplicas};
 
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};

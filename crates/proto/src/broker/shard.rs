@@ -41,7 +41,7 @@ use crate::broker::entry_pool::EntryPool;
 use crate::broker::lagging::LaggingQueue;
 use crate::broker::latency::{Latencies, Tracing};
 use crate::broker::record::{self, Event, Record};
-use crate::broker::replication::{Proposal, Replication};
+use crate::broker::replication::{Proposal, Replication, SlowReplicas};
 use crate::broker::ring_quota::RingQuotas;
 use crate::broker::routes::Routes;
 use crate::broker::session::Gate;
@@ -210,6 +210,7 @@ pub struct Shard {
     timers: BTreeSet<(Time, PartitionId)>,
     /// Changes of partition records that wait for a place in the ring.
     proposals: Vec<(PartitionId, Proposal)>,
+    slow_replicas: SlowReplicas,
     /// Those that give leadership to another node, and are not decided.
     handing_over: BTreeSet<PartitionId>,
     peers: Vec<Peer>,
@@ -314,6 +315,7 @@ impl Shard {
             commits_cut: false,
             timers: BTreeSet::new(),
             proposals: Vec::new(),
+            slow_replicas: SlowReplicas::default(),
             handing_over: BTreeSet::new(),
             peers: Vec::new(),
             ended_peers: Vec::new(),

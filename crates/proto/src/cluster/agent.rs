@@ -409,6 +409,7 @@ impl Agent {
     }
 
     pub fn tick(&mut self, now: Time) {
+        self.peers.standstill.handle_tick(now);
         if self.heartbeat_at <= now {
             self.heartbeat_at = now.next_multiple(self.config.heartbeat);
             self.send_heartbeats(now);
@@ -416,12 +417,15 @@ impl Agent {
         self.update(now);
     }
 
-    /// When [`Agent::tick`] is due at the latest: within a quarter of a heartbeat if this voter has peers to watch.
+    /// When [`Agent::tick`] is due at the latest: within a quarter of a heartbeat if this voter has peers to watch. A later
+    /// tick means that the process stood still.
     #[must_use]
-    pub fn next_tick(&self, now: Time) -> Time {
+    pub fn next_tick(&mut self, now: Time) -> Time {
         let is_idle = self.peers.is_empty() || !self.facts.voters.contains(self.own.disk);
         let soon = if is_idle { self.heartbeat_at } else { now.next_multiple(self.config.heartbeat / 4) };
-        soon.min(self.heartbeat_at)
+        let next = soon.min(self.heartbeat_at);
+        self.peers.standstill.expect_tick(next);
+        next
     }
 
     /// The node has work, such as clients or requests of peers. Changes of links and metadata count as well.
@@ -479,7 +483,7 @@ impl Agent {
     pub fn is_silent(&self, disk: DiskId, dialled: bool, heard: Time, now: Time) -> bool {
         let Some(peer) = self.peers.get(disk) else { return false };
         match if dialled { peer.sends_since } else { peer.receives_since } {
-            Some(since) => now.since(heard.max(since)) >= self.config.silent_after,
+            Some(since) => self.peers.contact_since(heard.max(since), now) == Contact::Silent,
             None => peer.is_watched() && self.peers.contact(peer, now) == Contact::Silent,
         }
     }
@@ -535,7 +539,8 @@ impl Agent {
     fn update_lease(&mut self, now: Time) {
         let voters = self.voters();
         let known = (!voters.present.is_empty()).then_some(&voters);
-        let is_alive = |disk: DiskId| self.peers.is_alive(disk, now);
+        // After a standstill Raft's election timer has expired, and the leader needs time to be heard again.
+        let is_alive = |disk: DiskId| self.peers.was_heard(disk, now);
         if self.election_gate.update(self.own.disk, known, is_alive, now) {
             self.outputs.push_back(Output::Elections(self.election_gate.is_open()));
         }

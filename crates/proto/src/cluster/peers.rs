@@ -3,6 +3,7 @@
 
 use crate::cluster::placement::WEIGHT_MAX;
 use crate::cluster::proof::Proof;
+use crate::cluster::standstill::Standstill;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::{
@@ -182,10 +183,11 @@ pub struct Peers {
     has_changed: bool,
     heartbeat: Duration,
     silent_after: Duration,
+    pub(super) standstill: Standstill,
 }
 
 impl Peers {
-    pub(super) const fn new(heartbeat: Duration, silent_after: Duration) -> Self {
+    pub(super) fn new(heartbeat: Duration, silent_after: Duration) -> Self {
         Self {
             by_disk: BTreeMap::new(),
             linked: 0,
@@ -193,6 +195,7 @@ impl Peers {
             has_changed: false,
             heartbeat,
             silent_after,
+            standstill: Standstill::new(heartbeat / 2),
         }
     }
 
@@ -352,8 +355,19 @@ impl Peers {
         match peer.is_watched() {
             false if peer.is_linked() => Contact::Alive,
             false => Contact::Silent,
-            true => Contact::of(peer.heard, self.heartbeat, self.silent_after, now),
+            true => self.contact_since(peer.heard, now),
         }
+    }
+
+    /// The contact with a peer that was last heard at `heard`. A standstill of this process does not count as silence.
+    pub(super) fn contact_since(&self, heard: Time, now: Time) -> Contact {
+        Contact::of(self.standstill.silent_since(heard, now), self.heartbeat, self.silent_after, now)
+    }
+
+    /// As [`Peers::is_alive`], but a standstill of this process counts as silence.
+    pub(super) fn was_heard(&self, disk: DiskId, now: Time) -> bool {
+        let is_recent = |peer: &PeerState| !peer.is_watched() || now.since(peer.heard) < self.silent_after;
+        self.by_disk.get(&disk).is_some_and(|peer| peer.is_linked() && is_recent(peer))
     }
 
     /// Whether the node of a disk is connected and not silent.

@@ -5,7 +5,8 @@
 use crate::oracle::Oracle;
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Departure, Op, RenewReason};
 use multibeam_proto::replication::{
-    Committed, Entry, PartitionFacts, Proposal, ReplicaMessage, Replication, Retained, StatePart,
+    Committed, Entry, PartitionFacts, Proposal, ReplicaMessage, Replication, Retained, SlowReplicas,
+    StatePart,
 };
 use multibeam_proto::{ClassId, NodeId, PartitionId, Replica, Time};
 use multibeam_random::Random;
@@ -446,7 +447,8 @@ impl World {
     pub(crate) fn propose(&mut self, at: usize) {
         let now = self.now;
         let Some(process) = &mut self.processes[at] else { return };
-        if let Some(proposal) = process.replication.poll_proposal(true, now) {
+        // No verdict is kept: these histories drop replicas by stalls, which leads to the same proposals.
+        if let Some(proposal) = process.replication.poll_proposal(true, &mut SlowReplicas::default(), now) {
             tell!(self, "{at} proposes {proposal:?}");
             self.proposals.push((node(at), proposal));
         }

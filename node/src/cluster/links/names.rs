@@ -6,6 +6,7 @@
 use super::DIALS_MAX;
 use crate::cluster::Cluster;
 use crate::platform::Platform;
+use multibeam_proto::mutations::{self, Mutation};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
@@ -112,6 +113,9 @@ impl Name {
 
     /// Requests a look-up.
     pub(super) fn refresh(&self) {
+        if mutations::on(Mutation::AddressesForgotten) {
+            self.addresses.take();
+        }
         self.requested.notify_one();
     }
 

@@ -10,6 +10,7 @@
 //! that an earlier attempt will not be applied. Until then, the replicas that it would add are required too.
 
 use super::message::{Entry, ReplicaMessage, StatePart};
+use super::pace::{Probe, Sample, SlowReplicas};
 use super::{PartitionFacts, Replication};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
@@ -39,6 +40,10 @@ const JOIN_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A replica that lacks more messages has not almost caught up.
 const JOIN_DISTANCE_MAX: u64 = 1024;
+
+/// A slow replica is dropped only if so many others remain, even if `min_in_sync` is lower: latency is no reason to give up the
+/// second copy.
+const COPIES_WITHOUT_SLOW_MIN: usize = 2;
 
 /// Most bytes of entries that are not committed, per partition. Then publishes wait.
 pub const TAIL_BYTES_MAX: usize = 1 << 20;
@@ -89,6 +94,29 @@ struct Follower {
     acked: Option<Offset>,
     /// Since when it has lacked something without any progress.
     behind_since: Option<Time>,
+    probe: Option<Probe>,
+    /// The last probe, until [`SlowReplicas`] has it.
+    sample: Option<Sample>,
+    /// The verdict of [`SlowReplicas`].
+    slow_until: Option<Time>,
+}
+
+impl Follower {
+    const fn new(replica: Replica, phase: Phase, now: Time) -> Self {
+        Self {
+            replica,
+            phase,
+            acked: None,
+            behind_since: Some(now),
+            probe: None,
+            sample: None,
+            slow_until: None,
+        }
+    }
+
+    fn is_stalled(&self, now: Time) -> bool {
+        self.behind_since.is_some_and(|since| now.since(since) >= REPLICA_STALL_MAX)
+    }
 }
 
 #[derive(Debug)]
@@ -164,7 +192,7 @@ impl Leader {
                 continue;
             }
             let phase = if connected.contains(&replica) { Phase::Linked } else { Phase::Unlinked };
-            self.followers.push(Follower { replica, phase, acked: None, behind_since: Some(now) });
+            self.followers.push(Follower::new(replica, phase, now));
         }
         debug_assert!(self.followers.iter().all(|follower| follower.acked.is_none_or(|acked| acked <= end)));
     }
@@ -179,6 +207,7 @@ impl Leader {
         for follower in self.followers.iter_mut().filter(|follower| follower.replica.node == node) {
             follower.phase = Phase::Unlinked;
         }
+        self.end_probes(false, |follower, _| follower.node == node);
         self.end_join(|joining, _| joining.node == node);
     }
 
@@ -201,6 +230,7 @@ impl Leader {
             return;
         };
         follower.phase = Phase::Has(commit);
+        self.time_answer(from, commit, now);
         self.begin_join(from, commit, applied, now);
     }
 
@@ -210,6 +240,7 @@ impl Leader {
         let is_near = applied.0.saturating_sub(last.0) <= JOIN_DISTANCE_MAX;
         if is_wanted
             && is_near
+            && !self.is_left_out(replica, now)
             && self.proposed_at.is_none()
             && now >= self.next_join
             && !mutations::on(Mutation::JoinNotAwaited)
@@ -238,15 +269,66 @@ impl Leader {
         if last == end {
             follower.behind_since = None;
         }
+        self.time_answer(from, last, now);
         if last < applied {
             self.begin_join(from, last, applied, now);
         }
     }
 
     /// An entry was appended, so that replicas that were level are behind.
-    fn appended(&mut self, now: Time) {
+    fn appended(&mut self, offset: Offset, now: Time) {
         for follower in &mut self.followers {
             follower.behind_since.get_or_insert(now);
+            // A new replica that still copies the state is expected to be late.
+            let is_timed = || follower.slow_until.is_some() || self.facts.in_sync.contains(&follower.replica);
+            if follower.probe.is_none() && follower.phase != Phase::Unlinked && is_timed() {
+                follower.probe = Some(Probe::new(offset, now));
+            }
+        }
+    }
+
+    /// Whether the other in-sync replicas with which `replica` is compared have an entry; `None` if there are too few.
+    fn others_have(&self, replica: Replica, offset: Offset) -> Option<bool> {
+        let needed = self.copies_without_slow() - 1;
+        let others = self.followers.iter().filter(|other| other.replica != replica);
+        let others = others.filter(|other| self.facts.in_sync.contains(&other.replica));
+        (others.clone().count() >= needed)
+            .then(|| others.filter(|other| other.acked >= Some(offset)).count() >= needed)
+    }
+
+    /// A replica has answered that it has everything up to `last`.
+    fn time_answer(&mut self, from: Replica, last: Offset, now: Time) {
+        for at in 0..self.followers.len() {
+            let Follower { replica, probe: Some(mut probe), .. } = self.followers[at] else { continue };
+            probe.check(now);
+            if self.others_have(replica, probe.offset) == Some(true) {
+                probe.others_have_it();
+            }
+            self.followers[at].probe = Some(probe);
+        }
+        self.end_probes(true, |follower, offset| follower == from && offset <= last);
+    }
+
+    fn end_probes(&mut self, is_answered: bool, is_meant: impl Fn(Replica, Offset) -> bool) {
+        for at in 0..self.followers.len() {
+            let replica = self.followers[at].replica;
+            if let Some(probe) = self.followers[at].probe.take_if(|probe| is_meant(replica, probe.offset)) {
+                let has_others = self.others_have(replica, probe.offset).is_some();
+                self.followers[at].sample = Some(probe.end(is_answered, has_others));
+            }
+        }
+    }
+
+    /// Passes on the samples, and takes the verdicts.
+    fn update_paces(&mut self, slow: &mut SlowReplicas, now: Time) {
+        for follower in &mut self.followers {
+            if let Some(probe) = &mut follower.probe {
+                probe.check(now);
+            }
+            if let Some(sample) = follower.sample.take() {
+                slow.record(follower.replica, &sample, now);
+            }
+            follower.slow_until = slow.until(follower.replica, now);
         }
     }
 
@@ -355,30 +437,53 @@ impl Leader {
         self.followers.iter().find(|known| known.replica == replica)
     }
 
-    /// Whether a replica of the in-sync set is neither absent nor stalled.
+    /// Whether a replica of the in-sync set is neither absent, stalled nor left out.
     fn stays(&self, replica: Replica, now: Time) -> bool {
-        let is_stalled =
-            |known: &Follower| known.behind_since.is_some_and(|since| now.since(since) >= REPLICA_STALL_MAX);
-        let is_present = !self.facts.absent.contains(&replica) && !self.is_surplus(replica);
-        replica == self.own || (is_present && self.known(replica).is_some_and(|known| !is_stalled(known)))
+        let is_wanted = || !self.is_surplus(replica, now) && !self.is_left_out(replica, now);
+        replica == self.own || (self.is_present(replica, now) && is_wanted())
     }
 
-    /// Whether the partition has a replica more than it should: all others are in sync.
-    fn is_surplus(&self, replica: Replica) -> bool {
+    fn is_present(&self, replica: Replica, now: Time) -> bool {
+        !self.facts.absent.contains(&replica)
+            && self.known(replica).is_some_and(|known| !known.is_stalled(now))
+    }
+
+    fn is_slow(&self, replica: Replica) -> bool {
+        self.known(replica).is_some_and(|known| known.slow_until.is_some())
+    }
+
+    fn copies_without_slow(&self) -> usize {
+        self.facts.min_in_sync.max(COPIES_WITHOUT_SLOW_MIN)
+    }
+
+    /// Whether a replica is slow, and enough sound ones are in sync without it.
+    fn is_left_out(&self, replica: Replica, now: Time) -> bool {
+        let is_linked = |other| self.known(other).is_some_and(|known| known.phase != Phase::Unlinked);
+        let is_sound = |other: &&Replica| {
+            let keeps_up = || is_linked(**other) && self.is_present(**other, now) && !self.is_slow(**other);
+            self.facts.placed.contains(other) && (**other == self.own || keeps_up())
+        };
+        self.is_slow(replica)
+            && self.facts.in_sync.iter().filter(is_sound).count() >= self.copies_without_slow()
+    }
+
+    /// Whether the partition has a replica more than it should: all others are in sync, or left out.
+    fn is_surplus(&self, replica: Replica, now: Time) -> bool {
         let PartitionFacts { placed, in_sync, .. } = &self.facts;
         !mutations::on(Mutation::SurplusKept)
             && !placed.is_empty()
             && !placed.contains(&replica)
-            && placed.iter().all(|other| in_sync.contains(other))
+            && placed.iter().all(|other| in_sync.contains(other) || self.is_left_out(*other, now))
     }
 
-    /// Whether a replica outside of the in-sync set has caught up.
-    fn is_level(&self, replica: Replica, applied: Offset) -> bool {
+    /// Whether a replica outside of the in-sync set has caught up, and is not left out.
+    fn is_level(&self, replica: Replica, applied: Offset, now: Time) -> bool {
         let has_all = |known: &Follower| {
             known.acked.is_some_and(|acked| acked >= applied) || mutations::on(Mutation::AddedBelowCommit)
         };
         let is_ready = || self.commit_offset(applied).is_some();
         !self.facts.in_sync.contains(&replica)
+            && !self.is_left_out(replica, now)
             && (!mutations::on(Mutation::AddedOnlyWhenReady) || is_ready())
             && self
                 .known(replica)
@@ -391,14 +496,14 @@ impl Leader {
             && self.successor.is_none()
             && !self.facts.is_outdated
             && self.facts.in_sync.iter().all(|replica| self.stays(*replica, now))
-            && !self.facts.placed.iter().any(|replica| self.is_level(*replica, applied))
+            && !self.facts.placed.iter().any(|replica| self.is_level(*replica, applied, now))
     }
 
-    /// The in-sync set that the leader wants: without replicas that are absent or stalled, with those that have
+    /// The in-sync set that the leader wants: without replicas that are absent, stalled or slow, with those that have
     /// caught up.
     fn wanted(&self, applied: Offset, now: Time) -> Vec<Replica> {
         let stays = |replica: &&Replica| self.stays(**replica, now);
-        let is_level = |replica: &&Replica| self.is_level(**replica, applied);
+        let is_level = |replica: &&Replica| self.is_level(**replica, applied, now);
         let added: Vec<Replica> = self.facts.placed.iter().filter(is_level).copied().collect();
         let mut set: Vec<Replica> = self.facts.in_sync.iter().filter(stays).copied().collect();
         let least = self.facts.min_in_sync.min(self.facts.in_sync.len());
@@ -410,10 +515,17 @@ impl Leader {
         set
     }
 
-    /// The in-sync replica that should lead by the placement, if it is another one.
+    /// The in-sync replica that should lead by the placement, if it is another one. A slow one is chosen only if this
+    /// node has to give up the partition and all others are slow too.
     fn preferred(&self, now: Time) -> Option<NodeId> {
         let is_other = |first: &&Replica| **first != self.own && !mutations::on(Mutation::LeadershipKept);
-        let first = self.facts.placed.first().filter(is_other)?;
+        let (placed, is_quick) = (&self.facts.placed, |replica: &&Replica| !self.is_slow(**replica));
+        let first = if placed.contains(&self.own) {
+            placed.first().filter(is_quick)
+        } else {
+            placed.iter().find(is_quick).or(placed.first())
+        };
+        let first = first.filter(is_other)?;
         (self.facts.in_sync.contains(first) && self.stays(*first, now)).then_some(first.node)
     }
 
@@ -473,7 +585,11 @@ impl Leader {
         let hand_over = self.preferred(self.changed_at).map(|_| self.hand_over_at());
         let own =
             retry.or_else(|| Time::earliest(stalls.min().map(|since| since + REPLICA_STALL_MAX), hand_over));
-        Time::earliest(own, self.joining.map(|(_, until)| until))
+        let paces = self
+            .followers
+            .iter()
+            .flat_map(|known| [known.probe.and_then(|probe| probe.next_check()), known.slow_until]);
+        paces.chain([own, self.joining.map(|(_, until)| until)]).flatten().min()
     }
 }
 
@@ -504,7 +620,7 @@ impl Replication {
         if self.tail_bytes >= TAIL_BYTES_MAX {
             return Err(PublishStop::TailFull);
         }
-        leader.appended(now);
+        leader.appended(Offset(self.applied.0 + self.tail.len() as u64 + 1), now);
         self.push_tail(entry);
         Ok(self.end())
     }
@@ -555,9 +671,16 @@ impl Replication {
     /// As leader: returns a change of the partition record to propose, if one is needed. A change that was not
     /// applied in time is proposed again.
     ///
-    /// `may_hand_over`: whether leadership may go to the replica that should have it.
-    pub fn poll_proposal(&mut self, may_hand_over: bool, now: Time) -> Option<Proposal> {
-        let leader = self.leader.as_ref()?;
+    /// `may_hand_over`: whether leadership may go to the replica that should have it. `slow` is shared by the leaders of a
+    /// shard.
+    pub fn poll_proposal(
+        &mut self,
+        may_hand_over: bool,
+        slow: &mut SlowReplicas,
+        now: Time,
+    ) -> Option<Proposal> {
+        let leader = self.leader.as_mut()?;
+        leader.update_paces(slow, now);
         if may_hand_over
             && leader.proposed_at.is_none()
             && now >= leader.hand_over_at()
@@ -591,7 +714,7 @@ mod tests {
             };
             let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
             leader.update(facts, now);
-            leader.poll_proposal(true, now).map(|proposal| proposal.in_sync)
+            leader.poll_proposal(true, &mut SlowReplicas::default(), now).map(|proposal| proposal.in_sync)
         };
         assert_eq!(proposed(&[1, 2, 4]), None);
         assert_eq!(proposed(&[1, 2]), Some([1, 2].map(replica).into()));
@@ -626,7 +749,7 @@ mod tests {
             let facts = PartitionFacts { is_outdated, ..PartitionFacts::of_two([1, 2].map(replica)) };
             let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
             leader.update(facts, now);
-            leader.poll_proposal(true, now).map(|proposal| proposal.in_sync)
+            leader.poll_proposal(true, &mut SlowReplicas::default(), now).map(|proposal| proposal.in_sync)
         };
         assert_eq!([false, true].map(proposed), [None, Some([1, 2].map(replica).into())]);
     }

@@ -103,7 +103,8 @@ impl Shard {
             self.acknowledge(partition, now);
             let may_hand_over = self.handing_over.len() < HAND_OVERS_MAX;
             if let Some(known) = self.topics.partition(partition)
-                && let Some(proposal) = known.replication.poll_proposal(may_hand_over, now)
+                && let Some(proposal) =
+                    known.replication.poll_proposal(may_hand_over, &mut self.slow_replicas, now)
             {
                 if known.replication.is_handing_over() {
                     self.handing_over.insert(partition);
@@ -444,12 +445,19 @@ impl Shard {
         }
     }
 
-    /// Sends proposed changes of partition records to the runtime thread. They are made again if they get lost.
+    /// Sends proposed changes of partition records to the runtime thread. They are made again if they get lost. Also
+    /// tells it of slow replicas.
     fn send_proposals(&mut self) {
         let runtime = self.setup.runtime_thread();
         if !self.proposals.is_empty() && self.quotas.take(runtime) {
             let proposals = std::mem::take(&mut self.proposals).into_boxed_slice();
             self.outbox.push_back((runtime, Command::Propose(proposals)));
+        }
+        while self.slow_replicas.has_news()
+            && self.quotas.take(runtime)
+            && let Some((replica, until)) = self.slow_replicas.poll_news()
+        {
+            self.outbox.push_back((runtime, Command::SlowReplica { replica, until }));
         }
     }
 

@@ -63,6 +63,7 @@ impl Shard {
             | Command::HandledFromPeer(_)
             | Command::RoutesApplied { .. }
             | Command::Answer(..)
+            | Command::SlowReplica { .. }
             | Command::Propose(_) => {}
             Command::Routes(routes) => {
                 let epoch = routes.epoch;

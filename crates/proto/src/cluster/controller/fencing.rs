@@ -59,7 +59,7 @@ impl Fencing {
             } else {
                 let peer = input.peers.get(member.disk).filter(|peer| peer.incarnation == member.incarnation);
                 let heard = peer.map_or(listening_since, |peer| peer.heard.max(listening_since));
-                Contact::of(heard, input.config.heartbeat, input.config.silent_after, now)
+                input.peers.contact_since(heard, now)
             };
             let signed_off = signed_off.contains(&(*node, member.incarnation));
             let forced = self.pending.contains_key(node) && contact == Contact::Alive;

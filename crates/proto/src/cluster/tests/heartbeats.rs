@@ -120,3 +120,23 @@ fn member_defers_input_only_while_it_is_idle_and_its_lease_is_long() {
     assert!(deferred.into_iter().eq((21..32).chain(33..=35).chain(56..=62)));
     assert_eq!(agent.peers(ms(6000)).next().unwrap().peer.round_trip, Some(Duration::from_millis(1)));
 }
+
+#[test]
+fn own_standstill_is_not_silence_of_a_peer() {
+    let silent_at = |pauses: &[(u64, u64)]| {
+        let mut agent = agent();
+        link(&mut agent, 2, ms(0));
+        let is_running = |now: &u64| !pauses.iter().any(|(from, to)| (from..to).contains(&now));
+        (0..).step_by(100).filter(is_running).find(|now| {
+            // Other input may be handled before the tick.
+            let before_tick = agent.is_silent(DiskId(102), true, ms(0), ms(*now));
+            agent.tick(ms(*now));
+            let _ = agent.next_tick(ms(*now));
+            assert_eq!(before_tick, contact(&agent, 2, ms(*now)) == Contact::Silent);
+            before_tick
+        })
+    };
+    assert_eq!(silent_at(&[]), Some(400));
+    assert_eq!(silent_at(&[(100, 700)]), Some(1000));
+    assert_eq!(silent_at(&[(100, 700), (800, 1400)]), Some(1400), "only the last one is excused");
+}

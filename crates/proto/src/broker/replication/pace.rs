@@ -1,0 +1,207 @@
+//! Pace of replicas: times their acknowledgements, and finds the replicas that keep delaying commits.
+//!
+//! ```text
+//!  Probe (a leader has one for each replica) ─► Sample ─► SlowReplicas (one for each shard) ─► all its leaders
+//! ```
+//!
+//! A node is slow as a whole, and a single partition may have too few messages to tell, so the leaders of a shard share their
+//! samples and the verdict. The verdict affects only which in-sync set a leader wants, and no rule of safety.
+
+use crate::ids::Replica;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::Offset;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A leader looks at a probe at least this often. If it looks later, it stood still itself, and that time does not count.
+const STEP: Duration = Duration::from_millis(25);
+
+/// A probe that has waited this long needs no more timers.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// An acknowledgement is late if it takes twice the expected time and this much more. A busy machine causes shorter delays.
+const MARGIN: Duration = Duration::from_millis(75);
+
+/// The longest time that can be the normal one of a replica: more than the longest supported round trip.
+const NORMAL_MAX: Duration = Duration::from_millis(250);
+
+/// A late acknowledgement belongs to the same delay as the last one unless its entry was appended this long after that.
+const DELAYS_APART_MIN: Duration = Duration::from_millis(200);
+
+/// A replica is slow after so many delays …
+const DELAYS_MIN: u32 = 3;
+
+/// … that are at most this far apart.
+const DELAYS_APART_MAX: Duration = Duration::from_secs(5);
+
+/// Time for which a slow replica has to keep up. It doubles each time that the replica becomes slow again …
+const PROBATION_MIN: Duration = Duration::from_secs(5);
+
+/// … up to this time …
+pub const PROBATION_MAX: Duration = Duration::from_secs(300);
+
+/// … unless it was not slow for this long. A replica without samples for this long is forgotten.
+const REMEMBERED_FOR: Duration = Duration::from_secs(600);
+
+/// The time that one replica takes to acknowledge one entry.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Probe {
+    pub(super) offset: Offset,
+    began: Time,
+    checked_at: Time,
+    /// Without the time in which the leader stood still.
+    waited: Duration,
+    /// How long it took until enough other replicas had the entry.
+    others: Option<Duration>,
+}
+
+impl Probe {
+    pub(super) const fn new(offset: Offset, now: Time) -> Self {
+        Self { offset, began: now, checked_at: now, waited: Duration::ZERO, others: None }
+    }
+
+    pub(super) fn check(&mut self, now: Time) {
+        let elapsed = now.since(std::mem::replace(&mut self.checked_at, now));
+        self.waited +=
+            if mutations::on(Mutation::StandstillBlamedOnPeers) { elapsed } else { elapsed.min(STEP) };
+    }
+
+    /// When [`Probe::check`] is due.
+    pub(super) fn next_check(&self) -> Option<Time> {
+        (self.waited < WAIT_MAX).then(|| self.checked_at.next_multiple(STEP))
+    }
+
+    /// From now on a commit waits only for this replica.
+    pub(super) fn others_have_it(&mut self) {
+        self.others.get_or_insert(self.waited);
+    }
+
+    /// `has_others`: there are other replicas to compare this one with.
+    pub(super) fn end(self, is_answered: bool, has_others: bool) -> Sample {
+        let others = self.others.unwrap_or(if has_others { self.waited } else { Duration::ZERO });
+        Sample { began: self.began, took: self.waited, others, is_answered }
+    }
+}
+
+/// A probe that has ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sample {
+    began: Time,
+    took: Duration,
+    others: Duration,
+    /// Otherwise the link ended first, and the answer would have taken longer.
+    is_answered: bool,
+}
+
+impl Sample {
+    fn is_late(&self, normal: Duration) -> bool {
+        self.took > normal.max(self.others) * 2 + MARGIN
+    }
+}
+
+/// What the samples of one replica have shown.
+#[derive(Debug)]
+struct Pace {
+    /// Moving average of the samples that were not late.
+    normal: Duration,
+    sampled_at: Time,
+    /// Number of delays in the present series.
+    delays: u32,
+    /// End of the last one.
+    delayed_at: Option<Time>,
+    /// A sample was on time since then.
+    has_recovered: bool,
+    probation: Duration,
+    /// May be in the past.
+    slow_until: Option<Time>,
+}
+
+impl Pace {
+    fn new(normal: Duration, now: Time) -> Self {
+        Self {
+            normal: normal.min(NORMAL_MAX),
+            sampled_at: now,
+            delays: 0,
+            delayed_at: None,
+            has_recovered: true,
+            probation: PROBATION_MIN,
+            slow_until: None,
+        }
+    }
+
+    /// Returns whether the replica is slow for longer than before.
+    fn record(&mut self, sample: &Sample, now: Time) -> bool {
+        self.sampled_at = now;
+        if !sample.is_late(self.normal) {
+            if sample.is_answered {
+                self.normal = ((self.normal * 7 + sample.took) / 8).min(NORMAL_MAX);
+                self.has_recovered = true;
+            }
+            return false;
+        }
+        let since_last = self.delayed_at.map_or(Duration::MAX, |at| sample.began.since(at));
+        if since_last < DELAYS_APART_MIN {
+            return false;
+        }
+        if !self.has_recovered && sample.is_answered && !sample.is_late(NORMAL_MAX) {
+            // Every answer takes this long now, as when the route to the node has changed.
+            self.normal = sample.took.min(NORMAL_MAX);
+            return false;
+        }
+        self.delays = if since_last <= DELAYS_APART_MAX { self.delays.saturating_add(1) } else { 1 };
+        (self.delayed_at, self.has_recovered) = (Some(now), false);
+        if self.delays < DELAYS_MIN || mutations::on(Mutation::SlowReplicaKept) {
+            return false;
+        }
+        self.probation = match self.slow_until {
+            Some(until) if now < until => self.probation,
+            Some(until) if now.since(until) < REMEMBERED_FOR => (self.probation * 2).min(PROBATION_MAX),
+            Some(_) | None => PROBATION_MIN,
+        };
+        self.slow_until = Some(now + self.probation);
+        true
+    }
+}
+
+/// Replicas on other nodes, as the leaders of one shard have found them.
+#[derive(Debug, Default)]
+pub struct SlowReplicas {
+    paces: BTreeMap<Replica, Pace>,
+    /// Verdicts that were not reported yet.
+    news: BTreeMap<Replica, Time>,
+}
+
+impl SlowReplicas {
+    pub(super) fn record(&mut self, replica: Replica, sample: &Sample, now: Time) {
+        if let Some(pace) = self.paces.get_mut(&replica) {
+            if pace.record(sample, now) {
+                self.news.extend(pace.slow_until.map(|until| (replica, until)));
+            }
+        } else if sample.is_answered {
+            self.paces.retain(|known, pace| {
+                known.node != replica.node && now.since(pace.sampled_at) < REMEMBERED_FOR
+            });
+            self.news.retain(|known, _| self.paces.contains_key(known));
+            self.paces.insert(replica, Pace::new(sample.took, now));
+        }
+    }
+
+    /// If the replica is slow: when it will have kept up for long enough.
+    pub(super) fn until(&self, replica: Replica, now: Time) -> Option<Time> {
+        self.paces.get(&replica)?.slow_until.filter(|until| now < *until)
+    }
+
+    #[must_use]
+    pub fn has_news(&self) -> bool {
+        !self.news.is_empty()
+    }
+
+    /// Returns a replica that has become slow or stays slow for longer, and until when.
+    pub fn poll_news(&mut self) -> Option<(Replica, Time)> {
+        self.news.pop_first()
+    }
+}
+
+#[cfg(test)]
+mod tests;
