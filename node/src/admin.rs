@@ -354,6 +354,7 @@ mod tests {
             let lease = Duration::from_millis(millis);
             let (remaining, missing_for) = (lease, Duration::ZERO);
             LeaseStatus {
+                excluded: false,
                 in_cluster: true,
                 remaining,
                 missing_for,

@@ -16,10 +16,14 @@ mod control;
 mod drain;
 mod drive;
 mod events;
+mod fences;
+mod health;
 mod identity;
+mod leadership;
 mod links;
 mod overview;
 mod readings;
+mod removal;
 mod requests;
 mod revocations;
 mod routes;
@@ -34,14 +38,13 @@ pub use control::{
     ChangeResult, ClusterControl, ClusterRequests, ControlError, cluster_control, serve_cluster,
 };
 pub use drain::DrainError;
+pub use health::AbsentStatus;
 pub use identity::{IdentityError, STORE_FILE, StoredIdentity};
 pub use overview::{Overview, Overviews};
 pub use readings::{ClusterMetric, ClusterReadings, LeaseStatus};
+pub use removal::{AbandonError, RemoveError};
 pub use revocations::RevokeError;
-pub use status::{
-    AbandonError, ClusterStatus, ControllerError, LinkStatus, MemberStatus, PartitionCounts, PartitionStatus,
-    RemoveError, VoterStatus,
-};
+pub use status::{ClusterStatus, LinkStatus, MemberStatus, PartitionCounts, PartitionStatus, VoterStatus};
 pub use survey::Survey;
 
 use crate::certificates::Certificates;
@@ -55,13 +58,14 @@ use crate::monitor::Monitor;
 use crate::platform::Platform;
 use crate::runtime::{Control, Proposals};
 use events::EventLog;
+use fences::Fences;
+use leadership::Leadership;
 use links::Links;
 use links::outbox::StateToSend;
-use multibeam_consensus::{Consensus, Rpc, Setup, Store};
+use multibeam_consensus::{Consensus, Rpc, Settings, Setup, Store};
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_proto::cluster::{Agent, Balance, ClusterConfig, FenceTarget, NodeIdentity};
 use multibeam_proto::{Replica, Time};
-use multibeam_wire::link::DiskId;
 use routes::WaitingChanges;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -94,8 +98,7 @@ struct Inner<P: Platform> {
     agent: RefCell<Agent>,
     consensus: Consensus,
     store: Store,
-    /// Fencing votes that are durable.
-    stored_fences: RefCell<Vec<u8>>,
+    fences: Fences,
     lease: LeaseCell,
     data_links: DataLinks<P::LinkStream>,
     /// When the lease last held; the start of the node before the first lease.
@@ -114,16 +117,10 @@ struct Inner<P: Platform> {
     surveys: Semaphore,
     metrics: Arc<[Arc<ShardMetrics>]>,
     monitor: Option<Monitor>,
-    /// Number of reports of the consensus about itself, and when the last one was noticed.
-    consensus_reported: Cell<(u64, Time)>,
+    leadership: RefCell<Leadership>,
     links: RefCell<Links>,
     /// The newest metadata that was sent to a peer, encoded.
     state: RefCell<Option<StateToSend>>,
-    /// The last term in which this node led the consensus, and the last entry of its log at the start of that
-    /// term.
-    leader_since: Cell<(u64, Option<u64>)>,
-    /// The voter that last answered as controller.
-    last_controller: Cell<Option<DiskId>>,
     /// Why the node has to stop.
     failure: RefCell<Option<String>>,
     failed: Notify,
@@ -191,7 +188,7 @@ impl<P: Platform> Cluster<P> {
         let setup = Setup {
             store: store.clone(),
             id: identity.disk,
-            settings: settings.consensus,
+            settings: Settings { timeout: config.consensus_timeout, ..settings.consensus },
             seed: u64::from_le_bytes(seed),
             rpcs,
         };
@@ -220,8 +217,6 @@ impl<P: Platform> Cluster<P> {
         let stored_fences = agent.fences();
         identity::store_fences(&store, fences, &stored_fences)?;
         let lease_ended = Cell::new(platform.now());
-        // The agent allows elections once it hears a majority.
-        consensus.allow_election(!settings.is_configured());
         let id = status::hex(identity.node.0);
         let events = RefCell::new(EventLog::new(id.clone(), classes));
         let inner = Inner {
@@ -234,7 +229,7 @@ impl<P: Platform> Cluster<P> {
             agent: RefCell::new(agent),
             consensus,
             store,
-            stored_fences: RefCell::new(stored_fences),
+            fences: Fences::new(stored_fences),
             lease: threads.lease,
             data_links: threads.data_links,
             lease_ended,
@@ -247,11 +242,9 @@ impl<P: Platform> Cluster<P> {
             surveys: Semaphore::new(survey::SURVEYS_MAX),
             metrics: threads.metrics,
             monitor: threads.monitor,
-            consensus_reported: Cell::default(),
+            leadership: RefCell::default(),
             links: RefCell::default(),
             state: RefCell::default(),
-            leader_since: Cell::default(),
-            last_controller: Cell::default(),
             failure: RefCell::default(),
             failed: Notify::new(),
             progress: Notify::new(),
@@ -307,6 +300,12 @@ impl<P: Platform> Cluster<P> {
     #[must_use]
     pub fn is_isolated(&self) -> bool {
         self.inner.agent.borrow().is_isolated()
+    }
+
+    /// The newest voters that this node knows.
+    #[must_use]
+    pub fn voters(&self) -> multibeam_wire::link::Voters {
+        self.inner.agent.borrow().voters()
     }
 
     /// Nodes that this voter has fenced and the metadata has not decided about yet.

@@ -418,6 +418,13 @@ impl<K: Kernel> Loop<K> {
                 Redirect::Isolated => {
                     tracing::warn!(shard, connections, "redirecting clients: the node is isolated");
                 }
+                Redirect::Closed => {
+                    tracing::warn!(
+                        shard,
+                        connections,
+                        "closing the connections of clients: the node is excluded"
+                    );
+                }
                 Redirect::Drain { .. } => {
                     tracing::info!(shard, connections, "redirecting clients: the node stops");
                 }

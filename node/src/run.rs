@@ -304,7 +304,7 @@ async fn join<P: Platform>(
         links: settings.advertise.clone().or(at).unwrap_or_else(|| NO_LINKS.to_owned()),
         clients: settings.advertise_clients.clone().unwrap_or_else(|| listening.to_string()),
     };
-    let cluster_config = settings.cluster_config(&config.shard.classes);
+    let cluster_config = settings.cluster_config(&config.shard);
     let single_node = !settings.is_configured();
     let classes = cluster_config.classes.clone();
     let started =

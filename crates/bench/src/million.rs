@@ -97,15 +97,16 @@ pub(crate) fn million(args: &MillionArgs) -> Result<(), String> {
 
 /// Lines for the section `[cluster]`.
 fn timing(patience: u32) -> String {
-    let ClusterSettings { times, consensus, .. } = ClusterSettings::default();
+    let ClusterSettings { times, .. } = ClusterSettings::default();
     let times = [
         ("heartbeat", times.heartbeat),
         ("lease", times.lease),
         ("silent_after", times.silent_after),
         ("isolated_after", times.isolated_after),
-        ("consensus_heartbeat", consensus.heartbeat),
-        ("election_min", consensus.election_min),
-        ("election_max", consensus.election_max),
+        ("exclude_after", times.exclude_after),
+        ("consensus_timeout", times.consensus_timeout),
+        ("election_min", times.election_min),
+        ("election_max", times.election_max),
     ];
     times.map(|(key, time)| format!("{key}_ms = {}\n", (time * patience).as_millis())).concat()
 }

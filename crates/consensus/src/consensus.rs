@@ -1,6 +1,5 @@
 //! The interface of the crate: the consensus of one node.
 
-mod election_timer;
 mod health;
 
 use crate::error::{ConsensusError, ProposeError, RpcError};
@@ -11,7 +10,6 @@ use crate::settings::Settings;
 use crate::status::{Role, Status};
 use crate::store::{Log, Store};
 use crate::types::{Applied, Proposal, Raft, Types};
-use election_timer::ElectionTimer;
 use multibeam_proto::cluster::PROMOTE_LAG_MAX;
 use multibeam_proto::cluster::metadata::{BATCH_BYTES_MAX, Batch, ClusterMetadata, Outcome};
 use multibeam_wire::limits::VOTERS_MAX;
@@ -45,7 +43,7 @@ pub struct Setup {
     /// Id of the disk that the store is on, and of its vote. Never reused for another store.
     pub id: DiskId,
     pub settings: Settings,
-    /// Seed of the election timeout.
+    /// Seed of the random numbers of openraft.
     pub seed: u64,
     /// Where RPCs to other nodes go. They wait while the channel is full.
     pub rpcs: mpsc::Sender<Rpc>,
@@ -71,7 +69,6 @@ struct Inner {
     /// Notices reports of openraft, and counts them.
     reports: std::sync::Mutex<(watch::Receiver<RaftMetrics<u64, EmptyNode>>, u64)>,
     proposals: Semaphore,
-    election_timer: ElectionTimer,
     stopping: OnceLock<()>,
 }
 
@@ -97,16 +94,13 @@ impl Consensus {
                 .map_err(|error| ConsensusError::Stopped(error.to_string()))?;
             let config = Arc::new(settings.config());
             let raft = Raft::new(id.0, config, Peers(rpcs), Log(store.clone()), machine);
-            // Nodes may share a seed, but not an election timeout.
-            let raft = runtime::start(seed ^ id.0.rotate_left(32), raft).await.map_err(stopped)?;
+            let raft = runtime::start(seed, settings.timeout, raft).await.map_err(stopped)?;
             // After the first answer the metrics are valid.
             raft.is_initialized().await.map_err(stopped)?;
             let servers = Mutex::new(Some(raft.server_metrics()));
             let (proposals, stopping) = (Semaphore::new(PROPOSALS_MAX), OnceLock::new());
             let reports = std::sync::Mutex::new((raft.metrics(), 0));
-            let election_timer = ElectionTimer::start(raft.clone(), &settings);
-            let inner =
-                Inner { raft, id, store, published, servers, reports, proposals, election_timer, stopping };
+            let inner = Inner { raft, id, store, published, servers, reports, proposals, stopping };
             Ok(Self { inner: Arc::new(inner) })
         })
     }
@@ -124,7 +118,6 @@ impl Consensus {
             let raft = &self.inner.raft;
             match request {
                 Request::Append(request) => {
-                    self.inner.election_timer.handle_leader_heard();
                     let response = raft.append_entries(request).await.map_err(|_| RpcError::Stopped)?;
                     Ok(encode_response(&response))
                 }
@@ -133,7 +126,6 @@ impl Consensus {
                     Ok(encode_response(&response))
                 }
                 Request::Snapshot(vote, stored) => {
-                    self.inner.election_timer.handle_leader_heard();
                     let response = raft.install_full_snapshot(vote, stored.snapshot()).await;
                     Ok(encode_response(&response.map_err(|_| RpcError::Stopped)?))
                 }
@@ -317,7 +309,7 @@ impl Consensus {
             }
             reports.1
         };
-        Status::of(&self.inner.raft, self.inner.store.committed(), reports)
+        Status::of(&self.inner.raft, &self.inner.store, reports)
     }
 
     /// Waits until metadata, role, term, leader or voters differ from those at the last return. For one
@@ -335,11 +327,11 @@ impl Consensus {
         })
     }
 
-    /// Whether this node may start an election. Forbid it while the node reaches no majority, or it would
-    /// depose the leader when it returns; allow it otherwise, or no leader is ever elected.
-    pub fn allow_election(&self, allowed: bool) {
-        self.inner.raft.runtime_config().elect(allowed);
-        self.inner.election_timer.allow(allowed);
+    /// Starts an election, unless this node leads or has no vote. The consensus starts none by itself, except when it is
+    /// initialized. A voter that is asked for its vote does not check whether it has a leader, so the caller has to.
+    pub fn stand(&self) -> Boxed<'_, ()> {
+        // `Consensus::failed` reports if openraft has stopped.
+        Box::pin(async move { drop(self.inner.raft.trigger().elect().await) })
     }
 
     /// Stops within 2 s. Nothing is lost if the process ends without it.

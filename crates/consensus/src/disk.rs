@@ -3,7 +3,6 @@
 use multibeam_proto::stable_hash;
 use redb::StorageBackend;
 use std::sync::Arc;
-use std::time::Duration;
 use std::{fmt, io};
 
 /// Something that waits for a disk.
@@ -57,11 +56,6 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// returns before a job that takes long is done. The default is for disks that never wait.
     fn run(&self, job: DiskJob) {
         job();
-    }
-
-    /// Duration of the longest sync; zero if it is not measured.
-    fn longest_sync(&self) -> Duration {
-        Duration::ZERO
     }
 
     /// Writes `data` at `offset`, within the length of the file.

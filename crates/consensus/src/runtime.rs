@@ -1,12 +1,16 @@
-//! Tokio runtime for openraft, with seeded randomness and without ticks on nodes that have no vote.
+//! Tokio runtime for openraft, with seeded randomness and with times of its own.
 //!
-//! openraft draws one random number, the election timeout, when a node starts and before it first awaits
-//! anything. [`start`] seeds it, which makes simulated runs repeatable.
+//! openraft draws one random number when a node starts, before it first awaits anything. [`start`] seeds it, which makes
+//! simulated runs repeatable.
 //!
-//! openraft ticks every one and a half heartbeats, also if its ticks are disabled. Only voters and leaders act on a tick;
-//! on the other members it would be a fifth of the wake-ups of an idle node.
+//! openraft 0.9 derives its tick and the time-out of an append from one setting. So a disk or a network that is slower than a
+//! heartbeat would keep it from ever committing. This runtime separates the two: ticks come every [`TICK`], and an RPC has at
+//! least [`crate::Settings::timeout`].
+//!
+//! Only a leader acts on a tick, by sending heartbeats. The other nodes have none, which saves their wake-ups.
 
 use crate::types::Raft;
+use multibeam_proto::mutations::{self, Mutation};
 use multibeam_random::Random;
 use openraft::error::Fatal;
 use openraft::metrics::RaftServerMetrics;
@@ -20,12 +24,20 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Role and voters of a node, once it has started.
-type Server = Arc<OnceLock<watch::Receiver<RaftServerMetrics<u64, EmptyNode>>>>;
+/// Interval of a leader's heartbeats. They tell it whether a majority still follows, and bring a restarted node up to date.
+const TICK: Duration = Duration::from_millis(200);
+
+/// What the runtime knows of a node.
+#[derive(Debug, Default)]
+struct Server {
+    rpc_timeout: Duration,
+    /// Its role, once it has started.
+    metrics: OnceLock<watch::Receiver<RaftServerMetrics<u64, EmptyNode>>>,
+}
 
 tokio::task_local! {
     /// The node that a task of openraft belongs to.
-    static SERVER: Server;
+    static SERVER: Arc<Server>;
 }
 
 thread_local! {
@@ -35,16 +47,18 @@ thread_local! {
 /// Runs `new`, which starts a node.
 pub(crate) async fn start(
     seed: u64,
+    rpc_timeout: Duration,
     new: impl Future<Output = Result<Raft, Fatal<u64>>>,
 ) -> Result<Raft, Fatal<u64>> {
-    let server = Server::default();
+    let rpc_timeout = if mutations::on(Mutation::AppendTimesOutEarly) { TICK / 2 } else { rpc_timeout };
+    let server = Arc::new(Server { rpc_timeout, metrics: OnceLock::new() });
     let raft = SERVER.scope(Arc::clone(&server), with_seed(seed, new)).await?;
-    server.get_or_init(|| raft.server_metrics());
+    server.metrics.get_or_init(|| raft.server_metrics());
     Ok(raft)
 }
 
 pub(crate) fn needs_ticks(server: &RaftServerMetrics<u64, EmptyNode>) -> bool {
-    server.state != ServerState::Learner || server.membership_config.voter_ids().any(|id| id == server.id)
+    server.state == ServerState::Leader
 }
 
 /// Runs `work`. Random numbers drawn in its first step come from `seed`.
@@ -116,21 +130,23 @@ impl AsyncRuntime for SeededTokio {
 
     /// openraft calls this only to wait for its next tick.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        let server = SERVER.try_with(|server| server.get().cloned()).ok().flatten();
+        let server = SERVER.try_with(|server| server.metrics.get().cloned()).ok().flatten();
         Box::pin(async move {
             if let Some(mut server) = server {
                 // After an error openraft has stopped, which the tick notices.
                 let _ = server.wait_for(needs_ticks).await;
             }
-            TokioRuntime::sleep_until(deadline).await;
+            TokioRuntime::sleep_until(deadline + TICK).await;
         })
     }
 
+    /// In its own tasks, openraft calls this only for RPCs.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        let least = SERVER.try_with(|server| server.rpc_timeout).unwrap_or_default();
+        TokioRuntime::timeout(duration.max(least), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

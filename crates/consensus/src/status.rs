@@ -1,7 +1,8 @@
 //! Status of the consensus on one node.
 
+use crate::store::Store;
 use crate::types::{Raft, StoredMembership, disk_ids};
-use multibeam_wire::link::{DiskId, VoterSet, Voters};
+use multibeam_wire::link::{DiskId, EntryId, VoterSet, Voters};
 use openraft::{RaftMetrics, ServerState};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,6 +30,8 @@ pub struct Status {
     pub leader: Option<DiskId>,
     /// Index of the last log entry.
     pub last_log: Option<u64>,
+    /// Id of the last entry that is stored.
+    pub last_entry: EntryId,
     /// Index of the last entry that this node knows to be committed.
     pub committed: Option<u64>,
     /// Index of the last entry that is applied to the metadata.
@@ -40,8 +43,7 @@ pub struct Status {
     /// The newest configuration in the log, committed or not; during a change it has both sets. `index` is
     /// the log index of that entry plus 1, and 0 without a configuration.
     pub voters: Voters,
-    /// On a leader: time since a majority last answered, measured every one and a half heartbeats. If it
-    /// exceeds the election timeout, another node may have become leader.
+    /// On a leader: time since a majority last answered, measured at each of its heartbeats.
     pub quorum_acked: Option<Duration>,
     /// Number of reports of openraft that were read. Without a new one, `quorum_acked` is as old as the last.
     pub reports: u64,
@@ -51,8 +53,7 @@ pub struct Status {
 }
 
 impl Status {
-    /// `committed`: index of the last entry that the log knows to be committed.
-    pub(crate) fn of(raft: &Raft, committed: Option<u64>, reports: u64) -> Self {
+    pub(crate) fn of(raft: &Raft, store: &Store, reports: u64) -> Self {
         let receiver = raft.metrics();
         // The task of openraft owns the sender.
         let ended = receiver.has_changed().is_err();
@@ -63,7 +64,8 @@ impl Status {
             term: metrics.current_term,
             leader: metrics.current_leader.map(DiskId),
             last_log: metrics.last_log_index,
-            committed: committed.max(applied),
+            last_entry: store.last_entry(),
+            committed: store.committed().max(applied),
             applied,
             applied_term: metrics.last_applied.map_or(0, |id| id.leader_id.term),
             snapshot: metrics.snapshot.map(|id| id.index),

@@ -28,9 +28,11 @@ use redb::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// Format of keys and values. Increase it with any change.
 const FORMAT: u8 = 1;
@@ -92,9 +94,43 @@ struct Inner {
     fault: OnceLock<StoreError>,
     /// Index of the last entry that openraft reported as committed.
     committed: Mutex<Option<u64>>,
+    last_entry: Mutex<Option<crate::types::LogId>>,
+    writes: Mutex<WriteTimes>,
     /// The newest snapshot, cached to send the same bytes to each node.
     snapshot: Mutex<Option<StoredSnapshot>>,
     disk: Arc<dyn Disk>,
+}
+
+/// How long durable writes take.
+#[derive(Debug, Default)]
+struct WriteTimes {
+    /// When each write in progress was asked for, the oldest first.
+    began: VecDeque<Instant>,
+    last: Duration,
+}
+
+/// Counts a write in [`WriteTimes`] until it is dropped.
+struct TimedWrite<'a> {
+    times: &'a Mutex<WriteTimes>,
+    began: Instant,
+}
+
+impl<'a> TimedWrite<'a> {
+    fn begin(times: &'a Mutex<WriteTimes>) -> Self {
+        let began = Instant::now();
+        lock(times).began.push_back(began);
+        Self { times, began }
+    }
+}
+
+impl Drop for TimedWrite<'_> {
+    fn drop(&mut self) {
+        let mut times = lock(self.times);
+        if let Some(at) = times.began.iter().position(|began| *began == self.began) {
+            times.began.remove(at);
+        }
+        times.last = self.began.elapsed();
+    }
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -119,7 +155,17 @@ impl Store {
         builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
         let database = builder.create_with_backend(backend).map_err(open_error)?;
         let (fault, committed, snapshot) = (OnceLock::new(), Mutex::default(), Mutex::default());
-        let store = Self { inner: Arc::new(Inner { database, fault, committed, snapshot, disk }) };
+        let store = Self {
+            inner: Arc::new(Inner {
+                database,
+                fault,
+                committed,
+                last_entry: Mutex::default(),
+                writes: Mutex::default(),
+                snapshot,
+                disk,
+            }),
+        };
         store.check_format()?;
         if is_new {
             store.inner.disk.keep().map_err(|error| StoreError::Open(error.to_string()))?;
@@ -165,23 +211,36 @@ impl Store {
         &self,
         work: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let (done, result) = oneshot::channel();
-        let store = self.clone();
-        self.inner.disk.run(Box::new(move || {
-            let result = work(&store);
-            // The caller may close the store once it has the result.
-            drop(store);
-            let _ = done.send(result);
-        }));
-        let ended =
-            |_| StoreError::Failed { doing: "a write", why: "the disk's thread has ended".to_owned() };
-        result.await.map_err(ended).map_err(|error| self.failed(error))?
+        let _timed = TimedWrite::begin(&self.inner.writes);
+        self.queue(work).await
     }
 
-    /// Duration of the longest durable write since the start, as measured by the disk.
+    /// As [`Store::in_background`], for work that does not sync and so says nothing about the speed of the disk.
+    async fn queue<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let ((done, result), (finished, is_finished)) = (oneshot::channel(), oneshot::channel());
+        let store = self.clone();
+        self.inner.disk.run(Box::new(move || drop(done.send(work(&store)))));
+        // The work has ended when the next job begins. By then it has dropped its clone, so the caller may close the store.
+        self.inner.disk.run(Box::new(move || finished.send(()).unwrap_or_default()));
+        let ended = |_| {
+            self.failed(StoreError::Failed {
+                doing: "a write",
+                why: "the disk's thread has ended".to_owned(),
+            })
+        };
+        is_finished.await.map_err(ended)?;
+        result.await.map_err(ended)?
+    }
+
+    /// Duration of the last [`Store::in_background`], or the age of the oldest one in progress if that is longer. It includes the
+    /// wait for earlier ones.
     #[must_use]
-    pub fn longest_write(&self) -> Duration {
-        self.inner.disk.longest_sync()
+    pub fn write_time(&self) -> Duration {
+        let writes = lock(&self.inner.writes);
+        writes.began.front().map_or(writes.last, |began| began.elapsed().max(writes.last))
     }
 
     /// The first error, after which every operation fails.

@@ -1,7 +1,8 @@
 //! Control plane of a node: liveness of peers, leases, fencing, elections, and the controller.
 //!
 //! ```text
-//!  heartbeats ─► peers ─► election gate (may this node stand for election?)
+//!  heartbeats ─► peers ─► elections (should this node stand now?)
+//!       │          ├────► reachability ─► reports of broken links, to all voters
 //!       │          └────► controller (acts on the Raft leader only) ─► batches, voters, fence requests
 //!       ├─► grantor (voters only): grants leases, casts fencing votes
 //!       └─► holder: end of this node's lease ─► isolation
@@ -16,13 +17,16 @@ mod assignment;
 mod balance;
 mod config;
 mod controller;
-mod election_gate;
+mod elections;
 mod handshake;
+mod health;
+mod isolation;
 mod lease;
 pub mod metadata;
 mod peers;
 mod placement;
 mod proof;
+mod reachability;
 mod standstill;
 #[cfg(test)]
 mod tests;
@@ -33,10 +37,13 @@ pub use balance::{Balance, REPORT_INTERVAL, Surplus};
 pub use config::{ClusterConfig, ClusterConfigError};
 pub use controller::{Action, ConsensusFacts, Controller, ControllerInput, PROMOTE_LAG_MAX};
 pub use handshake::{HandshakeVerdict, RefusedPeer, check_peer};
-pub use lease::{DamagedFences, FenceRequest, FenceTarget, FenceVote, Grantor, Isolation, LeaseHolder};
+pub use health::Health;
+pub use isolation::Isolation;
+pub use lease::{DamagedFences, FenceRequest, FenceTarget, FenceVote, Grantor, LeaseHolder};
 pub use peers::{Contact, PeerState, PeerStatus, Peers};
 pub use placement::{MEMBERS_MAX, Placement, PlacementError, WEIGHT_MAX};
 pub use proof::{LinkCheck, PeerLink, Proof};
+pub use reachability::LinkReport;
 
 /// The clock rates of any two nodes differ by at most this factor (R7): 11 to 10.
 const RATE_NUMERATOR: u32 = 11;

@@ -287,6 +287,14 @@ mutations! {
     LeadershipKept "leadership-kept",
     /// The feature level is raised although a node that is away does not support it.
     LevelIgnored "level-ignored",
+    /// A node stops without waiting until the other voters have a majority without it (R11).
+    VotesKept "votes-kept",
+    /// Members that cannot exchange data with each other all stay in the cluster (R12).
+    BrokenLinksIgnored "broken-links-ignored",
+    /// An excluded node joins again although it still does not reach all members (R12).
+    ExcludedReturnsAtOnce "excluded-returns-at-once",
+    /// An append of the consensus times out after one heartbeat.
+    AppendTimesOutEarly "append-times-out-early",
     /// Encoded bytes are lost if the socket accepts none of them.
     UnsentRecordsDropped "unsent-records-dropped",
     /// Input that a transport can't decode yet is lost if a frame before it is incomplete.
@@ -404,6 +412,14 @@ pub const OF_MOVES: &[Mutation] =
 /// Mutations that show only while a node or a name server is slow.
 pub const OF_SLOW_NODES: &[Mutation] =
     &[Mutation::SlowReplicaKept, Mutation::StandstillBlamedOnPeers, Mutation::AddressesForgotten];
+
+/// Mutations that only show while a fault lasts (P12).
+pub const OF_AVAILABILITY: &[Mutation] = &[
+    Mutation::VotesKept,
+    Mutation::BrokenLinksIgnored,
+    Mutation::ExcludedReturnsAtOnce,
+    Mutation::AppendTimesOutEarly,
+];
 
 /// Mutations of TLS and WebSocket.
 pub const OF_TRANSPORTS: &[Mutation] = &[

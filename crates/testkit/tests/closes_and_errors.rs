@@ -172,6 +172,11 @@ const CLOSES: &[(CloseCode, Action)] = &[
         node.stop();
         peer
     }),
+    (CloseCode::Excluded, |node| {
+        let peer = node.client();
+        node.tell(multibeam_proto::Command::Redirect(multibeam_proto::Redirect::Closed));
+        peer
+    }),
     (CloseCode::TopicsMoved, |node| {
         let mut peer = node.client();
         peer.send(node, &subscribe(1, "a", Start::New));

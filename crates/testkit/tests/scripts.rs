@@ -1,8 +1,8 @@
 //! Random scripts: guarantees hold, all rare states are reached, and mutations are detected.
 
 use multibeam_proto::mutations::{
-    Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_SCENARIOS, OF_SLOW_NODES, OF_TOKENS, OF_TRANSPORTS,
-    activate,
+    Mutation, OF_AVAILABILITY, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_SCENARIOS, OF_SLOW_NODES, OF_TOKENS,
+    OF_TRANSPORTS, activate,
 };
 use multibeam_proto::{Stat, StatKind};
 use multibeam_testkit::script::{self, Outcome};
@@ -117,6 +117,7 @@ fn one_percent_of_scripts_detect_each_mutation() {
     let mut missed = Vec::new();
     let elsewhere = [
         SIMULATOR_ONLY,
+        OF_AVAILABILITY,
         OF_MOVES,
         OF_REPLICATION,
         OF_PROXIES,

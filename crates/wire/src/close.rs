@@ -141,6 +141,8 @@ close_codes! {
     TopicsMoved = 501 "TOPICS_MOVED" Node,
     /// The new token does not allow all subscriptions; resume the others.
     RightsReduced = 502 "RIGHTS_REDUCED" Node,
+    /// The node cannot reach all members of its cluster; connect to another one.
+    Excluded = 503 "EXCLUDED" Node,
     /// The node accepts only clients with a token.
     TokenMissing = 600 "TOKEN_MISSING" Token,
     /// The token is malformed, or not signed by a key of the node.

@@ -11,7 +11,7 @@ mod lease;
 
 pub use exchange::{Part, Request, Response, State};
 pub use handshake::{ClusterId, DiskId, Epoch, Identity, Incarnation, LinkHello, LinkPurpose, NodeId};
-pub use lease::{Lease, LinkHeartbeat, VoterSet, Voters};
+pub use lease::{ConsensusReport, EntryId, Leadership, Lease, LinkHeartbeat, VoterSet, Voters};
 
 use crate::codec::{Count, Reader, Sink, Unreadable, Writer};
 use crate::decoder::Step;

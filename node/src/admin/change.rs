@@ -76,10 +76,8 @@ pub(super) async fn remove(State(admin): State<Admin>, body: Body) -> Response {
         Ok(Err(error)) => {
             let status = match error {
                 RemoveError::Unknown(_) => StatusCode::NOT_FOUND,
-                RemoveError::Alive(_) | RemoveError::Controller(_) | RemoveError::Member(_) => {
-                    StatusCode::CONFLICT
-                }
-                RemoveError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+                RemoveError::Alive(_) => StatusCode::CONFLICT,
+                RemoveError::NotAgreed => StatusCode::SERVICE_UNAVAILABLE,
             };
             failed(status, error.to_string())
         }
@@ -108,12 +106,8 @@ pub(super) async fn abandon(State(admin): State<Admin>) -> Response {
     match admin.cluster.abandon_offline().await {
         Err(why) => unanswered(why),
         Ok(Ok(count)) => json(StatusCode::OK, &serde_json::json!({ "abandoned": count })),
-        Ok(Err(error)) => {
-            let status = match error {
-                AbandonError::Controller(_) => StatusCode::CONFLICT,
-                AbandonError::NotAgreed { .. } => StatusCode::SERVICE_UNAVAILABLE,
-            };
-            failed(status, error.to_string())
+        Ok(Err(error @ AbandonError::NotAgreed)) => {
+            failed(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
         }
     }
 }

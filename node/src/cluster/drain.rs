@@ -1,25 +1,28 @@
 //! Drain: a node gives its partitions and clients to others before it stops.
 //!
 //! ```text
-//!  SIGTERM, or 'cluster drain' ─► member "draining" ─┬─► leaders hand over, replicas move ─┐
-//!                                                     └─► GOAWAY to clients, spread ────────┴─► stop, sign off
+//!  SIGTERM ─────────► member "stopping" ─┐ ┌─► leaders hand over, replicas move ─────┐
+//!  'cluster drain' ─► member "draining" ─┴─┼─► the vote moves, if it has to (R11) ───┼─► stop, sign off
+//!                                          └─► GOAWAY to clients, spread ────────────┘
 //! ```
 //!
 //! The leaders of the cluster do the work: a member that drains is no place for a replica. So nothing is lost if the node
 //! dies meanwhile.
 
 use super::Cluster;
+use super::removal::find_node;
+use super::routes::AGREED_MAX;
 use crate::platform::Platform;
-use multibeam_proto::cluster::Contact;
-use multibeam_proto::cluster::metadata::{Member, MemberState, Op};
+use multibeam_proto::cluster::metadata::{ClusterMetadata, MemberState, Op};
+use multibeam_proto::cluster::{Contact, Isolation};
 use multibeam_proto::{NodeId, Redirect, Time};
 use std::time::Duration;
 
 /// Pause before another look at what is left.
 const LOOK_EACH: Duration = Duration::from_millis(50);
 
-/// Time for the cluster to agree that a node drains.
-const AGREED_MAX: Duration = Duration::from_secs(5);
+/// Time for which a node waits until its vote is not needed, even if `drain_max` is shorter.
+const VOTE_MOVED_MAX: Duration = Duration::from_secs(15);
 
 /// What a node still has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,38 +47,23 @@ pub enum DrainError {
 }
 
 impl<P: Platform> Cluster<P> {
-    /// Lets a member drain and stop. Works at each node. Returns its id.
+    /// Lets a member leave for good: it gives up its partitions, clients and vote, and stops. Works at each node. Returns its id.
     ///
     /// # Errors
     /// See [`DrainError`].
     pub async fn drain_member(&self, name: &str) -> Result<NodeId, DrainError> {
         let metadata = self.metadata();
-        let by_id = u64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16).map(NodeId);
-        let is_meant = |(node, member): &(&NodeId, &Member)| Some(**node) == by_id || member.address == name;
-        let found = metadata.members().iter().find(is_meant);
+        let found = find_node(&metadata, name).and_then(|node| metadata.members().get_key_value(&node));
         let (node, member) = found.ok_or_else(|| DrainError::Unknown(name.to_owned()))?;
         if !self.has_successor(*node) {
             return Err(DrainError::Last);
         }
-        let deadline = self.now() + AGREED_MAX;
-        let is_agreed = || {
-            let metadata = self.metadata();
+        let is_agreed = |metadata: &ClusterMetadata| {
             let present = metadata.members().get(node);
             present.is_none_or(|it| it.state == MemberState::Draining || it.incarnation != member.incarnation)
         };
-        while !is_agreed() {
-            if self.now() >= deadline {
-                return Err(DrainError::NotAgreed);
-            }
-            self.propose_changes(vec![Op::Drain {
-                node: *node,
-                incarnation: member.incarnation,
-                for_good: true,
-            }])
-            .await;
-            self.inner.platform.sleep(LOOK_EACH).await;
-        }
-        Ok(*node)
+        let drain = Op::Drain { node: *node, incarnation: member.incarnation, for_good: true };
+        if self.propose_until(&drain, is_agreed).await { Ok(*node) } else { Err(DrainError::NotAgreed) }
     }
 
     /// Returns once an operator wants this node to drain and stop.
@@ -104,31 +92,36 @@ impl<P: Platform> Cluster<P> {
         })
     }
 
-    /// Gives this node's partitions and clients to other nodes. Returns once it has none left, no other node can take them,
-    /// or `drain_max` has passed.
+    /// Gives this node's partitions and clients to other nodes, and its vote if the majority depends on it. Returns once it has
+    /// none left, no other node can take them, or `drain_max` has passed.
     pub async fn drain(&self) {
-        let (own, until) = (self.own(), self.now() + self.inner.settings.drain_max);
-        let can_drain = || self.has_successor(own.node) && self.inner.lease.until() > self.now();
-        if !can_drain() || self.now() >= until {
+        let (own, began) = (self.own(), self.now());
+        let until = began + self.inner.settings.drain_max;
+        // A change of voters may interrupt the lease for a moment.
+        let can_drain = || self.has_successor(own.node) && !self.is_isolated();
+        if !can_drain() || began >= until {
             return;
         }
+        // Only `cluster drain` announces the stop before the node does.
+        let for_good = self.is_draining();
         let (node, left) = (self.id(), self.left());
         tracing::info!(%node, clients = left.clients, leads = left.leads, replicas = left.replicas, "draining");
         self.inner.draining.set(Some(until));
         self.update_redirect();
         while can_drain() {
             if !self.is_draining() {
-                let drain = Op::Drain { node: own.node, incarnation: own.incarnation, for_good: false };
+                let drain = Op::Drain { node: own.node, incarnation: own.incarnation, for_good };
                 self.propose_changes(vec![drain]).await;
             }
             let left = self.left();
-            if left == Left::default() {
+            let may_stop = self.inner.agent.borrow().may_stop(self.now());
+            if left == Left::default() && may_stop {
                 tracing::info!(%node, "drained");
                 return;
             }
-            if self.now() >= until {
+            if self.now() >= until && (may_stop || self.now() >= began + VOTE_MOVED_MAX) {
                 let Left { clients, leads, replicas } = left;
-                tracing::warn!(%node, clients, leads, replicas, "not drained in time, the node stops nevertheless");
+                tracing::warn!(%node, clients, leads, replicas, vote_needed = !may_stop, "not drained in time, the node stops nevertheless");
                 return;
             }
             self.inner.platform.sleep(LOOK_EACH).await;
@@ -148,10 +141,11 @@ impl<P: Platform> Cluster<P> {
 
     /// Tells the shards whether to redirect their clients.
     pub(super) fn update_redirect(&self) {
-        let redirect = match self.inner.draining.get() {
-            Some(until) => Redirect::Drain { until, within: self.redirect_within(until) },
-            None if self.is_isolated() => Redirect::Isolated,
-            None => Redirect::None,
+        let redirect = match (self.inner.draining.get(), self.inner.agent.borrow().isolation()) {
+            (Some(until), _) => Redirect::Drain { until, within: self.redirect_within(until) },
+            (None, Isolation::None) => Redirect::None,
+            (None, Isolation::NoLease | Isolation::Excluded) => Redirect::Isolated,
+            (None, Isolation::Closed) => Redirect::Closed,
         };
         self.inner.control.set_redirect(redirect);
     }

@@ -1,28 +1,28 @@
 //! Driver of the agent: carries out its outputs, and feeds it the time and the state of the consensus.
 
 use super::links::dial;
-use super::requests::{self, FenceVotes, RequestFences, SignOff};
+use super::requests::{self, SignOff};
 use super::status::millis;
 use super::{Cluster, count};
 use crate::cluster::links::outbox::StateToSend;
 use crate::platform::Platform;
-use multibeam_consensus::{ProposeError, Role, Rpc, Status};
-use multibeam_proto::cluster::metadata::{Batch, Departure, Op};
-use multibeam_proto::cluster::{Action, ConsensusFacts, FenceRequest, Output};
+use multibeam_consensus::{ProposeError, Role, Rpc, Store};
+use multibeam_proto::cluster::metadata::Batch;
+use multibeam_proto::cluster::{Action, Isolation, LinkReport, Output};
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Stat, Time};
-use multibeam_wire::link::{DiskId, Epoch, Incarnation, LinkPayload, NodeId};
+use multibeam_wire::link::{DiskId, Epoch, LinkPayload};
 use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// Time for a voter to answer a fence request: a few writes to its disk.
-const FENCES_MAX: Duration = Duration::from_millis(500);
+/// Time for a voter to acknowledge a sign-off or a report.
+const ACKNOWLEDGED_MAX: Duration = Duration::from_millis(800);
 
-/// Time for the controller to acknowledge a sign-off.
-const SIGN_OFF_MAX: Duration = Duration::from_millis(800);
+/// Interval in which a voter measures its disk, so that a slow one is known before the cluster depends on it.
+const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts the tasks that run as long as the node.
 pub(super) fn spawn<P: Platform>(cluster: &Cluster<P>, rpcs: mpsc::Receiver<Rpc>) {
@@ -30,6 +30,8 @@ pub(super) fn spawn<P: Platform>(cluster: &Cluster<P>, rpcs: mpsc::Receiver<Rpc>
     spawn_periodic(cluster, tick);
     if cluster.inner.settings.is_configured() {
         spawn_periodic(cluster, Cluster::balance_clients);
+        spawn_periodic(cluster, Cluster::log_risks);
+        spawn.spawn(probe_disk(cluster.clone()));
     }
     spawn.spawn(watch_consensus(cluster.clone()));
     spawn.spawn(send_rpcs(cluster.clone(), rpcs));
@@ -78,6 +80,18 @@ async fn tick<P: Platform>(cluster: &Cluster<P>) -> io::Result<Infallible> {
     }
 }
 
+/// Lets a voter write to its disk also while the metadata does not change.
+async fn probe_disk<P: Platform>(cluster: Cluster<P>) {
+    loop {
+        cluster.inner.platform.sleep(DISK_PROBE_INTERVAL).await;
+        let is_voter = cluster.inner.agent.borrow().voters().contains(cluster.own().disk);
+        let write = |store: &Store| store.put_properties(&[("probe", Some(&[]))]);
+        if is_voter && let Err(error) = cluster.inner.store.in_background(write).await {
+            return cluster.fail(error.to_string());
+        }
+    }
+}
+
 /// Passes changes of the consensus to the agent.
 async fn watch_consensus<P: Platform>(cluster: Cluster<P>) {
     loop {
@@ -102,7 +116,9 @@ impl<P: Platform> Cluster<P> {
     pub(super) fn update_consensus(&self) {
         let now = self.now();
         let metadata = self.inner.consensus.metadata();
-        let facts = self.consensus_facts();
+        let (status, write_time) = (self.inner.consensus.status(), self.inner.store.write_time());
+        let timeout = self.inner.settings.times.consensus_timeout;
+        let facts = self.inner.leadership.borrow_mut().facts(status, write_time, timeout, now);
         self.inner.events.borrow_mut().consensus(&facts);
         {
             let mut agent = self.inner.agent.borrow_mut();
@@ -123,8 +139,9 @@ impl<P: Platform> Cluster<P> {
                     self.inner.links.borrow().send(to, &LinkPayload::Heartbeat(heartbeat));
                 }
                 Some(Output::State { to, since }) => self.send_state(to, since),
-                Some(Output::Elections(allowed)) => self.inner.consensus.allow_election(allowed),
-                Some(Output::Isolated(isolated)) => self.set_isolated(isolated),
+                Some(Output::LinkReport { to, report }) => self.send_link_report(to, &report),
+                Some(Output::Stand) => self.stand(),
+                Some(Output::Isolation(isolation)) => self.handle_isolation(isolation),
                 Some(Output::Action(action)) => self.run_action(action),
             }
         }
@@ -171,12 +188,34 @@ impl<P: Platform> Cluster<P> {
         }
     }
 
-    fn set_isolated(&self, isolated: bool) {
-        if isolated {
-            count(&self.inner.counters.times_isolated);
-            tracing::warn!(node = %self.id(), "isolated: no lease from a majority of the voters");
-        } else {
-            tracing::info!(node = %self.id(), "not isolated any more");
+    fn stand(&self) {
+        tracing::info!(node = %self.id(), "starting an election: a majority of the voters hears no controller");
+        let consensus = self.inner.consensus.clone();
+        self.inner.platform.spawn(async move { consensus.stand().await });
+    }
+
+    fn send_link_report(&self, to: DiskId, report: &LinkReport) {
+        let (cluster, bytes) = (self.clone(), requests::encode(report));
+        // The next report replaces one that is lost.
+        let send =
+            async move { drop(cluster.request(to, requests::LINK_REPORT, bytes, ACKNOWLEDGED_MAX).await) };
+        self.inner.platform.spawn(send);
+    }
+
+    fn handle_isolation(&self, isolation: Isolation) {
+        let node = self.id();
+        match isolation {
+            Isolation::None => tracing::info!(%node, "not isolated any more"),
+            Isolation::NoLease => {
+                count(&self.inner.counters.times_isolated);
+                tracing::warn!(%node, "isolated: no lease from a majority of the voters");
+            }
+            Isolation::Excluded => tracing::warn!(
+                %node,
+                "excluded: this node could not exchange data with all members; it returns by itself once the network allows that"
+            ),
+            // The shards log it.
+            Isolation::Closed => {}
         }
         self.update_redirect();
     }
@@ -214,7 +253,7 @@ impl<P: Platform> Cluster<P> {
 
     fn run_action(&self, action: Action) {
         let cluster = self.clone();
-        let timeout = self.inner.settings.times.proposal_timeout;
+        let timeout = self.inner.settings.times.consensus_timeout;
         match action {
             Action::Propose(batch) => self.inner.platform.spawn(async move {
                 count(&cluster.inner.counters.proposals);
@@ -251,7 +290,7 @@ impl<P: Platform> Cluster<P> {
         &self,
         batch: Batch,
     ) -> Result<multibeam_proto::cluster::metadata::Outcome, ProposeError> {
-        self.inner.consensus.propose(batch, self.inner.settings.times.proposal_timeout).await
+        self.inner.consensus.propose(batch, self.inner.settings.times.consensus_timeout).await
     }
 
     async fn action_done(&self, changed: Result<(), ProposeError>) {
@@ -263,22 +302,6 @@ impl<P: Platform> Cluster<P> {
         self.update_consensus();
         self.inner.agent.borrow_mut().handle_action_done(None, self.now());
         self.process_outputs();
-    }
-
-    async fn request_fences(&self, voter: DiskId, requests: Vec<FenceRequest>) {
-        let own = self.inner.agent.borrow().node_identity().disk;
-        let votes = if voter == own {
-            self.handle_fence_requests(&requests).await
-        } else {
-            let bytes = requests::encode(&RequestFences { requests });
-            self.request(voter, requests::FENCES, bytes, FENCES_MAX)
-                .await
-                .and_then(|bytes| requests::decode::<FenceVotes>(&bytes))
-        };
-        if let Some(FenceVotes { results, pending }) = votes {
-            self.inner.agent.borrow_mut().handle_fence_votes(voter, &results, &pending, self.now());
-            self.process_outputs();
-        }
     }
 
     pub(super) async fn request(
@@ -297,84 +320,33 @@ impl<P: Platform> Cluster<P> {
         }
     }
 
-    /// Tells the controller that this node is stopping and leads no partition any more, so that its
-    /// partitions can move at once. The shards have stopped before.
+    /// Tells the voters that this node is stopping and leads no partition any more, so that the present or the next controller
+    /// removes it without fencing. The shards have stopped before.
     pub async fn sign_off(&self) {
         self.inner.agent.borrow_mut().sign_off();
         self.process_outputs();
-        let (own, leads, alone) = {
-            let agent = self.inner.agent.borrow();
-            let alone = agent.metadata().members().len() <= 1;
-            (agent.node_identity().clone(), agent.facts().is_controller, alone)
-        };
-        if alone || !agent_is_member(self, own.node, own.incarnation) {
-            return;
-        }
-        if leads {
-            let remove =
-                Op::Remove { node: own.node, reason: Departure::Stopped, incarnation: own.incarnation };
-            let _ = self.propose(Batch { if_epoch: None, ops: vec![remove] }).await;
-            return;
-        }
+        let (own, voters) = (self.own(), self.inner.agent.borrow().voters());
         let bytes = requests::encode(&SignOff { node: own.node, incarnation: own.incarnation });
-        let give_up = self.now() + SIGN_OFF_MAX;
-        for voter in self.possible_controllers() {
-            let left = give_up.since(self.now());
-            let response = self.request(voter, requests::SIGN_OFF, bytes.clone(), left).await;
-            if response.is_some_and(|response| response == [1]) {
-                return;
+        let send = |voter| {
+            let (response, receiver) = oneshot::channel();
+            self.inner.links.borrow().request(voter, requests::SIGN_OFF, bytes.clone(), response);
+            receiver
+        };
+        let responses: Vec<_> = voters.all().filter(|voter| *voter != own.disk).map(send).collect();
+        let acknowledged = async {
+            for response in responses {
+                // A voter that can't be reached removes the node by fencing.
+                let _ = response.await;
             }
+        };
+        tokio::select! {
+            biased;
+            () = acknowledged => {}
+            () = self.inner.platform.sleep(ACKNOWLEDGED_MAX) => {}
         }
     }
 
     pub async fn shutdown(&self) {
         self.inner.consensus.shutdown().await;
-    }
-}
-
-fn agent_is_member<P: Platform>(cluster: &Cluster<P>, node: NodeId, incarnation: Incarnation) -> bool {
-    let metadata = cluster.metadata();
-    metadata.members().get(&node).is_some_and(|member| member.incarnation == incarnation)
-}
-
-impl<P: Platform> Cluster<P> {
-    fn consensus_facts(&self) -> ConsensusFacts {
-        let mut status = self.inner.consensus.status();
-        // While a write of the consensus hangs, it reports nothing, and the last report gets older.
-        let (reports, reported_at) = self.inner.consensus_reported.get();
-        if status.reports == reports {
-            let age = self.now().since(reported_at);
-            status.quorum_acked = status.quorum_acked.map(|since| since + age);
-        } else {
-            self.inner.consensus_reported.set((status.reports, self.now()));
-        }
-        let leads = status.role == Role::Leader;
-        // A new leader may not have applied all entries of earlier terms yet. It proposes nothing until its
-        // metadata contains everything that was in its log when its term began.
-        let (term, before) = self.inner.leader_since.get();
-        if leads && term != status.term {
-            self.inner.leader_since.set((status.term, status.last_log));
-        }
-        let has_all = leads && term == status.term && status.applied >= before;
-        facts(status, has_all, self.inner.settings.consensus.election_max)
-    }
-}
-
-/// `leads`: this node leads, and its metadata contains all entries of earlier terms.
-fn facts(status: Status, leads: bool, election_max: Duration) -> ConsensusFacts {
-    let alone = status.voters.before.is_empty() && status.voters.present.disks().len() == 1;
-    let acked = alone || status.quorum_acked.is_some_and(|since| since < election_max);
-    // Indexes count from 1 in `voters.index`, and from 0 in the log.
-    let committed = status.committed.map_or(0, |index| index + 1);
-    let applied = status.applied.map_or(0, |index| index + 1);
-    ConsensusFacts {
-        is_controller: leads && acked,
-        term: status.term,
-        leader: status.leader,
-        voters: status.voters,
-        voters_committed: committed >= status.voters.index,
-        applied,
-        last_log: status.last_log.unwrap_or(0),
-        matched: status.replication,
     }
 }

@@ -4,7 +4,7 @@
 
 use super::status::hex;
 use multibeam_proto::cluster::ConsensusFacts;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, Refusal};
+use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, Refusal};
 use multibeam_proto::{Class, Replica, Time};
 use multibeam_wire::link::{DiskId, VoterSet};
 use std::collections::BTreeMap;
@@ -71,7 +71,18 @@ impl EventLog {
                 }
             }
             for id in before.members().keys().filter(|id| !metadata.members().contains_key(id)) {
-                tracing::info!(%node, peer = %hex(id.0), epoch, "member removed");
+                let (peer, address) = (hex(id.0), &before.members()[id].address);
+                match metadata.departed().get(id).map(|gone| gone.reason) {
+                    Some(Departure::Failed) => {
+                        tracing::warn!(%node, %peer, %address, epoch, "member removed: it stopped responding")
+                    }
+                    Some(Departure::Excluded) => {
+                        tracing::warn!(%node, %peer, %address, epoch, "member removed: it could not exchange data with all others");
+                    }
+                    reason => {
+                        tracing::info!(%node, %peer, %address, epoch, reason = reason.map(Departure::label), "member removed")
+                    }
+                }
             }
         }
         match (before.classes(), metadata.classes()) {

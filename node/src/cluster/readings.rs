@@ -6,7 +6,8 @@ use crate::link_thread::LinkTraffic;
 use crate::platform::Platform;
 use multibeam_consensus::Role;
 use multibeam_proto::StatKind;
-use multibeam_proto::cluster::{Contact, LeaseRequests};
+use multibeam_proto::cluster::metadata::Departure;
+use multibeam_proto::cluster::{Contact, Health, Isolation, LeaseRequests};
 use multibeam_wire::link::LinkPurpose;
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ pub struct LeaseStatus {
     pub missing_for: Duration,
     /// The node has been without a lease for `isolated_after_ms`.
     pub isolated: bool,
+    /// The node could not exchange data with some members, and was excluded for that (R12).
+    pub excluded: bool,
     /// Number of partitions whose messages the node still copies after its start.
     pub catching_up: usize,
     /// The node gives its partitions and clients to others, and stops.
@@ -42,6 +45,11 @@ impl LeaseStatus {
         if !self.in_cluster {
             return Some("cluster not bootstrapped; run `multibeam cluster bootstrap`".to_owned());
         }
+        if self.excluded {
+            return Some(
+                "excluded: this node has not reached all members; see `multibeam cluster status`".to_owned(),
+            );
+        }
         if self.isolated {
             return Some(format!("isolated: no lease for {} ms", self.missing_for.as_millis()));
         }
@@ -63,6 +71,9 @@ pub struct ClusterReadings {
     epoch: u64,
     members: usize,
     voters: usize,
+    health: Health,
+    /// In the order of [`ABSENCES`].
+    absent: [usize; 3],
     lease_status: LeaseStatus,
     requests: LeaseRequests,
     fences: usize,
@@ -82,7 +93,7 @@ pub struct ClusterReadings {
     slow_replicas: usize,
     slow_replicas_found: u64,
     role: Role,
-    write_us_max: u64,
+    write_us: u64,
     term: u64,
     lag: u64,
 }
@@ -127,6 +138,13 @@ fn directions(sent: u64, received: u64) -> Vec<Series> {
     ]
 }
 
+/// One series for each value of a label.
+fn labelled<const N: usize>(label: &'static str, counts: [(&str, usize); N]) -> Vec<Series> {
+    counts.map(|(value, count)| (Some((label, value.to_owned())), count as u64)).to_vec()
+}
+
+const ABSENCES: [Departure; 3] = [Departure::Failed, Departure::Excluded, Departure::Stopped];
+
 const CONTACTS: [Contact; 3] = [Contact::Alive, Contact::Degraded, Contact::Silent];
 
 const ROLES: [Role; 5] = [Role::Leader, Role::Follower, Role::Candidate, Role::Learner, Role::Stopped];
@@ -139,6 +157,35 @@ impl ClusterMetric {
         gauge("voters", "Voters of the consensus, including those being removed.", |now| {
             one(now.voters as u64)
         }),
+        gauge(
+            "absent_nodes",
+            "Former members that are expected back, by state: failed, excluded or stopped.",
+            |now| labelled("state", [0, 1, 2].map(|at| (ABSENCES[at].label(), now.absent[at]))),
+        ),
+        gauge(
+            "failures_tolerated",
+            "How many more voters may fail before the cluster stops; 0 also without a majority.",
+            |now| one(now.health.failures_tolerated.unwrap_or(0) as u64),
+        ),
+        gauge("voters_behind", "Voters that are missing, or that lack many log entries, by state.", |now| {
+            labelled(
+                "state",
+                [("missing", now.health.missing_voters.len()), ("lagging", now.health.lagging_voters.len())],
+            )
+        }),
+        gauge("critical_zones", "Zones whose loss would stop the cluster.", |now| {
+            one(now.health.critical_zones.len() as u64)
+        }),
+        gauge(
+            "too_slow",
+            "Round trips to peers and disks of voters that take longer than the settings allow for, by kind.",
+            |now| {
+                labelled(
+                    "kind",
+                    [("round_trip", now.health.slow_links.len()), ("disk", now.health.slow_disks.len())],
+                )
+            },
+        ),
         gauge("lease_seconds", "Time until the lease of this node ends; 0 without one.", |now| {
             one(now.lease_status.remaining.as_micros() as u64)
         }),
@@ -219,9 +266,9 @@ impl ClusterMetric {
             ROLES.map(|each| (Some(("role", role(each).to_owned())), u64::from(each == now.role))).to_vec()
         }),
         gauge(
-            "longest_write_seconds",
-            "Duration of the longest durable write of the consensus since the start. The node casts no votes meanwhile.",
-            |now| one(now.write_us_max),
+            "write_seconds",
+            "Duration of this node's last durable write of the consensus, or of the one in progress if that is longer. A voter writes at least every 5 s.",
+            |now| one(now.write_us),
         ),
         gauge("term", "Term of the consensus.", |now| one(now.term)),
         gauge("lag", "Log entries that this node has not applied to its metadata yet.", |now| one(now.lag)),
@@ -245,6 +292,7 @@ impl<P: Platform> Cluster<P> {
             remaining,
             missing_for,
             isolated: agent.is_isolated(),
+            excluded: agent.isolation() >= Isolation::Excluded,
             catching_up: self.inner.catching_up.get().unwrap_or(0),
             draining: self.inner.draining.get().is_some(),
         }
@@ -274,6 +322,9 @@ impl<P: Platform> Cluster<P> {
             epoch: metadata.epoch(),
             members: metadata.members().len(),
             voters: agent.voters().all().count(),
+            health: agent.health(now),
+            absent: ABSENCES
+                .map(|reason| metadata.departed().values().filter(|gone| gone.reason == reason).count()),
             lease_status: self.lease_status(),
             requests: agent.lease_requests(),
             fences: agent.pending_fences().len(),
@@ -298,7 +349,7 @@ impl<P: Platform> Cluster<P> {
             slow_replicas: self.inner.control.slow_replicas(now).len(),
             slow_replicas_found: self.inner.events.borrow().slow_replicas_found(),
             role: status.role,
-            write_us_max: u64::try_from(self.inner.store.longest_write().as_micros()).unwrap_or(u64::MAX),
+            write_us: u64::try_from(self.inner.store.write_time().as_micros()).unwrap_or(u64::MAX),
             term: status.term,
             lag: super::status::lag(&status),
         }
@@ -311,6 +362,7 @@ impl ClusterReadings {
     pub(crate) fn example() -> Self {
         let peer = |node: &str, contact, round_trip| PeerReading { node: node.into(), contact, round_trip };
         let lease_status = LeaseStatus {
+            excluded: false,
             in_cluster: true,
             remaining: Duration::from_millis(321),
             missing_for: Duration::ZERO,
@@ -322,6 +374,14 @@ impl ClusterReadings {
             epoch: 17,
             members: 3,
             voters: 5,
+            health: Health {
+                failures_tolerated: Some(1),
+                critical_zones: vec!["a".into()],
+                lagging_voters: vec![Default::default()],
+                slow_disks: vec![Default::default()],
+                ..Health::default()
+            },
+            absent: [1, 2, 3],
             lease_status,
             requests: LeaseRequests { granted: 31, refused: 6 },
             fences: 8,
@@ -359,7 +419,7 @@ impl ClusterReadings {
             slow_replicas: 18,
             slow_replicas_found: 19,
             role: Role::Leader,
-            write_us_max: 15,
+            write_us: 15,
             term: 8,
             lag: 11,
         }
@@ -375,8 +435,16 @@ mod tests {
         let millis = Duration::from_millis;
         let lease_status = |in_cluster, lease, missing_for, isolated| {
             let (remaining, missing_for) = (millis(lease), millis(missing_for));
-            LeaseStatus { in_cluster, remaining, missing_for, isolated, catching_up: 7, draining: false }
-                .not_ready_reason()
+            LeaseStatus {
+                in_cluster,
+                remaining,
+                missing_for,
+                isolated,
+                excluded: false,
+                catching_up: 7,
+                draining: false,
+            }
+            .not_ready_reason()
         };
         assert_eq!(lease_status(true, 1, 0, false).as_deref(), Some("copying the messages of 7 partitions"));
         assert_eq!(lease_status(true, 0, 30, false).as_deref(), Some("no lease"));

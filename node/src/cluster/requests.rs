@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 const OWN_KINDS: u16 = 100;
 /// The controller asks a voter to fence nodes: [`RequestFences`], answered by [`FenceVotes`].
 pub(super) const FENCES: u16 = OWN_KINDS;
-/// A stopping node tells the controller that it leads no partition any more: [`SignOff`], answered by one
-/// byte, 1 if the receiver is the controller.
+/// A stopping node tells a voter that it leads no partition any more: [`SignOff`], with an empty answer.
 pub(super) const SIGN_OFF: u16 = OWN_KINDS + 1;
 
 /// A node proposes changes of the records of partitions that it leads, or of the topic classes: [`ProposeChanges`],
@@ -30,6 +29,13 @@ pub(super) const QUESTION: u16 = OWN_KINDS + 4;
 
 /// A node asks another one for its [`super::Overview`], with no bytes. The answer is that, or nothing.
 pub(super) const OVERVIEW: u16 = OWN_KINDS + 5;
+
+/// A node tells a voter about its broken links: [`multibeam_proto::cluster::LinkReport`], with an empty answer.
+pub(super) const LINK_REPORT: u16 = OWN_KINDS + 10;
+
+/// A node passes on `cluster abandon`, with no bytes. The answer is the number of partitions that are still offline, or `None`
+/// if the receiver is not the controller.
+pub(super) const ABANDON: u16 = OWN_KINDS + 11;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Load {

@@ -3,7 +3,7 @@
 use super::requests::{self, ProposeChanges};
 use super::{Cluster, Proposals};
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::{Batch, Member, MemberState, Op};
+use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Member, MemberState, Op};
 use multibeam_proto::replication::{PartitionFacts, Proposal};
 use multibeam_proto::{PartitionId, Replica, Routes};
 use multibeam_wire::link::{DiskId, NodeId};
@@ -21,6 +21,9 @@ const OPS_MAX: usize = 256;
 
 /// Changes that wait at the controller. More are dropped, and proposed again by the leaders.
 const CHANGES_MAX: usize = 16 * 1024;
+
+/// Time for the cluster to agree on the command of an operator.
+pub(super) const AGREED_MAX: Duration = Duration::from_secs(6);
 
 /// Time for the controller to answer.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
@@ -128,6 +131,19 @@ impl<P: Platform> Cluster<P> {
         self.ask_controller(requests::CHANGES, &bytes, |answer| (answer == [1]).then_some(())).await;
     }
 
+    /// Proposes an operation until the metadata shows its effect. Returns false if that takes longer than [`AGREED_MAX`].
+    pub(super) async fn propose_until(&self, op: &Op, is_done: impl Fn(&ClusterMetadata) -> bool) -> bool {
+        let deadline = self.now() + AGREED_MAX;
+        while !is_done(&self.metadata()) {
+            if self.now() >= deadline {
+                return false;
+            }
+            self.propose_changes(vec![op.clone()]).await;
+            self.inner.platform.sleep(self.inner.settings.times.heartbeat).await;
+        }
+        true
+    }
+
     /// Sends a request to one voter after the other, until `of_controller` accepts an answer.
     pub(super) async fn ask_controller<T>(
         &self,
@@ -138,20 +154,16 @@ impl<P: Platform> Cluster<P> {
         for voter in self.possible_controllers() {
             let answer = self.request(voter, kind, bytes.to_vec(), ANSWER_MAX).await;
             if let Some(answer) = answer.and_then(|answer| of_controller(&answer)) {
-                self.inner.last_controller.set(Some(voter));
                 return Some(answer);
             }
         }
         None
     }
 
-    /// Voters that may be the controller, the most likely first. Only voters know the leader of the consensus: a node that has
-    /// lost its vote still has the one of that time.
-    pub(super) fn possible_controllers(&self) -> Vec<DiskId> {
+    /// Voters that may be the controller, the most likely first.
+    fn possible_controllers(&self) -> Vec<DiskId> {
         let agent = self.inner.agent.borrow();
-        let voters = agent.voters();
-        let leader = agent.facts().leader.filter(|_| voters.contains(agent.node_identity().disk));
-        ordered(leader.or(self.inner.last_controller.get()), voters.all())
+        ordered(agent.leader(self.now()), agent.voters().all())
     }
 
     /// Proposes changes as controller: the first at once, and together those that come soon after it.
@@ -162,8 +174,14 @@ impl<P: Platform> Cluster<P> {
         let cluster = self.clone();
         self.inner.platform.spawn(async move {
             let next = || cluster.inner.waiting_changes.borrow_mut().next_batch();
-            while let Some(ops) = next() {
+            while let Some(mut ops) = next() {
                 let is_full = ops.len() == OPS_MAX;
+                // With slow disks, leaders repeat a change before it is applied. Each repetition would be another slow entry.
+                let metadata = cluster.metadata();
+                ops.retain(|op| !metadata.is_obsolete(op));
+                if ops.is_empty() {
+                    continue;
+                }
                 let _ = cluster.propose(Batch { if_epoch: None, ops }).await;
                 if !is_full {
                     cluster.inner.platform.sleep(MERGED_WITHIN).await;

@@ -1,10 +1,11 @@
-//! Status of the cluster as one node sees it, for `multibeam cluster status`; and the removal of nodes.
+//! Status of the cluster as one node sees it, for `multibeam cluster status`.
 
 use super::Cluster;
+use super::health::{self, AbsentStatus};
 use crate::platform::Platform;
 use multibeam_consensus::{Role, Status};
 use multibeam_proto::cluster::Contact;
-use multibeam_proto::cluster::metadata::{Batch, MemberState, Op, Refusal};
+use multibeam_proto::cluster::metadata::MemberState;
 use multibeam_proto::replication::PartitionFacts;
 use multibeam_proto::{PartitionId, Replica};
 use multibeam_wire::link::{DiskId, NodeId};
@@ -45,7 +46,10 @@ pub struct ClusterStatus {
     /// Log entries that are not applied to the metadata yet.
     pub lag: u64,
     pub voters: Vec<VoterStatus>,
+    /// How many more voters may fail before the cluster stops; `None` if this node finds no majority.
+    pub failures_tolerated: Option<usize>,
     pub members: Vec<MemberStatus>,
+    pub absent: Vec<AbsentStatus>,
     pub partitions: PartitionCounts,
     /// Each partition.
     pub records: Vec<PartitionStatus>,
@@ -65,9 +69,13 @@ pub struct VoterStatus {
     pub disk: String,
     /// Id of its node; empty if that is not a member.
     pub node: String,
+    /// Address for links of its node, also if that is not a member.
+    pub address: String,
+    /// Its node is not a member, or this node does not hear it.
+    pub missing: bool,
     /// It votes only until the current change of voters is complete.
     pub leaving: bool,
-    /// Log entries it is missing, on the leader of the consensus.
+    /// Log entries it lacks; `None` if it is not heard.
     pub lag: Option<u64>,
 }
 
@@ -85,6 +93,8 @@ pub struct MemberStatus {
     pub disk: String,
     /// Relative share of the partitions.
     pub weight: u8,
+    /// Empty if it has none.
+    pub zone: String,
     /// Highest feature level that its build supports.
     pub feature_level: u16,
     /// up, stopping, or draining: it leaves for good.
@@ -199,56 +209,6 @@ pub struct LinkStatus {
     pub epoch: u64,
 }
 
-/// Why a command was not carried out that needs the controller.
-#[derive(Debug, thiserror::Error)]
-pub enum ControllerError {
-    /// Names the client address: an admin server listens on its own machine only.
-    #[error(
-        "this node is not the controller: send the request to the admin server (--admin) of node {node}, whose clients connect to {clients}"
-    )]
-    NotLeader {
-        node: String,
-        /// Its address for clients.
-        clients: String,
-    },
-    #[error("the controller is unknown: check 'multibeam cluster status' and retry")]
-    NoLeader,
-}
-
-/// Why a node was not removed.
-#[derive(Debug, thiserror::Error)]
-pub enum RemoveError {
-    #[error(transparent)]
-    Controller(#[from] ControllerError),
-    #[error("no current or former member has the id or address {0}: see 'multibeam cluster status'")]
-    Unknown(String),
-    #[error("node {0} is alive: stop it first, otherwise it joins again")]
-    Alive(String),
-    /// It is removed from the metadata within a second of its last heartbeat.
-    #[error("node {0} is still a member: retry in a second")]
-    Member(String),
-    #[error("{0}")]
-    Failed(String),
-}
-
-/// Why partitions were not given up.
-#[derive(Debug, thiserror::Error)]
-pub enum AbandonError {
-    #[error(transparent)]
-    Controller(#[from] ControllerError),
-    #[error(
-        "{count} partitions are still offline after {} s: see 'multibeam cluster status', and repeat the command",
-        ABANDONED_MAX.as_secs()
-    )]
-    NotAgreed { count: usize },
-}
-
-/// Time for the cluster to agree on new generations.
-const ABANDONED_MAX: Duration = Duration::from_secs(5);
-
-/// Pause before another look at the partitions.
-const RETRY: Duration = Duration::from_millis(100);
-
 pub(super) fn hex(id: u64) -> String {
     format!("{id:016x}")
 }
@@ -282,8 +242,9 @@ impl<P: Platform> Cluster<P> {
             let member = metadata.members().iter().find(|(_, member)| member.disk == disk);
             member.map_or_else(String::new, |(node, _)| hex(node.0))
         };
-        let last = status.last_log;
-        let voters = agent.voters();
+        let (voters, health) = (agent.voters(), agent.health(now));
+        let last_index = |disk| agent.report_of(disk, now).map(|report| report.last_entry.index);
+        let newest = voters.all().filter_map(last_index).max().unwrap_or(0);
         let cluster = own.cluster.0;
         ClusterStatus {
             cluster: if cluster == 0 { String::new() } else { format!("{cluster:032x}") },
@@ -298,7 +259,7 @@ impl<P: Platform> Cluster<P> {
             isolated: agent.is_isolated(),
             role: role(status.role).to_owned(),
             term: status.term,
-            leader: status.leader.map(node_of).unwrap_or_default(),
+            leader: agent.leader(now).map(node_of).unwrap_or_default(),
             applied_term: status.applied_term,
             lag: lag(&status),
             voters: voters
@@ -307,13 +268,14 @@ impl<P: Platform> Cluster<P> {
                     disk: hex(disk.0),
                     node: node_of(disk),
                     leaving: !voters.present.contains(disk),
-                    lag: status.replication.get(&disk).map(|matched| {
-                        let has = matched.map_or(0, |index| index + 1);
-                        last.map_or(0, |index| index + 1).saturating_sub(has)
-                    }),
+                    address: metadata.address_of(disk).unwrap_or_default().to_owned(),
+                    missing: health.missing_voters.contains(&disk),
+                    lag: last_index(disk).map(|index| newest - index),
                 })
                 .collect(),
+            failures_tolerated: health.failures_tolerated,
             members: self.members(&agent),
+            absent: health::absent(&agent, now),
             partitions: self.partition_counts(),
             records: {
                 let routes = self.inner.control.routes();
@@ -341,7 +303,15 @@ impl<P: Platform> Cluster<P> {
                 let links = self.inner.links.borrow();
                 let dialled =
                     links.connection_errors().filter_map(|(address, error)| Some((address.clone(), error?)));
-                dialled.chain(links.last_rejected(now)).collect()
+                // The configuration may still name a node that has left for good.
+                let has_left = |address: &str| {
+                    metadata
+                        .departed()
+                        .values()
+                        .any(|gone| gone.address == address && !gone.reason.may_return())
+                        && metadata.members().values().all(|member| member.address != address)
+                };
+                dialled.filter(|(address, _)| !has_left(address)).chain(links.last_rejected(now)).collect()
             },
             proposal_error: agent
                 .controller()
@@ -352,7 +322,8 @@ impl<P: Platform> Cluster<P> {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
+        let mut warnings =
+            health::warnings(&self.inner.agent.borrow(), &self.inner.settings.times, self.now());
         warnings.extend(self.inner.certificates.warnings());
         warnings.extend(self.inner.links.borrow().names.warning());
         warnings.extend(
@@ -392,6 +363,7 @@ impl<P: Platform> Cluster<P> {
                 incarnation: member.incarnation.0,
                 disk: hex(member.disk.0),
                 weight: member.weight,
+                zone: member.zone.to_string(),
                 feature_level: member.feature_level,
                 state: match member.state {
                     MemberState::Up => "up",
@@ -422,81 +394,5 @@ impl<P: Platform> Cluster<P> {
             }
         }
         counts
-    }
-
-    /// Removes a node whose disk is lost for good: its vote goes to another member or is dropped.
-    ///
-    /// # Errors
-    /// See [`RemoveError`]. Nothing was changed.
-    pub async fn remove(&self, name: &str) -> Result<(), RemoveError> {
-        let node = self.find_removed(name)?;
-        let ops = vec![Op::DeclareLost { node }];
-        let outcome = self.propose(Batch { if_epoch: None, ops }).await;
-        let outcome = outcome.map_err(|error| RemoveError::Failed(error.to_string()))?;
-        match outcome.refused.first() {
-            None => Ok(()),
-            Some((_, Refusal::NotFormerMember(_))) => Err(RemoveError::Unknown(name.to_owned())),
-            Some((_, refusal)) => Err(RemoveError::Failed(refusal.to_string())),
-        }
-    }
-
-    /// Gives up the messages of partitions without a replica among the members, so that they begin a new generation at
-    /// once. Returns how many there were.
-    ///
-    /// # Errors
-    /// See [`AbandonError`].
-    pub async fn abandon_offline(&self) -> Result<usize, AbandonError> {
-        self.check_controller()?;
-        let deadline = self.now() + ABANDONED_MAX;
-        let mut total = 0;
-        loop {
-            let count = self.inner.agent.borrow_mut().abandon_offline(self.now());
-            self.process_outputs();
-            total = total.max(count);
-            match count {
-                0 => return Ok(total),
-                _ if self.now() >= deadline => return Err(AbandonError::NotAgreed { count }),
-                _ => self.inner.platform.sleep(RETRY).await,
-            }
-        }
-    }
-
-    fn check_controller(&self) -> Result<(), ControllerError> {
-        let agent = self.inner.agent.borrow();
-        if agent.facts().is_controller {
-            return Ok(());
-        }
-        let leader = agent.facts().leader;
-        let leader = agent.metadata().members().iter().find(|(_, member)| Some(member.disk) == leader);
-        Err(leader.map_or(ControllerError::NoLeader, |(node, member)| ControllerError::NotLeader {
-            node: hex(node.0),
-            clients: member.clients.to_string(),
-        }))
-    }
-
-    /// Finds a node by id or address. It must not be a member any more.
-    fn find_removed(&self, name: &str) -> Result<NodeId, RemoveError> {
-        self.check_controller()?;
-        let agent = self.inner.agent.borrow();
-        let by_id = u64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16).map(NodeId);
-        let metadata = agent.metadata();
-        let by_address = || {
-            let member = metadata.members().iter().find(|(_, member)| member.address == name);
-            let member = member.map(|(node, _)| *node);
-            member.or_else(|| {
-                agent.peers(self.now()).find(|peer| peer.peer.address == name).map(|peer| peer.peer.node)
-            })
-        };
-        let node = by_id.or_else(by_address).ok_or_else(|| RemoveError::Unknown(name.to_owned()))?;
-        let linked = agent
-            .peers(self.now())
-            .any(|peer| peer.peer.node == node && peer.peer.is_linked() && peer.contact != Contact::Silent);
-        if linked || node == agent.node_identity().node {
-            return Err(RemoveError::Alive(hex(node.0)));
-        }
-        if metadata.members().contains_key(&node) {
-            return Err(RemoveError::Member(hex(node.0)));
-        }
-        Ok(node)
     }
 }

@@ -5,7 +5,7 @@ use super::layers::Source;
 use super::limits::Setting;
 use crate::link_tls::LinkTlsFiles;
 use multibeam_consensus::Settings;
-use multibeam_proto::ClassSet;
+use multibeam_proto::ShardConfig;
 use multibeam_proto::cluster::ClusterConfig;
 use multibeam_proto::cluster::WEIGHT_MAX;
 use multibeam_wire::limits::{VOTERS_MAX, ZONE_BYTES_MAX};
@@ -100,11 +100,13 @@ impl ClusterSettings {
         self.initial_voters.iter().chain(&self.join).any(|named| named == address)
     }
 
-    /// `times` with the classes of a new cluster.
+    /// `times` with the classes of a new cluster, and the time in which an excluded node redirects its clients.
     #[must_use]
-    pub fn cluster_config(&self, classes: &ClassSet) -> ClusterConfig {
-        let classes = classes.iter().map(|(_, class)| class.clone()).collect();
-        ClusterConfig { classes, ..self.times.clone() }
+    pub fn cluster_config(&self, shard: &ShardConfig) -> ClusterConfig {
+        let classes = shard.classes.iter().map(|(_, class)| class.clone()).collect();
+        // The last client that is redirected needs some time to connect elsewhere.
+        let close_after = shard.goaway_spread + Duration::from_secs(2);
+        ClusterConfig { classes, close_after, ..self.times.clone() }
     }
 
     /// Whether this node may dial `address`. Without TLS, a node that listens on a loopback address dials
@@ -283,14 +285,15 @@ cluster_settings! {
         drain_ms: 0 to 3_600_000 => drain_max;
         /// Clients that are asked to use another node in a second, if their node stops or has more than 1.2 times the mean.
         redirect_rate: 1 to 1_000_000 => redirect_rate;
-        /// Heartbeat interval of the consensus leader; also the time in which a voter must receive, store and
-        /// acknowledge an entry.
-        consensus_heartbeat_ms: 10 to 10_000 => consensus.heartbeat;
-        /// A voter that hears no leader starts an election after `election_max_ms` plus a random time between
-        /// both settings; at least three heartbeats of the consensus.
-        election_min_ms: 30 to 59_999 => consensus.election_min;
+        /// If two members cannot exchange data for this long, one of them is excluded.
+        exclude_after_ms: 500 to 604_800_000 => times.exclude_after;
+        /// Time in which a majority of the voters must store and acknowledge an entry. After that the controller is replaced.
+        consensus_timeout_ms: 500 to 600_000 => times.consensus_timeout;
+        /// Once a majority of the voters hears no controller, each starts an election after a random time between this and
+        /// `election_max_ms`.
+        election_min_ms: 30 to 59_999 => times.election_min;
         /// See `election_min_ms`, which must be smaller.
-        election_max_ms: 31 to 60_000 => consensus.election_max;
+        election_max_ms: 31 to 60_000 => times.election_max;
     }
 }
 

@@ -1,6 +1,5 @@
 //! Data directory of a node: durable files, and a lock against other processes.
 
-use crate::epoll::Clock;
 use multibeam_consensus::{Disk, DiskJob};
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{File, OpenOptions};
@@ -8,9 +7,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::time::Duration;
 
 const LOCK_FILE: &str = "lock";
 
@@ -68,7 +65,7 @@ impl DataDir {
                 found => found?,
             };
             let (jobs, lock) = (writer()?, Arc::clone(&self.lock));
-            Ok(DiskFile { file, path: path.clone(), longest_sync_us: AtomicU64::new(0), jobs, _lock: lock })
+            Ok(DiskFile { file, path: path.clone(), jobs, _lock: lock })
         };
         open().map_err(|error| named("open", &path, &error))
     }
@@ -109,7 +106,6 @@ fn writer() -> io::Result<SyncSender<DiskJob>> {
 pub struct DiskFile {
     file: File,
     path: PathBuf,
-    longest_sync_us: AtomicU64,
     jobs: SyncSender<DiskJob>,
     /// A write may still run when the node has stopped; no other node may open the file before it is done.
     _lock: Arc<File>,
@@ -129,12 +125,7 @@ impl Disk for DiskFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let clock = Clock::start();
-        let began = clock.now();
-        let synced = self.file.sync_data().map_err(|error| named("write", &self.path, &error));
-        // Only a metric, so no ordering is needed.
-        self.longest_sync_us.fetch_max(clock.now().0 - began.0, Ordering::Relaxed);
-        synced
+        self.file.sync_data().map_err(|error| named("write", &self.path, &error))
     }
 
     fn keep(&self) -> io::Result<()> {
@@ -150,10 +141,6 @@ impl Disk for DiskFile {
     fn run(&self, job: DiskJob) {
         // Fails only if an earlier job panicked; then the caller notices that its job is gone.
         let _ = self.jobs.send(job);
-    }
-
-    fn longest_sync(&self) -> Duration {
-        Duration::from_micros(self.longest_sync_us.load(Ordering::Relaxed))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
@@ -218,17 +205,6 @@ mod tests {
         assert!(DataDir::open(&path).is_err(), "the file is still in use");
         release.send(()).unwrap();
         assert_eq!(results.iter().collect::<Vec<_>>(), [1, 2]);
-        std::fs::remove_dir_all(&path).unwrap();
-    }
-
-    #[test]
-    fn longest_sync_is_recorded() {
-        let path = scratch("sync");
-        let disk = DataDir::open(&path).unwrap().open_disk("consensus").unwrap();
-        assert_eq!(disk.longest_sync(), Duration::ZERO);
-        disk.set_len(4096).unwrap();
-        disk.sync().unwrap();
-        assert!(disk.longest_sync() > Duration::ZERO);
         std::fs::remove_dir_all(&path).unwrap();
     }
 

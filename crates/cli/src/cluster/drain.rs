@@ -1,4 +1,4 @@
-//! `multibeam cluster drain`: lets a node give its partitions and clients to others, and stop.
+//! `multibeam cluster drain`: lets a node give its partitions, its clients and its vote to others, and stop for good.
 
 use super::super::admin_client::{AdminArgs, Question};
 use super::super::stop::Stopper;

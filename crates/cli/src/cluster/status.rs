@@ -4,7 +4,7 @@ use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask};
 use super::super::table::table;
 use clap::Args;
-use multibeam_node::cluster::{ClusterStatus, LinkStatus, MemberStatus, VoterStatus};
+use multibeam_node::cluster::{AbsentStatus, ClusterStatus, LinkStatus, MemberStatus, VoterStatus};
 use std::io::Write as _;
 
 const EXAMPLES: &str = "Examples:
@@ -39,9 +39,6 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
 /// Most partitions that a problem names; `--json` has them all.
 const NAMED_MAX: usize = 5;
 
-/// Log entries that a voter may lack for a moment.
-const LAG_MAX: u64 = 100;
-
 fn text(status: &ClusterStatus) -> String {
     let mut text: String = problems(status).into_iter().map(|problem| problem + "\n").collect();
     if text.is_empty() {
@@ -50,6 +47,9 @@ fn text(status: &ClusterStatus) -> String {
     text += &format!("\n{}", summary(status));
     if !status.members.is_empty() {
         text += &format!("\n{}", members(status));
+    }
+    if !status.absent.is_empty() {
+        text += &format!("\n{}", absent(&status.absent));
     }
     if !status.voters.is_empty() {
         text += &format!("\n{}", voters(&status.voters));
@@ -77,6 +77,7 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     if status.leader.is_empty() && !status.cluster.is_empty() {
         problems.push("the controller is unknown to this node".to_owned());
     }
+    problems.extend(status.warnings.iter().cloned());
     for (state, sentence) in [
         (
             "offline",
@@ -100,26 +101,17 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     }
     for member in &status.members {
         let MemberStatus { node, address, contact, .. } = member;
-        if member.state == "draining" {
-            problems.push(format!("node {node} ({address}) drains"));
+        if member.state != "up" {
+            problems.push(format!("node {node} ({address}) is {}", member.state));
         }
         if *node != status.node && contact != "alive" {
             problems.push(format!("node {node} ({address}) is {contact}"));
-        }
-    }
-    if status.members.len() == 2 {
-        problems.push("two nodes have no failover: start a third one".to_owned());
-    }
-    for VoterStatus { disk, lag, .. } in &status.voters {
-        if let Some(lag) = lag.filter(|lag| *lag > LAG_MAX) {
-            problems.push(format!("voter {disk} lacks {lag} log entries"));
         }
     }
     problems.extend(status.link_errors.iter().map(|(address, error)| format!("{address}: {error}")));
     if !status.proposal_error.is_empty() {
         problems.push(format!("the last proposal was refused: {}", status.proposal_error));
     }
-    problems.extend(status.warnings.iter().cloned());
     problems
 }
 
@@ -162,6 +154,15 @@ fn summary(status: &ClusterStatus) -> String {
             format!("leader {}, term {term}; this node: role {role}, lag {lag} entries", or_none(leader)),
         ],
         [
+            "can lose".to_owned(),
+            match status.failures_tolerated {
+                None => "nothing: there is no majority".to_owned(),
+                Some(0) => "no voter without stopping".to_owned(),
+                Some(1) => "1 more voter".to_owned(),
+                Some(voters) => format!("{voters} more voters"),
+            },
+        ],
+        [
             "partitions".to_owned(),
             format!(
                 "{} recorded, {} led, {} offline, {} moving",
@@ -181,8 +182,18 @@ fn summary(status: &ClusterStatus) -> String {
 }
 
 fn members(status: &ClusterStatus) -> String {
-    let head =
-        ["member", "links", "clients", "weight", "state", "contact", "leads", "in sync", "incarnation"];
+    let head = [
+        "member",
+        "links",
+        "clients",
+        "zone",
+        "weight",
+        "state",
+        "contact",
+        "leads",
+        "in sync",
+        "incarnation",
+    ];
     let mut rows = vec![head.map(str::to_owned)];
     rows.extend(status.members.iter().map(|member| {
         let MemberStatus {
@@ -190,6 +201,7 @@ fn members(status: &ClusterStatus) -> String {
             address,
             clients,
             incarnation,
+            zone,
             weight,
             state,
             leader_of,
@@ -202,6 +214,7 @@ fn members(status: &ClusterStatus) -> String {
             node.clone(),
             address.clone(),
             or_none(clients).to_owned(),
+            or_none(zone).to_owned(),
             weight.to_string(),
             state.clone(),
             if itself { "itself".to_owned() } else { contact.clone() },
@@ -213,12 +226,27 @@ fn members(status: &ClusterStatus) -> String {
     table(&rows)
 }
 
+fn absent(absent: &[AbsentStatus]) -> String {
+    let mut rows = vec![["absent", "links", "zone", "state", "last heard"].map(str::to_owned)];
+    rows.extend(absent.iter().map(|AbsentStatus { node, address, zone, state, silence_ms }| {
+        let heard = silence_ms.map_or("-".to_owned(), |ms| format!("{} s ago", ms / 1000));
+        [node.clone(), address.clone(), or_none(zone).to_owned(), state.clone(), heard]
+    }));
+    table(&rows)
+}
+
 fn voters(voters: &[VoterStatus]) -> String {
-    let mut rows = vec![["voter (disk)", "member", "lag", ""].map(str::to_owned)];
-    rows.extend(voters.iter().map(|VoterStatus { disk, node, leaving, lag }| {
+    let mut rows = vec![["voter (disk)", "links", "member", "lag", ""].map(str::to_owned)];
+    rows.extend(voters.iter().map(|VoterStatus { disk, node, address, missing, leaving, lag }| {
         let lag = lag.map_or("-".to_owned(), |lag| lag.to_string());
-        let leaving = if *leaving { "leaving" } else { "" };
-        [disk.clone(), or_none(node).to_owned(), lag, leaving.to_owned()]
+        let remark = if *missing {
+            "missing"
+        } else if *leaving {
+            "leaving"
+        } else {
+            ""
+        };
+        [disk.clone(), or_none(address).to_owned(), or_none(node).to_owned(), lag, remark.to_owned()]
     }));
     table(&rows)
 }
@@ -269,6 +297,7 @@ mod tests {
             incarnation: 9,
             disk: format!("{node}-disk"),
             weight: 1,
+            zone: "a".into(),
             feature_level: 1,
             state: "up".into(),
             leader_of: 105,
@@ -291,7 +320,22 @@ mod tests {
             leader: "n1".into(),
             applied_term: 2,
             lag: 0,
-            voters: vec![VoterStatus { disk: "s3".into(), node: String::new(), leaving: true, lag: Some(3) }],
+            voters: vec![VoterStatus {
+                disk: "s3".into(),
+                node: String::new(),
+                address: "127.0.0.1:7421".into(),
+                missing: true,
+                leaving: true,
+                lag: Some(3),
+            }],
+            failures_tolerated: Some(0),
+            absent: vec![AbsentStatus {
+                node: "n4".into(),
+                address: "127.0.0.1:7431".into(),
+                zone: String::new(),
+                state: "failed".into(),
+                silence_ms: Some(12_300),
+            }],
             members: vec![member("n1", 7400), member("n2", 7410)],
             partitions: PartitionCounts {
                 total: 210,
@@ -321,25 +365,28 @@ mod tests {
     fn problems_come_first() {
         assert_eq!(
             text(&status()),
-            "1 partition is offline: start the nodes that have their replicas, or give up the messages with \
+            "A certificate expires soon. Replace it.\n\
+             1 partition is offline: start the nodes that have their replicas, or give up the messages with \
              'multibeam cluster abandon' (0/7)\n\
-             two nodes have no failover: start a third one\n\
              127.0.0.1:7421: refused\n\
-             A certificate expires soon. Replace it.\n\
              \n\
              cluster     c1\n\
              metadata    epoch 4, digest d1, feature level 1\n\
              this node   n1, incarnation 9, lease 380 ms left\n\
              consensus   leader n1, term 2; this node: role leader, lag 0 entries\n\
+             can lose    no voter without stopping\n\
              partitions  210 recorded, 209 led, 1 offline, 0 moving\n\
              links       0 of 1 work\n\
              \n\
-             member  links           clients         weight  state  contact  leads  in sync  incarnation\n\
-             n1      127.0.0.1:7401  127.0.0.1:7400  1       up     itself   105    210      9\n\
-             n2      127.0.0.1:7411  127.0.0.1:7410  1       up     alive    105    210      9\n\
+             member  links           clients         zone  weight  state  contact  leads  in sync  incarnation\n\
+             n1      127.0.0.1:7401  127.0.0.1:7400  a     1       up     itself   105    210      9\n\
+             n2      127.0.0.1:7411  127.0.0.1:7410  a     1       up     alive    105    210      9\n\
              \n\
-             voter (disk)  member  lag\n\
-             s3            -       3    leaving\n\
+             absent  links           zone  state   last heard\n\
+             n4      127.0.0.1:7431  -     failed  12 s ago\n\
+             \n\
+             voter (disk)  links           member  lag\n\
+             s3            127.0.0.1:7421  -       3    missing\n\
              \n\
              peer  links           contact   dialled  accepted  round trip  heard       epoch\n\
              n2    127.0.0.1:7411  degraded  yes      no        95 us       210 ms ago  3\n"
@@ -358,6 +405,7 @@ mod tests {
         let partitions = (0..4096).map(|index| record(&format!("0/{index}"), "served"));
         let healthy = ClusterStatus {
             records: partitions.collect(),
+            absent: Vec::new(),
             link_errors: Vec::new(),
             warnings: Vec::new(),
             ..status()

@@ -134,7 +134,7 @@ fn clock(machine: &Machine) -> Option<Verdict> {
     ))
 }
 
-/// A voter must store an entry within a heartbeat of the consensus.
+/// A voter stores an entry with two syncs.
 fn disk(machine: &Machine, config: &NodeConfig) -> Verdict {
     let directory = config.data_dir.display();
     let disk = match &machine.disk {
@@ -148,8 +148,9 @@ fn disk(machine: &Machine, config: &NodeConfig) -> Verdict {
             };
         }
     };
-    let (allowed, is_member) = (config.cluster.consensus.heartbeat, config.cluster.is_configured());
-    let faster = "put data_dir on a faster disk or one of its own, or raise consensus_heartbeat_ms and the election times in [cluster]";
+    let (allowed, is_member) = (config.cluster.times.write_time_max() / 2, config.cluster.is_configured());
+    let faster =
+        "put data_dir on a faster disk or one of its own, or raise consensus_timeout_ms in [cluster]";
     let fact = format!(
         "a durable write in {directory} takes {:.1?}, at most {:.1?}, and a voter has {allowed:?}",
         disk.sync_median, disk.sync_max

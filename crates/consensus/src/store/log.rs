@@ -2,6 +2,7 @@
 
 use super::{ENTRIES, STATE, Store, StoreError, encode, lock, synced};
 use crate::types::{Entry, LogId, StorageError, Types, Vote};
+use multibeam_wire::link::{DiskId, EntryId};
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{
     EntryPayload, ErrorSubject, ErrorVerb, LogState, OptionalSend, RaftLogReader, StorageIOError,
@@ -46,6 +47,14 @@ impl Log {
         Ok(entry.map(|entry| entry.log_id))
     }
 
+    /// Reads where the log begins and ends, and notes its end for [`Store::last_entry`].
+    fn bounds(&self) -> Result<LogState<Types>, StoreError> {
+        let last_purged_log_id = self.0.state("purged")?;
+        let last_log_id = self.last()?.or(last_purged_log_id);
+        *lock(&self.0.inner.last_entry) = last_log_id;
+        Ok(LogState { last_purged_log_id, last_log_id })
+    }
+
     pub(super) fn write_entries(&self, entries: Vec<Entry>) -> Result<(), StoreError> {
         self.0.write("writing the log", synced(), |transaction| {
             let mut table = transaction.open_table(ENTRIES)?;
@@ -66,7 +75,8 @@ impl Log {
             Ok(())
         };
         let cut = move |store: &Store| store.write("cutting the log", Durability::Immediate, cut);
-        self.0.in_background(cut).await.map_err(writing(ErrorSubject::Logs))
+        self.0.in_background(cut).await.map_err(writing(ErrorSubject::Logs))?;
+        self.bounds().map(drop).map_err(reading(ErrorSubject::Logs))
     }
 }
 
@@ -102,11 +112,7 @@ impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
-        let state = || {
-            let last_purged_log_id = self.0.state("purged")?;
-            Ok(LogState { last_purged_log_id, last_log_id: self.last()?.or(last_purged_log_id) })
-        };
-        state().map_err(reading(ErrorSubject::Logs))
+        self.bounds().map_err(reading(ErrorSubject::Logs))
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -114,8 +120,15 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let (durability, vote) = (synced(), *vote);
-        let saved = self.0.in_background(move |store| store.put_state("vote", durability, &vote)).await;
+        let (stored, vote) = (self.read_vote().await?, *vote);
+        // That the candidate of the stored vote has won need not be durable. It is with the leader's first entry, which
+        // follows at once, and an election takes two synced writes less.
+        let saved = if stored.is_some_and(|stored| stored.leader_id == vote.leader_id) {
+            self.0.queue(move |store| store.put_state("vote", Durability::None, &vote)).await
+        } else {
+            let durability = synced();
+            self.0.in_background(move |store| store.put_state("vote", durability, &vote)).await
+        };
         saved.map_err(writing(ErrorSubject::Vote))
     }
 
@@ -126,7 +139,7 @@ impl RaftLogStorage<Types> for Log {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         *lock(&self.0.inner.committed) = committed.map(|id| id.index);
         let save = move |store: &Store| store.put_state("committed", Durability::None, &committed);
-        self.0.in_background(save).await.map_err(writing(ErrorSubject::Store))
+        self.0.queue(save).await.map_err(writing(ErrorSubject::Store))
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
@@ -148,6 +161,7 @@ impl RaftLogStorage<Types> for Log {
         }
         let write = move |store: &Store| Self(store.clone()).write_entries(entries);
         self.0.in_background(write).await.map_err(writing(ErrorSubject::Logs))?;
+        self.bounds().map_err(reading(ErrorSubject::Logs))?;
         flushed.log_io_completed(Ok(()));
         Ok(())
     }
@@ -164,6 +178,14 @@ impl RaftLogStorage<Types> for Log {
 }
 
 impl Store {
+    pub(crate) fn last_entry(&self) -> EntryId {
+        lock(&self.inner.last_entry).map_or_else(EntryId::default, |id| EntryId {
+            term: id.leader_id.term,
+            leader: DiskId(id.leader_id.node_id),
+            index: id.index,
+        })
+    }
+
     /// Index of the last entry that is known to be committed.
     pub(crate) fn committed(&self) -> Option<u64> {
         *lock(&self.inner.committed)

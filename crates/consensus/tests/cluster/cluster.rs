@@ -58,6 +58,22 @@ pub(crate) fn number(node: &Consensus) -> u64 {
     node.metadata().members().get(&NodeId(7)).map_or(0, |member| member.incarnation.0)
 }
 
+/// Whether the node is a leader that a majority has answered recently.
+pub(crate) fn leads(node: &Consensus) -> bool {
+    let status = node.status();
+    status.role == Role::Leader && status.quorum_acked.is_some_and(|since| since < Duration::from_secs(1))
+}
+
+/// Starts elections in place of the node's agent, until the consensus stops.
+async fn stand_when_needed(id: u64, node: Consensus, network: Network, mut random: Random) {
+    while node.status().role != Role::Stopped {
+        sleep(Duration::from_millis(900 + random.below(900))).await;
+        if network.lacks_leader(id) {
+            node.stand().await;
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Node {
     platter: Platter,
@@ -113,6 +129,8 @@ impl Cluster {
         let consensus = Consensus::start(setup).await?;
         node.consensus = Some(consensus.clone());
         self.network.attach(id, consensus.clone(), outgoing);
+        let random = Random::new(self.random.next_u64());
+        tokio::spawn(stand_when_needed(id, consensus.clone(), self.network.clone(), random));
         let (by_epoch, network) = (Arc::clone(&self.by_epoch), self.network.clone());
         tokio::spawn(async move {
             loop {
@@ -182,11 +200,6 @@ impl Cluster {
 
     /// Waits for a leader that a majority has answered recently.
     pub(crate) async fn leader(&self) -> u64 {
-        let fresh = self.settings.election_max;
-        let leads = move |node: &Consensus| {
-            let status = node.status();
-            status.role == Role::Leader && status.quorum_acked.is_some_and(|since| since < fresh)
-        };
         self.until("a leader", |cluster| cluster.running().any(|(_, node)| leads(node))).await;
         self.running().find(|(_, node)| leads(node)).unwrap().0
     }

@@ -115,28 +115,13 @@ fn stopped_leader_is_replaced_and_returns_as_follower() {
 }
 
 #[test]
-fn election_is_not_delayed_by_an_earlier_one_that_was_lost_with_a_shorter_log() {
+fn entries_are_committed_with_a_round_trip_of_many_heartbeats() {
     run(async || {
-        let mut cluster = Cluster::of(9, 3).await;
+        let cluster = Cluster::of(9, 3).await;
         let leader = cluster.leader().await;
-        let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-        let (lagging, other) = (followers[0], followers[1]);
-        cluster.node(other).allow_election(false);
-        // It misses an entry, and the other follower refuses its vote.
-        cluster.network.cut(lagging, leader);
-        cluster.propose(batch(1)).await;
-        sleep(cluster.settings.votes_asked_max()).await;
-        assert_eq!(cluster.node(lagging).status().role, Role::Candidate);
-        cluster.node(lagging).allow_election(false);
-        cluster.network.heal();
-        cluster.converge(1).await;
-        cluster.node(lagging).allow_election(true);
-        sleep(Duration::from_secs(5)).await;
-        assert_eq!(cluster.leader().await, leader);
-
-        cluster.stop(leader).await;
-        sleep(cluster.settings.votes_asked_max() + cluster.settings.heartbeat).await;
-        assert_eq!(cluster.node(lagging).status().role, Role::Leader);
+        cluster.network.slow_down(Duration::from_millis(400));
+        let outcome = cluster.node(leader).propose(batch(1), Duration::from_secs(3)).await;
+        assert_eq!(outcome.map(|outcome| outcome.epoch), Ok(1));
     });
 }
 
@@ -154,7 +139,7 @@ fn nothing_is_committed_without_a_majority() {
         cluster.network.cut(two_cut[0], two_cut[1]);
         let alone = |cluster: &Cluster| {
             let status = cluster.node(leader).status();
-            status.quorum_acked.is_some_and(|since| since > cluster.settings.election_max)
+            status.quorum_acked.is_some_and(|since| since > Duration::from_secs(1))
         };
         cluster.until("the leader knows that it is alone", alone).await;
         let cut = cluster.node(leader).propose(batch(2), Duration::from_secs(1)).await;
@@ -168,29 +153,17 @@ fn nothing_is_committed_without_a_majority() {
     });
 }
 
-/// openraft has no pre-vote: `allow_election` takes its place.
+/// A controller that resigns still sends heartbeats, and they must not keep its successor from being elected.
 #[test]
-fn follower_with_elections_disabled_does_not_depose_the_leader_on_return() {
-    let deposed = |gated: bool| {
-        run(async move || {
-            let cluster = Cluster::of(7, 3).await;
-            let leader = cluster.leader().await;
-            let term = cluster.node(leader).status().term;
-            let follower = (1..=3).find(|id| *id != leader).unwrap();
-            for other in (1..=3).filter(|id| *id != follower) {
-                cluster.network.cut(follower, other);
-            }
-            cluster.node(follower).allow_election(!gated);
-            sleep(Duration::from_secs(5)).await;
-            cluster.network.heal();
-            sleep(Duration::from_millis(300)).await;
-            cluster.node(follower).allow_election(true);
-            cluster.propose(batch(1)).await;
-            cluster.converge(1).await;
-            let now = cluster.leader().await;
-            cluster.node(now).status().term > term
-        })
-    };
-    assert!(deposed(false), "the bad case does not happen, so that the gate is not tested");
-    assert!(!deposed(true));
+fn voter_that_stands_replaces_a_working_leader() {
+    run(async || {
+        let cluster = Cluster::of(7, 3).await;
+        cluster.propose(batch(1)).await;
+        cluster.converge(1).await;
+        let successor = cluster.leader().await % 3 + 1;
+        sleep(Duration::from_millis(50)).await;
+        cluster.node(successor).stand().await;
+        sleep(Duration::from_millis(500)).await;
+        assert_eq!(cluster.leader().await, successor);
+    });
 }

@@ -108,15 +108,5 @@ fn file_of_another_format_is_rejected() {
 #[test]
 fn inconsistent_settings_are_rejected() {
     let good = Settings::default();
-    assert_eq!(good.check(), Ok(()));
-    let heartbeat = Duration::from_micros(900);
-    assert_eq!(Settings { heartbeat, ..good }.check(), Err(SettingsError::Heartbeat(heartbeat)));
-    let (min, heartbeat) = (Duration::from_millis(299), good.heartbeat);
-    let short = Settings { election_min: min, ..good };
-    assert_eq!(short.check(), Err(SettingsError::ElectionMin { min, heartbeat }));
-    for max in [good.election_min, Duration::from_secs(61)] {
-        let span = Settings { election_max: max, ..good };
-        assert_eq!(span.check(), Err(SettingsError::ElectionRange { min: good.election_min, max }));
-    }
     assert_eq!(Settings { snapshot_entries: 0, ..good }.check(), Err(SettingsError::Snapshot));
 }

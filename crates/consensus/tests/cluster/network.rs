@@ -1,5 +1,6 @@
 //! Simulated network: delays of 1 to 5 ms in each direction, partitions, and a trace of all messages.
 
+use crate::cluster::leads;
 use multibeam_consensus::{Consensus, Rpc, Unreachable};
 use multibeam_random::Random;
 use multibeam_wire::link::DiskId;
@@ -45,6 +46,15 @@ impl Network {
                 tokio::spawn(network.clone().carry(id, rpc));
             }
         });
+    }
+
+    /// Whether `id` is attached and could be elected: it reaches a majority of its voters, and none of them leads.
+    pub(crate) fn lacks_leader(&self, id: u64) -> bool {
+        let state = self.0.lock().unwrap();
+        let reached =
+            |other: DiskId| state.nodes.get(&other.0).filter(|_| !state.cut.contains(&(id, other.0)));
+        let Some(voters) = reached(DiskId(id)).map(|own| own.status().voters) else { return false };
+        voters.majority(|voter| reached(voter).is_some()) && !state.nodes.values().any(leads)
     }
 
     pub(crate) fn detach(&self, id: u64) {

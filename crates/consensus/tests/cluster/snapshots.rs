@@ -24,7 +24,6 @@ fn lagging_node_gets_a_snapshot() {
         for other in (1..=3).filter(|id| *id != behind) {
             cluster.network.cut(behind, other);
         }
-        cluster.node(behind).allow_election(false);
         for next in 2..=100 {
             cluster.propose(batch(next)).await;
         }

@@ -36,24 +36,19 @@ fn remove_learners_keeps_voters() {
 
 /// openraft reports its state after each tick.
 #[test]
-fn node_has_ticks_only_while_it_votes() {
+fn only_the_leader_has_ticks() {
     run(async || {
-        let mut cluster = Cluster::of(1, 1).await;
-        cluster.start(2).await;
-        let has_ticks = async || {
-            sleep(Duration::from_secs(1)).await;
-            let before = cluster.node(2).status().reports;
-            sleep(Duration::from_secs(1)).await;
-            cluster.node(2).status().reports > before
-        };
-        assert!(!has_ticks().await);
-        cluster.node(1).add_learner(DiskId(2), WITHIN).await.unwrap();
-        caught_up(&cluster, 1, 2).await;
-        cluster.node(1).change_voters(&disk_ids(&[1, 2]), WITHIN).await.unwrap();
-        // Without a leader and without elections, only ticks are left.
-        cluster.node(2).allow_election(false);
-        cluster.node(1).shutdown().await;
-        assert!(has_ticks().await);
+        let mut cluster = Cluster::of(1, 3).await;
+        let leader = cluster.leader().await;
+        // Without a leader there are no heartbeats, so only ticks are left.
+        let follower = leader % 3 + 1;
+        cluster.stop(follower % 3 + 1).await;
+        cluster.network.cut(leader, follower);
+        sleep(Duration::from_secs(1)).await;
+        let reports = || [leader, follower].map(|id| cluster.node(id).status().reports);
+        let before = reports();
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(reports(), [before[0] + 1, before[1]]);
     });
 }
 

@@ -158,6 +158,8 @@ pub enum Redirect {
     None,
     /// The node has no lease. Clients stay until another node has welcomed them.
     Isolated,
+    /// The node has been excluded from its cluster for some time (R12). It closes all connections, also new ones.
+    Closed,
     /// The node is about to stop, at this time at the latest.
     Drain {
         until: Time,

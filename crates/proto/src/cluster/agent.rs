@@ -2,28 +2,45 @@
 
 use super::assignment::Assignment;
 use super::config::ClusterConfig;
-use super::controller::{Action, ConsensusFacts, Controller, ControllerInput};
-use super::election_gate::ElectionGate;
+use super::controller::{Action, ConsensusFacts, Controller, ControllerInput, may_stop};
+use super::elections::Elections;
 use super::handshake::{HandshakeVerdict, check_peer};
-use super::lease::{DamagedFences, FenceRequest, FenceTarget, FenceVote, Grantor, Isolation, LeaseHolder};
+use super::health::Health;
+use super::isolation::{Isolation, IsolationTimer};
+use super::lease::{DamagedFences, FenceRequest, FenceTarget, FenceVote, Grantor, LeaseHolder};
 use super::peers::{Contact, PeerState, PeerStatus, Peers};
 use super::proof::{LinkCheck, PeerLink, check_link};
+use super::reachability::{LinkReport, REPORT_HEARTBEATS, Reachability};
 use crate::cluster::metadata::{ClusterMetadata, Outcome};
+use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::{
-    ClusterId, DiskId, Epoch, Identity, Incarnation, Lease, LinkHeartbeat, LinkHello, NodeId, Voters,
+    ClusterId, ConsensusReport, DiskId, Epoch, Identity, Incarnation, Leadership, Lease, LinkHeartbeat,
+    LinkHello, NodeId, Voters,
 };
 use smol_str::SmolStr;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Heartbeats without activity after which a member without a vote is idle.
 const IDLE_HEARTBEATS: u64 = 20;
 
 /// The answers to one of so many heartbeats are handled at once, to measure the round trip.
 const MEASURED_EACH: u64 = 32;
+
+/// The [`ControllerInput`] of an agent. Unlike a method, it leaves the other fields free to be changed.
+macro_rules! controller_input {
+    ($agent:ident) => {
+        ControllerInput {
+            own: &$agent.own,
+            metadata: &$agent.metadata,
+            facts: &$agent.facts,
+            peers: &$agent.peers,
+            config: &$agent.config,
+        }
+    };
+}
 
 /// Ids, addresses and weight of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,10 +68,12 @@ pub enum Output {
     Heartbeat { to: DiskId, heartbeat: LinkHeartbeat },
     /// Send the newest metadata to a peer that has that of an older epoch, or the changes since then.
     State { to: DiskId, since: Epoch },
-    /// Allow or forbid this node's Raft to stand for election.
-    Elections(bool),
-    /// The node has become isolated, or is no longer.
-    Isolated(bool),
+    /// Tell a voter which members this node cannot exchange data with. It goes to [`Agent::handle_link_report`] there.
+    LinkReport { to: DiskId, report: LinkReport },
+    /// Let this node's Raft stand for election.
+    Stand,
+    /// The isolation of this node has changed.
+    Isolation(Isolation),
     /// Carry out an action of the controller.
     Action(Action),
 }
@@ -72,11 +91,12 @@ pub struct Agent {
     grantor: Grantor,
     /// See [`Agent::set_served`].
     served: Epoch,
-    isolation: Isolation,
-    election_gate: ElectionGate,
+    isolation: IsolationTimer,
+    elections: Elections,
+    reachability: Reachability,
     controller: Controller,
-    /// Epoch and voters by which the watched peers were chosen.
-    watched_by: (u64, Voters),
+    /// Epoch, voters and isolation by which the watched peers were chosen.
+    watched_by: (u64, Voters, bool),
     heartbeat_at: Time,
     heartbeats: u64,
     /// Value of `heartbeats` at the last activity.
@@ -113,8 +133,9 @@ impl Agent {
             holder: LeaseHolder::new(config.lease),
             grantor,
             served: Epoch(u64::MAX),
-            isolation: Isolation::new(config.isolated_after, now),
-            election_gate: ElectionGate::default(),
+            isolation: IsolationTimer::new(now),
+            elections: Elections::default(),
+            reachability: Reachability::default(),
             controller: Controller::default(),
             watched_by: Default::default(),
             heartbeat_at: now,
@@ -242,9 +263,10 @@ impl Agent {
             number: heartbeat.number,
             granted: false,
             incarnation: Incarnation::default(),
-            voters: self.facts.voters,
+            voters: self.facts.applied_voters(),
             epoch,
             lease_ms: self.lease_ms(),
+            consensus: self.consensus_report(now),
         };
         let Some(peer) = self.peers.handle_heartbeat(from, heartbeat, now) else { return lease };
         lease.incarnation = peer.incarnation;
@@ -252,11 +274,9 @@ impl Agent {
             && self.grantor.grant(peer.node, peer.incarnation, &self.metadata, now);
         self.requests.granted += u64::from(lease.granted);
         self.requests.refused += u64::from(is_voter && !lease.granted);
-        // Only voters send metadata. Another voter gets it from Raft, but not while its disk stalls. It needs the
-        // new epoch before its lease ends, so it gets the metadata this way if it still lags a heartbeat later.
-        let peer_is_voter = self.facts.voters.contains(from);
-        let wait = if peer_is_voter { self.config.heartbeat / 2 } else { Duration::ZERO };
-        if is_voter && peer.needs_metadata(epoch, heartbeat.epoch, wait, now) {
+        // Only voters send metadata. The grant counts only once the peer has this epoch, so another voter gets it this way too,
+        // although it will also get it from Raft: its disk may be slow.
+        if is_voter && peer.needs_metadata(epoch, heartbeat.epoch, now) {
             self.outputs.push_back(Output::State { to: from, since: heartbeat.epoch });
         }
         lease
@@ -273,6 +293,23 @@ impl Agent {
         peer.round_trip = peer.sends_since.and(round_trip);
         // The controller looks at the peers with the next tick.
         self.update_lease(now);
+    }
+
+    /// A data connection to that process is open.
+    pub fn handle_data_link_opened(&mut self, peer: Replica) {
+        self.reachability.handle_opened(peer);
+    }
+
+    /// A data connection to that process is closed.
+    pub fn handle_data_link_closed(&mut self, peer: Replica, now: Time) {
+        let member =
+            self.metadata.members().get(&peer.node).filter(|member| member.incarnation == peer.incarnation);
+        self.reachability.handle_closed(peer, member, now);
+    }
+
+    /// A peer has sent an [`Output::LinkReport`].
+    pub fn handle_link_report(&mut self, from: Replica, report: LinkReport, now: Time) {
+        self.controller.handle_link_report(from, report, now);
     }
 
     /// Any other frame arrived from a peer.
@@ -356,7 +393,6 @@ impl Agent {
     /// A peer has signed off: it holds no lease any more and is about to stop.
     pub fn handle_peer_sign_off(&mut self, node: NodeId, incarnation: Incarnation, now: Time) {
         self.peers.mark_leaving(node, incarnation);
-        self.controller.handle_sign_off(node, incarnation);
         self.update(now);
     }
 
@@ -388,14 +424,72 @@ impl Agent {
 
     #[must_use]
     pub const fn is_isolated(&self) -> bool {
-        self.isolation.is_isolated()
+        !matches!(self.isolation.isolation(), Isolation::None)
     }
 
-    /// The newest set of voters that this node knows, from its own log or from grants.
+    #[must_use]
+    pub const fn isolation(&self) -> Isolation {
+        self.isolation.isolation()
+    }
+
+    /// The Raft leader, which may be this node, if this node hears one that a majority follows.
+    #[must_use]
+    pub fn leader(&self, now: Time) -> Option<DiskId> {
+        let input = self.input();
+        let leads = self.facts.leads
+            && self.facts.voters.majority(|disk| input.is_alive(disk, now))
+            && !self.controller.is_resigning(&input, now);
+        if leads { Some(self.own.disk) } else { self.peers.leader(now) }
+    }
+
+    /// What this node tells others of its Raft.
+    fn consensus_report(&self, now: Time) -> ConsensusReport {
+        let leadership = match self.leader(now) {
+            Some(leader) if leader == self.own.disk => Leadership::Leads,
+            Some(_) => Leadership::Follows,
+            None => Leadership::None,
+        };
+        ConsensusReport { leadership, last_entry: self.facts.last_entry, write_ms: self.facts.write_ms }
+    }
+
+    /// What a voter, which may be this node, has last reported of its Raft; `None` if it is not heard.
+    #[must_use]
+    pub fn report_of(&self, voter: DiskId, now: Time) -> Option<ConsensusReport> {
+        if voter == self.own.disk {
+            Some(self.consensus_report(now))
+        } else {
+            self.peers.consensus(voter, now)
+        }
+    }
+
+    #[must_use]
+    pub fn health(&self, now: Time) -> Health {
+        Health::of(&self.input(), &self.voters(), |voter| self.report_of(voter, now), now)
+    }
+
+    /// The members that this node has not been able to exchange data with for some time.
+    #[must_use]
+    pub const fn link_report(&self) -> &LinkReport {
+        self.reachability.report()
+    }
+
+    /// Whether this node, whose stop the metadata has recorded, may end now without taking the majority with it (R11).
+    #[must_use]
+    pub fn may_stop(&self, now: Time) -> bool {
+        // Voters that another node has reported are committed.
+        let voters = self.voters();
+        (voters != self.facts.voters || self.facts.voters_committed) && may_stop(&self.input(), &voters, now)
+    }
+
+    fn input(&self) -> ControllerInput<'_> {
+        controller_input!(self)
+    }
+
+    /// The newest set of voters that this node knows, from its own log or from other voters.
     #[must_use]
     pub fn voters(&self) -> Voters {
-        let granted_by = self.holder.voters().unwrap_or_default();
-        if granted_by.index > self.facts.voters.index { granted_by } else { self.facts.voters }
+        let reported = self.holder.voters();
+        if reported.index > self.facts.voters.index { reported } else { self.facts.voters }
     }
 
     #[must_use]
@@ -413,6 +507,9 @@ impl Agent {
         if self.heartbeat_at <= now {
             self.heartbeat_at = now.next_multiple(self.config.heartbeat);
             self.send_heartbeats(now);
+            if self.heartbeats.is_multiple_of(REPORT_HEARTBEATS.into()) {
+                self.report_links(now);
+            }
         }
         self.update(now);
     }
@@ -454,18 +551,20 @@ impl Agent {
     /// a silent member and remove it. Two members without a vote notice each other's silence by the data connection.
     fn choose_watched(&mut self, now: Time) {
         let (voters, metadata) = (self.voters(), &self.metadata);
-        let by = (metadata.epoch(), voters);
+        let by = (metadata.epoch(), voters, self.is_isolated());
         let has_changed = std::mem::replace(&mut self.watched_by, by) != by;
         let is_member = |node: NodeId, incarnation: Incarnation| {
             metadata.members().get(&node).is_some_and(|member| member.incarnation == incarnation)
         };
         let watches_all = voters.present.is_empty() || !is_member(self.own.node, self.own.incarnation);
+        // The voters that an isolated node knows may all have been replaced.
+        let sends_all = self.is_isolated();
         let votes = voters.contains(self.own.disk);
         let directions = |disk: DiskId, peer: &PeerState| {
             let all = watches_all || !is_member(peer.node, peer.incarnation);
             let peer_votes = voters.contains(disk);
             // The first answer tells a voter how long the leases are that the peer may have granted as a voter.
-            let sends = all || peer_votes || (votes && peer.lease.is_zero());
+            let sends = all || sends_all || peer_votes || (votes && peer.lease.is_zero());
             (sends, all || votes)
         };
         self.peers.watch(directions, has_changed, now);
@@ -504,8 +603,10 @@ impl Agent {
             self.holder.record_request(disk, number, now);
             let granted = self.facts.may_grant(self.own.disk)
                 && self.grantor.grant(self.own.node, self.own.incarnation, &self.metadata, now);
-            let (incarnation, voters, lease_ms) = (self.own.incarnation, self.facts.voters, self.lease_ms());
-            let lease = Lease { number, granted, incarnation, voters, epoch, lease_ms };
+            let (incarnation, voters, lease_ms) =
+                (self.own.incarnation, self.facts.applied_voters(), self.lease_ms());
+            let consensus = ConsensusReport::default();
+            let lease = Lease { number, granted, incarnation, voters, epoch, lease_ms, consensus };
             self.holder.handle_lease(disk, &lease, now);
         }
         if mutations::on(Mutation::HeartbeatNeverFires) && self.heartbeats > 20 {
@@ -519,35 +620,41 @@ impl Agent {
         }
     }
 
-    /// Re-evaluates election gate, isolation and controller after any change.
+    /// Tells all voters, including this node, about broken links.
+    fn report_links(&mut self, now: Time) {
+        let (voters, input) = (self.voters(), controller_input!(self));
+        let reaches_majority = voters.majority(|disk| input.is_dialled(disk) && input.is_alive(disk, now));
+        if !self.reachability.update(&input, reaches_majority, now) {
+            return;
+        }
+        let report = self.reachability.report();
+        let own = Replica { node: self.own.node, incarnation: self.own.incarnation };
+        self.controller.handle_link_report(own, report.clone(), now);
+        let others = voters.all().filter(|to| *to != self.own.disk);
+        self.outputs.extend(others.map(|to| Output::LinkReport { to, report: report.clone() }));
+    }
+
+    /// Re-evaluates elections, isolation and controller after any change.
     fn update(&mut self, now: Time) {
         if !self.assignment.is_settled(&self.metadata) {
             self.assignment.update(&self.metadata, self.config.replace_after, now);
         }
         self.update_lease(now);
-        let input = ControllerInput {
-            own: &self.own,
-            metadata: &self.metadata,
-            facts: &self.facts,
-            peers: &self.peers,
-            config: &self.config,
-        };
-        let actions = if self.signed_off { Vec::new() } else { self.controller.update(&input, now) };
-        self.outputs.extend(actions.into_iter().map(Output::Action));
+        if self.signed_off {
+            return;
+        }
+        let (report, voters, input) = (self.consensus_report(now), self.voters(), controller_input!(self));
+        if self.elections.update(&input, &report, &voters, self.controller.is_reluctant(&input, now), now) {
+            self.outputs.push_back(Output::Stand);
+        }
+        self.outputs.extend(self.controller.update(&input, now).into_iter().map(Output::Action));
     }
 
     fn update_lease(&mut self, now: Time) {
-        let voters = self.voters();
-        let known = (!voters.present.is_empty()).then_some(&voters);
-        // After a standstill Raft's election timer has expired, and the leader needs time to be heard again.
-        let is_alive = |disk: DiskId| self.peers.was_heard(disk, now);
-        if self.election_gate.update(self.own.disk, known, is_alive, now) {
-            self.outputs.push_back(Output::Elections(self.election_gate.is_open()));
-        }
-        let has_lease = self.lease_until(now).is_some();
-        if self.isolation.update(has_lease, now) {
-            self.outputs.push_back(Output::Isolated(self.isolation.is_isolated()));
-        }
+        let (has_lease, is_excluded) =
+            (self.lease_until(now).is_some(), self.metadata.is_excluded(self.own.node));
+        let changed = self.isolation.update(&self.config, has_lease, is_excluded, now);
+        self.outputs.extend(changed.map(Output::Isolation));
     }
 
     pub fn poll_output(&mut self) -> Option<Output> {

@@ -7,10 +7,14 @@
 //! ```
 //!
 //! A node that is away keeps its place for `replace_after`, so that a restart moves no messages; the same applies to one
-//! that drains. Others take its place at once only if fewer than `min_in_sync` replicas would be left.
+//! that stops. Others take its place at once if it will not return, or if fewer than `min_in_sync` replicas would be left.
+//!
+//! The order goes through all zones before it names a second node of any, so replicas are spread as evenly as the zones allow.
 //!
 //! The order begins with the leader. That is the first node by placement which does not lead more than its share of all
 //! partitions already: by hashing alone, one of a few nodes often leads 1.3 times the mean.
+
+mod zones;
 
 use super::metadata::{ClusterMetadata, Member, MemberState};
 use super::placement::{MEMBERS_MAX, Placement};
@@ -19,16 +23,19 @@ use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
+use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use zones::Zones;
 
 /// A node leads at most 6/5 of its share of the partitions, as far as placement decides.
 const LEADS_MAX: (usize, usize) = (6, 5);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Place {
     weight: u8,
+    zone: SmolStr,
     /// Since when the node is no member.
     away_since: Option<Time>,
 }
@@ -37,6 +44,7 @@ struct Place {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Basis {
     nodes: Vec<(NodeId, u8)>,
+    zones: Zones,
     classes: Option<Arc<ClassSet>>,
 }
 
@@ -69,31 +77,37 @@ impl Assignment {
     /// its replicas.
     pub fn update(&mut self, metadata: &ClusterMetadata, replace_after: Duration, now: Time) {
         let members = metadata.members();
-        for (node, member) in members {
-            self.places.insert(*node, Place { weight: member.weight, away_since: None });
+        for (node, Member { weight, zone, .. }) in members {
+            self.places.insert(*node, Place { weight: *weight, zone: zone.clone(), away_since: None });
         }
-        self.places.retain(|node, place| {
-            members.contains_key(node) || now.since(*place.away_since.get_or_insert(now)) < replace_after
+        self.places.retain(|node, place| match members.get(node) {
+            Some(member) => member.state != MemberState::Draining || mutations::on(Mutation::DrainingPlaced),
+            None => {
+                metadata.departed().get(node).is_some_and(|gone| gone.reason.may_return())
+                    && now.since(*place.away_since.get_or_insert(now)) < replace_after
+            }
         });
-        self.settled = (self.places.len() == members.len()).then_some(metadata.epoch());
+        self.settled =
+            self.places.values().all(|place| place.away_since.is_none()).then_some(metadata.epoch());
         let mut nodes: Vec<_> = self.places.iter().map(|(node, place)| (*node, place.weight)).collect();
         if nodes.len() > MEMBERS_MAX {
             nodes.retain(|(node, _)| members.contains_key(node));
         }
         let is_same = nodes == self.basis.nodes && metadata.classes() == self.basis.classes.as_ref();
-        if is_same {
+        let zones = Zones::new(nodes.iter().map(|(node, _)| (*node, self.places[node].zone.as_str())));
+        if is_same && zones == self.basis.zones {
             return;
         }
         if nodes != self.basis.nodes {
             self.placement = Placement::among(&nodes).ok().filter(|_| !nodes.is_empty());
         }
-        self.basis = Basis { nodes, classes: metadata.classes().cloned() };
+        self.basis = Basis { nodes, zones, classes: metadata.classes().cloned() };
         self.leaders = self.balanced_leaders();
         self.version += 1;
     }
 
     fn balanced_leaders(&self) -> BTreeMap<PartitionId, NodeId> {
-        let Basis { nodes, classes: Some(classes) } = &self.basis else {
+        let Basis { nodes, classes: Some(classes), .. } = &self.basis else {
             return BTreeMap::new();
         };
         let Some(placement) = &self.placement else { return BTreeMap::new() };
@@ -115,7 +129,7 @@ impl Assignment {
     fn order(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
         let leader = self.leaders.get(&partition).copied();
         let preferred = self.placement.iter().flat_map(move |placement| placement.preferred_nodes(partition));
-        leader.into_iter().chain(preferred.filter(move |node| Some(*node) != leader))
+        self.basis.zones.spread(leader.into_iter().chain(preferred.filter(move |node| Some(*node) != leader)))
     }
 
     /// The replicas that a partition should have. The first one should lead. All are members.
@@ -123,7 +137,10 @@ impl Assignment {
     pub fn placed(&self, metadata: &ClusterMetadata, partition: PartitionId) -> Vec<Replica> {
         let classes = metadata.classes().filter(|classes| classes.contains(partition));
         let replicas = classes.map_or(1, |classes| classes.class(partition.class).replicas);
-        let (replicas, least) = (usize::from(replicas), usize::from(metadata.min_in_sync(partition)));
+        // A record keeps its `min_in_sync` when the cluster has fewer members again.
+        let recorded = metadata.records().get(&partition).map_or(0, |record| record.min_in_sync);
+        let (replicas, least) =
+            (usize::from(replicas), usize::from(metadata.min_in_sync(partition).max(recorded)));
         let mut placed = Vec::new();
         for (at, node) in self.order(partition).enumerate() {
             if at >= replicas && placed.len() >= least {
@@ -277,5 +294,38 @@ pub(super) mod tests {
             [leader(&[2, 3]), leader(&[1, 2]), leader(&[2]), leader(&[])],
             [Some(3), Some(1), Some(2), None]
         );
+    }
+
+    #[test]
+    fn node_that_will_not_return_is_replaced_at_once() {
+        let drained = vec![Op::Drain { node: NodeId(2), incarnation: Incarnation(1), for_good: true }];
+        for ops in [drained, vec![remove(2), Op::DeclareLost { node: NodeId(2) }]] {
+            let mut cluster = Cluster::of(&[1, 2, 3, 4], 3);
+            cluster.apply(ops);
+            assert!(cluster.placed().values().all(|placed| placed.len() == 3 && !placed.contains(&2)));
+        }
+    }
+
+    /// The zone of a node is its id modulo 3.
+    #[test]
+    fn replicas_stay_in_different_zones_when_nodes_are_replaced() {
+        let in_zone = |node: u64| {
+            let mut op = join(node);
+            let Op::Join { zone, .. } = &mut op else { unreachable!() };
+            *zone = (node % 3).to_string().into();
+            op
+        };
+        let is_spread = |cluster: &Cluster| {
+            let zones = |placed: &Vec<u64>| placed.iter().fold(0, |zones, node| zones | 1 << (node % 3));
+            cluster.placed().values().all(|placed| placed.len() == 3 && zones(placed) == 0b111)
+        };
+        let mut cluster = Cluster::of(&[], 3);
+        cluster.apply((1..=7).map(in_zone));
+        assert!(is_spread(&cluster) && cluster.imbalance() < 1.25);
+        cluster.apply([remove(2)]);
+        cluster.wait(REPLACE_AFTER);
+        assert!(is_spread(&cluster));
+        cluster.apply([in_zone(8), in_zone(10)]);
+        assert!(is_spread(&cluster));
     }
 }

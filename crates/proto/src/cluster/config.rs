@@ -28,8 +28,16 @@ pub struct ClusterConfig {
     pub replace_after: Duration,
     /// Target number of voters; odd.
     pub voters: usize,
-    /// Time-out of an operation of the Raft group.
-    pub proposal_timeout: Duration,
+    /// A member that could not exchange data with another one for this long reports that, and one of them is excluded (R12).
+    pub exclude_after: Duration,
+    /// An excluded node closes the connections of its clients after this time, in which it redirects them.
+    pub close_after: Duration,
+    /// Shortest time for which a majority of voters must have heard no leader before one of them starts an election.
+    pub election_min: Duration,
+    /// Longest such time. Each voter draws its own for each election.
+    pub election_max: Duration,
+    /// Time-out of an operation of the Raft group. A leader that no majority has answered for this long is replaced.
+    pub consensus_timeout: Duration,
     /// The topic classes of a cluster that has none yet.
     pub classes: Vec<Class>,
     /// Highest feature level that this node supports. Only the simulator changes it, to play a later build.
@@ -48,7 +56,11 @@ impl Default for ClusterConfig {
             abandon_after: Some(Duration::from_secs(60)),
             replace_after: Duration::from_secs(60),
             voters: 3,
-            proposal_timeout: Duration::from_secs(1),
+            exclude_after: Duration::from_millis(2500),
+            close_after: Duration::from_secs(12),
+            election_min: Duration::from_millis(300),
+            election_max: Duration::from_millis(600),
+            consensus_timeout: Duration::from_secs(4),
             classes: Vec::new(),
             feature_level: FEATURE_LEVEL,
         }
@@ -65,12 +77,28 @@ pub enum ClusterConfigError {
         "silent_after_ms = {silent_ms} is too short: it must be at least three times heartbeat_ms = {heartbeat_ms}"
     )]
     SilentTooSoon { silent_ms: u128, heartbeat_ms: u128 },
+    #[error("election_max_ms = {max_ms} is too short: it must exceed election_min_ms = {min_ms}")]
+    ElectionRange { min_ms: u128, max_ms: u128 },
     /// An even number tolerates no more failures than one fewer.
     #[error("voters = {0} is not possible: choose 1, 3, 5 or {VOTERS_MAX}")]
     Voters(usize),
 }
 
 impl ClusterConfig {
+    /// Longest round trip between nodes that these settings can handle. The answer to a heartbeat has to arrive before the
+    /// lease of the previous one ends and before the peer counts as silent, with half a heartbeat to spare.
+    #[must_use]
+    pub fn round_trip_max(&self) -> Duration {
+        self.lease.min(self.silent_after).saturating_sub(self.heartbeat * 3 / 2)
+    }
+
+    /// Longest durable write of a voter that these settings can handle; one write takes two syncs. Between two
+    /// acknowledgements of a majority there can be five writes and two round trips.
+    #[must_use]
+    pub fn write_time_max(&self) -> Duration {
+        self.consensus_timeout.saturating_sub(self.round_trip_max() * 2) / 5
+    }
+
     /// # Errors
     /// Settings that are out of range or contradict each other.
     pub fn check(&self) -> Result<(), ClusterConfigError> {
@@ -81,6 +109,10 @@ impl ClusterConfig {
         if self.silent_after < self.heartbeat * 3 {
             let silent_ms = self.silent_after.as_millis();
             return Err(ClusterConfigError::SilentTooSoon { silent_ms, heartbeat_ms });
+        }
+        if self.election_max <= self.election_min {
+            let (min_ms, max_ms) = (self.election_min.as_millis(), self.election_max.as_millis());
+            return Err(ClusterConfigError::ElectionRange { min_ms, max_ms });
         }
         if self.voters.is_multiple_of(2) || self.voters > VOTERS_MAX {
             return Err(ClusterConfigError::Voters(self.voters));

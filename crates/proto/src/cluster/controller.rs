@@ -5,12 +5,14 @@
 //! (R1).
 //!
 //! ```text
-//!  silent member ─► fencing votes of a majority, all in effect ─┐
+//!  broken links ─► exclusion ─┐
+//!  silent member ─────────────┴► fencing votes of a majority ───┐
 //!  signed off ──────────────────────────────────────────────────┴► Remove ─► no leader: Elect, Renew
 //!  peer connected for `join_debounce` ─► Join                                no record: Create
-//!  voter lost or silent for long ─► learner ─► caught up ─► change of voters
+//!  voter lost, leaving or silent for long ─► learner ─► caught up ─► change of voters
 //! ```
 
+mod exclusion;
 mod fencing;
 mod partitions;
 mod voters;
@@ -18,18 +20,22 @@ mod voters;
 use super::config::ClusterConfig;
 use super::lease::{FenceRequest, FenceTarget, FenceVote};
 use super::peers::Contact;
+use super::reachability::LinkReport;
 use super::with_clock_drift;
 use super::{NodeIdentity, Peers, Proof};
 use crate::cluster::metadata::{Batch, ClusterMetadata, Op, Outcome, Refusal};
+use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use exclusion::Exclusion;
 use fencing::Fencing;
-use multibeam_wire::link::{DiskId, Incarnation, NodeId, Voters};
+use multibeam_wire::link::{DiskId, EntryId, Incarnation, NodeId, Voters};
 use partitions::Partitions;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 pub use voters::PROMOTE_LAG_MAX;
 use voters::VoterChange;
+pub(super) use voters::may_stop;
 
 /// Operations of one batch: with records of the longest kind, they fill half of what a batch may have.
 const OPS_MAX: usize = 256;
@@ -46,8 +52,9 @@ const UNKNOWN_PAUSE: Duration = Duration::from_millis(100);
 /// State of this node's Raft.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConsensusFacts {
-    /// This node is the Raft leader, a majority has acknowledged that within the election timeout, and the
-    /// metadata includes all entries of earlier terms.
+    /// This node is the Raft leader. It was elected, or a majority has answered it, within `consensus_timeout`.
+    pub leads: bool,
+    /// It leads, and the metadata includes all entries of earlier terms.
     pub is_controller: bool,
     pub term: u64,
     /// The Raft leader, if known.
@@ -60,11 +67,20 @@ pub struct ConsensusFacts {
     pub applied: u64,
     /// Index of the last entry in this node's log.
     pub last_log: u64,
+    /// Id of the last entry that this node has stored.
+    pub last_entry: EntryId,
+    /// See [`multibeam_wire::link::ConsensusReport::write_ms`].
+    pub write_ms: u32,
     /// On the leader: the last entry known to be on each other node.
     pub matched: BTreeMap<DiskId, Option<u64>>,
 }
 
 impl ConsensusFacts {
+    /// The newest voters if they are applied, and so certainly committed; otherwise none.
+    pub(super) fn applied_voters(&self) -> Voters {
+        if self.applied >= self.voters.index { self.voters } else { Voters::default() }
+    }
+
     /// Whether the node with disk `own` may grant leases: it votes, and has applied everything up to its
     /// newest set of voters. Removals before that were fenced by other voters; with older metadata it would
     /// grant a lease to a removed node (R7).
@@ -84,12 +100,12 @@ pub struct ControllerInput<'a> {
 }
 
 impl ControllerInput<'_> {
-    fn is_alive(&self, disk: DiskId, now: Time) -> bool {
+    pub(super) fn is_alive(&self, disk: DiskId, now: Time) -> bool {
         disk == self.own.disk || self.peers.is_alive(disk, now)
     }
 
     /// Whether this node can send requests to that one.
-    fn is_dialled(&self, disk: DiskId) -> bool {
+    pub(super) fn is_dialled(&self, disk: DiskId) -> bool {
         disk == self.own.disk || self.peers.get(disk).is_some_and(|peer| peer.dialled)
     }
 }
@@ -144,7 +160,7 @@ pub struct Controller {
     observed: Observed,
     leadership: Option<Leadership>,
     partitions: Partitions,
-    signed_off: BTreeSet<(NodeId, Incarnation)>,
+    exclusion: Exclusion,
     last_refusal: Option<Refusal>,
 }
 
@@ -152,9 +168,9 @@ impl Controller {
     /// Compares the metadata with the state of the cluster, and returns what to do now.
     pub fn update(&mut self, input: &ControllerInput<'_>, now: Time) -> Vec<Action> {
         let stood_still = self.observed.update(input, now);
+        self.exclusion.observe(input, now);
         if !input.facts.is_controller {
             self.leadership = None;
-            self.signed_off.clear();
             return Vec::new();
         }
         if self.leadership.as_ref().is_none_or(|leadership| leadership.term != input.facts.term) {
@@ -164,11 +180,11 @@ impl Controller {
         if stood_still {
             self.partitions.restart_offline();
         }
-        self.signed_off.retain(|(node, incarnation)| {
-            input.metadata.members().get(node).is_some_and(|member| member.incarnation == *incarnation)
-        });
         let Some(leadership) = &mut self.leadership else { return Vec::new() };
-        leadership.fencing.update(input, self.observed.listening_since, &self.signed_off, now);
+        leadership.fencing.update(input, self.observed.listening_since, now);
+        for node in self.exclusion.choose(input, |node| leadership.fencing.is_leaving(node), now) {
+            leadership.fencing.exclude(node, &input.metadata.members()[&node]);
+        }
         let mut actions = leadership.request_fences(input, now);
         if leadership.busy || leadership.pause_until.is_some_and(|until| now < until) {
             return actions;
@@ -178,9 +194,11 @@ impl Controller {
         let voters_settled = self.observed.voters_settled(lease.max(input.config.lease), now);
         let mut ops = leadership.fencing.removals(input.facts, voters_settled, now);
         leadership.refused_joins.retain(|_, until| now < *until);
-        let is_refused =
-            |join: &Op| joining(join).is_some_and(|node| leadership.refused_joins.contains_key(&node));
-        ops.extend(joins(input, now).into_iter().filter(|join| !is_refused(join)));
+        let is_due = |(node, incarnation)| {
+            !leadership.refused_joins.contains_key(&(node, incarnation))
+                && self.exclusion.may_join(input.metadata, Replica { node, incarnation }, now)
+        };
+        ops.extend(joins(input, now).into_iter().filter(|join| joining(join).is_some_and(is_due)));
         if input.metadata.classes().is_none() && !input.config.classes.is_empty() {
             ops.insert(0, Op::SetClasses { classes: input.config.classes.clone() });
         }
@@ -239,11 +257,19 @@ impl Controller {
         }
     }
 
-    /// That incarnation of a node has given up its lease for good: it can be removed without fencing.
-    pub fn handle_sign_off(&mut self, node: NodeId, incarnation: Incarnation) {
-        if self.leadership.is_some() {
-            self.signed_off.insert((node, incarnation));
-        }
+    /// A node, maybe this one, has reported on its links.
+    pub(super) fn handle_link_report(&mut self, from: Replica, report: LinkReport, now: Time) {
+        self.exclusion.handle_report(from, report, now);
+    }
+
+    /// Whether this controller waits for another voter to take over, because it should be excluded.
+    pub(super) fn is_resigning(&self, input: &ControllerInput<'_>, now: Time) -> bool {
+        self.exclusion.is_resigning(input, now)
+    }
+
+    /// Whether this node should be controller only if no other voter can.
+    pub(super) fn is_reluctant(&self, input: &ControllerInput<'_>, now: Time) -> bool {
+        self.exclusion.has_resigned(now) || input.metadata.is_excluded(input.own.node)
     }
 
     /// An operator gives up the messages of all partitions without a replica among the members. Returns how many there

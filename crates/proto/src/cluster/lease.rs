@@ -4,4 +4,4 @@ mod grantor;
 mod holder;
 
 pub use grantor::{DamagedFences, FenceRequest, FenceTarget, FenceVote, Grantor};
-pub use holder::{Isolation, LeaseHolder};
+pub use holder::LeaseHolder;

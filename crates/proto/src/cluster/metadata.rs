@@ -67,6 +67,18 @@ pub enum Departure {
 }
 
 impl Departure {
+    /// Name in status output, logs and metrics.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Failed => "failed",
+            Self::Excluded => "excluded",
+            Self::Stopped => "stopped",
+            Self::Drained => "drained",
+            Self::Lost => "lost",
+        }
+    }
+
     /// Whether the cluster expects the node back, and keeps its vote and its share of the replicas for some time.
     #[must_use]
     pub const fn may_return(self) -> bool {
@@ -204,12 +216,36 @@ impl ClusterMetadata {
         member.or_else(|| self.departed.get(&node).map(|gone| gone.incarnation))
     }
 
+    /// The member that has that disk.
+    #[must_use]
+    pub fn member_with(&self, disk: DiskId) -> Option<&Member> {
+        self.members.values().find(|member| member.disk == disk)
+    }
+
+    /// The former member that had that disk.
+    #[must_use]
+    pub fn departed_with(&self, disk: DiskId) -> Option<&Departed> {
+        self.departed.values().find(|gone| gone.disk == disk)
+    }
+
+    /// Zone of the node with that disk, also of a former member; empty if it has none or is unknown.
+    #[must_use]
+    pub fn zone_of(&self, disk: DiskId) -> &str {
+        let member = self.member_with(disk).map(|member| &member.zone);
+        member.or_else(|| self.departed_with(disk).map(|gone| &gone.zone)).map_or("", SmolStr::as_str)
+    }
+
+    /// Whether the node was excluded (R12) and has not joined again.
+    #[must_use]
+    pub fn is_excluded(&self, node: NodeId) -> bool {
+        self.departed.get(&node).is_some_and(|gone| gone.reason == Departure::Excluded)
+    }
+
     /// Address of the node with that disk, also of a former member.
     #[must_use]
     pub fn address_of(&self, disk: DiskId) -> Option<&str> {
-        let member = self.members.values().find(|member| member.disk == disk).map(|member| &member.address);
-        let departed = || self.departed.values().find(|gone| gone.disk == disk).map(|gone| &gone.address);
-        member.or_else(departed).map(SmolStr::as_str)
+        let member = self.member_with(disk).map(|member| &member.address);
+        member.or_else(|| self.departed_with(disk).map(|gone| &gone.address)).map(SmolStr::as_str)
     }
 
     /// Members and former members with that id or that disk.

@@ -7,7 +7,8 @@ use crate::cluster::standstill::Standstill;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::{
-    ClusterId, DiskId, Epoch, Identity, Incarnation, Lease, LinkHeartbeat, LinkHello, NodeId,
+    ClusterId, ConsensusReport, DiskId, Epoch, Identity, Incarnation, Leadership, Lease, LinkHeartbeat,
+    LinkHello, NodeId,
 };
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -80,7 +81,7 @@ pub struct PeerState {
     pub dialled: bool,
     /// The control connection that the peer dialled is open.
     pub accepted: bool,
-    /// It has signed off.
+    /// It has signed off: it holds no lease any more, and its process ends.
     pub leaving: bool,
     /// Epoch of its metadata.
     pub epoch: Epoch,
@@ -88,12 +89,13 @@ pub struct PeerState {
     pub lease: Duration,
     /// Time between the last heartbeat and its answer.
     pub round_trip: Option<Duration>,
+    /// What its last answer to a heartbeat said; `None` while this node gets no answers.
+    pub consensus: Option<ConsensusReport>,
     /// Since when this node sends the peer heartbeats; `None` if it doesn't.
     pub sends_since: Option<Time>,
     /// Since when the peer sends this node heartbeats.
     pub receives_since: Option<Time>,
     metadata_sent: Option<(Epoch, Time)>,
-    behind_since: Option<Time>,
 }
 
 impl PeerState {
@@ -116,30 +118,18 @@ impl PeerState {
             epoch: peer.epoch,
             lease: Duration::ZERO,
             round_trip: None,
+            consensus: None,
             sends_since: Some(now),
             receives_since: Some(now),
             metadata_sent: None,
-            behind_since: None,
         }
     }
 
-    /// Whether to send the metadata of `epoch` to the peer, which has that of `peer_epoch` and can get the new
-    /// one in another way for the time `wait`.
-    pub(super) fn needs_metadata(
-        &mut self,
-        epoch: Epoch,
-        peer_epoch: Epoch,
-        wait: Duration,
-        now: Time,
-    ) -> bool {
-        if peer_epoch >= epoch {
-            self.behind_since = None;
-            return false;
-        }
-        let since = *self.behind_since.get_or_insert(now);
+    /// Whether to send the metadata of `epoch` to the peer, which has that of `peer_epoch`.
+    pub(super) fn needs_metadata(&mut self, epoch: Epoch, peer_epoch: Epoch, now: Time) -> bool {
         let sent =
             self.metadata_sent.is_some_and(|(sent, at)| sent == epoch && now.since(at) < METADATA_RETRY);
-        let needs_metadata = !sent && now.since(since) >= wait;
+        let needs_metadata = peer_epoch < epoch && !sent;
         if needs_metadata {
             self.metadata_sent = Some((epoch, now));
         }
@@ -227,7 +217,6 @@ impl Peers {
         known.proof = known.proof.max(proof);
         known.cluster = peer.cluster;
         known.heard = now;
-        known.leaving = false;
         match hello {
             None => known.dialled = true,
             Some(hello) => {
@@ -274,7 +263,7 @@ impl Peers {
             return false;
         };
         if dialled {
-            peer.dialled = false;
+            (peer.dialled, peer.consensus) = (false, None);
         } else {
             peer.accepted = false;
         }
@@ -305,6 +294,7 @@ impl Peers {
         let peer = self.by_disk.get_mut(&from)?;
         peer.heard = now;
         peer.epoch = peer.epoch.max(lease.epoch);
+        peer.consensus = peer.sends_since.and(Some(lease.consensus));
         let length = Duration::from_millis(lease.lease_ms.into());
         self.has_changed |= std::mem::replace(&mut peer.lease, length) != length;
         Some(peer)
@@ -345,7 +335,7 @@ impl Peers {
                 *since = is_on.then(|| since.unwrap_or(now));
             }
             if !sends {
-                peer.round_trip = None;
+                (peer.round_trip, peer.consensus) = (None, None);
             }
         }
         self.index();
@@ -374,6 +364,18 @@ impl Peers {
     pub(super) fn is_alive(&self, disk: DiskId, now: Time) -> bool {
         let linked = self.by_disk.get(&disk).filter(|peer| peer.is_linked());
         linked.is_some_and(|peer| self.contact(peer, now) != Contact::Silent)
+    }
+
+    /// What the node of a disk has last reported of its Raft, unless it is silent.
+    pub(super) fn consensus(&self, disk: DiskId, now: Time) -> Option<ConsensusReport> {
+        self.by_disk.get(&disk)?.consensus.filter(|_| self.is_alive(disk, now))
+    }
+
+    /// The peer that reports that it leads the Raft group. Of two, it is the one with the more recent log.
+    pub(super) fn leader(&self, now: Time) -> Option<DiskId> {
+        let reports = self.watched.iter().filter_map(|disk| Some((*disk, self.consensus(*disk, now)?)));
+        let leaders = reports.filter(|(_, report)| report.leadership == Leadership::Leads);
+        leaders.max_by_key(|(_, report)| report.last_entry).map(|(disk, _)| disk)
     }
 
     /// Whether that incarnation of a node is connected and was heard within two heartbeats.

@@ -1,6 +1,9 @@
 //! Tests of a single agent. `crates/testkit/tests/agents` runs clusters of them.
 
+mod elections;
+mod exclusions;
 mod forged_links;
+mod health;
 mod heartbeats;
 mod joins;
 mod leases;
@@ -10,9 +13,11 @@ mod voters;
 
 use super::{Action, Agent, ClusterConfig, ConsensusFacts, NodeIdentity, Output, PeerLink};
 use crate::cluster::metadata::{Batch, ClusterMetadata, Departure, Op};
+use crate::ids::Replica;
 use crate::time::Time;
 use multibeam_wire::link::{
-    ClusterId, DiskId, Epoch, Identity, Incarnation, LinkHello, LinkPurpose, NodeId, VoterSet, Voters,
+    ClusterId, ConsensusReport, DiskId, Epoch, Identity, Incarnation, Lease, LinkHello, LinkPurpose, NodeId,
+    VoterSet, Voters,
 };
 use std::sync::Arc;
 
@@ -66,11 +71,12 @@ fn hello(identity: Identity, address: &str) -> LinkHello<'_> {
     LinkHello { identity, purpose: LinkPurpose::Control, address, clients: "", weight: 1, zone: "" }
 }
 
-/// Opens control connections in both directions.
+/// Opens control connections in both directions, and a data connection.
 fn link(agent: &mut Agent, node: u64, now: Time) {
     let identity = identity(node);
     agent.handle_link_opened(&dialled(&identity, "b:1"), None, now);
     agent.handle_link_opened(&accepted(&identity, "b:1"), Some(&hello(identity, "b:1")), now);
+    agent.handle_data_link_opened(Replica { node: identity.node, incarnation: identity.incarnation });
 }
 
 fn set(nodes: &[u64]) -> VoterSet {
@@ -107,6 +113,7 @@ fn metadata(batches: &[&[Op]]) -> Arc<ClusterMetadata> {
 /// Raft state of node 1 as controller.
 fn as_controller(present: VoterSet, before: VoterSet) -> ConsensusFacts {
     ConsensusFacts {
+        leads: true,
         is_controller: true,
         term: 1,
         leader: Some(DiskId(101)),
@@ -116,6 +123,35 @@ fn as_controller(present: VoterSet, before: VoterSet) -> ConsensusFacts {
         last_log: 9,
         ..ConsensusFacts::default()
     }
+}
+
+/// Node `node` joins in its first incarnation, in that zone.
+fn join_in(node: u64, name: &str) -> Op {
+    let mut op = join(node, 1, 100 + node);
+    let Op::Join { zone, .. } = &mut op else { unreachable!() };
+    *zone = name.into();
+    op
+}
+
+/// Node 1 as controller, linked with all others of the nodes 1 to `count`. They are members, and then `ops` are applied.
+fn controller_of(count: u64, voters: &[u64], ops: &[Op]) -> Agent {
+    let mut agent = agent();
+    let members: Vec<Op> = (1..=count).map(|node| join(node, 1, 100 + node)).collect();
+    agent.handle_metadata(metadata(&[&members, ops]), ms(0));
+    (2..=count).for_each(|node| link(&mut agent, node, ms(0)));
+    let matched = (1..=count).map(|node| (DiskId(100 + node), Some(9)));
+    let matched = matched
+        .filter(|(disk, _)| agent.metadata().member_with(*disk).is_some() || set(voters).contains(*disk))
+        .collect();
+    agent.handle_consensus_facts(ConsensusFacts { matched, ..as_controller(set(voters), set(&[])) }, ms(0));
+    agent
+}
+
+/// A node answers a heartbeat without a grant.
+fn answer(agent: &mut Agent, node: u64, consensus: ConsensusReport, now: Time) {
+    let (incarnation, voters, epoch) = (Incarnation(1), Voters::default(), Epoch(0));
+    let lease = Lease { number: 0, granted: false, incarnation, voters, epoch, lease_ms: 400, consensus };
+    agent.handle_lease(DiskId(100 + node), &lease, now);
 }
 
 /// Actions of the controller.

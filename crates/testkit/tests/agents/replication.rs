@@ -10,14 +10,13 @@ use crate::world::{Event, MS, Machine, Process, World, tell};
 use multibeam_proto::cluster::metadata::{Batch, Op};
 use multibeam_proto::cluster::{Action, ConsensusFacts, Contact};
 use multibeam_proto::{NodeId, Replica, Time};
-use multibeam_wire::link::{DiskId, VoterSet, Voters};
+use multibeam_wire::link::{DiskId, EntryId, VoterSet, Voters};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// For this long after a majority has acknowledged it, a leader considers itself leader; and for this long
-/// after a voter has heard a leader, it votes for no other node.
+/// For this long after a majority has acknowledged it, a leader considers itself leader.
 const ELECTION: Duration = Duration::from_millis(600);
 
 /// Interval of append messages.
@@ -47,12 +46,12 @@ pub(crate) struct Leader {
 fn facts(process: &Process, disk: &Disk, now: Time) -> ConsensusFacts {
     let voters = disk.voters();
     let leading = process.leading.as_ref();
-    let is_controller = leading.is_some_and(|leader| {
+    let leads = leading.is_some_and(|leader| {
         let fresh = |disk_id: DiskId| {
             disk_id == disk.id
                 || leader.acknowledged.get(&disk_id).is_some_and(|sent| now.since(*sent) < ELECTION)
         };
-        process.applied >= leader.first && voters.majority(fresh)
+        voters.majority(fresh)
     });
     let matched = leading.map(|leader| {
         let others = voters.all().chain(disk.membership().learners.iter().copied());
@@ -60,7 +59,10 @@ fn facts(process: &Process, disk: &Disk, now: Time) -> ConsensusFacts {
         others.map(|disk_id| (disk_id, leader.matched.get(&disk_id).map(|has| *has as u64))).collect()
     });
     ConsensusFacts {
-        is_controller,
+        leads,
+        is_controller: leads && leading.is_some_and(|leader| process.applied >= leader.first),
+        last_entry: EntryId { term: disk.last().0, index: disk.log.len() as u64, ..EntryId::default() },
+        write_ms: 0,
         term: disk.term,
         leader: process.leader,
         voters,
@@ -83,7 +85,8 @@ impl World {
         }
     }
 
-    /// Elects a voter that may stand for election and gets the votes of a majority, if there is one.
+    /// Elects a voter that stands for election and gets the votes of a majority, if there is one. Now and then one stands
+    /// without a reason.
     pub(crate) fn elect(&mut self) -> Result<(), String> {
         let impatient = self.now < self.faults_until && self.rng.one_in(60);
         let first = self.rng.index(self.machines.len());
@@ -98,23 +101,16 @@ impl World {
         Ok(())
     }
 
-    fn misses_leader(&self, at: usize) -> bool {
-        let machine = &self.machines[at];
-        let Some(process) = &machine.process else { return false };
-        machine.paused_until <= self.now
-            && self.now - process.leader_heard > u64::try_from(ELECTION.as_micros()).unwrap()
-    }
-
     fn try_elect(&mut self, at: usize, impatient: bool) -> Result<bool, String> {
+        let wants = self.process(at).is_some_and(|process| std::mem::take(&mut process.stands));
         let machine = &self.machines[at];
         let disk = &machine.disk;
         let voters = disk.voters();
         let Some(process) = &machine.process else { return Ok(false) };
-        let stands = process.may_stand
+        let stands = (wants || impatient)
             && process.leading.is_none()
             && machine.paused_until <= self.now
-            && voters.contains(disk.id)
-            && (impatient || self.misses_leader(at));
+            && voters.contains(disk.id);
         if !stands {
             return Ok(false);
         }
@@ -122,11 +118,7 @@ impl World {
             let there = &self.machines[other];
             let up = there.process.is_some() && there.paused_until <= self.now;
             let reached = !self.cut[at][other] && !self.cut[other][at];
-            other == at
-                || (up
-                    && reached
-                    && there.disk.last() <= disk.last()
-                    && (impatient || self.misses_leader(other)))
+            other == at || (up && reached && there.disk.last() <= disk.last())
         };
         let helpers: Vec<usize> = (0..self.machines.len()).filter(|other| votes_for(*other)).collect();
         let disks: Vec<DiskId> = helpers.iter().map(|other| self.machines[*other].disk.id).collect();
@@ -146,10 +138,6 @@ impl World {
         for other in helpers.iter().filter(|other| **other != at) {
             self.machines[*other].disk.term = term;
             self.step_down(*other);
-            let now = self.now;
-            if let Some(process) = self.process(*other) {
-                process.leader_heard = now;
-            }
         }
         self.lead(at, term)?;
         for other in helpers {
@@ -164,7 +152,6 @@ impl World {
         let first = machine.disk.append(term, Entry::Blank);
         let Some(process) = &mut machine.process else { return Ok(()) };
         process.leader = Some(machine.disk.id);
-        process.leader_heard = self.now;
         let process_id = process.process_id;
         process.leading = Some(Leader {
             term,
@@ -240,9 +227,7 @@ impl World {
             disk.replace(log);
         }
         let has = disk.log.len();
-        let now = self.now;
         if let Some(process) = self.process(at) {
-            process.leader_heard = now;
             process.leader = Some(leader);
             process.commit = process.commit.max(commit.min(has));
         }
@@ -391,7 +376,7 @@ impl World {
             self.before_voter_change(at);
         }
         let now = self.clock(at);
-        let deadline = now + self.config.proposal_timeout;
+        let deadline = now + self.config.consensus_timeout;
         let machine = &mut self.machines[at];
         let Some(process) = &mut machine.process else { return Ok(()) };
         let Some(leader) = &mut process.leading else {

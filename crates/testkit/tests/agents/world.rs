@@ -10,7 +10,7 @@ use crate::rng::Rng;
 use crate::wires::{Connection, Message, Side};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Outcome};
 use multibeam_proto::cluster::{
-    Action, Agent, ClusterConfig, FenceRequest, FenceTarget, FenceVote, NodeIdentity, Output,
+    Action, Agent, ClusterConfig, FenceRequest, FenceTarget, FenceVote, Isolation, NodeIdentity, Output,
 };
 use multibeam_proto::{Class, NodeId, Time, built_in};
 use multibeam_wire::link::{ClusterId, DiskId, Incarnation, VoterSet};
@@ -76,8 +76,7 @@ pub(crate) struct Process {
     pub applying: bool,
     pub leading: Option<Leader>,
     pub leader: Option<DiskId>,
-    pub leader_heard: u64,
-    pub may_stand: bool,
+    pub stands: bool,
     pub signed_off: bool,
     pub dialled: Vec<Option<u64>>,
     pub accepted: Vec<Option<u64>>,
@@ -188,6 +187,7 @@ impl World {
         let config = ClusterConfig {
             classes: vec![Class { partitions: 4, replicas, min_in_sync: replicas.min(2), ..everything }],
             voters: wanted,
+            exclude_after: Duration::from_secs(3600),
             voter_patience: Duration::from_millis(rng.between(600, 2000)),
             ..ClusterConfig::default()
         };
@@ -409,8 +409,7 @@ impl World {
             applying: false,
             leading: None,
             leader: None,
-            leader_heard: self.now,
-            may_stand: false,
+            stands: false,
             signed_off: false,
             dialled: vec![None; machines],
             accepted: vec![None; machines],
@@ -491,12 +490,15 @@ impl World {
                     self.send_to_peer(at, to, Message::State(metadata));
                 }
             }
-            Output::Elections(may) => {
+            // There are no data connections here.
+            Output::LinkReport { .. } => {}
+            Output::Stand => {
                 if let Some(process) = self.process(at) {
-                    process.may_stand = may;
+                    process.stands = true;
                 }
             }
-            Output::Isolated(isolated) => {
+            Output::Isolation(isolation) => {
+                let isolated = isolation != Isolation::None;
                 self.reached.isolated += u64::from(isolated);
                 tell!(self, "{at} isolated: {isolated}");
             }

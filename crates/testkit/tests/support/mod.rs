@@ -153,7 +153,12 @@ impl Node {
     pub(crate) fn set_classes(&mut self, classes: ClassSet) {
         let mut routes = Routes::alone(Replica::default(), Generation(4));
         routes.classes = Some(Arc::new(classes));
-        self.runtime.push(0, Command::Routes(Arc::new(routes)));
+        self.tell(Command::Routes(Arc::new(routes)));
+    }
+
+    /// Gives the shard a command of the runtime.
+    pub(crate) fn tell(&mut self, command: Command) {
+        self.runtime.push(0, command);
         self.runtime.flush();
         self.runtime.arm();
         self.run();

@@ -43,6 +43,59 @@ pub struct Lease {
     /// Length of a lease by the voter's settings, in milliseconds. If the holder's is shorter, that one
     /// counts.
     pub lease_ms: u32,
+    pub consensus: ConsensusReport,
+}
+
+/// State of a node's Raft. Voters decide by these reports whether to start an election.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConsensusReport {
+    pub leadership: Leadership,
+    pub last_entry: EntryId,
+    /// Duration of the node's last durable write in milliseconds, or of the one in progress if that is longer.
+    pub write_ms: u32,
+}
+
+/// Whether a node knows of a working Raft leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Leadership {
+    #[default]
+    None = 0,
+    /// The node hears another one that leads.
+    Follows = 1,
+    /// The node leads, and a majority of the voters follows it.
+    Leads = 2,
+}
+
+/// Id of an entry of the Raft log; all zero for an empty log. Of two logs, the one whose last entry has the greater id is the
+/// more recent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EntryId {
+    pub term: u64,
+    /// The leader that appended it. A term can have several, one after the other.
+    pub leader: DiskId,
+    pub index: u64,
+}
+
+impl ConsensusReport {
+    fn put<S: Sink>(&self, sink: &mut S) {
+        sink.varint(self.leadership as u64);
+        sink.varint(self.last_entry.term);
+        sink.varint(self.last_entry.leader.0);
+        sink.varint(self.last_entry.index);
+        sink.varint(self.write_ms.into());
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, Unreadable> {
+        let leadership = reader.choice("leadership", |number| match number {
+            0 => Some(Leadership::None),
+            1 => Some(Leadership::Follows),
+            2 => Some(Leadership::Leads),
+            _ => None,
+        })?;
+        let (term, leader) = (reader.varint("term")?, DiskId(reader.varint("leader")?));
+        let last_entry = EntryId { term, leader, index: reader.varint("index")? };
+        Ok(Self { leadership, last_entry, write_ms: reader.varint_u32("write time")? })
+    }
 }
 
 impl Lease {
@@ -55,6 +108,7 @@ impl Lease {
         sink.varint(self.lease_ms.into());
         self.voters.present.put(sink);
         self.voters.before.put(sink);
+        self.consensus.put(sink);
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Unreadable> {
@@ -65,7 +119,16 @@ impl Lease {
         let (epoch, lease_ms) = (Epoch(reader.varint("epoch")?), reader.varint_u32("duration")?);
         let present = VoterSet::decode(reader, "voters")?;
         let before = VoterSet::decode(reader, "previous voters")?;
-        Ok(Self { number, granted, incarnation, voters: Voters { index, present, before }, epoch, lease_ms })
+        let consensus = ConsensusReport::decode(reader)?;
+        Ok(Self {
+            number,
+            granted,
+            incarnation,
+            voters: Voters { index, present, before },
+            epoch,
+            lease_ms,
+            consensus,
+        })
     }
 }
 

@@ -4,8 +4,9 @@ use crate::values::{body, number, number_u16, text};
 use multibeam_wire::Bye;
 use multibeam_wire::limits::{ADDRESS_BYTES_MAX, DETAIL_BYTES_MAX, LINK_PART_BYTES_MAX, VOTERS_MAX};
 use multibeam_wire::link::{
-    ClusterId, DiskId, Epoch, Identity, Incarnation, Lease, LinkDirection, LinkFrameType, LinkHeartbeat,
-    LinkHello, LinkPayload, LinkPurpose, NodeId, Part, Request, Response, State, VoterSet, Voters,
+    ClusterId, ConsensusReport, DiskId, EntryId, Epoch, Identity, Incarnation, Leadership, Lease,
+    LinkDirection, LinkFrameType, LinkHeartbeat, LinkHello, LinkPayload, LinkPurpose, NodeId, Part, Request,
+    Response, State, VoterSet, Voters,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -119,12 +120,24 @@ fn hello() -> BoxedStrategy<DrawnLink> {
 fn lease() -> BoxedStrategy<DrawnLink> {
     let voters = (number(), voter_set(), voter_set());
     let voters = voters.prop_map(|(index, present, before)| Voters { index, present, before });
-    (number(), any::<bool>(), number(), voters, number(), any::<u32>())
-        .prop_map(|(number, granted, incarnation, voters, epoch, lease_ms)| {
+    (number(), any::<bool>(), number(), voters, number(), any::<u32>(), consensus_report())
+        .prop_map(|(number, granted, incarnation, voters, epoch, lease_ms, consensus)| {
             let (incarnation, epoch) = (Incarnation(incarnation), Epoch(epoch));
-            LinkPayload::Lease(Lease { number, granted, incarnation, voters, epoch, lease_ms }).into()
+            LinkPayload::Lease(Lease { number, granted, incarnation, voters, epoch, lease_ms, consensus })
+                .into()
         })
         .boxed()
+}
+
+fn consensus_report() -> impl Strategy<Value = ConsensusReport> {
+    let leadership = select(&[Leadership::None, Leadership::Follows, Leadership::Leads][..]);
+    (leadership, number(), number(), number(), any::<u32>()).prop_map(
+        |(leadership, term, leader, index, write_ms)| ConsensusReport {
+            leadership,
+            last_entry: EntryId { term, leader: DiskId(leader), index },
+            write_ms,
+        },
+    )
 }
 
 fn voter_set() -> impl Strategy<Value = VoterSet> {

@@ -1,6 +1,7 @@
 // Draws the cluster: nodes on an ellipse, each with its share of the leaders, and the flows between them.
 
 import { byId } from "./dom.js";
+import { allNodes } from "./status.js";
 
 const [WIDTH, HEIGHT] = [760, 440];
 
@@ -21,7 +22,8 @@ function shape(tag, attributes, ...children) {
 }
 
 /** `loads`: the summary of each node that has answered, by its id. */
-export function drawCluster({ members, leader, partitions }, loads) {
+export function drawCluster(cluster, loads) {
+  const [members, { leader, partitions }] = [allNodes(cluster), cluster];
   const count = members.length;
   const radius = count > LABELLED_MAX ? Math.min(26, 600 / count) : count > 4 ? 32 : 44;
   const places = new Map(

@@ -80,7 +80,6 @@ function problems(cluster, readiness) {
     const [tone, state] = stateOf(member);
     if (tone !== "good") found.push([tone, `Node ${member.clients} is ${state}.`]);
   }
-  if (cluster.members.length === 2) found.push(["warn", "Two nodes have no failover. Start a third one."]);
   for (const [address, error] of cluster.link_errors) found.push(["warn", `Link to ${address}: ${error}`]);
   if (cluster.proposal_error)
     found.push(["warn", `The last proposal was refused: ${cluster.proposal_error}`]);
@@ -88,7 +87,14 @@ function problems(cluster, readiness) {
   return found.sort(([a], [b]) => (b === "bad") - (a === "bad"));
 }
 
+/** Members, and then absent nodes in the same shape. Only their address for links is known. */
+export function allNodes({ members, absent }) {
+  const asMember = (node) => ({ ...node, clients: node.address, contact: node.state, leader_of: 0, in_sync: 0 });
+  return [...members, ...absent.map(asMember)];
+}
+
 function stateOf({ contact, state }) {
+  if (state === "stopped") return ["warn", state];
   if (contact !== "alive") return ["bad", contact];
   return [state === "up" ? "good" : "warn", state];
 }
@@ -107,11 +113,13 @@ function showNumbers(metrics, previous) {
   showNumber("delivered", rate("delivered_total"));
 }
 
-function showNodes({ node, leader, members, partitions }) {
-  show("cluster-note", `${counted(members.length, "node")}, ${counted(partitions.total, "partition")}`);
+function showNodes(cluster) {
+  const { node, leader, members, partitions } = cluster;
+  const counts = `${counted(members.length, "node")}, ${counted(partitions.total, "partition")}`;
+  show("cluster-note", `${counts}, survives ${counted(cluster.failures_tolerated ?? 0, "more failure")}`);
   members.sort((a, b) => a.clients.localeCompare(b.clients, "en", { numeric: true }));
-  const rows = members.map((member) => {
-    const tags = [member.node === node && "this node", member.node === leader && "controller"];
+  const rows = allNodes(cluster).map((member) => {
+    const tags = [member.node === node && "this node", member.node === leader && "controller", member.zone];
     const share = Object.assign(element("meter"), { max: partitions.total, value: member.leader_of });
     share.ariaHidden = "true";
     return element(

@@ -3,13 +3,14 @@
 use super::outbox::Outbox;
 use super::parts::Parts;
 use super::{data, handshake};
-use crate::cluster::requests::{self, FenceVotes, Leaving, Load, ProposeChanges, RequestFences, SignOff};
+use crate::cluster::Cluster;
+use crate::cluster::requests::{self, Leaving, Load, ProposeChanges, RequestFences, SignOff};
 use crate::cluster::status::hex;
-use crate::cluster::{Cluster, identity};
 use crate::link_thread::LinkEnd;
 use crate::link_tls::MaybeTls;
 use crate::platform::Platform;
-use multibeam_consensus::{RpcError, Store};
+use multibeam_consensus::RpcError;
+use multibeam_proto::Replica;
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Op, Undecodable};
 use multibeam_proto::cluster::{LinkCheck, PeerLink};
@@ -37,7 +38,7 @@ pub(super) const REQUESTS_MAX: usize = 32;
 /// Bytes of encoded metadata that arrives in parts.
 const STATE_BYTES_MAX: usize = multibeam_consensus::RPC_BYTES_MAX;
 
-/// Time to answer a request. The peer stops waiting sooner.
+/// Time to answer a request, unless `consensus_timeout_ms` is longer. The peer stops waiting sooner.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time to send a BYE and close. It is short because the connection keeps its place until then.
@@ -460,7 +461,7 @@ impl<P: Platform> Connection<P> {
                 tokio::select! {
                     biased;
                     reply = handle_request(&cluster, &peer, kind, &bytes) => reply,
-                    () = cluster.inner.platform.sleep(REQUEST_TIMEOUT) => Reply::None,
+                    () = cluster.inner.platform.sleep(REQUEST_TIMEOUT.max(cluster.inner.settings.times.consensus_timeout)) => Reply::None,
                 }
             };
             match reply.await {
@@ -501,11 +502,10 @@ async fn handle_request<P: Platform>(
         },
         requests::SIGN_OFF => match requests::decode::<SignOff>(bytes) {
             Some(SignOff { node, incarnation }) if (node, incarnation) == (peer.node, peer.incarnation) => {
-                let is_controller = cluster.inner.agent.borrow().facts().is_controller;
                 tracing::info!(node = %cluster.id(), peer = %hex(node.0), "peer signed off");
                 cluster.inner.agent.borrow_mut().handle_peer_sign_off(node, incarnation, cluster.now());
                 cluster.process_outputs();
-                Reply::Bytes(vec![u8::from(is_controller)])
+                Reply::Bytes(Vec::new())
             }
             Some(_) | None => Reply::Close,
         },
@@ -529,6 +529,15 @@ async fn handle_request<P: Platform>(
             Some(_) => Reply::Bytes(Vec::new()),
             None => Reply::Close,
         },
+        requests::LINK_REPORT => match requests::decode(bytes) {
+            Some(report) => {
+                let from = Replica { node: peer.node, incarnation: peer.incarnation };
+                cluster.inner.agent.borrow_mut().handle_link_report(from, report, cluster.now());
+                Reply::Bytes(Vec::new())
+            }
+            None => Reply::Close,
+        },
+        requests::ABANDON => Reply::Bytes(requests::encode(&cluster.abandon_as_controller())),
         requests::OVERVIEW => {
             Reply::Bytes(cluster.overview().await.map(|it| requests::encode(&it)).unwrap_or_default())
         }
@@ -553,10 +562,9 @@ async fn handle_request<P: Platform>(
 fn may_propose(op: &Op, node: NodeId) -> bool {
     match op {
         Op::Change { proposer, .. } => *proposer == node,
-        Op::SetClasses { .. } | Op::Drain { .. } | Op::Revoke(_) => true,
+        Op::SetClasses { .. } | Op::Drain { .. } | Op::DeclareLost { .. } | Op::Revoke(_) => true,
         Op::Join { .. }
         | Op::Remove { .. }
-        | Op::DeclareLost { .. }
         | Op::RaiseFeatureLevel { .. }
         | Op::AddTicketKey(_)
         | Op::Create { .. }
@@ -569,37 +577,5 @@ async fn vote_on_fences<P: Platform>(cluster: &Cluster<P>, request: &RequestFenc
     match cluster.handle_fence_requests(&request.requests).await {
         Some(fences) => Reply::Bytes(requests::encode(&fences)),
         None => Reply::None,
-    }
-}
-
-impl<P: Platform> Cluster<P> {
-    /// Votes on the fence requests of a controller, and stores the votes before it returns them. Meanwhile the agent
-    /// grants nothing to the fenced nodes already. `None`: the store failed, and the node stops.
-    pub(in crate::cluster) async fn handle_fence_requests(
-        &self,
-        requests: &[multibeam_proto::cluster::FenceRequest],
-    ) -> Option<FenceVotes> {
-        let (results, fenced_before, pending, fences) = {
-            let mut agent = self.inner.agent.borrow_mut();
-            let fenced_before = agent.pending_fences();
-            let results = agent.handle_fence_requests(requests, self.now());
-            (results, fenced_before, agent.pending_fences(), agent.fences())
-        };
-        // Votes of an earlier request may still be on their way to the disk.
-        if fences != *self.inner.stored_fences.borrow() {
-            let store = &self.inner.store;
-            let stored = fences.clone();
-            let put = move |store: &Store| store.put_properties(&[(identity::FENCES, Some(&fences))]);
-            if let Err(error) = store.in_background(put).await {
-                self.fail(error.to_string());
-                return None;
-            }
-            *self.inner.stored_fences.borrow_mut() = stored;
-        }
-        for target in pending.iter().filter(|target| !fenced_before.contains(target)) {
-            let (node, peer, incarnation) = (self.id(), hex(target.node.0), target.incarnation.0);
-            tracing::info!(%node, %peer, incarnation, "fencing vote cast");
-        }
-        Some(FenceVotes { results, pending })
     }
 }

@@ -16,7 +16,9 @@ pub(super) async fn run<P: Platform>(
     let key = (peer.disk, dialled);
     cluster.inner.links.borrow_mut().data.push(key);
     let replica = Replica { node: peer.node, incarnation: peer.incarnation };
+    cluster.inner.agent.borrow_mut().handle_data_link_opened(replica);
     let end = cluster.inner.data_links.run(replica, stream, input).await;
+    cluster.inner.agent.borrow_mut().handle_data_link_closed(replica, cluster.now());
     let data = &mut cluster.inner.links.borrow_mut().data;
     if let Some(at) = data.iter().position(|known| *known == key) {
         data.swap_remove(at);

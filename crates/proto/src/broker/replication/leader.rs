@@ -32,10 +32,11 @@ pub const PROPOSAL_RETRY: Duration = Duration::from_millis(1000);
 pub const HAND_OVER_AFTER: Duration = Duration::from_secs(5);
 
 /// Commits wait for a replica that has almost caught up, so that it can join the in-sync set while messages come without a
-/// pause: at most for this time …
-const JOIN_WAIT_MAX: Duration = Duration::from_millis(100);
+/// pause. The first wait has this length. Catching up takes up to three round trips, so each wait that was in vain doubles it.
+const JOIN_WAIT_MIN: Duration = Duration::from_millis(100);
+const JOIN_WAIT_MAX: Duration = Duration::from_millis(800);
 
-/// … and not again before this time has passed.
+/// Time from the end of one such wait to the next.
 const JOIN_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A replica that lacks more messages has not almost caught up.
@@ -134,6 +135,8 @@ pub(super) struct Leader {
     proposed_at: Option<Time>,
     /// The replica that commits wait for, and until when.
     joining: Option<(Replica, Time)>,
+    /// Length of the next wait.
+    join_wait: Duration,
     /// Commits wait for no replica before.
     next_join: Time,
     /// They do not wait any longer, and have not been made yet.
@@ -155,6 +158,7 @@ impl Leader {
             is_stopped: false,
             proposed_at: None,
             joining: None,
+            join_wait: JOIN_WAIT_MIN,
             next_join: now,
             are_commits_due: false,
             acked: Offset(0),
@@ -178,7 +182,7 @@ impl Leader {
             self.is_stopped = false;
             self.successor = None;
             self.end_join(|_, _| true);
-            self.changed_at = now;
+            (self.changed_at, self.join_wait) = (now, JOIN_WAIT_MIN);
         }
         self.facts = facts;
         let (own, facts, proposed) = (self.own, &self.facts, &self.proposed);
@@ -245,7 +249,9 @@ impl Leader {
             && now >= self.next_join
             && !mutations::on(Mutation::JoinNotAwaited)
         {
-            (self.joining, self.next_join) = (Some((replica, now + JOIN_WAIT_MAX)), now + JOIN_WAIT_INTERVAL);
+            let until = now + self.join_wait;
+            (self.joining, self.next_join) = (Some((replica, until)), until + JOIN_WAIT_INTERVAL);
+            self.join_wait = (self.join_wait * 2).min(JOIN_WAIT_MAX);
         }
     }
 

@@ -214,7 +214,7 @@ impl Session {
     /// Called after all answers were staged, so that GOAWAY follows WELCOME.
     fn stage_redirect(&self, output: &mut OutputBuilder<'_>, context: &Context<'_>) {
         let (reason, deadline, spread, addresses) = match context.redirects.all {
-            Redirect::Isolated => {
+            Redirect::Isolated | Redirect::Closed => {
                 let spread = context.config.goaway_spread;
                 (GoAwayReason::Isolated, spread, spread, context.topics.routes().others())
             }

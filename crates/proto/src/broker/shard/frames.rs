@@ -202,6 +202,9 @@ impl Shard {
         let Some(unit) = WindowUnit::from_number(hello.window_unit_log2) else {
             return Incompatible::WindowUnit(hello.window_unit_log2).into();
         };
+        if self.redirects.all == Redirect::Closed {
+            return Handled::Close(CloseCode::Excluded);
+        }
         if let Some(handled) = self.admit(id, hello.features.has(Features::RETURNING), now) {
             return handled;
         }

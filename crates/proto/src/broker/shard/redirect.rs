@@ -8,6 +8,7 @@ use super::{Shard, touch};
 use crate::broker::command::Redirect;
 use crate::broker::session::{BALANCED, Phase};
 use crate::ids::ConnectionId;
+use multibeam_wire::CloseCode;
 use smol_str::SmolStr;
 use std::sync::Arc;
 
@@ -34,6 +35,9 @@ impl Shard {
         // Never 0, with which sessions start, so that new clients get the redirect.
         self.status.redirect = if self.status.redirect + 1 < BALANCED { self.status.redirect + 1 } else { 1 };
         for id in self.open_sessions() {
+            if redirect == Redirect::Closed {
+                self.close(id, CloseCode::Excluded);
+            }
             touch(&mut self.sessions, &mut self.touched, id);
         }
     }

@@ -8,7 +8,7 @@ use crate::cluster::with_clock_drift;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::{DiskId, Incarnation, NodeId, Voters};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A member that is being fenced.
@@ -17,12 +17,28 @@ struct Fence {
     incarnation: Incarnation,
     /// The epoch in which it joined: votes about an earlier membership do not count.
     joined: u64,
-    /// It has given up its lease itself.
-    signed_off: bool,
-    /// Voters are to fence it although they hear it: some already have, and that must be decided.
+    /// [`Departure::Stopped`] if it has given up its lease itself.
+    reason: Departure,
+    /// Voters are to fence it although they hear it: it is excluded, or some already have, and that must be decided.
     forced: bool,
+    /// A voter has refused because it hears the member.
+    is_disputed: bool,
     /// When the vote of each voter takes effect.
     effective_at: BTreeMap<DiskId, Time>,
+}
+
+impl Fence {
+    const fn new(member: &Member) -> Self {
+        let Member { incarnation, joined, .. } = *member;
+        Self {
+            incarnation,
+            joined,
+            reason: Departure::Failed,
+            forced: false,
+            is_disputed: false,
+            effective_at: BTreeMap::new(),
+        }
+    }
 }
 
 /// All members that are being fenced.
@@ -39,47 +55,48 @@ impl Fencing {
         self.by_node.is_empty()
     }
 
+    /// Whether the member is being fenced, and no voter stands in the way of its removal.
+    pub(super) fn is_leaving(&self, node: NodeId) -> bool {
+        self.by_node.get(&node).is_some_and(|fence| fence.forced || !fence.is_disputed)
+    }
+
+    /// Fences a member although voters hear it (R12).
+    pub(super) fn exclude(&mut self, node: NodeId, member: &Member) {
+        let fence = self.by_node.entry(node).or_insert_with(|| Fence::new(member));
+        (fence.reason, fence.forced) = (Departure::Excluded, true);
+    }
+
     /// Adds members that are silent, have signed off or are fenced by some voter; drops those that are heard
     /// again and that no voter has fenced. Silence counts from `listening_since` at the earliest.
     ///
     /// This node is never silent. But voters may have fenced it before it became controller: then it has to
     /// remove itself, since it gets no lease until that is decided.
-    pub(super) fn update(
-        &mut self,
-        input: &ControllerInput<'_>,
-        listening_since: Time,
-        signed_off: &BTreeSet<(NodeId, Incarnation)>,
-        now: Time,
-    ) {
+    pub(super) fn update(&mut self, input: &ControllerInput<'_>, listening_since: Time, now: Time) {
         self.pending.retain(|node, joined| !input.metadata.has_decided(*node, *joined));
-        let mut fenced = BTreeSet::new();
-        for (node, member) in input.metadata.members() {
+        let members = input.metadata.members();
+        self.by_node
+            .retain(|node, fence| members.get(node).is_some_and(|member| member.joined == fence.joined));
+        for (node, member) in members {
+            let peer = input.peers.get(member.disk).filter(|peer| peer.incarnation == member.incarnation);
             let contact = if *node == input.own.node {
                 Contact::Alive
             } else {
-                let peer = input.peers.get(member.disk).filter(|peer| peer.incarnation == member.incarnation);
                 let heard = peer.map_or(listening_since, |peer| peer.heard.max(listening_since));
                 input.peers.contact_since(heard, now)
             };
-            let signed_off = signed_off.contains(&(*node, member.incarnation));
-            let forced = self.pending.contains_key(node) && contact == Contact::Alive;
+            let signed_off = peer.is_some_and(|peer| peer.leaving);
+            let is_excluded = self.by_node.get(node).is_some_and(|fence| fence.reason == Departure::Excluded);
+            let forced = is_excluded || (self.pending.contains_key(node) && contact == Contact::Alive);
             if contact != Contact::Silent && !signed_off && !forced {
+                self.by_node.remove(node);
                 continue;
             }
-            fenced.insert(*node);
-            let known = self.by_node.get(node).is_some_and(|known| known.joined == member.joined);
-            if !known {
-                let Member { incarnation, joined, .. } = *member;
-                let effective_at = BTreeMap::new();
-                let fence = Fence { incarnation, joined, signed_off: false, forced: false, effective_at };
-                self.by_node.insert(*node, fence);
-            }
-            if let Some(fence) = self.by_node.get_mut(node) {
-                fence.signed_off |= signed_off;
-                fence.forced = forced;
+            let fence = self.by_node.entry(*node).or_insert_with(|| Fence::new(member));
+            fence.forced = forced;
+            if signed_off {
+                fence.reason = Departure::Stopped;
             }
         }
-        self.by_node.retain(|node, _| fenced.contains(node));
     }
 
     /// Requests to one voter. This node's own vote, that of the disk `own`, is the last one that is asked
@@ -117,7 +134,8 @@ impl Fencing {
                     is_new |= !fence.effective_at.contains_key(&voter);
                     fence.effective_at.entry(voter).or_insert(effective_at);
                 }
-                FenceVote::PeerAlive | FenceVote::TableFull => {}
+                FenceVote::PeerAlive => fence.is_disputed = true,
+                FenceVote::TableFull => {}
             }
         }
         for FenceTarget { node, joined, .. } in pending {
@@ -134,14 +152,15 @@ impl Fencing {
             let in_effect = facts.voters.majority(|voter| {
                 fence.effective_at.get(&voter).is_some_and(|effective_at| *effective_at <= now)
             });
-            fence.signed_off || (in_effect && voters_settled) || mutations::on(Mutation::TakeoverWithoutFence)
+            fence.reason == Departure::Stopped
+                || (in_effect && voters_settled)
+                || mutations::on(Mutation::TakeoverWithoutFence)
         };
         let safe = self.by_node.iter().filter(|(_, fence)| is_safe(fence));
-        let reason = |fence: &Fence| if fence.signed_off { Departure::Stopped } else { Departure::Failed };
         safe.map(|(node, fence)| Op::Remove {
             node: *node,
             incarnation: fence.incarnation,
-            reason: reason(fence),
+            reason: fence.reason,
         })
         .collect()
     }

@@ -4,6 +4,7 @@ use super::{ControllerInput, OPS_MAX};
 use crate::class::PartitionId;
 use crate::cluster::assignment::Assignment;
 use crate::cluster::metadata::{Batch, ClusterMetadata, Op, PartitionRecord, Refusal, RenewReason};
+use crate::ids::Replica;
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,6 +79,15 @@ impl Partitions {
             let op = elect(metadata, assignment, *id, record).or_else(|| {
                 let is_dead = record.in_sync.iter().all(|replica| metadata.is_dead(replica));
                 let since = self.offline.get(id).copied().unwrap_or(now);
+                // An excluded node that is heard still has its messages, so only an operator gives them up.
+                let is_kept = |replica: &Replica| {
+                    metadata.is_excluded(replica.node)
+                        && !metadata.is_dead(replica)
+                        && (replica.node == input.own.node
+                            || input.peers.hears(replica.node, replica.incarnation, now))
+                };
+                let since =
+                    if is_overdue(&since) && record.in_sync.iter().any(is_kept) { now } else { since };
                 if !is_dead {
                     offline.insert(*id, since);
                 }

@@ -1,20 +1,32 @@
-//! Changes of the set of voters: towards the configured number, and away from lost disks.
+//! Changes of the set of voters: towards the configured number and an even spread over zones, and away from nodes that leave.
 //!
 //! A candidate first gets the log as a learner. It votes only once it has nearly all of it and is heard: a
-//! dead voter could block every decision. The number of voters goes from one odd number to the next.
+//! dead voter could block every decision. The number of voters grows from one odd number to the next.
+//!
+//! Votes leave before their nodes do (R11). A node that stops waits for that; see [`may_stop`].
 
 use super::{Action, ControllerInput};
+use crate::cluster::metadata::{Departure, MemberState};
+use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::link::DiskId;
+use multibeam_wire::link::{DiskId, Voters};
+use std::cmp::Reverse;
+use std::time::Duration;
 
 /// Entries that a learner may lack when it becomes a voter: a busy cluster commits as many in a moment.
 pub const PROMOTE_LAG_MAX: u64 = 8;
+
+/// Time before the number of voters is reduced for a node that stops. Meanwhile a voter that restarts comes back, or it turns
+/// out that all nodes are being stopped.
+const SHRINK_AFTER: Duration = Duration::from_secs(2);
 
 /// See the module's documentation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VoterChange {
     /// Voters that are not heard, and since when.
     silent: Vec<(DiskId, Time)>,
+    /// Since when the majority has depended on voters that are about to stop.
+    endangered_since: Option<Time>,
 }
 
 impl VoterChange {
@@ -35,45 +47,131 @@ impl VoterChange {
                 self.silent.push((*disk, now));
             }
         }
-        let is_member = |disk: &DiskId| input.metadata.members().values().any(|member| member.disk == *disk);
+        let is_member = |disk: &DiskId| input.metadata.member_with(*disk).is_some();
         let left = facts.matched.keys().filter(|disk| !voters.contains(disk) && !is_member(disk));
         let left: Vec<DiskId> = left.copied().collect();
         if !left.is_empty() {
             return Some(Action::RemoveLearners(left));
         }
-        let candidates = candidates(input, now);
-        let lost = voters.iter().find(|disk| input.metadata.is_lost(**disk)).copied();
-        let patience = input.config.voter_patience;
-        let silent = self.silent.iter().find(|(_, since)| now.since(*since) >= patience);
-        if let Some(replaced) = lost.or(silent.map(|(disk, _)| *disk)) {
-            let others = voters.iter().filter(|disk| **disk != replaced).copied();
-            return match candidates.first() {
-                Some(candidate) => promote(input, &[*candidate], others.collect(), now),
-                // Without a candidate, a lost voter is dropped, and a silent one keeps its vote: it may
-                // return.
-                None if input.metadata.is_lost(replaced) && voters.len() > 1 => {
-                    change_voters(input, others.collect(), now)
-                }
-                None => None,
-            };
-        }
-        let more = if voters.len().is_multiple_of(2) { 1 } else { 2 };
-        if voters.len() + more > input.config.voters || candidates.len() < more {
-            return None;
-        }
-        promote(input, &candidates[..more], voters.to_vec(), now)
+        let is_endangered = voters.iter().any(|disk| is_stopping(input, *disk))
+            && !facts.voters.majority(|disk| stays(input, disk, now))
+            && !mutations::on(Mutation::VotesKept);
+        self.endangered_since = is_endangered.then(|| self.endangered_since.unwrap_or(now));
+        let wanted = match self.endangered_since {
+            Some(since) => with_majority(input, now)
+                .filter(|wanted| wanted.len() == voters.len() || now.since(since) >= SHRINK_AFTER),
+            None => self.replaced(input, now).or_else(|| grown(input, now)).or_else(|| spread(input, now)),
+        }?;
+        let (others, candidates): (Vec<_>, Vec<_>) =
+            wanted.into_iter().partition(|disk| voters.contains(disk));
+        promote(input, &candidates, others, now)
+    }
+
+    /// The voters without one that will not return, or that has been silent for too long.
+    fn replaced(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
+        let voters = input.facts.voters.present.disks();
+        let gone = voters.iter().copied().find(|disk| is_gone(input, *disk));
+        let silent = self.silent.iter().find(|(_, since)| now.since(*since) >= input.config.voter_patience);
+        let replaced = gone.or(silent.map(|(disk, _)| *disk))?;
+        let others = voters.iter().copied().filter(|disk| *disk != replaced).collect();
+        let wanted = filled(input, others, voters.len(), now);
+        // Without a candidate, a silent voter keeps its vote, since it may return.
+        (wanted.len() == voters.len() || (gone.is_some() && !wanted.is_empty())).then_some(wanted)
     }
 }
 
-/// Members that could become voters: heard, and dialled by this node. Those with most of the log come first.
-fn candidates(input: &ControllerInput<'_>, now: Time) -> Vec<DiskId> {
-    let voters = &input.facts.voters;
-    let members = input.metadata.members().values().map(|member| member.disk);
-    let fit =
-        |disk: &DiskId| !voters.contains(*disk) && input.is_alive(*disk, now) && input.is_dialled(*disk);
-    let mut candidates: Vec<DiskId> = members.filter(fit).collect();
-    candidates.sort_by_key(|disk| std::cmp::Reverse(input.facts.matched.get(disk).copied().flatten()));
-    candidates
+/// Whether this node, which has announced its stop, may end without taking the majority with it. `voters`: the newest
+/// committed ones.
+pub(in crate::cluster) fn may_stop(input: &ControllerInput<'_>, voters: &Voters, now: Time) -> bool {
+    let own = input.own.disk;
+    let others_suffice = voters.before.is_empty() && voters.majority(|disk| stays(input, disk, now));
+    let is_dispensable = !voters.contains(own) || (others_suffice && !is_gone(input, own));
+    (is_stopping(input, own) && is_dispensable) || mutations::on(Mutation::VotesKept)
+}
+
+fn is_stopping(input: &ControllerInput<'_>, disk: DiskId) -> bool {
+    input.metadata.member_with(disk).is_some_and(|member| member.state != MemberState::Up)
+}
+
+/// Whether the node of a disk is a member that is heard and not about to stop.
+fn stays(input: &ControllerInput<'_>, disk: DiskId, now: Time) -> bool {
+    let is_up = input.metadata.member_with(disk).is_some_and(|member| member.state == MemberState::Up);
+    is_up && input.is_alive(disk, now) && input.is_dialled(disk)
+}
+
+/// Whether a disk is lost, or its node leaves or has left for good.
+fn is_gone(input: &ControllerInput<'_>, disk: DiskId) -> bool {
+    let metadata = input.metadata;
+    let is_drained = match metadata.member_with(disk) {
+        Some(member) => member.state == MemberState::Draining,
+        None => metadata.departed_with(disk).is_some_and(|gone| gone.reason == Departure::Drained),
+    };
+    metadata.is_lost(disk) || (is_drained && !mutations::on(Mutation::VotesKept))
+}
+
+/// Voters of which a majority stays. There are fewer than now if too few members can take a vote.
+fn with_majority(input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
+    let voters = input.facts.voters.present.disks();
+    let (staying, away): (Vec<_>, Vec<_>) = voters.iter().partition(|disk| stays(input, **disk, now));
+    let mut wanted = filled(input, staying, voters.len(), now);
+    let room = (wanted.len().checked_sub(1)?).min(voters.len() - wanted.len());
+    wanted.extend(away.into_iter().filter(|disk| !is_gone(input, *disk)).take(room));
+    Some(wanted)
+}
+
+/// The next odd number of voters, up to the configured one.
+fn grown(input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
+    let voters = input.facts.voters.present.disks();
+    let count = (voters.len() + 1) | 1;
+    let wanted = (count <= input.config.voters).then(|| filled(input, voters.to_vec(), count, now))?;
+    (wanted.len() == count).then_some(wanted)
+}
+
+/// The voters with one moved from the zone that has most to a zone that has at least two fewer.
+fn spread(input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
+    let voters = input.facts.voters.present.disks();
+    // The controller keeps its vote if it can, which saves an election.
+    let rank = |disk: &DiskId| (in_zone_of(input, *disk, voters), *disk != input.own.disk);
+    let crowded = voters.iter().copied().max_by_key(rank)?;
+    let candidate = best_candidate(input, voters, now)?;
+    let is_better = in_zone_of(input, candidate, voters) + 2 <= in_zone_of(input, crowded, voters);
+    let others = voters.iter().copied().filter(|disk| *disk != crowded);
+    (is_better && voters.iter().all(|disk| stays(input, *disk, now)))
+        .then(|| others.chain([candidate]).collect())
+}
+
+/// `wanted` and the best candidates, up to `count` in all.
+fn filled(input: &ControllerInput<'_>, mut wanted: Vec<DiskId>, count: usize, now: Time) -> Vec<DiskId> {
+    while wanted.len() < count
+        && let Some(candidate) = best_candidate(input, &wanted, now)
+    {
+        wanted.push(candidate);
+    }
+    wanted
+}
+
+/// The member that should vote beside `others`: one from a zone that has fewest of them, and then the one with most of the log.
+fn best_candidate(input: &ControllerInput<'_>, others: &[DiskId], now: Time) -> Option<DiskId> {
+    let members = input.metadata.members().values();
+    let candidates = members.filter(|member| {
+        member.state == MemberState::Up
+            && !input.facts.voters.contains(member.disk)
+            && !others.contains(&member.disk)
+            && input.is_alive(member.disk, now)
+            && input.is_dialled(member.disk)
+    });
+    let zones: Vec<&str> = others.iter().map(|disk| input.metadata.zone_of(*disk)).collect();
+    let best = candidates.min_by_key(|member| {
+        let in_zone = zones.iter().filter(|zone| **zone == member.zone).count();
+        (in_zone, Reverse(input.facts.matched.get(&member.disk).copied().flatten()))
+    });
+    best.map(|member| member.disk)
+}
+
+/// How many of `voters` are in the zone of that disk's node.
+fn in_zone_of(input: &ControllerInput<'_>, disk: DiskId, voters: &[DiskId]) -> usize {
+    let zone = input.metadata.zone_of(disk);
+    voters.iter().filter(|voter| input.metadata.zone_of(**voter) == zone).count()
 }
 
 /// Adds the candidates to the voters `others`, or first makes them learners.
@@ -96,9 +194,10 @@ fn promote(
     change_voters(input, voters, now)
 }
 
-/// Changes the voters only if a majority of the new ones is heard: otherwise nothing could be decided any
-/// more.
+/// Changes the voters only if a majority of the new ones is heard and not about to stop: otherwise nothing could be
+/// decided any more.
 fn change_voters(input: &ControllerInput<'_>, voters: Vec<DiskId>, now: Time) -> Option<Action> {
-    let alive = voters.iter().filter(|disk| input.is_alive(**disk, now)).count();
+    let alive =
+        voters.iter().filter(|disk| input.is_alive(**disk, now) && !is_stopping(input, **disk)).count();
     (alive * 2 > voters.len()).then_some(Action::ChangeVoters(voters))
 }

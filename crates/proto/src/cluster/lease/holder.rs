@@ -33,6 +33,8 @@ struct Voter {
     /// Number of each request, and when it was sent.
     requests: VecDeque<(u64, Time)>,
     grants: VecDeque<Grant>,
+    /// The voters that its last answer on the open connection named, with or without a grant.
+    named: Voters,
 }
 
 /// See the module's documentation.
@@ -61,6 +63,7 @@ impl LeaseHolder {
     pub fn forget_requests(&mut self, voter: DiskId) {
         if let Some(known) = self.voters.get_mut(&voter) {
             known.requests.clear();
+            known.named = Voters::default();
         }
     }
 
@@ -71,6 +74,7 @@ impl LeaseHolder {
         let at = known.requests.iter().position(|(number, _)| *number == lease.number)?;
         let (_, requested_at) = known.requests[at];
         known.requests.drain(..=at);
+        known.named = lease.voters;
         if lease.granted {
             let from = if mutations::on(Mutation::LeaseFromAnswer) { now } else { requested_at };
             if known.grants.len() == GRANTS_MAX {
@@ -91,7 +95,9 @@ impl LeaseHolder {
         for voter in self.voters.values_mut() {
             voter.grants.retain(|grant| grant.until > now);
         }
-        self.voters.retain(|_, voter| !voter.grants.is_empty() || !voter.requests.is_empty());
+        self.voters.retain(|_, voter| {
+            !voter.grants.is_empty() || !voter.requests.is_empty() || voter.named.index > 0
+        });
         let newest = self.voters.values().filter_map(|voter| voter.grants.back());
         let voters = newest.map(|grant| grant.voters).max_by_key(|voters| voters.index)?;
         let present = self.majority_until(&voters.present, epoch)?;
@@ -117,41 +123,12 @@ impl LeaseHolder {
         untils.get(set.disks().len() / 2).copied()
     }
 
-    /// The newest set of voters that a grant in force names.
+    /// The newest set of voters that a connected peer or a grant in force names; empty if there is none.
     #[must_use]
-    pub fn voters(&self) -> Option<Voters> {
-        let newest = self.voters.values().filter_map(|voter| voter.grants.back());
-        newest.map(|grant| grant.voters).max_by_key(|voters| voters.index)
-    }
-}
-
-/// Detects that the node had no lease for a while (R8).
-#[derive(Clone, Copy, Debug)]
-pub struct Isolation {
-    after: Duration,
-    last_lease: Time,
-    isolated: bool,
-}
-
-impl Isolation {
-    /// `after`: time without a lease until the node is isolated.
-    #[must_use]
-    pub const fn new(after: Duration, now: Time) -> Self {
-        Self { after, last_lease: now, isolated: false }
-    }
-
-    /// Returns whether the node has become isolated, or is no longer.
-    pub fn update(&mut self, has_lease: bool, now: Time) -> bool {
-        if has_lease {
-            self.last_lease = now;
-        }
-        let isolated = now.since(self.last_lease) >= self.after;
-        std::mem::replace(&mut self.isolated, isolated) != isolated
-    }
-
-    #[must_use]
-    pub const fn is_isolated(&self) -> bool {
-        self.isolated
+    pub fn voters(&self) -> Voters {
+        let granted = self.voters.values().filter_map(|voter| Some(voter.grants.back()?.voters));
+        let named = self.voters.values().map(|voter| voter.named);
+        granted.chain(named).max_by_key(|voters| voters.index).unwrap_or_default()
     }
 }
 
@@ -176,7 +153,15 @@ mod tests {
     fn grant(holder: &mut LeaseHolder, voter: u64, voters: Voters, sent: u64, epoch: Epoch) {
         holder.record_request(DiskId(voter), sent, ms(sent));
         let (incarnation, lease_ms) = (Incarnation(1), 400);
-        let lease = Lease { number: sent, granted: true, incarnation, voters, epoch, lease_ms };
+        let lease = Lease {
+            number: sent,
+            granted: true,
+            incarnation,
+            voters,
+            epoch,
+            lease_ms,
+            consensus: Default::default(),
+        };
         let trip = holder.handle_lease(DiskId(voter), &lease, ms(sent + 5));
         assert_eq!(trip, Some(Duration::from_millis(5)));
     }
@@ -203,7 +188,15 @@ mod tests {
             let mut holder = LeaseHolder::new(LEASE);
             holder.record_request(DiskId(1), 1, ms(100));
             let (incarnation, voters) = (Incarnation(1), voters(1, &[1], &[]));
-            let lease = Lease { number: 1, granted: true, incarnation, voters, epoch: EPOCH, lease_ms };
+            let lease = Lease {
+                number: 1,
+                granted: true,
+                incarnation,
+                voters,
+                epoch: EPOCH,
+                lease_ms,
+                consensus: Default::default(),
+            };
             holder.handle_lease(DiskId(1), &lease, ms(105));
             assert_eq!(holder.lease_until(EPOCH, ms(110)), Some(ms(expected)), "granted for {lease_ms} ms");
         }
@@ -237,7 +230,7 @@ mod tests {
         );
         grant(&mut holder, 5, voters(3, &[3, 4, 5], &[]), 180, EPOCH);
         assert_eq!(holder.lease_until(EPOCH, ms(185)), Some(ms(560)), "the second of the new");
-        assert_eq!(holder.voters().map(|voters| voters.index), Some(3));
+        assert_eq!(holder.voters().index, 3);
     }
 
     #[test]
@@ -257,7 +250,15 @@ mod tests {
         let one = voters(1, &[1], &[]);
         let answer = |holder: &mut LeaseHolder, number, granted| {
             let (incarnation, lease_ms) = (Incarnation(1), 400);
-            let lease = Lease { number, granted, incarnation, voters: one, epoch: EPOCH, lease_ms };
+            let lease = Lease {
+                number,
+                granted,
+                incarnation,
+                voters: one,
+                epoch: EPOCH,
+                lease_ms,
+                consensus: Default::default(),
+            };
             holder.handle_lease(DiskId(1), &lease, ms(100)).is_some()
         };
         assert!(!answer(&mut holder, 1, true), "never requested");

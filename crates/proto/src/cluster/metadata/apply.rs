@@ -391,6 +391,13 @@ impl ClusterMetadata {
         Ok(true)
     }
 
+    /// Whether the operation expects a partition_epoch that is over, so that it would be refused (R1).
+    #[must_use]
+    pub fn is_obsolete(&self, op: &Op) -> bool {
+        let Op::Change { partition, if_epoch, .. } = op else { return false };
+        self.records.get(partition).is_some_and(|record| record.partition_epoch > *if_epoch)
+    }
+
     /// Whether a change of the record, even to the same replicas, would raise its `min_in_sync`.
     #[must_use]
     pub fn is_outdated(&self, partition: PartitionId, record: &PartitionRecord) -> bool {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::Contact;
-use multibeam_wire::link::{Lease, LinkHeartbeat};
+use multibeam_wire::link::LinkHeartbeat;
 use std::time::Duration;
 
 /// Nodes that get a heartbeat at that time.
@@ -73,6 +73,7 @@ fn voter_sends_members_no_heartbeats() {
         voters: Voters::default(),
         epoch: Epoch(0),
         lease_ms: 400,
+        consensus: Default::default(),
     };
     agent.handle_lease(DiskId(102), &lease, ms(50));
     assert_eq!(heartbeats(&mut agent, ms(100)), [3], "node 3 has not answered");
@@ -105,8 +106,15 @@ fn member_defers_input_only_while_it_is_idle_and_its_lease_is_long() {
         let is_deferred = agent.defer_input(now) == Some(ms(100 * number + 100));
         deferred.extend(is_deferred.then_some(number));
         if number <= 60 {
-            let lease =
-                Lease { number, granted: true, incarnation: Incarnation(1), voters, epoch, lease_ms: 400 };
+            let lease = Lease {
+                number,
+                granted: true,
+                incarnation: Incarnation(1),
+                voters,
+                epoch,
+                lease_ms: 400,
+                consensus: Default::default(),
+            };
             agent.handle_lease(
                 DiskId(102),
                 &lease,

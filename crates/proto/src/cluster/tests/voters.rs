@@ -74,3 +74,58 @@ fn reachable_candidate_with_most_of_the_log_becomes_voter() {
     let votes = [101, 109, 104].map(DiskId).to_vec();
     assert_eq!(operations(&mut agent), [Action::ChangeVoters(votes)]);
 }
+
+fn drain(node: u64, for_good: bool) -> Op {
+    Op::Drain { node: NodeId(node), incarnation: Incarnation(1), for_good }
+}
+
+/// The nodes that get the votes, if the controller changes them.
+fn new_voters(agent: &mut Agent) -> Option<Vec<u64>> {
+    operations(agent).into_iter().find_map(|action| {
+        let Action::ChangeVoters(mut voters) = action else { return None };
+        voters.sort_unstable();
+        Some(voters.iter().map(|disk| disk.0 - 100).collect())
+    })
+}
+
+#[test]
+fn node_that_leaves_for_good_hands_over_its_vote_and_one_that_restarts_keeps_it() {
+    for (for_good, expected) in [(true, Some(vec![1, 3, 4])), (false, None)] {
+        assert_eq!(new_voters(&mut controller_of(4, &[1, 2, 3], &[drain(2, for_good)])), expected);
+        assert_eq!(controller_of(4, &[1, 2, 3], &[drain(1, for_good)]).may_stop(ms(0)), !for_good);
+    }
+    assert!(controller_of(4, &[2, 3, 4], &[drain(1, true)]).may_stop(ms(0)));
+}
+
+#[test]
+fn votes_move_before_a_second_voter_stops() {
+    let mut agent = controller_of(5, &[1, 2, 3], &[remove(2), drain(1, false)]);
+    assert!(!agent.may_stop(ms(0)));
+    assert_eq!(new_voters(&mut agent), Some(vec![3, 4, 5]));
+}
+
+#[test]
+fn last_node_that_stays_gets_the_only_vote_after_a_while() {
+    let mut agent = controller_of(3, &[1, 2, 3], &[remove(2), drain(3, false)]);
+    for now in (0..=2000).step_by(100) {
+        agent.mark_heard(DiskId(103), ms(now));
+        agent.tick(ms(now));
+        assert_eq!(new_voters(&mut agent), (now == 2000).then(|| vec![1]), "at {now} ms");
+    }
+}
+
+#[test]
+fn voters_are_spread_over_zones() {
+    let with = |zones: [&str; 5], last: &[Op]| {
+        let rejoined = (1..=5).zip(zones).flat_map(|(node, zone)| [remove(node), join_in(node, zone)]);
+        new_voters(&mut controller_of(
+            5,
+            &[1, 2, 3],
+            &rejoined.chain(last.iter().cloned()).collect::<Vec<_>>(),
+        ))
+    };
+    assert_eq!(with(["a", "b", "c", "a", "b"], &[]), None);
+    assert_eq!(with(["a", "b", "c", "a", "b"], &[drain(2, true)]), Some(vec![1, 3, 5]));
+    assert_eq!(with(["a", "a", "b", "b", "c"], &[]), Some(vec![1, 3, 5]));
+    assert_eq!(with(["a", "a", "b", "b", "b"], &[]), None, "two zones allow nothing better");
+}

@@ -1,0 +1,66 @@
+//! Zones: reorders nodes so that each zone has its turn before any zone has another one.
+
+use multibeam_wire::link::NodeId;
+use smallvec::{SmallVec, smallvec};
+use std::collections::BTreeMap;
+
+/// The zone of each node. All nodes without one count as one zone.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Zones {
+    /// Index into `sizes`.
+    of_node: BTreeMap<NodeId, usize>,
+    /// Number of nodes in each zone.
+    sizes: Vec<usize>,
+}
+
+impl Zones {
+    pub(super) fn new<'a>(nodes: impl Iterator<Item = (NodeId, &'a str)>) -> Self {
+        let (mut zones, mut indexes) = (Self::default(), BTreeMap::new());
+        for (node, name) in nodes {
+            let index = *indexes.entry(name).or_insert(zones.sizes.len());
+            zones.sizes.resize(indexes.len(), 0);
+            zones.sizes[index] += 1;
+            zones.of_node.insert(node, index);
+        }
+        zones
+    }
+
+    /// Takes the first node of each zone in `order`, then the second of each, and so on. `order` names every node once, and is
+    /// read only as far as needed.
+    pub(super) fn spread(&self, mut order: impl Iterator<Item = NodeId>) -> impl Iterator<Item = NodeId> {
+        let mut taken: SmallVec<[usize; 4]> = smallvec![0; self.sizes.len()];
+        let mut skipped = Vec::new();
+        std::iter::from_fn(move || {
+            let round =
+                taken.iter().zip(&self.sizes).filter(|(taken, size)| taken < size).map(|it| *it.0).min()?;
+            let is_due = |node: &NodeId| taken[self.of_node[node]] == round;
+            let node = match skipped.iter().position(is_due) {
+                Some(at) => skipped.remove(at),
+                None => loop {
+                    let node = order.next()?;
+                    if is_due(&node) {
+                        break node;
+                    }
+                    skipped.push(node);
+                },
+            };
+            taken[self.of_node[&node]] += 1;
+            Some(node)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zones_take_turns_until_each_has_no_nodes_left() {
+        let spread = |zones: [&str; 6]| {
+            let nodes = || (0..6).map(NodeId);
+            Zones::new(nodes().zip(zones)).spread(nodes()).map(|node| node.0).collect::<Vec<_>>()
+        };
+        assert_eq!(spread(["a", "a", "a", "b", "c", "b"]), [0, 3, 4, 1, 5, 2]);
+        assert_eq!(spread([""; 6]), [0, 1, 2, 3, 4, 5]);
+    }
+}

@@ -1,0 +1,216 @@
+//! Exclusion: chooses members to remove so that the rest can all exchange data, and decides when they return (R12).
+//!
+//! Members and their broken links form a graph, and the nodes to exclude are a minimum vertex cover of it. All voters collect
+//! the reports, so that a new controller can act at once.
+//!
+//! A controller that should be excluded itself resigns, because the members that it does not reach need a controller too.
+
+mod cover;
+
+use super::ControllerInput;
+use crate::cluster::metadata::{ClusterMetadata, MemberState, PartitionRecord};
+use crate::cluster::reachability::{LinkReport, REPORT_HEARTBEATS};
+use crate::ids::Replica;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use cover::Graph;
+use multibeam_wire::link::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Intervals between reports after which one is out of date.
+const REPORT_LIFETIME: u32 = 3;
+
+/// Intervals between reports for which the controller waits after the first broken link. One fault usually breaks several.
+const REPORTS_AWAITED: u32 = 2;
+
+/// Time for which an excluded node has to reach all members before it returns. It doubles with each further exclusion.
+const PROBATION_MIN: Duration = Duration::from_secs(1);
+const PROBATION_MAX: Duration = Duration::from_secs(64);
+
+/// Exclusions of a node are forgotten once it has had none for this long.
+const EXCLUSIONS_REMEMBERED: Duration = Duration::from_secs(600);
+
+/// A controller resigns at most once in this time. If it is elected again, no other voter could take over.
+const RESIGNATION_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Debug)]
+struct Received {
+    report: LinkReport,
+    at: Time,
+    /// Since when all reports of the node have been clean.
+    clean_since: Option<Time>,
+}
+
+/// The recent exclusions of one node.
+#[derive(Clone, Copy, Debug)]
+struct Exclusions {
+    count: u32,
+    /// The epoch of the last one.
+    epoch: u64,
+    /// When the node was last seen excluded.
+    seen_at: Time,
+}
+
+/// See the module's documentation.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Exclusion {
+    reports: BTreeMap<Replica, Received>,
+    history: BTreeMap<NodeId, Exclusions>,
+    /// Since when this controller has known of a broken link.
+    broken_since: Option<Time>,
+    /// The term in which this controller last resigned, and when.
+    resigned: Option<(u64, Time)>,
+}
+
+impl Exclusion {
+    pub(super) fn handle_report(&mut self, from: Replica, report: LinkReport, now: Time) {
+        let before = self.reports.get(&from).and_then(|received| received.clean_since);
+        let clean_since = report.is_clean().then(|| before.unwrap_or(now));
+        self.reports.insert(from, Received { report, at: now, clean_since });
+    }
+
+    /// Drops old reports and counts exclusions. Every node does this, also while it is not the controller.
+    pub(super) fn observe(&mut self, input: &ControllerInput<'_>, now: Time) {
+        let lifetime = input.config.heartbeat * REPORT_HEARTBEATS * REPORT_LIFETIME;
+        self.reports.retain(|_, received| now.since(received.at) < lifetime);
+        self.history.retain(|_, known| now.since(known.seen_at) < EXCLUSIONS_REMEMBERED);
+        for node in self.reports.keys().map(|from| from.node).filter(|node| input.metadata.is_excluded(*node))
+        {
+            let epoch = input.metadata.departed()[&node].at;
+            let known = self.history.entry(node).or_insert(Exclusions { count: 1, epoch, seen_at: now });
+            *known = Exclusions { count: known.count + u32::from(known.epoch != epoch), epoch, seen_at: now };
+        }
+        if !input.facts.is_controller {
+            self.broken_since = None;
+        }
+    }
+
+    /// Whether this controller waits for another voter to take over.
+    pub(super) fn is_resigning(&self, input: &ControllerInput<'_>, now: Time) -> bool {
+        self.resigned.is_some_and(|(term, at)| {
+            term == input.facts.term && now.since(at) < input.config.consensus_timeout
+        })
+    }
+
+    pub(super) fn has_resigned(&self, now: Time) -> bool {
+        self.resigned.is_some_and(|(_, at)| now.since(at) < RESIGNATION_INTERVAL)
+    }
+
+    /// Whether a node may join: it is not excluded, or has reached all members for long enough.
+    pub(super) fn may_join(&self, metadata: &ClusterMetadata, process: Replica, now: Time) -> bool {
+        if !metadata.is_excluded(process.node) || mutations::on(Mutation::ExcludedReturnsAtOnce) {
+            return true;
+        }
+        let exclusions = self.history.get(&process.node).map_or(1, |known| known.count);
+        let doublings = if is_needed(metadata, process) { 0 } else { (exclusions - 1).min(16) };
+        let probation = (PROBATION_MIN * (1 << doublings)).min(PROBATION_MAX);
+        let clean_since = self.reports.get(&process).and_then(|received| received.clean_since);
+        clean_since.is_some_and(|since| now.since(since) >= probation)
+    }
+
+    /// The members to exclude now. `is_leaving`: whether a member is about to be removed anyway.
+    pub(super) fn choose(
+        &mut self,
+        input: &ControllerInput<'_>,
+        is_leaving: impl Fn(NodeId) -> bool,
+        now: Time,
+    ) -> Vec<NodeId> {
+        let links = self.broken_links(input, is_leaving);
+        if links.is_empty() || self.is_resigning(input, now) || mutations::on(Mutation::BrokenLinksIgnored) {
+            self.broken_since = None;
+            return Vec::new();
+        }
+        let since = *self.broken_since.get_or_insert(now);
+        if now.since(since) < input.config.heartbeat * REPORT_HEARTBEATS * REPORTS_AWAITED {
+            return Vec::new();
+        }
+        self.broken_since = None;
+        let (own, graph) = (input.own.node, Graph::new(&links));
+        let cost = |excluded: &[NodeId]| cost(input, excluded);
+        // A controller that is excluded already costs nothing more.
+        let forced = if input.metadata.is_excluded(own) { vec![own] } else { Vec::new() };
+        let excluded = graph.cover(&forced, cost);
+        if !excluded.contains(&own) {
+            return excluded;
+        }
+        let could_take_over = |(node, member): (&NodeId, &crate::cluster::metadata::Member)| {
+            !excluded.contains(node)
+                && input.facts.voters.contains(member.disk)
+                && input.is_alive(member.disk, now)
+        };
+        if !self.has_resigned(now) && input.metadata.members().iter().any(could_take_over) {
+            self.resigned = Some((input.facts.term, now));
+            return Vec::new();
+        }
+        graph.cover(&graph.neighbours(own), cost)
+    }
+
+    /// Pairs of members that cannot exchange data. A member without a majority of the voters is paired with itself.
+    fn broken_links(
+        &self,
+        input: &ControllerInput<'_>,
+        is_leaving: impl Fn(NodeId) -> bool,
+    ) -> BTreeSet<(NodeId, NodeId)> {
+        let (own, metadata) = (input.own.node, input.metadata);
+        let counts = |node: NodeId| {
+            if node == own && metadata.is_excluded(own) {
+                return true;
+            }
+            metadata.members().contains_key(&node) && !is_leaving(node)
+        };
+        let reports = || {
+            let current =
+                self.reports.iter().filter(|(from, _)| from.node == own || metadata.is_current(from));
+            current.map(|(from, received)| (from.node, &received.report)).filter(|(node, _)| counts(*node))
+        };
+        let mut links = BTreeSet::new();
+        for (node, report) in reports() {
+            links.extend(report.broken.iter().filter(|other| counts(**other)).map(|other| (node, *other)));
+            links.extend((report.lacks_majority && node != own).then_some((node, node)));
+        }
+        // Overload also makes links unstable, and an exclusion adds to the load of the other nodes. So such links exclude one
+        // node, the one that has most of them, and only while no other node is excluded.
+        let unstable = || {
+            let links =
+                reports().flat_map(|(node, report)| report.unstable.iter().map(move |other| (node, *other)));
+            links.filter(|(node, other)| counts(*other) && node != other)
+        };
+        let degree = |node: &NodeId| unstable().filter(|link| link.0 == *node || link.1 == *node).count();
+        if links.is_empty()
+            && !metadata.members().keys().any(|node| is_leaving(*node))
+            && !self.reports.keys().any(|from| metadata.is_excluded(from.node))
+            && let Some(worst) =
+                BTreeSet::from_iter(unstable().flat_map(<[NodeId; 2]>::from)).into_iter().max_by_key(degree)
+        {
+            links.extend(unstable().filter(|link| link.0 == worst || link.1 == worst));
+        }
+        links
+    }
+}
+
+/// Of equally many nodes, those with the lower cost are excluded: the number of partitions that lose all in-sync replicas, then
+/// of those that keep too few, whether the controller has to change, and the number of partitions that need another leader.
+fn cost(input: &ControllerInput<'_>, excluded: &[NodeId]) -> (usize, usize, bool, usize) {
+    let records = || input.metadata.records().values();
+    let left = |record: &PartitionRecord| {
+        let stays =
+            |replica: &&Replica| input.metadata.is_current(replica) && !excluded.contains(&replica.node);
+        record.in_sync.iter().filter(stays).count()
+    };
+    (
+        records().filter(|record| left(record) == 0).count(),
+        records().filter(|record| left(record) < usize::from(record.min_in_sync)).count(),
+        excluded.contains(&input.own.node),
+        records().filter(|record| record.leader.is_some_and(|leader| excluded.contains(&leader))).count(),
+    )
+}
+
+/// Whether some partition cannot be served without that process.
+fn is_needed(metadata: &ClusterMetadata, process: Replica) -> bool {
+    let members = metadata.members().values().filter(|member| member.state == MemberState::Up).count();
+    metadata.records().values().any(|record| {
+        members < usize::from(record.min_in_sync)
+            || (record.leader.is_none() && record.in_sync.contains(&process))
+    })
+}

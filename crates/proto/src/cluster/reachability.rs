@@ -1,0 +1,141 @@
+//! Reachability: finds the members that this node cannot exchange data with, and reports them to the voters (R12).
+//!
+//! A link is *broken* if it has been down without a break for `exclude_after`. It is *unstable* if it has kept failing for
+//! twice that time, although it could be opened again in between. A network that drops large packets causes that, but so
+//! does an overloaded node, and the controller treats the two kinds differently.
+
+use super::controller::ControllerInput;
+use super::metadata::Member;
+use crate::ids::Replica;
+use crate::time::Time;
+use multibeam_wire::link::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Heartbeats from one look at the links to the next, and so between two reports.
+pub(super) const REPORT_HEARTBEATS: u32 = 3;
+
+/// What a node tells the voters about its links. A member without any such problem sends no reports.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkReport {
+    /// Members to which the link is broken. An excluded node lists all whose link has failed recently.
+    pub broken: Vec<NodeId>,
+    /// Members to which the link keeps failing.
+    pub unstable: Vec<NodeId>,
+    /// The node does not reach a majority of the voters, so it gets no lease.
+    pub lacks_majority: bool,
+}
+
+impl LinkReport {
+    /// Whether the node reaches all members and a majority of the voters.
+    #[must_use]
+    pub fn is_clean(&self) -> bool {
+        self.broken.is_empty() && self.unstable.is_empty() && !self.lacks_majority
+    }
+}
+
+/// A link that is down, or was recently.
+#[derive(Clone, Copy, Debug)]
+struct Outage {
+    began: Time,
+    /// When the link was last seen down.
+    last: Time,
+    /// Since when it has been down without a break.
+    down_since: Option<Time>,
+}
+
+/// See the module's documentation.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Reachability {
+    /// Open data connections. One that replaces another is listed beside it for a moment.
+    data_links: Vec<Replica>,
+    /// By member, and the epoch in which it joined.
+    outages: BTreeMap<(NodeId, u64), Outage>,
+    lacks_majority_since: Option<Time>,
+    updated_at: Time,
+    report: LinkReport,
+}
+
+impl Reachability {
+    pub(super) fn handle_opened(&mut self, peer: Replica) {
+        self.data_links.push(peer);
+        let outages = self.outages.range_mut((peer.node, 0)..=(peer.node, u64::MAX));
+        outages.for_each(|(_, outage)| outage.down_since = None);
+    }
+
+    /// `member`: the peer, if it is a member in that incarnation.
+    pub(super) fn handle_closed(&mut self, peer: Replica, member: Option<&Member>, now: Time) {
+        if let Some(at) = self.data_links.iter().position(|known| *known == peer) {
+            self.data_links.swap_remove(at);
+        }
+        if let Some(member) = member {
+            self.mark_down((peer.node, member.joined), now);
+        }
+    }
+
+    fn mark_down(&mut self, link: (NodeId, u64), now: Time) {
+        let outage = self.outages.entry(link).or_insert(Outage { began: now, last: now, down_since: None });
+        outage.last = now;
+        outage.down_since.get_or_insert(now);
+    }
+
+    /// The result of the last [`Reachability::update`].
+    pub(super) const fn report(&self) -> &LinkReport {
+        &self.report
+    }
+
+    /// Looks at all links. Returns whether the voters need the report. `reaches_majority`: of the voters.
+    pub(super) fn update(&mut self, input: &ControllerInput<'_>, reaches_majority: bool, now: Time) -> bool {
+        let ControllerInput { own, metadata, config, .. } = input;
+        let is_excluded = metadata.is_excluded(own.node);
+        let is_member = metadata.is_current(&Replica { node: own.node, incarnation: own.incarnation });
+        // A process that stood still has not tried to open its links meanwhile.
+        let pause = now.since(std::mem::replace(&mut self.updated_at, now));
+        if pause > config.heartbeat * REPORT_HEARTBEATS + config.silent_after || !(is_member || is_excluded) {
+            self.outages.clear();
+            self.lacks_majority_since = None;
+        }
+        self.update_outages(input, now);
+        self.lacks_majority_since = (!reaches_majority).then(|| self.lacks_majority_since.unwrap_or(now));
+
+        let patience = if is_excluded { Duration::ZERO } else { config.exclude_after };
+        let has_lasted = |since: Option<Time>| since.is_some_and(|since| now.since(since) >= patience);
+        let mut report =
+            LinkReport { lacks_majority: has_lasted(self.lacks_majority_since), ..LinkReport::default() };
+        for ((node, _), outage) in &self.outages {
+            if is_excluded || has_lasted(outage.down_since) {
+                report.broken.push(*node);
+            } else if outage.last.since(outage.began) >= patience * 2 {
+                report.unstable.push(*node);
+            }
+        }
+        let before = std::mem::replace(&mut self.report, report);
+        // The first clean report withdraws the one before it.
+        is_excluded || !self.report.is_clean() || !before.is_clean()
+    }
+
+    fn update_outages(&mut self, input: &ControllerInput<'_>, now: Time) {
+        let members = input.metadata.members();
+        for (node, member) in members.iter().filter(|(node, _)| **node != input.own.node) {
+            let has_data =
+                self.data_links.contains(&Replica { node: *node, incarnation: member.incarnation });
+            // Heartbeats and requests go over the control connection that their sender has dialled.
+            let has_control = |peer: &super::PeerState| {
+                (peer.dialled || peer.sends_since.is_none())
+                    && (!peer.is_watched() || input.is_alive(member.disk, now))
+            };
+            let link = (*node, member.joined);
+            if !has_data || !input.peers.get(member.disk).is_some_and(has_control) {
+                self.mark_down(link, now);
+            } else if let Some(outage) = self.outages.get_mut(&link) {
+                outage.down_since = None;
+            }
+        }
+        // A link that fails again within this time has not recovered.
+        let calm = input.config.exclude_after / 2;
+        self.outages.retain(|(node, joined), outage| {
+            members.get(node).is_some_and(|member| member.joined == *joined) && now.since(outage.last) < calm
+        });
+    }
+}

@@ -1,0 +1,56 @@
+//! When a voter starts an election.
+
+use super::*;
+use multibeam_wire::link::{EntryId, Leadership};
+
+/// Times at which node 1, one of three voters, stands within six seconds. `reports`: what the nodes that it hears say. Its
+/// Raft begins a term each time, and never wins.
+fn elections(reports: &[(u64, ConsensusReport)]) -> Vec<u64> {
+    let mut agent = controller_of(3, &[1, 2, 3], &[]);
+    let mut facts = ConsensusFacts { leads: false, is_controller: false, ..agent.facts().clone() };
+    agent.handle_consensus_facts(facts.clone(), ms(0));
+    let mut times = Vec::new();
+    for now in (0..6000).step_by(50) {
+        reports.iter().for_each(|(node, report)| answer(&mut agent, *node, *report, ms(now)));
+        agent.tick(ms(now));
+        if std::iter::from_fn(|| agent.poll_output()).any(|output| output == Output::Stand) {
+            times.push(now);
+            facts.term += 1;
+            agent.handle_consensus_facts(facts.clone(), ms(now));
+        }
+    }
+    times
+}
+
+fn report(leadership: Leadership) -> ConsensusReport {
+    ConsensusReport { leadership, ..ConsensusReport::default() }
+}
+
+#[test]
+fn voter_stands_once_a_majority_has_heard_no_leader_for_the_election_timeout() {
+    let times = elections(&[(2, report(Leadership::None))]);
+    assert!((300..=600).contains(&times[0]), "{times:?}");
+}
+
+#[test]
+fn voter_does_not_stand_if_it_could_not_win_or_would_depose_a_leader() {
+    let longer = ConsensusReport {
+        last_entry: EntryId { index: 1, ..EntryId::default() },
+        ..report(Leadership::None)
+    };
+    for reports in [
+        &[][..],
+        &[(2, longer)],
+        &[(2, report(Leadership::Follows))],
+        &[(2, report(Leadership::None)), (3, report(Leadership::Leads))],
+    ] {
+        assert!(elections(reports).is_empty(), "{reports:?}");
+    }
+}
+
+/// Otherwise each election would be cut short by the next one.
+#[test]
+fn election_is_repeated_only_after_the_slowest_disk_could_have_finished_it() {
+    let times = elections(&[(2, ConsensusReport { write_ms: 600, ..report(Leadership::None) })]);
+    assert!(times.len() > 1 && times.windows(2).all(|pair| pair[1] - pair[0] >= 3 * 600 + 300), "{times:?}");
+}

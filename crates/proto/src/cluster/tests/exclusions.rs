@@ -1,0 +1,134 @@
+//! Exclusion of members that do not reach each other (R12).
+
+use super::*;
+use crate::cluster::{Isolation, LinkReport};
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+fn process(node: u64) -> Replica {
+    Replica { node: NodeId(node), incarnation: Incarnation(1) }
+}
+
+fn broken(nodes: &[u64]) -> LinkReport {
+    LinkReport { broken: nodes.iter().copied().map(NodeId).collect(), ..LinkReport::default() }
+}
+
+fn unstable(nodes: &[u64]) -> LinkReport {
+    LinkReport { unstable: broken(nodes).broken, ..LinkReport::default() }
+}
+
+fn exclude(node: u64) -> Op {
+    Op::Remove { node: NodeId(node), incarnation: Incarnation(1), reason: Departure::Excluded }
+}
+
+/// Node 1 hears the nodes 2 to 5, which send these reports. Returns its outputs, each with its time.
+fn run(agent: &mut Agent, reports: &[(u64, LinkReport)], times: Range<u64>) -> Vec<(u64, Output)> {
+    let mut outputs = Vec::new();
+    for now in times.step_by(100) {
+        (2..=5).for_each(|node| agent.mark_heard(DiskId(100 + node), ms(now)));
+        reports
+            .iter()
+            .for_each(|(node, report)| agent.handle_link_report(process(*node), report.clone(), ms(now)));
+        agent.tick(ms(now));
+        outputs.extend(std::iter::from_fn(|| agent.poll_output()).map(|output| (now, output)));
+    }
+    outputs
+}
+
+/// The nodes that voters are asked to fence although they hear them.
+fn fenced(outputs: &[(u64, Output)]) -> BTreeSet<u64> {
+    let requests = outputs.iter().filter_map(|(_, output)| {
+        if let Output::Action(Action::RequestFences { requests, .. }) = output {
+            Some(requests)
+        } else {
+            None
+        }
+    });
+    requests.flatten().filter(|request| request.forced).map(|request| request.target.node.0).collect()
+}
+
+#[test]
+fn node_with_two_broken_links_is_excluded_instead_of_their_other_ends() {
+    let mut agent = controller_of(5, &[1, 2, 3], &[]);
+    let reports = [(2, broken(&[4])), (5, broken(&[4]))];
+    assert_eq!(fenced(&run(&mut agent, &reports, 0..3000)), [4].into());
+}
+
+#[test]
+fn controller_that_should_be_excluded_resigns_and_stays_if_no_other_takes_over() {
+    let mut agent = controller_of(5, &[1, 2, 3], &[]);
+    let reports = [(4, broken(&[1])), (5, broken(&[1]))];
+    assert_eq!(fenced(&run(&mut agent, &reports, 0..3000)), [].into());
+    assert_eq!(agent.leader(ms(2900)), None);
+    assert_eq!(fenced(&run(&mut agent, &reports, 3000..6000)), [4, 5].into());
+    assert_eq!(agent.leader(ms(5900)), Some(DiskId(101)));
+}
+
+/// Under overload, all links are unstable.
+#[test]
+fn unstable_links_exclude_one_node_and_no_second_one() {
+    let mut reports = vec![(2, unstable(&[3, 4, 5])), (3, unstable(&[4])), (4, unstable(&[5]))];
+    let mut agent = controller_of(5, &[1, 2, 3], &[]);
+    let first = run(&mut agent, &reports, 0..5000);
+    assert_eq!(fenced(&first), [4].into());
+    let mut agent = controller_of(5, &[1, 2, 3], &[exclude(4)]);
+    reports[2].1 = broken(&[5]);
+    assert_eq!(fenced(&run(&mut agent, &reports, 0..5000)), [].into());
+}
+
+#[test]
+fn excluded_node_returns_after_it_has_reached_all_members_for_a_time_that_doubles() {
+    let mut agent = controller_of(5, &[1, 2, 3], &[]);
+    let mut metadata = ClusterMetadata::clone(agent.metadata());
+    for (round, probation) in [1000, 2000, 4000].into_iter().enumerate() {
+        let began = 10_000 * round as u64;
+        metadata.apply(&Batch { if_epoch: None, ops: vec![exclude(4)] });
+        agent.handle_metadata(Arc::new(metadata.clone()), ms(began));
+        let mut facts = agent.facts().clone();
+        facts.matched.remove(&DiskId(104));
+        agent.handle_consensus_facts(facts, ms(began));
+        let mut outputs = run(&mut agent, &[(4, broken(&[5]))], began..began + 3000);
+        outputs.extend(run(&mut agent, &[(4, LinkReport::default())], began + 3000..began + 10_000));
+        let proposed =
+            outputs.iter().find(|(_, output)| matches!(output, Output::Action(Action::Propose(_))));
+        assert_eq!(proposed.map(|(at, _)| at - began - 3000), Some(probation));
+        metadata.apply(&Batch { if_epoch: None, ops: vec![join(4, 1, 104)] });
+        agent.handle_metadata(Arc::new(metadata.clone()), ms(began + 9900));
+        agent.handle_action_done(None, ms(began + 9900));
+    }
+}
+
+#[test]
+fn link_is_reported_once_it_has_been_down_for_exclude_after_without_a_pause_of_the_process() {
+    let first_report = |resumes_at: u64| {
+        let mut agent = controller_of(5, &[1, 2, 3], &[]);
+        agent.handle_data_link_closed(process(4), ms(0));
+        let outputs = run(&mut agent, &[], resumes_at..resumes_at + 3300);
+        let is_report =
+            |output: &Output| matches!(output, Output::LinkReport { report, .. } if *report == broken(&[4]));
+        outputs.iter().find(|(_, output)| is_report(output)).map(|(at, _)| at - resumes_at)
+    };
+    for resumes_at in [0, 5000] {
+        assert!(first_report(resumes_at).is_some_and(|after| after >= 2500), "{resumes_at}");
+    }
+}
+
+#[test]
+fn link_that_keeps_failing_is_reported_as_unstable() {
+    let mut agent = controller_of(5, &[1, 2, 3], &[]);
+    for now in (0..=5500).step_by(500) {
+        assert!(agent.link_report().is_clean() || now > 5000, "at {now} ms");
+        agent.handle_data_link_closed(process(4), ms(now));
+        agent.handle_data_link_opened(process(4));
+        run(&mut agent, &[], now..now + 500);
+    }
+    assert_eq!(*agent.link_report(), unstable(&[4]));
+}
+
+#[test]
+fn excluded_node_redirects_its_clients_at_once_and_closes_them_later() {
+    let mut agent = controller_of(3, &[1, 2, 3], &[exclude(1)]);
+    assert_eq!(agent.isolation(), Isolation::Excluded);
+    agent.tick(ms(12_000));
+    assert_eq!(agent.isolation(), Isolation::Closed);
+}

@@ -1,0 +1,189 @@
+//! Puts the health of the cluster into words: absent nodes, missing voters, and what the next failure would do.
+
+use super::Cluster;
+use super::status::{hex, millis};
+use crate::platform::Platform;
+use multibeam_proto::Time;
+use multibeam_proto::cluster::metadata::Departure;
+use multibeam_proto::cluster::{Agent, ClusterConfig, Health};
+use multibeam_wire::link::DiskId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+/// A risk is logged if it is found twice in a row at this interval, so that a restart causes no warning.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A former member that the cluster expects back. It is listed until it returns or an operator removes it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbsentStatus {
+    /// Node id.
+    pub node: String,
+    /// Address for links.
+    pub address: String,
+    /// Empty if it has none.
+    pub zone: String,
+    /// failed, excluded or stopped.
+    pub state: String,
+    /// Milliseconds since this node last heard it; `None` if it never has.
+    pub silence_ms: Option<u64>,
+}
+
+pub(super) fn absent(agent: &Agent, now: Time) -> Vec<AbsentStatus> {
+    let silences: BTreeMap<DiskId, Duration> =
+        agent.peers(now).map(|peer| (peer.disk, peer.silence)).collect();
+    let expected = agent.metadata().departed().iter().filter(|(_, gone)| gone.reason.may_return());
+    let status = expected.map(|(node, gone)| AbsentStatus {
+        node: hex(node.0),
+        address: gone.address.to_string(),
+        zone: gone.zone.to_string(),
+        state: gone.reason.label().to_owned(),
+        silence_ms: silences.get(&gone.disk).copied().map(millis),
+    });
+    status.collect()
+}
+
+/// Sentences for `cluster status` and the console, the worst first.
+pub(super) fn warnings(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<String> {
+    let mut warnings: Vec<String> = absent(agent, now).iter().filter_map(absence).collect();
+    let (metadata, report) = (agent.metadata(), agent.link_report());
+    let unreachable =
+        report.broken.iter().chain(&report.unstable).filter_map(|node| metadata.members().get(node));
+    let unreachable: Vec<&str> = unreachable.map(|member| member.address.as_str()).collect();
+    if !unreachable.is_empty() {
+        warnings.push(format!(
+            "This node cannot exchange data with {}. Check the network and the firewalls between them.",
+            unreachable.join(", ")
+        ));
+    }
+    warnings.extend(risks(agent, config, now).into_iter().map(|(_, sentence)| sentence));
+    warnings
+}
+
+fn absence(AbsentStatus { node, address, state, silence_ms, .. }: &AbsentStatus) -> Option<String> {
+    if state == Departure::Excluded.label() {
+        return Some(format!(
+            "Node {node} ({address}) is excluded, because it could not exchange data with all members. Its own status \
+             names them. It returns by itself once the network is repaired."
+        ));
+    }
+    let ago = silence_ms.map_or_else(String::new, |ms| format!(" {} s ago", ms / 1000));
+    (state == Departure::Failed.label()).then(|| {
+        format!(
+            "Node {node} ({address}) stopped responding{ago}. Start it again, or run 'multibeam cluster remove {address}' \
+             if it is gone for good."
+        )
+    })
+}
+
+/// What makes the cluster more likely to stop, each with a key that stays the same while the risk lasts.
+fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str, DiskId), String)> {
+    let (metadata, voters) = (agent.metadata(), agent.voters().all().count());
+    let is_alone = metadata.members().len() <= 1 && absent(agent, now).is_empty();
+    if is_alone || voters == 0 {
+        return Vec::new();
+    }
+    let Health { failures_tolerated, missing_voters, lagging_voters, critical_zones, slow_links, slow_disks } =
+        agent.health(now);
+    let name = |disk: DiskId| {
+        metadata.address_of(disk).map_or_else(|| format!("with the disk {}", hex(disk.0)), str::to_owned)
+    };
+    let mut risks = Vec::new();
+    let mut add = |kind, disk, sentence| risks.push(((kind, disk), sentence));
+    let (present, all) = (voters - missing_voters.len(), DiskId::default());
+    match failures_tolerated {
+        None => add(
+            "majority",
+            all,
+            format!(
+                "This node finds only {present} of {voters} voters, which is no majority. Start the others or repair the network."
+            ),
+        ),
+        Some(0) if present < voters => add(
+            "tolerance",
+            all,
+            format!("One more failure will stop the cluster: only {present} of {voters} voters are left."),
+        ),
+        Some(0) => add(
+            "tolerance",
+            all,
+            format!(
+                "One failure can stop the cluster, because the number of voters is {voters}. It needs at least three nodes and three voters."
+            ),
+        ),
+        Some(_) if !critical_zones.is_empty() => add(
+            "zones",
+            all,
+            format!(
+                "The loss of zone {} would stop the cluster. Run nodes in at least three zones.",
+                critical_zones.join(" or ")
+            ),
+        ),
+        Some(_) => {}
+    }
+    for disk in missing_voters {
+        add(
+            "missing",
+            disk,
+            format!(
+                "Voter {} is missing. Start it again, or remove it so that another node gets its vote.",
+                name(disk)
+            ),
+        );
+    }
+    for (disk, lag) in lagging_voters {
+        add(
+            "lag",
+            disk,
+            format!(
+                "Voter {} lacks {lag} log entries. Check its disk and its link to the controller.",
+                name(disk)
+            ),
+        );
+    }
+    for (disk, time) in slow_links {
+        add(
+            "link",
+            disk,
+            format!(
+                "A round trip to {} takes {} ms, and the settings allow for {} ms. Raise lease_ms and silent_after_ms on all nodes.",
+                name(disk),
+                millis(time),
+                millis(config.round_trip_max())
+            ),
+        );
+    }
+    for (disk, time) in slow_disks {
+        add(
+            "disk",
+            disk,
+            format!(
+                "A write of voter {} takes {} ms, and the settings allow for {} ms. Use a faster disk, or raise consensus_timeout_ms on all nodes.",
+                name(disk),
+                millis(time),
+                millis(config.write_time_max())
+            ),
+        );
+    }
+    risks
+}
+
+impl<P: Platform> Cluster<P> {
+    /// Logs each risk that lasts, once. Runs as long as the node.
+    pub(super) async fn log_risks(&self) -> std::io::Result<Infallible> {
+        // How often in a row each was found.
+        let mut found: BTreeMap<_, u32> = BTreeMap::new();
+        loop {
+            self.inner.platform.sleep(LOG_INTERVAL).await;
+            let before = std::mem::take(&mut found);
+            for (key, sentence) in risks(&self.inner.agent.borrow(), &self.inner.settings.times, self.now()) {
+                let times = before.get(&key).map_or(1, |times| times.saturating_add(1));
+                if times == 2 {
+                    tracing::warn!(node = %self.id(), "{sentence}");
+                }
+                found.insert(key, times);
+            }
+        }
+    }
+}

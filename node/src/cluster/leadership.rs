@@ -1,0 +1,66 @@
+//! Turns the status of the consensus into the facts that the agent needs, above all whether this node leads.
+
+use super::status::millis;
+use multibeam_consensus::{Role, Status};
+use multibeam_proto::Time;
+use multibeam_proto::cluster::ConsensusFacts;
+use std::time::Duration;
+
+/// What has to be remembered between two looks at the status.
+#[derive(Debug, Default)]
+pub(super) struct Leadership {
+    /// Number of reports of the consensus about itself, and when the last one was noticed.
+    reported: (u64, Time),
+    elected: Option<Elected>,
+}
+
+/// The last term in which this node led the consensus.
+#[derive(Clone, Copy, Debug)]
+struct Elected {
+    term: u64,
+    at: Time,
+    /// The last entry of the log at that time.
+    last_log: Option<u64>,
+}
+
+impl Leadership {
+    /// `timeout`: time without an answer of a majority after which a leader does not count as one.
+    pub(super) fn facts(
+        &mut self,
+        status: Status,
+        write_time: Duration,
+        timeout: Duration,
+        now: Time,
+    ) -> ConsensusFacts {
+        if status.reports != self.reported.0 {
+            self.reported = (status.reports, now);
+        }
+        let is_leader = status.role == Role::Leader;
+        if is_leader && self.elected.is_none_or(|elected| elected.term != status.term) {
+            self.elected = Some(Elected { term: status.term, at: now, last_log: status.last_log });
+        }
+        // Indexes count from 1 in `voters.index`, and from 0 in the log.
+        let count = |index: Option<u64>| index.map_or(0, |index| index + 1);
+        let voters_committed = count(status.committed) >= status.voters.index;
+        let is_alone = status.voters.before.is_empty() && status.voters.present.disks().len() == 1;
+        let leading = self.elected.filter(|elected| {
+            // While a write of the consensus hangs, it reports nothing, and the last report gets older.
+            let acknowledged = status.quorum_acked.map(|since| since + now.since(self.reported.1));
+            is_leader && (is_alone || acknowledged.unwrap_or(now.since(elected.at)) < timeout)
+        });
+        ConsensusFacts {
+            leads: leading.is_some(),
+            // A new leader proposes nothing until its metadata contains everything that was in its log when its term began.
+            is_controller: leading.is_some_and(|elected| status.applied >= elected.last_log),
+            term: status.term,
+            leader: status.leader,
+            voters: status.voters,
+            voters_committed,
+            applied: count(status.applied),
+            last_log: status.last_log.unwrap_or(0),
+            last_entry: status.last_entry,
+            write_ms: u32::try_from(millis(write_time)).unwrap_or(u32::MAX),
+            matched: status.replication,
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Commands that give something up: `cluster remove` a node, and `cluster abandon` the messages of offline partitions.
+//! Both work at every node.
+
+use super::routes::AGREED_MAX;
+use super::status::hex;
+use super::{Cluster, requests};
+use crate::platform::Platform;
+use multibeam_proto::cluster::Contact;
+use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, Op};
+use multibeam_wire::link::NodeId;
+use std::time::Duration;
+
+/// Time for the cluster to notice that a node has died, and to end its membership.
+const REMOVED_MAX: Duration = Duration::from_secs(3);
+
+/// Pause before another look at the metadata.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// Why a node was not removed.
+#[derive(Debug, thiserror::Error)]
+pub enum RemoveError {
+    #[error("no current or former member has the id or address {0}: see 'multibeam cluster status'")]
+    Unknown(String),
+    #[error("node {0} is alive: use 'multibeam cluster drain' to take a running node out of the cluster")]
+    Alive(String),
+    #[error(
+        "the cluster has not agreed on the removal: see 'multibeam cluster status' for whether a majority of the voters is \
+         running, and repeat the command"
+    )]
+    NotAgreed,
+}
+
+/// Why partitions were not given up.
+#[derive(Debug, thiserror::Error)]
+pub enum AbandonError {
+    #[error(
+        "the cluster has not agreed on new generations within {} s: see 'multibeam cluster status', and repeat the command",
+        AGREED_MAX.as_secs()
+    )]
+    NotAgreed,
+}
+
+/// The member, or else the most recent former member, with that id of 16 digits or that address for links.
+pub(super) fn find_node(metadata: &ClusterMetadata, name: &str) -> Option<NodeId> {
+    let by_id = u64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16).map(NodeId);
+    let members = metadata.members().iter().map(|(node, member)| (*node, &member.address, u64::MAX));
+    let departed = metadata.departed().iter().map(|(node, gone)| (*node, &gone.address, gone.at));
+    let matching =
+        members.chain(departed).filter(|(node, address, _)| Some(*node) == by_id || *address == name);
+    matching.max_by_key(|(_, _, removed_at)| *removed_at).map(|(node, ..)| node)
+}
+
+impl<P: Platform> Cluster<P> {
+    /// Declares a node lost for good. Other members take over its vote and its replicas at once.
+    ///
+    /// # Errors
+    /// See [`RemoveError`]. With [`RemoveError::NotAgreed`] the removal may still follow.
+    pub async fn remove(&self, name: &str) -> Result<(), RemoveError> {
+        let node = find_node(&self.metadata(), name).ok_or_else(|| RemoveError::Unknown(name.to_owned()))?;
+        let is_member = || self.metadata().members().contains_key(&node);
+        let deadline = self.now() + REMOVED_MAX;
+        while is_member() && self.now() < deadline && node != self.own().node {
+            self.inner.platform.sleep(RETRY).await;
+        }
+        if self.hears(node) {
+            return Err(RemoveError::Alive(hex(node.0)));
+        }
+        let is_lost = |metadata: &ClusterMetadata| {
+            metadata.departed().get(&node).is_some_and(|gone| gone.reason == Departure::Lost)
+        };
+        if is_member() || !self.propose_until(&Op::DeclareLost { node }, is_lost).await {
+            return Err(RemoveError::NotAgreed);
+        }
+        Ok(())
+    }
+
+    fn hears(&self, node: NodeId) -> bool {
+        let agent = self.inner.agent.borrow();
+        let mut peers = agent.peers(self.now()).filter(|status| status.peer.node == node);
+        node == agent.node_identity().node
+            || peers.any(|status| status.peer.is_linked() && status.contact != Contact::Silent)
+    }
+
+    /// Gives up the messages of partitions without a replica among the members, so that they begin a new generation at
+    /// once. Returns how many there were.
+    ///
+    /// # Errors
+    /// See [`AbandonError`].
+    pub async fn abandon_offline(&self) -> Result<usize, AbandonError> {
+        let deadline = self.now() + AGREED_MAX;
+        let mut total = 0;
+        while self.now() < deadline {
+            let offline = match self.abandon_as_controller() {
+                None => self.ask_controller(requests::ABANDON, &[], |answer| requests::decode(answer)?).await,
+                own => own,
+            };
+            if offline == Some(0) {
+                return Ok(total);
+            }
+            total = total.max(offline.unwrap_or(0));
+            self.inner.platform.sleep(RETRY).await;
+        }
+        Err(AbandonError::NotAgreed)
+    }
+
+    /// Returns the number of partitions that are offline; `None` if this node is not the controller.
+    pub(super) fn abandon_as_controller(&self) -> Option<usize> {
+        if !self.inner.agent.borrow().facts().is_controller {
+            return None;
+        }
+        let offline = self.inner.agent.borrow_mut().abandon_offline(self.now());
+        self.process_outputs();
+        Some(offline)
+    }
+}
