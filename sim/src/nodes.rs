@@ -9,9 +9,12 @@ use crate::world::World;
 use multibeam_consensus::Settings;
 use multibeam_node::cluster::Cluster;
 use multibeam_node::config::NodeConfig;
+use multibeam_testkit::core::metadata::FEATURE_LEVEL;
 use multibeam_testkit::core::{Class, ClassSet, PartitionId, Pattern};
+use multibeam_wire::link::{DiskId, Voters};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +34,9 @@ const DRAIN_MAX: Duration = Duration::from_secs(4);
 /// Interval of attempts to bootstrap the cluster.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_millis(150);
 
+/// Work that runs on the host of a node.
+type Command = Box<dyn FnOnce(Cluster<SimPlatform>) -> Pin<Box<dyn Future<Output = ()>>>>;
+
 /// A node over all of its incarnations.
 pub struct Node {
     /// Host name.
@@ -46,8 +52,10 @@ pub struct Node {
     up: Cell<bool>,
     /// Lets it move a topic to another partition; whether by a class more or fewer.
     class_change: Rc<(Notify, Cell<bool>)>,
-    /// Takes subjects whose tokens the running incarnation is to revoke.
-    revocations: RefCell<Option<mpsc::UnboundedSender<String>>>,
+    /// Takes commands of an operator for the running incarnation.
+    commands: RefCell<Option<mpsc::UnboundedSender<Command>>>,
+    /// Its disk id and the voters that it knows, as last seen while it ran.
+    pub(crate) seen: Cell<(DiskId, Voters)>,
     /// Its cluster is bootstrapped.
     bootstrapped: Rc<Cell<bool>>,
     /// Index of the last exited incarnation that was reported.
@@ -72,7 +80,8 @@ impl Node {
                 resolver: Cell::new(Resolver::Healthy),
                 up: Cell::new(true),
                 class_change: Rc::default(),
-                revocations: RefCell::default(),
+                commands: RefCell::default(),
+                seen: Cell::default(),
                 bootstrapped: Rc::default(),
                 exited: Cell::new(None),
                 down_ms: Cell::new(RESTART_DELAY_MS),
@@ -134,6 +143,7 @@ impl Node {
 
     pub(crate) fn wipe(&self) {
         self.disks.borrow().values().for_each(SimDisk::wipe);
+        self.seen.set((DiskId::default(), self.seen.get().1));
     }
 
     /// Asks the process to stop; it restarts `for_ms` after its exit.
@@ -160,11 +170,23 @@ impl Node {
         true
     }
 
-    /// The revocation fails if the node is down.
-    pub(crate) fn revoke(&self, subject: &str) {
-        if let Some(revocations) = &*self.revocations.borrow() {
-            let _ = revocations.send(subject.to_owned());
+    /// Runs a command of an operator on the node. It is lost if the node is down.
+    pub(crate) fn command(&self, command: impl AsyncFnOnce(Cluster<SimPlatform>) + 'static) {
+        if let Some(commands) = &*self.commands.borrow() {
+            let _ = commands.send(Box::new(|cluster| Box::pin(async move { command(cluster).await })));
         }
+    }
+
+    pub(crate) fn revoke(&self, subject: &str) {
+        let subject = subject.to_owned();
+        // It may fail because of other faults.
+        self.command(async move |cluster| drop(cluster.revoke(&subject).await));
+    }
+
+    /// The process is about to exit by itself, and restarts `for_ms` after that.
+    pub(crate) fn expect_exit_for(&self, for_ms: u64) {
+        self.expect_exit();
+        self.down_ms.set(for_ms);
     }
 
     pub(crate) fn change_classes(&self, split: bool) -> bool {
@@ -242,7 +264,10 @@ impl World {
             cluster.initial_voters = voters(plan.first_voters);
             cluster.join = voters(plan.nodes);
         }
-        cluster.drain_max = DRAIN_MAX;
+        cluster.drain_max = DRAIN_MAX + Duration::from_millis(plan.slack_ms());
+        if plan.zones > 1 {
+            cluster.zone = format!("zone-{}", node % plan.zones);
+        }
         let times = &mut cluster.times;
         times.heartbeat = Duration::from_millis(plan.heartbeat_ms);
         times.lease = Duration::from_millis(plan.lease_ms);
@@ -252,12 +277,40 @@ impl World {
             (plan.abandon_after_ms > 0).then(|| Duration::from_millis(plan.abandon_after_ms));
         times.replace_after = Duration::from_millis(plan.replace_after_ms);
         times.voters = plan.voters;
+        times.consensus_timeout = Duration::from_millis(plan.consensus_timeout_ms);
+        times.feature_level = self.feature_level(node);
         cluster.consensus =
             Settings { snapshot_entries: plan.snapshot_entries, kept_entries: 3, ..Settings::default() };
         if let Some(scenario) = self.plan.scenario {
             scenario.configure(&mut config);
         }
         config
+    }
+
+    /// The highest feature level that the present incarnation of a node supports.
+    pub(crate) fn feature_level(&self, node: usize) -> u16 {
+        let plan = &self.plan.cluster;
+        let is_upgraded = node != plan.bootstrap || self.nodes[node].incarnations.borrow().len() > 1;
+        FEATURE_LEVEL + u16::from(plan.upgrades && is_upgraded)
+    }
+
+    /// Whether the node runs, and is a member by its own metadata.
+    pub(crate) fn is_member(&self, node: usize) -> bool {
+        self.nodes[node].cluster.borrow().as_ref().is_some_and(|cluster| {
+            let own = cluster.own();
+            cluster
+                .metadata()
+                .members()
+                .get(&own.node)
+                .is_some_and(|member| member.incarnation == own.incarnation)
+        })
+    }
+
+    /// Whether the nodes for which `counts` holds have a majority of the newest voters that any node has known.
+    pub(crate) fn has_majority(&self, counts: impl Fn(usize) -> bool) -> bool {
+        let seen = || self.nodes[..self.plan.cluster.nodes].iter().map(|node| node.seen.get());
+        let voters = seen().map(|(_, voters)| voters).max_by_key(|voters| voters.index).unwrap_or_default();
+        voters.majority(|voter| seen().position(|(disk, _)| disk == voter).is_some_and(&counts))
     }
 
     /// Whether the node belongs to another cluster.
@@ -297,16 +350,13 @@ pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
             let change = Rc::clone(&shared.nodes[node].class_change);
             tokio::task::spawn_local(change_classes(cluster.clone(), topic.to_owned(), change));
         }
-        if shared.plan.node.tokens.is_some() {
-            let ((sender, mut subjects), cluster) = (mpsc::unbounded_channel::<String>(), cluster.clone());
-            *shared.nodes[node].revocations.borrow_mut() = Some(sender);
-            tokio::task::spawn_local(async move {
-                while let Some(subject) = subjects.recv().await {
-                    // It may fail because of other faults.
-                    let _ = cluster.revoke(&subject).await;
-                }
-            });
-        }
+        let ((sender, mut commands), commanded) = (mpsc::unbounded_channel::<Command>(), cluster.clone());
+        *shared.nodes[node].commands.borrow_mut() = Some(sender);
+        tokio::task::spawn_local(async move {
+            while let Some(command) = commands.recv().await {
+                command(commanded.clone()).await;
+            }
+        });
         if bootstraps {
             let cluster = cluster.clone();
             tokio::task::spawn_local(async move {

@@ -2,6 +2,7 @@
 
 pub mod p10_recovery;
 pub mod p11_fairness;
+pub(crate) mod p12_availability;
 pub mod p2_order;
 pub mod p3_gaps;
 pub mod p4_duplicates;

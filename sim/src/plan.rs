@@ -4,6 +4,7 @@
 mod classes;
 mod draw;
 mod faults;
+mod lasting;
 mod node;
 pub(crate) mod tokens;
 mod transports;
@@ -16,6 +17,8 @@ use serde::{Deserialize, Serialize};
 
 pub use classes::{ClassPlan, OverflowPlan, class_of, matches};
 pub use faults::{ClientFault, FaultEvent, NodeFault};
+pub use lasting::{LastingFault, LastingKind};
+pub(crate) use lasting::{PROBE_PARTITIONS, PROBE_PATTERN};
 pub use node::NodeKnobs;
 pub(crate) use node::{ADMIN_PORT, CLIENT_PORT, at_port};
 pub use tokens::TokenKnobs;
@@ -34,8 +37,10 @@ pub struct Plan {
     pub hostile: Vec<HostilePlan>,
     /// Ordered by time.
     pub faults: Vec<(u64, FaultEvent)>,
-    /// When the faults end and recovery begins.
+    /// When those faults end.
     pub heal_at_ms: u64,
+    /// Faults and commands of the availability phase, which follows. Without any, recovery follows.
+    pub lasting: Vec<LastingFault>,
     /// The nodes. Every third seed has only one.
     pub cluster: ClusterPlan,
     pub scenario: Option<Scenario>,

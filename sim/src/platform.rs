@@ -220,6 +220,7 @@ impl Platform for SimPlatform {
 
     fn open_disk(&self, name: &str) -> io::Result<OpenDisk> {
         let (disk, fails_percent) = (self.node().disk(name), self.world.plan.host.disk_fails_percent);
+        disk.set_sync_time(Duration::from_millis(self.world.plan.cluster.sync_ms));
         if fails_percent > 0 {
             let fails = self.world.phase.get() == crate::world::Phase::Faults
                 && self.random.borrow_mut().chance(fails_percent);

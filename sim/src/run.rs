@@ -1,8 +1,11 @@
 //! Runs a plan: builds the hosts, applies faults, waits for recovery and checks the history.
 
+mod availability;
 mod schedule;
 
 pub(crate) use schedule::Schedule;
+
+use availability::Availability;
 
 use crate::cluster::client_deadlines::ClientDeadlines;
 use crate::cluster::oracles::Oracles;
@@ -10,8 +13,8 @@ use crate::cluster::timeline::Recorder;
 use crate::entropy;
 use crate::history::{Failure, What};
 use crate::log::RunLog;
-use crate::oracles::{self, p7_credit, p10_recovery, p11_fairness};
-use crate::plan::{GOOD_HOSTS, Plan, QUIET_MS};
+use crate::oracles::{self, p7_credit, p10_recovery, p11_fairness, p12_availability};
+use crate::plan::{GOOD_HOSTS, Plan};
 use crate::platform::Incarnation;
 use crate::report::Outcome;
 use crate::world::{Phase, World};
@@ -28,7 +31,7 @@ use turmoil::Sim;
 pub(crate) const CLIENTS: [&str; GOOD_HOSTS + 1] = ["good-0", "good-1", "hostile"];
 
 /// Upper bound; the phases have shorter limits of their own.
-const SIMULATED_MAX: Duration = Duration::from_secs(300);
+const SIMULATED_MAX: Duration = Duration::from_secs(400);
 
 /// A run with fewer deliveries fails, because it tests too little.
 pub(crate) const DELIVERIES_MIN: u64 = 200;
@@ -188,6 +191,22 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
             }
         });
     }
+    if !world.plan.lasting.is_empty() {
+        let shared = Rc::clone(world);
+        sim.host(p12_availability::HOST, move || {
+            let world = Rc::clone(&shared);
+            async move {
+                p12_availability::run_host(world).await;
+                Ok(())
+            }
+        });
+    }
+    let round_trip = Duration::from_millis(world.plan.cluster.round_trip_ms);
+    for (at, node) in world.nodes.iter().enumerate().filter(|_| !round_trip.is_zero()) {
+        world.nodes[..at]
+            .iter()
+            .for_each(|other| sim.set_link_latency(node.name, other.name, round_trip / 2));
+    }
     sim
 }
 
@@ -219,6 +238,7 @@ fn step_all(
     let mut client_deadlines = ClientDeadlines::new(world);
     // When the present phase began, and when the faults ended.
     let (mut phase_began_ms, mut healed_ms) = (0, None);
+    let mut availability: Option<Availability> = None;
     loop {
         let now_ms = sim.elapsed().as_millis() as u64;
         world.outside_us.set(now_ms * 1000);
@@ -226,6 +246,8 @@ fn step_all(
             // The fault may kill the only node that has applied the newest metadata, and has acted on it.
             oracles.observe(&schedule, now_ms);
         }
+        // Whether the last fault ends now.
+        let mut is_over = false;
         if let Some(healed_ms) = healed_ms {
             schedule.due(sim, now_ms);
             if world.phase.get() == Phase::Healing && !oracles.has_recovered(healed_ms, now_ms) {
@@ -234,13 +256,23 @@ fn step_all(
                 world.phase.set(next);
                 phase_began_ms = now_ms;
             }
-        } else if now_ms >= world.plan.heal_at_ms {
+        } else if let Some(phase) = &mut availability {
+            schedule.due(sim, now_ms);
+            is_over = phase.advance(sim, &mut schedule, oracles, now_ms);
+        } else if now_ms < world.plan.heal_at_ms {
+            schedule.due(sim, now_ms);
+        } else if world.plan.lasting.is_empty() {
+            is_over = true;
+        } else {
+            schedule.heal(sim, now_ms);
+            world.phase.set(Phase::Availability);
+            availability = Some(Availability::new(world, now_ms));
+        }
+        if is_over {
             schedule.heal(sim, now_ms);
             world.record(What::Healed);
             world.phase.set(Phase::Healing);
             (phase_began_ms, healed_ms) = (now_ms, Some(now_ms));
-        } else {
-            schedule.due(sim, now_ms);
         }
         schedule.restart_exited(now_ms);
         check_step(world, now_ms * 1000);
@@ -251,7 +283,7 @@ fn step_all(
         }
         if now_ms % STATUS_EACH_MS < world.plan.network.tick_ms {
             oracles.observe_status(now_ms);
-            let since_ms = schedule.changed_ms.max(QUIET_MS);
+            let since_ms = schedule.changed_ms.max(world.plan.cluster.quiet_ms());
             if now_ms > since_ms {
                 oracles.check_silence(schedule.cut_off_node(), since_ms, now_ms);
                 client_deadlines.check(oracles, &schedule, since_ms, now_ms);

@@ -5,6 +5,7 @@ use crate::client_monitor::ClientMonitor;
 use crate::cluster::replicas::Replicas;
 use crate::history::{End, Entry, Failure, History, Places, PublishId, What};
 use crate::nodes::Node;
+use crate::oracles::p12_availability::ServiceCheck;
 use crate::plan::{FaultEvent, Plan, Workload};
 use crate::trace::Trace;
 use crate::workload::connector::{ConnectionFaults, Streams};
@@ -19,6 +20,8 @@ use std::rc::Rc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     Faults,
+    /// Faults that stay; the nodes that they spare must serve meanwhile.
+    Availability,
     /// No more faults; the nodes must be one healthy cluster, and every subscriber must receive a new message.
     Healing,
     /// Publishers have stopped; every publish must have a result.
@@ -110,6 +113,7 @@ pub struct World {
     pub admin_answered: Cell<bool>,
     /// That of the plan's scenario.
     pub is_story_over: Cell<bool>,
+    pub(crate) service_check: ServiceCheck,
     pub hostile_deliveries: Cell<u64>,
     pub deliveries: Cell<u64>,
     /// Deliveries by nodes without an in-sync replica of the partition.
@@ -166,6 +170,7 @@ impl World {
             hits: RefCell::default(),
             admin_answered: Cell::new(false),
             is_story_over: Cell::new(false),
+            service_check: ServiceCheck::default(),
             hostile_deliveries: Cell::new(0),
             deliveries: Cell::new(0),
             proxied: Cell::new(0),

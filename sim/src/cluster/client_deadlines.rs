@@ -93,7 +93,7 @@ impl ClientDeadlines {
             self.check_redirected(oracles, node, lasted_ms, now_ms);
         }
         self.check_moved(oracles, schedule, now_ms);
-        if schedule.is_quiet() && lasted_ms >= ANSWERED_WITHIN_MS {
+        if schedule.is_quiet() && lasted_ms >= ANSWERED_WITHIN_MS + self.world.plan.cluster.slack_ms() {
             self.check_answers(oracles, now_ms);
         }
     }

@@ -80,6 +80,10 @@ pub const RARE: &[&str] = &[
     "cluster_consensus_leader_changed",
     "cluster_offline_record",
     "cluster_drained",
+    "cluster_excluded",
+    "lasting_fault",
+    "lasting_command",
+    "served_during_lasting_fault",
     "client_redirected",
     "client_redirected_in_time",
     "client_moved",
@@ -108,7 +112,7 @@ impl Oracles {
         }
     }
 
-    pub(super) fn count(&mut self, name: &'static str) {
+    pub(crate) fn count(&mut self, name: &'static str) {
         *self.rare.entry(name).or_default() += 1;
     }
 
@@ -146,6 +150,7 @@ impl Oracles {
         schedule: &Schedule,
         now_ms: u64,
     ) {
+        self.world.nodes[node].seen.set((cluster.own().disk, cluster.voters()));
         let now = self.world.nodes[node].host.clock(now_ms * 1000);
         let leased = cluster.lease_until() > now;
         let metadata = cluster.metadata();
@@ -307,7 +312,11 @@ impl Oracles {
             }
         }
         for node in before.members().keys().filter(|node| !metadata.members().contains_key(node)) {
-            parts.push(format!("{} is out", node_of(node, before)));
+            let reason = metadata.departed().get(node).map(|gone| format!(" ({:?})", gone.reason));
+            parts.push(format!("{} is out{}", node_of(node, before), reason.unwrap_or_default()));
+            if metadata.is_excluded(*node) {
+                self.count("cluster_excluded");
+            }
         }
         let (mut taken, mut renewed, mut offline) = (0, 0, 0);
         for (id, record) in metadata.records() {
@@ -379,7 +388,7 @@ impl Oracles {
         {
             self.world.fail("P8", format!("{name} has been cut off for {lasted} ms and is not isolated"));
         }
-        if lasted < REMOVED_WITHIN_MS {
+        if lasted < REMOVED_WITHIN_MS + self.world.plan.cluster.slack_ms() {
             return;
         }
         let address = self.world.link_address(cut_off);
@@ -397,9 +406,16 @@ impl Oracles {
         }
     }
 
+    /// P10: whether all nodes are members with a lease again, and no other disk has a vote. Fails if that takes too long.
+    pub(crate) fn has_regrouped(&mut self, healed_ms: u64, now_ms: u64) -> bool {
+        let Some(missing) = self.not_regrouped().or_else(|| self.unknown_voter()) else { return true };
+        self.check_recovery_time(missing, healed_ms, now_ms);
+        false
+    }
+
     /// P10: whether the cluster has been healthy for long enough. Fails if that takes too long.
     pub(crate) fn has_recovered(&mut self, healed_ms: u64, now_ms: u64) -> bool {
-        let mut missing = self.not_recovered();
+        let mut missing = self.not_regrouped().or_else(|| self.moving()).or_else(|| self.not_settled());
         if missing.is_none() {
             let since_ms = *self.steady_since_ms.get_or_insert(now_ms);
             if now_ms - since_ms < STEADY_MS {
@@ -409,13 +425,18 @@ impl Oracles {
         }
         let Some(missing) = missing else { return true };
         self.steady_since_ms = None;
-        if now_ms - healed_ms > RECOVERED_WITHIN_MS {
+        self.check_recovery_time(missing, healed_ms, now_ms);
+        false
+    }
+
+    fn check_recovery_time(&mut self, missing: String, healed_ms: u64, now_ms: u64) {
+        let within_ms = RECOVERED_WITHIN_MS + 3 * self.world.plan.cluster.slack_ms();
+        if now_ms - healed_ms > within_ms {
             let all = self.status_line();
-            let detail = format!("{RECOVERED_WITHIN_MS} ms after the last fault: {missing}; {all}");
+            let detail = format!("{within_ms} ms after the last fault: {missing}; {all}");
             self.world.fail("P10", detail);
         }
         self.missing = missing;
-        false
     }
 
     /// A voter whose disk no member has.
@@ -457,8 +478,8 @@ impl Oracles {
         nodes.collect::<Vec<_>>().join("; ")
     }
 
-    /// Why the cluster is not healthy; `None` if it is.
-    fn not_recovered(&self) -> Option<String> {
+    /// Why the nodes are not one cluster with a leader for each partition; `None` if they are.
+    fn not_regrouped(&self) -> Option<String> {
         let own = 0..self.world.plan.cluster.nodes;
         let mut first: Option<&Arc<ClusterMetadata>> = None;
         for node in own.clone() {
@@ -499,8 +520,27 @@ impl Oracles {
             return Some("there is no partition".to_owned());
         }
         let leaderless = metadata.records().iter().find(|(_, record)| record.leader.is_none());
-        let leaderless = leaderless.map(|(id, record)| format!("{id:?} has no leader: {record:?}"));
-        leaderless.or_else(|| self.moving())
+        leaderless.map(|(id, record)| format!("{id:?} has no leader: {record:?}"))
+    }
+
+    /// What an operator would still wait for: the end of an upgrade, and replicas and voters in as many zones as possible.
+    fn not_settled(&self) -> Option<String> {
+        let (metadata, plan) = (self.states[0].metadata.as_ref()?, &self.world.plan.cluster);
+        if Some(metadata.feature_level()) != (0..plan.nodes).map(|node| self.world.feature_level(node)).min()
+        {
+            return Some(format!("the feature level is {}", metadata.feature_level()));
+        }
+        let is_crowded = |zones: Vec<&str>| BTreeSet::from_iter(&zones).len() < zones.len().min(plan.zones);
+        let voters = self.world.nodes[0].seen.get().1;
+        if is_crowded(voters.all().map(|disk| metadata.zone_of(disk)).collect()) {
+            return Some("the voters are not spread over the zones".to_owned());
+        }
+        let zones = |record: &PartitionRecord| {
+            let members = record.in_sync.iter().filter_map(|replica| metadata.members().get(&replica.node));
+            members.map(|member| member.zone.as_str()).collect()
+        };
+        let crowded = metadata.records().iter().find(|(_, record)| is_crowded(zones(record)));
+        crowded.map(|(id, _)| format!("the replicas of {id:?} are not spread over the zones"))
     }
 
     /// Partitions whose replicas are not those that they should have.

@@ -33,6 +33,16 @@ pub struct ClusterPlan {
     pub snapshot_entries: u64,
     /// Time over which an isolated node spreads the redirects of its clients.
     pub goaway_spread_ms: u64,
+    /// Round trip between any two nodes; 0: they have the latency of the network of the plan.
+    pub round_trip_ms: u64,
+    /// Duration of a sync of each disk.
+    pub sync_ms: u64,
+    pub consensus_timeout_ms: u64,
+    /// The zone of a node is its index modulo this number.
+    pub zones: usize,
+    /// An upgrade is under way: nodes support an artificial next feature level, but the node `bootstrap` only once it has
+    /// been restarted.
+    pub upgrades: bool,
 }
 
 impl ClusterPlan {
@@ -56,6 +66,11 @@ impl ClusterPlan {
             replicas: 1,
             snapshot_entries: 500,
             goaway_spread_ms: 200,
+            round_trip_ms: 0,
+            sync_ms: 0,
+            consensus_timeout_ms: 4_000,
+            zones: 1,
+            upgrades: false,
         }
     }
 
@@ -74,7 +89,7 @@ impl ClusterPlan {
         let rate = |random: &mut Random| {
             if skewed { random.pick(&[953_500, 970_000, 1_000_000, 1_048_000]) } else { 1_000_000 }
         };
-        Self {
+        let plan = Self {
             nodes,
             first_voters,
             bootstrap: random.length(0..=first_voters - 1),
@@ -91,13 +106,53 @@ impl ClusterPlan {
             replicas: random.pick(&[1, 1, 2, 3]).min(replicas_max),
             snapshot_entries: random.pick(&[5, 20, 500]),
             goaway_spread_ms: random.pick(&[200, 2_000]),
+            zones: Random::new(seed, "zones").pick(&[1, 1, 2, 3, 3]),
+            upgrades: Random::new(seed, "upgrades").chance(30),
+            ..Self::single_node()
+        };
+        let random = &mut Random::new(seed, "slow cluster");
+        if random.chance(15) { plan.slowed(random) } else { plan }
+    }
+
+    /// With a long round trip, slow disks, or both. The times are the defaults up to 150 and 300 ms, as the documents promise.
+    fn slowed(self, random: &mut Random) -> Self {
+        let (round_trip_ms, sync_ms) = random.pick(&[
+            (110, 0),
+            (150, 0),
+            (200, 0),
+            (0, 100),
+            (0, 300),
+            (0, 500),
+            (60, 50),
+            (150, 300),
+            (200, 500),
+        ]);
+        let default = Self::single_node();
+        let longer_ms = if round_trip_ms > 150 { 100 } else { 0 };
+        Self {
+            round_trip_ms,
+            sync_ms,
+            heartbeat_ms: default.heartbeat_ms,
+            lease_ms: default.lease_ms + longer_ms,
+            silent_after_ms: default.silent_after_ms + longer_ms,
+            consensus_timeout_ms: if sync_ms > 300 { 6_000 } else { default.consensus_timeout_ms },
+            // A snapshot takes two more writes.
+            snapshot_entries: self.snapshot_entries.max(20),
+            ..self
         }
     }
 
-    /// The node that stays the only voter. The number of voters is odd, so larger clusters soon have three.
+    /// How much longer a failover takes because of the round trips and syncs that follow each other in it: an election,
+    /// fencing votes, the removal, and the change of the in-sync sets. Deadlines of the oracles grow by this time.
     #[must_use]
-    pub const fn sole_voter(&self) -> Option<usize> {
-        if self.nodes == 2 { Some(self.bootstrap) } else { None }
+    pub const fn slack_ms(&self) -> u64 {
+        10 * self.round_trip_ms + 20 * self.sync_ms
+    }
+
+    /// No fault begins earlier, so that the cluster can form.
+    #[must_use]
+    pub const fn quiet_ms(&self) -> u64 {
+        crate::plan::QUIET_MS + self.slack_ms()
     }
 
     /// Number of hosts for nodes, including the stranger's.

@@ -4,7 +4,7 @@ use super::sweep_with;
 use crate::plan::Plan;
 use crate::run::Options;
 use multibeam_testkit::core::mutations::{
-    Mutation, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_SCENARIOS, OF_TOKENS, OF_TRANSPORTS,
+    Mutation, OF_AVAILABILITY, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_SCENARIOS, OF_TOKENS, OF_TRANSPORTS,
 };
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -136,12 +136,13 @@ const CLUSTER_MUTATIONS: &[Mutation] = &[
 
 /// Seeds whose plans can show the mutation.
 pub fn seeds_for(mutation: Mutation, seeds: &Range<u64>) -> impl Iterator<Item = u64> + Send + 'static {
-    let groups = [CLUSTER_MUTATIONS, OF_MOVES, OF_PROXIES];
+    let groups = [CLUSTER_MUTATIONS, OF_AVAILABILITY, OF_MOVES, OF_PROXIES];
     let clusters = groups.iter().any(|group| group.contains(&mutation));
     let (transports, tokens) = (OF_TRANSPORTS.contains(&mutation), OF_TOKENS.contains(&mutation));
     seeds.clone().filter(move |seed| {
         Plan::is_cluster(*seed) == clusters
             && (!transports || Plan::has_transports(*seed))
+            && (!OF_AVAILABILITY.contains(&mutation) || Plan::has_lasting_faults(*seed))
             && (!tokens || Plan::has_tokens(*seed))
     })
 }

@@ -23,6 +23,7 @@ pub(super) fn shrink(
     loop {
         let before = size(&plan);
         plan = without(plan, |plan| &mut plan.faults, &fails);
+        plan = without(plan, |plan| &mut plan.lasting, &fails);
         plan = without(plan, |plan| &mut plan.hostile, &fails);
         plan = without(plan, |plan| &mut plan.kernel, &fails);
         if size(&plan) == before {
@@ -36,7 +37,7 @@ pub(super) fn shrink(
     }
     eprintln!(
         "{oracle} with {} faults, {} hostile clients, {} kernel faults",
-        plan.faults.len(),
+        plan.faults.len() + plan.lasting.len(),
         plan.hostile.len(),
         plan.kernel.len()
     );
@@ -46,7 +47,7 @@ pub(super) fn shrink(
 }
 
 fn size(plan: &Plan) -> usize {
-    plan.faults.len() + plan.hostile.len() + plan.kernel.len()
+    plan.faults.len() + plan.lasting.len() + plan.hostile.len() + plan.kernel.len()
 }
 
 fn oracle_of(plan: &Plan, options: Options) -> Option<String> {

@@ -70,8 +70,9 @@ pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
         Phase::Healing => (Phase::Draining, not_fresh(world), FRESH_MAX_MS),
         Phase::Draining => (Phase::Settling, not_ended(world), DRAIN_MAX_MS),
         Phase::Settling => (Phase::Over, not_settled(world), SETTLE_MAX_MS),
-        Phase::Faults | Phase::Over => return None,
+        Phase::Faults | Phase::Availability | Phase::Over => return None,
     };
+    let most = most + world.plan.cluster.slack_ms();
     match missing {
         None => Some(next),
         Some(missing) => {

@@ -32,6 +32,7 @@ impl Plan {
             faults: faults::faults(&mut Random::new(seed, "faults"), &workload, &cluster, times),
             workload,
             heal_at_ms: times.quiet_ms + times.faults_ms,
+            lasting: Vec::new(),
             cluster,
             scenario: None,
         };
@@ -49,7 +50,33 @@ impl Plan {
         if Self::has_tokens(seed) {
             plan.add_tokens(&mut Random::new(seed, "tokens"));
         }
+        if Self::has_lasting_faults(seed) {
+            plan.add_lasting_faults(&mut Random::new(seed, "lasting faults"));
+        }
+        if plan.cluster.slack_ms() > 0 {
+            plan.adapt_to_slow_cluster();
+        }
         plan
+    }
+
+    /// Gives the cluster more time to form. With a long round trip, it also leaves out limits of a few bytes or requests in
+    /// flight, with which publishers would fall behind for good.
+    fn adapt_to_slow_cluster(&mut self) {
+        let slack_ms = self.cluster.slack_ms();
+        self.faults.iter_mut().for_each(|(at_ms, _)| *at_ms += slack_ms);
+        self.heal_at_ms += slack_ms;
+        if self.cluster.round_trip_ms == 0 {
+            return;
+        }
+        (self.host.link_bytes, self.network.tcp_capacity) = (70_000, 256);
+        let node = &mut self.node;
+        (node.requests_in_flight_max, node.ring_replies) = (256, node.ring_replies.max(64));
+        (node.publish_window_bytes, node.publish_deadline_ms) = (65_536, node.publish_deadline_ms.max(2_000));
+        for publisher in &mut self.workload.publishers {
+            publisher.client.publish_in_flight_max = 256;
+            publisher.client.publish_deadline_ms =
+                publisher.client.publish_deadline_ms.map(|ms| ms.max(2_000));
+        }
     }
 
     /// Leaves out limits and policies that single nodes test, and whose checks would need the clocks of several nodes.

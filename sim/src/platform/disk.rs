@@ -3,6 +3,7 @@
 use crate::random::Random;
 use multibeam_consensus::{Disk, DiskJob};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use std::{fmt, io};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
@@ -24,6 +25,10 @@ struct State {
     fails_permille: u64,
     failed: bool,
     failures: u64,
+    /// Duration of a sync.
+    sync_time: Duration,
+    /// Duration of the syncs of the present job.
+    busy_for: Duration,
     /// Whether jobs wait.
     stalled: watch::Sender<bool>,
 }
@@ -77,6 +82,8 @@ impl SimDisk {
             fails_permille: 0,
             failed: false,
             failures: 0,
+            sync_time: Duration::ZERO,
+            busy_for: Duration::ZERO,
             stalled: watch::Sender::new(false),
         })))
     }
@@ -94,8 +101,13 @@ impl SimDisk {
         if !state.kept {
             state.clear();
         }
-        let jobs = writer(state.stalled.subscribe());
+        let jobs = writer(self.clone(), state.stalled.subscribe());
         OpenDisk { disk: self.clone(), process: state.process, jobs }
+    }
+
+    /// Sets the duration of each sync of a running node.
+    pub fn set_sync_time(&self, sync_time: Duration) {
+        self.state().sync_time = sync_time;
     }
 
     /// Lets writes of a running node wait, or continue.
@@ -160,12 +172,18 @@ pub struct OpenDisk {
 }
 
 /// Starts a task in place of the thread that waits for the disk.
-fn writer(mut stalled: watch::Receiver<bool>) -> UnboundedSender<DiskJob> {
+fn writer(disk: SimDisk, mut stalled: watch::Receiver<bool>) -> UnboundedSender<DiskJob> {
     let (jobs, mut receiver) = unbounded_channel::<DiskJob>();
     let work = async move {
         while let Some(job) = receiver.recv().await {
             if stalled.wait_for(|stalled| !stalled).await.is_ok() {
+                disk.state().busy_for = Duration::ZERO;
                 job();
+                // A job cannot wait in simulated time, so the time of its syncs passes before the next one begins.
+                let busy_for = disk.state().busy_for;
+                if !busy_for.is_zero() {
+                    tokio::time::sleep(busy_for).await;
+                }
             }
         }
     };
@@ -217,6 +235,7 @@ impl Disk for OpenDisk {
 
     fn sync(&self) -> io::Result<()> {
         self.with(true, |state| {
+            state.busy_for += state.sync_time;
             let State { durable, unsynced, .. } = state;
             for change in unsynced.drain(..) {
                 change.apply(durable);

@@ -4,7 +4,7 @@ mod clients;
 
 use super::CLIENTS;
 use crate::network_faults::NetworkFaults;
-use crate::plan::{FaultEvent, HOSTILE_HOST, NodeFault, QUIET_MS};
+use crate::plan::{FaultEvent, HOSTILE_HOST, NodeFault};
 use crate::platform::Resolver;
 use crate::world::World;
 use clients::HostFault;
@@ -103,7 +103,7 @@ impl Schedule {
             changed_ms: 0,
             changes: 0,
             changes_at_stop: BTreeMap::new(),
-            excused_ms: vec![QUIET_MS; nodes],
+            excused_ms: vec![cluster.quiet_ms(); nodes],
             reachable_ms: vec![Some(0); nodes],
             clients_ms: 0,
             begun: Vec::new(),
@@ -139,22 +139,50 @@ impl Schedule {
                 break;
             }
             self.next += 1;
-            self.changed_ms = now_ms;
-            self.changes += 1;
-            self.world.log(now_ms, &format!("fault: {fault:?}"));
-            let hit = match fault {
-                FaultEvent::Client(fault) => self.begin_client_fault(sim, fault, now_ms),
-                FaultEvent::Node(fault) => {
-                    let (involved, for_ms) = fault.affected(self.world.nodes.len());
-                    involved.into_iter().for_each(|node| self.excuse(node, now_ms + for_ms));
-                    self.begin(sim, fault, now_ms)
-                }
-            };
-            if hit {
-                self.world.hit(&fault);
-            }
-            self.begun.push((fault, hit));
+            self.begin_event(sim, fault, now_ms);
         }
+    }
+
+    /// Begins a fault that is not in the list of the plan.
+    pub(super) fn inject(&mut self, sim: &mut Sim<'_>, fault: NodeFault, now_ms: u64) {
+        self.begin_event(sim, FaultEvent::Node(fault), now_ms);
+    }
+
+    /// An operator drains the node. It restarts `for_ms` after its exit.
+    pub(super) fn expect_drain(&mut self, node: usize, for_ms: u64, now_ms: u64) {
+        self.world.disturb();
+        self.changed_ms = now_ms;
+        self.excuse(node, now_ms + for_ms);
+        self.world.nodes[node].expect_exit_for(for_ms);
+    }
+
+    /// Starts a node that is down, with an empty disk.
+    pub(super) fn replace(&mut self, node: usize, now_ms: u64) {
+        self.world.nodes[node].wipe();
+        let starts = self
+            .undo
+            .extract_if(.., |_, undo| matches!(undo, Undo::Start { node: down, .. } if *down == node));
+        for (_, start) in starts.collect::<Vec<_>>() {
+            self.later(now_ms, start);
+        }
+    }
+
+    fn begin_event(&mut self, sim: &mut Sim<'_>, fault: FaultEvent, now_ms: u64) {
+        self.changed_ms = now_ms;
+        self.changes += 1;
+        self.world.log(now_ms, &format!("fault: {fault:?}"));
+        let hit = match fault {
+            FaultEvent::Client(fault) => self.begin_client_fault(sim, fault, now_ms),
+            FaultEvent::Node(fault) => {
+                let (involved, for_ms) = fault.affected(self.world.nodes.len());
+                involved.into_iter().for_each(|node| self.excuse(node, now_ms + for_ms));
+                self.begin(sim, fault, now_ms)
+            }
+        };
+        if hit {
+            self.world.hit(&fault);
+        }
+        self.begun.push((fault, hit));
     }
 
     pub(super) fn take_begun(&mut self) -> Vec<(FaultEvent, bool)> {
@@ -162,7 +190,11 @@ impl Schedule {
     }
 
     fn excuse(&mut self, node: usize, until_ms: u64) {
-        self.excused_ms[node] = self.excused_ms[node].max(until_ms + AFTERMATH_MS);
+        self.excused_ms[node] = self.excused_ms[node].max(until_ms + self.aftermath_ms());
+    }
+
+    fn aftermath_ms(&self) -> u64 {
+        AFTERMATH_MS + self.world.plan.cluster.slack_ms()
     }
 
     /// Whether a present or recent fault explains the removal of the node.
@@ -194,6 +226,8 @@ impl Schedule {
             incarnation.chooser.borrow_mut().disable_faults();
         }
         self.world.slow_until_us.borrow_mut().fill(0);
+        let excused_ms = now_ms + self.aftermath_ms();
+        self.excused_ms.iter_mut().for_each(|until_ms| *until_ms = excused_ms.min(*until_ms));
         self.world.log(now_ms, "healed");
     }
 
@@ -212,7 +246,7 @@ impl Schedule {
         }
     }
 
-    /// The only node that is cut off or down, if no other fault is active. Never a sole voter, which keeps its lease.
+    /// The only node that is cut off or down, if no other fault is active. Never one that the majority depends on.
     pub(crate) fn cut_off_node(&self) -> Option<usize> {
         let mut cut_off_node = None;
         for undo in self.undo.values() {
@@ -239,8 +273,8 @@ impl Schedule {
                 return None;
             }
         }
-        let sole_voter = self.world.plan.cluster.sole_voter();
-        cut_off_node.filter(|node| !self.world.is_stranger(*node) && sole_voter != Some(*node))
+        cut_off_node
+            .filter(|node| !self.world.is_stranger(*node) && self.world.has_majority(|other| other != *node))
     }
 
     /// Since when clients can reach the node, as far as the network and the client hosts are concerned.
@@ -310,6 +344,8 @@ impl Schedule {
             }
             NodeFault::Kill { node, for_ms } => self.kill(sim, node, false, now_ms + for_ms),
             NodeFault::PowerLoss { node, for_ms } => self.kill(sim, node, true, now_ms + for_ms),
+            // The loss of a majority of the disks needs an operator.
+            NodeFault::Wipe { node, .. } if !self.world.has_majority(|other| other != node) => false,
             NodeFault::Wipe { node, for_ms } => {
                 let hit = self.kill(sim, node, true, now_ms + for_ms);
                 self.world.nodes[node].wipe();
@@ -443,7 +479,9 @@ impl Schedule {
                 sim.bounce(world.name(node));
             }
             Undo::RestoreLatency(a, b) => {
-                let latency = Duration::from_millis(world.plan.network.latency_ms_max);
+                let latency = Duration::from_millis(
+                    world.plan.network.latency_ms_max.max(world.plan.cluster.round_trip_ms / 2),
+                );
                 sim.set_link_latency(world.name(a), world.name(b), latency);
             }
             Undo::RepairDisk(node) => {

@@ -44,7 +44,7 @@ pub(super) async fn run(world: Rc<World>, client: Client, index: usize, process:
     let mut last_said = false;
     loop {
         match publisher.world.phase.get() {
-            Phase::Faults | Phase::Healing => {
+            Phase::Faults | Phase::Availability | Phase::Healing => {
                 for _ in 0..publisher.random.range(1..=plan.burst) {
                     if plan.client.publish_deadline_ms.is_some() || publisher.open() < OPEN_MAX {
                         publisher.publish(&plan);

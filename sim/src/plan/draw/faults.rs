@@ -110,7 +110,6 @@ fn several_nodes(random: &mut Random, cluster: &ClusterPlan) -> Vec<FaultEvent> 
             // Two lost disks may be a lost majority, which can't be repaired.
             7 if !wiped => {
                 wiped = true;
-                let node = if cluster.sole_voter() == Some(node) { other } else { node };
                 NodeFault::Wipe { node, for_ms: for_ms.min(2_000) }
             }
             8 => NodeFault::RestartAll { power: random.chance(50), for_ms: for_ms.min(800) },

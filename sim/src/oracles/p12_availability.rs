@@ -1,0 +1,175 @@
+//! P12, availability while a fault lasts: some node is ready, and every ready node serves each partition that has
+//! `min_in_sync` in-sync replicas on connected nodes.
+//!
+//! The oracle acts as a load balancer and its users would. It asks `/readyz`, and then subscribes and publishes at each node
+//! that is ready. The *connected* nodes are the ready ones, and those that no fault has touched, which must be ready.
+
+use crate::plan::{CLIENT_PORT, PROBE_PARTITIONS, PROBE_PATTERN};
+use crate::workload::get;
+use crate::world::World;
+use multibeam_client::{Client, Config, Connector, Event, Start};
+use multibeam_testkit::core::Replica;
+use multibeam_testkit::core::metadata::ClusterMetadata;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
+use turmoil::net::TcpStream;
+
+const ORACLE: &str = "P12";
+
+/// Name of the host that runs the check.
+pub(crate) const HOST: &str = "availability";
+
+/// Time for one answer to `/readyz`, or for one message, with retries as an application would make them.
+const ATTEMPTS_MAX: Duration = Duration::from_secs(4);
+
+const RETRY: Duration = Duration::from_millis(100);
+
+/// Connects the phase, which runs between the steps of the simulation, with the host.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceCheck {
+    /// The nodes that no fault has touched; set when the check is due.
+    pub(crate) untouched: RefCell<Option<BTreeSet<usize>>>,
+    /// Set when the check is over: the number of messages that were published and received.
+    pub(crate) served: Cell<Option<u64>>,
+}
+
+/// Waits until the check is due, and runs it.
+pub(crate) async fn run_host(world: Rc<World>) {
+    let untouched = loop {
+        if let Some(untouched) = world.service_check.untouched.take() {
+            break untouched;
+        }
+        sleep(RETRY).await;
+    };
+    match check(&world, &untouched).await {
+        Ok(served) => world.service_check.served.set(Some(served)),
+        Err(detail) => world.fail(ORACLE, detail),
+    }
+    std::future::pending().await
+}
+
+async fn check(world: &Rc<World>, untouched: &BTreeSet<usize>) -> Result<u64, String> {
+    let ready = ready_nodes(world, untouched).await?;
+    let mut checks = JoinSet::new();
+    for &node in &ready {
+        let Some(cluster) = world.nodes[node].cluster.borrow().clone() else { continue };
+        let topics = servable_topics(world, &cluster.metadata(), &ready, node);
+        let seed = world.nodes[node].seed;
+        let client = Client::connect(
+            Config { system_messages: false, ..Config::new("node", seed) },
+            Pinned(world.name(node)),
+        );
+        for topic in topics {
+            let (client, name) = (client.clone(), world.name(node));
+            checks.spawn_local(async move {
+                match deliver(&client, &topic).await {
+                    Ok(()) => Ok(1),
+                    // A node that keeps standing still is ready only now and then.
+                    Err(_) if readiness(name).await.is_err() => Ok(0),
+                    Err(why) => Err(format!("{name} is ready, and does not serve {topic}: {why}")),
+                }
+            });
+        }
+    }
+    checks.join_all().await.into_iter().sum()
+}
+
+/// The nodes that are ready. They are at least one, and include the untouched ones.
+async fn ready_nodes(world: &World, untouched: &BTreeSet<usize>) -> Result<BTreeSet<usize>, String> {
+    let deadline = Instant::now() + ATTEMPTS_MAX;
+    loop {
+        let mut asked = JoinSet::new();
+        for node in (0..world.plan.cluster.nodes).filter(|node| world.nodes[*node].is_up()) {
+            let name = world.name(node);
+            asked.spawn_local(async move { (node, readiness(name).await) });
+        }
+        let answers: BTreeMap<usize, _> = asked.join_all().await.into_iter().collect();
+        let ready: BTreeSet<usize> =
+            answers.iter().filter(|(_, it)| it.is_ok()).map(|(node, _)| *node).collect();
+        if !ready.is_empty() && untouched.is_subset(&ready) {
+            return Ok(ready);
+        }
+        if Instant::now() >= deadline {
+            return Err(format!("too few nodes are ready: {answers:?}; no fault has touched {untouched:?}"));
+        }
+        sleep(RETRY).await;
+    }
+}
+
+async fn readiness(node: &str) -> Result<(), String> {
+    let answer = get(node, "/readyz").await.ok_or("no answer")?;
+    let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+    if answer.starts_with("HTTP/1.1 200") {
+        Ok(())
+    } else {
+        Err(body.split_whitespace().collect::<Vec<_>>().join(" "))
+    }
+}
+
+/// A topic for `node` in each partition that has enough in-sync replicas on the connected nodes.
+fn servable_topics(
+    world: &World,
+    metadata: &ClusterMetadata,
+    connected: &BTreeSet<usize>,
+    node: usize,
+) -> Vec<String> {
+    let process = |node: &usize| {
+        let own = world.nodes[*node].cluster.borrow().as_ref()?.own();
+        Some(Replica { node: own.node, incarnation: own.incarnation })
+    };
+    let processes: Vec<Replica> = connected.iter().filter_map(process).collect();
+    let Some(classes) = metadata.classes() else { return Vec::new() };
+    let names =
+        (0..20 * PROBE_PARTITIONS).map(|number| PROBE_PATTERN.replace("{id}", &format!("{node}-{number}")));
+    let by_partition: BTreeMap<_, _> = names.map(|topic| (classes.partition_of(&topic), topic)).collect();
+    let is_servable = |partition| {
+        metadata.records().get(&partition).is_some_and(|record| {
+            let replicas = record.in_sync.iter().filter(|replica| processes.contains(replica));
+            replicas.count() >= usize::from(record.min_in_sync)
+        })
+    };
+    by_partition
+        .into_iter()
+        .filter(|(partition, _)| is_servable(*partition))
+        .map(|(_, topic)| topic)
+        .collect()
+}
+
+/// Publishes a message and receives it.
+async fn deliver(client: &Client, topic: &str) -> Result<(), String> {
+    let mut last = "the subscription has not begun".to_owned();
+    let attempts = async {
+        let mut subscription = client.subscribe(topic, Start::New).map_err(|error| error.to_string())?;
+        subscription.next().await;
+        last = "the publish has no result".to_owned();
+        while let Err(error) = client.publish(topic, "").await {
+            last = error.to_string();
+            sleep(RETRY).await;
+        }
+        last = "the message was stored, and has not arrived".to_owned();
+        // With the smallest limits, a message may be evicted before it is sent.
+        while let Some(event) = subscription.next().await {
+            if matches!(event, Event::Message(_) | Event::Gap { .. }) {
+                return Ok(());
+            }
+        }
+        Err("the subscription has ended".to_owned())
+    };
+    timeout_at(Instant::now() + ATTEMPTS_MAX, attempts).await.unwrap_or(Err(last))
+}
+
+/// Connects to one node, wherever the client is sent.
+#[derive(Clone, Copy)]
+struct Pinned(&'static str);
+
+impl Connector for Pinned {
+    type Stream = TcpStream;
+
+    async fn connect(&self, _server: &str) -> std::io::Result<TcpStream> {
+        TcpStream::connect((self.0, CLIENT_PORT)).await
+    }
+}

@@ -1,0 +1,257 @@
+//! Availability phase: begins faults that stay and commands of an operator, and then has the service checked (P12).
+//!
+//! Like the liveness mode of TigerBeetle's simulator, it keeps a *core* of healthy nodes that reach each other and have a
+//! majority of the voters. Each fault takes a node out of the core. A fault that would leave the core without a majority is
+//! left out, since P12 promises nothing then. Commands have no such limit: the cluster has to move its votes (R11).
+
+use super::Schedule;
+use crate::cluster::oracles::Oracles;
+use crate::plan::{LastingFault, LastingKind, NodeFault};
+use crate::random::Random;
+use crate::world::World;
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use turmoil::Sim;
+
+/// From the last fault until the cluster has to serve.
+const SERVED_WITHIN_MS: u64 = 10_000;
+
+/// What is left of [`SERVED_WITHIN_MS`] for detection and time-outs if disks and round trips take more than the rest.
+const DETECTED_WITHIN_MS: u64 = 5_000;
+
+/// Time for a command, including the exit of a node that stops.
+const COMMAND_MAX_MS: u64 = 25_000;
+
+/// Longer than any run: the fault ends when the phase does.
+const FOR_GOOD_MS: u64 = 1_000_000;
+
+/// See the module's documentation.
+pub(super) struct Availability {
+    world: Rc<World>,
+    began_ms: u64,
+    stage: Stage,
+    /// Index of the next step of the plan.
+    next: usize,
+    core: BTreeSet<usize>,
+    /// Nodes of the core that have a broken link to a node outside it. Either end may be excluded.
+    touched: BTreeSet<usize>,
+    /// When the last fault began; `None` if there was none.
+    fault_ms: Option<u64>,
+    /// When the last step began, or ended if it was a command.
+    step_ms: u64,
+}
+
+enum Stage {
+    /// The faults of the safety phase are over, and not all nodes are members again.
+    Regrouping,
+    Steps,
+    /// A command runs until it has answered, and until the node, if any, has exited.
+    Command {
+        is_answered: Rc<Cell<bool>>,
+        stops: Option<usize>,
+    },
+    Checking,
+}
+
+impl Availability {
+    pub(super) fn new(world: &Rc<World>, now_ms: u64) -> Self {
+        Self {
+            world: Rc::clone(world),
+            began_ms: now_ms,
+            stage: Stage::Regrouping,
+            next: 0,
+            core: (0..world.plan.cluster.nodes).collect(),
+            touched: BTreeSet::new(),
+            fault_ms: None,
+            step_ms: now_ms,
+        }
+    }
+
+    /// Returns whether the phase is over.
+    pub(super) fn advance(
+        &mut self,
+        sim: &mut Sim<'_>,
+        schedule: &mut Schedule,
+        oracles: &mut Oracles,
+        now_ms: u64,
+    ) -> bool {
+        let slack_ms = self.world.plan.cluster.slack_ms();
+        match &self.stage {
+            Stage::Regrouping if oracles.has_regrouped(self.began_ms, now_ms) => {
+                (self.stage, self.step_ms) = (Stage::Steps, now_ms);
+            }
+            Stage::Regrouping => {}
+            Stage::Command { is_answered, stops } => {
+                if is_answered.get() && stops.is_none_or(|node| !self.world.nodes[node].is_up()) {
+                    (self.stage, self.step_ms) = (Stage::Steps, now_ms);
+                } else if now_ms - self.step_ms > COMMAND_MAX_MS + slack_ms {
+                    self.world.fail("P12", format!("the command of {} ms has not ended", self.step_ms));
+                }
+            }
+            Stage::Steps => {
+                let within_ms = SERVED_WITHIN_MS.max(DETECTED_WITHIN_MS + slack_ms);
+                let served_ms = self.fault_ms.map_or(0, |fault_ms| fault_ms + within_ms);
+                match self.world.plan.lasting.get(self.next).copied() {
+                    // An operator first lets the cluster get over a fault.
+                    Some(step) if step.kind.is_command() && now_ms < served_ms => {}
+                    Some(step) if now_ms >= self.step_ms + step.after_ms => {
+                        self.next += 1;
+                        if self.begin(sim, schedule, step, now_ms).is_some() {
+                            self.step_ms = now_ms;
+                            oracles.count(if step.kind.is_command() {
+                                "lasting_command"
+                            } else {
+                                "lasting_fault"
+                            });
+                        }
+                    }
+                    // After an orderly action, the cluster at most has to elect another controller.
+                    None if now_ms >= served_ms.max(self.step_ms + DETECTED_WITHIN_MS / 2 + slack_ms) => {
+                        self.world.log(now_ms, "the service is checked");
+                        *self.world.service_check.untouched.borrow_mut() = Some(&self.core - &self.touched);
+                        self.stage = Stage::Checking;
+                    }
+                    Some(_) | None => {}
+                }
+            }
+            Stage::Checking => {
+                let Some(served) = self.world.service_check.served.get() else { return false };
+                (0..served).for_each(|_| oracles.count("served_during_lasting_fault"));
+                return true;
+            }
+        }
+        false
+    }
+
+    /// `None` if no node is fit for the step.
+    fn begin(
+        &mut self,
+        sim: &mut Sim<'_>,
+        schedule: &mut Schedule,
+        step: LastingFault,
+        now_ms: u64,
+    ) -> Option<()> {
+        let random = &mut Random::new(step.seed, "lasting fault");
+        if step.kind.is_command() {
+            return self.command(sim, schedule, step.kind, random, now_ms);
+        }
+        let world = Rc::clone(&self.world);
+        let with = |node: usize| {
+            let zones = world.plan.cluster.zones;
+            let is_hit = |other: &usize| {
+                *other == node || (step.kind == LastingKind::DeadZone && other % zones == node % zones)
+            };
+            (0..world.plan.cluster.nodes).filter(is_hit).collect::<BTreeSet<usize>>()
+        };
+        let leaves_majority = |node: usize| {
+            let hit = with(node);
+            world.has_majority(|other| self.core.contains(&other) && !hit.contains(&other))
+        };
+        let node = self.choose(random, |node| world.nodes[node].is_up() && leaves_majority(node))?;
+        self.core = &self.core - &with(node);
+        let core: Vec<usize> = self.core.iter().copied().collect();
+        for fault in faults(step.kind, node, &with(node), &core, random) {
+            if matches!(fault, NodeFault::LinkPartition { .. } | NodeFault::LinkOneWay { .. }) {
+                self.touched.extend(fault.affected(world.nodes.len()).0);
+            }
+            schedule.inject(sim, fault, now_ms);
+        }
+        self.fault_ms = Some(now_ms);
+        Some(())
+    }
+
+    /// One of the nodes that are fit, mostly a voter.
+    fn choose(&self, random: &mut Random, is_fit: impl Fn(usize) -> bool) -> Option<usize> {
+        let fit: Vec<usize> = (0..self.world.plan.cluster.nodes).filter(|node| is_fit(*node)).collect();
+        let votes = |node: &usize| {
+            let (disk, voters) = self.world.nodes[*node].seen.get();
+            voters.contains(disk)
+        };
+        let voters: Vec<usize> = fit.iter().copied().filter(votes).collect();
+        let nodes = if voters.is_empty() || random.chance(30) { fit } else { voters };
+        (!nodes.is_empty()).then(|| random.pick(&nodes))
+    }
+
+    fn command(
+        &mut self,
+        sim: &mut Sim<'_>,
+        schedule: &mut Schedule,
+        kind: LastingKind,
+        random: &mut Random,
+        now_ms: u64,
+    ) -> Option<()> {
+        let world = Rc::clone(&self.world);
+        let stops = matches!(kind, LastingKind::Stop | LastingKind::Drain);
+        // An operator takes a node out of service only while another healthy one serves.
+        let serving: Vec<usize> = self.core.iter().copied().filter(|node| world.is_member(*node)).collect();
+        let is_fit = |node| {
+            if stops { serving.len() > 1 && serving.contains(&node) } else { !world.nodes[node].is_up() }
+        };
+        let node = self.choose(random, is_fit).filter(|_| !serving.is_empty())?;
+        let (asked, address) = (random.pick(&serving), world.link_address(node));
+        world.log(now_ms, &format!("operator: {kind:?} {}, at {}", world.name(node), world.name(asked)));
+        self.core.remove(&node);
+        let is_answered = Rc::new(Cell::new(matches!(kind, LastingKind::Stop | LastingKind::Replace)));
+        self.stage = Stage::Command { is_answered: Rc::clone(&is_answered), stops: stops.then_some(node) };
+        if kind == LastingKind::Stop {
+            schedule.inject(sim, NodeFault::Stop { node, for_ms: FOR_GOOD_MS }, now_ms);
+        } else if kind == LastingKind::Replace {
+            schedule.replace(node, now_ms);
+        } else {
+            if stops {
+                schedule.expect_drain(node, FOR_GOOD_MS, now_ms);
+            }
+            let shared = Rc::clone(&world);
+            world.nodes[asked].command(async move |cluster| {
+                let error = match stops {
+                    true => cluster.drain_member(&address).await.err().map(|error| error.to_string()),
+                    false => cluster.remove(&address).await.err().map(|error| error.to_string()),
+                };
+                error
+                    .into_iter()
+                    .for_each(|error| shared.fail("P12", format!("{kind:?} {address}: {error}")));
+                is_answered.set(true);
+            });
+        }
+        Some(())
+    }
+}
+
+/// The faults of one step. `hit`: `node`, and the rest of its zone if that fails.
+fn faults(
+    kind: LastingKind,
+    node: usize,
+    hit: &BTreeSet<usize>,
+    core: &[usize],
+    random: &mut Random,
+) -> Vec<NodeFault> {
+    let (other, for_ms) = (random.pick(core), FOR_GOOD_MS);
+    let broken = |b: usize| NodeFault::LinkPartition { a: node, b, for_ms };
+    match kind {
+        LastingKind::Dead if random.chance(50) => vec![NodeFault::Kill { node, for_ms }],
+        LastingKind::Dead | LastingKind::DeadZone => {
+            hit.iter().map(|&node| NodeFault::PowerLoss { node, for_ms }).collect()
+        }
+        LastingKind::CutOff => vec![NodeFault::CutOff { node, for_ms }],
+        LastingKind::BrokenLink => vec![broken(other)],
+        LastingKind::BrokenLinks => {
+            core.iter().copied().filter(|b| *b == other || random.chance(50)).map(broken).collect()
+        }
+        LastingKind::OneWayLink => {
+            let (from, to) = random.pick(&[(node, other), (other, node)]);
+            vec![NodeFault::LinkOneWay { from, to, for_ms }]
+        }
+        LastingKind::Stutter => {
+            vec![NodeFault::Stutter { node, pause_ms: random.pick(&[150, 300, 600]), for_ms }]
+        }
+        LastingKind::StalledDisk => vec![NodeFault::DiskStalls { node, for_ms }],
+        LastingKind::NameLookups => {
+            vec![
+                NodeFault::NameLookups { node, delay_ms: None, for_ms },
+                NodeFault::Pause { node, for_ms: 600 },
+            ]
+        }
+        LastingKind::Stop | LastingKind::Drain | LastingKind::Remove | LastingKind::Replace => Vec::new(),
+    }
+}
