@@ -85,6 +85,13 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app.kubernetes.io/name: multibeam}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          # So that a cluster without zones, or with a zone that is down, still gets all pods.
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: multibeam}
       containers:
         - name: multibeam
           image: localhost/multibeam:latest
@@ -100,6 +107,9 @@ spec:
             # Redirected clients must be able to reach this address.
             - name: MULTIBEAM_CLUSTER_ADVERTISE_CLIENTS
               value: $(POD).multibeam-nodes.$(NAMESPACE).svc:7400
+            # Kubernetes 1.35 and later copy this label from the machine to the pod. Without it, the node has no zone.
+            - name: MULTIBEAM_CLUSTER_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             # The default would be one for each core of the machine.
             - name: MULTIBEAM_SHARDS
               value: "2"

@@ -9,12 +9,54 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} does not answer"
           runbook: docs/RUNBOOK.md#multibeamnodedown
+      - alert: MultibeamNodeFailed
+        expr: max by (job) (multibeam_cluster_absent_nodes{state="failed"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes have stopped responding"
+          runbook: docs/RUNBOOK.md#multibeamnodefailed
+      - alert: MultibeamNodeExcluded
+        expr: max by (job) (multibeam_cluster_absent_nodes{state="excluded"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes are excluded because of broken links"
+          runbook: docs/RUNBOOK.md#multibeamnodeexcluded
+      - alert: MultibeamNoFaultTolerance
+        expr: min by (job) (multibeam_cluster_failures_tolerated and multibeam_cluster_members > 1) < 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "One more failure will stop the cluster"
+          runbook: docs/RUNBOOK.md#multibeamnofaulttolerance
+      - alert: MultibeamVoterBehind
+        expr: max by (job, state) (multibeam_cluster_voters_behind) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} voters are {{ $labels.state }}"
+          runbook: docs/RUNBOOK.md#multibeamvoterbehind
+      - alert: MultibeamZoneIsCritical
+        expr: max by (job) (multibeam_cluster_critical_zones) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The loss of one zone would stop the cluster"
+          runbook: docs/RUNBOOK.md#multibeamzoneiscritical
+      - alert: MultibeamTooSlowForSettings
+        expr: max by (job, instance, kind) (multibeam_cluster_too_slow) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} measures a {{ $labels.kind }} time that the settings do not allow for"
+          runbook: docs/RUNBOOK.md#multibeamtooslowforsettings
       - alert: MultibeamNodeIsolated
         expr: multibeam_cluster_isolated == 1
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "Node {{ $labels.instance }} reaches no majority of the voters"
+          summary: "Node {{ $labels.instance }} has no lease"
           runbook: docs/RUNBOOK.md#multibeamnodeisolated
       - alert: MultibeamPartitionsOffline
         expr: max by (job) (multibeam_cluster_partitions_offline) > 0
