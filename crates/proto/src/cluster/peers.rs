@@ -354,6 +354,12 @@ impl Peers {
         Contact::of(self.standstill.silent_since(heard, now), self.heartbeat, self.silent_after, now)
     }
 
+    /// Whether the node of a disk is connected and not silent.
+    pub(super) fn is_alive(&self, disk: DiskId, now: Time) -> bool {
+        let linked = self.by_disk.get(&disk).filter(|peer| peer.is_linked());
+        linked.is_some_and(|peer| self.contact(peer, now) != Contact::Silent)
+    }
+
     /// What the node of a disk has last reported of its Raft, unless it is silent.
     pub(super) fn consensus(&self, disk: DiskId, now: Time) -> Option<ConsensusReport> {
         self.by_disk.get(&disk)?.consensus.filter(|_| self.is_alive(disk, now))
