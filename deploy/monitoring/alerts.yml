@@ -78,6 +78,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} keeps losing its lease"
           runbook: docs/RUNBOOK.md#multibeamleaseslost
+      - alert: MultibeamClockWrong
+        expr: multibeam_cluster_clock_error_seconds > 5
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from those of the voters by {{ $value | humanizeDuration }}"
+          runbook: docs/RUNBOOK.md#multibeamclockwrong
       - alert: MultibeamSlowPublishes
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(multibeam_latency_seconds_bucket{stage="publish_to_stored"}[5m]))) > 0.25
         for: 5m

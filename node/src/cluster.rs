@@ -12,6 +12,7 @@
 mod balance;
 mod bootstrap;
 mod classes;
+mod clock;
 mod control;
 mod drain;
 mod drive;
@@ -128,6 +129,7 @@ struct Inner<P: Platform> {
     progress: Notify,
     counters: Counters,
     events: RefCell<EventLog>,
+    wrong_clock: clock::WrongClock,
 }
 
 /// Counters since the start.
@@ -249,6 +251,7 @@ impl<P: Platform> Cluster<P> {
             failed: Notify::new(),
             progress: Notify::new(),
             counters: Counters::default(),
+            wrong_clock: clock::WrongClock::default(),
             events,
         };
         Ok((Self { inner: Rc::new(inner) }, rpcs_receiver))
@@ -264,6 +267,7 @@ impl<P: Platform> Cluster<P> {
         proposals: Proposals,
         listener: Option<P::LinkListener>,
     ) -> Result<(), ClusterError> {
+        self.read_wall_clock();
         bootstrap::resume(self).await.map_err(|error| ClusterError::Consensus(error.to_string()))?;
         drive::spawn(self, rpcs_receiver);
         self.inner.platform.spawn(self.clone().pass_on_proposals(proposals));

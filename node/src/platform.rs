@@ -84,8 +84,8 @@ pub trait Platform: Clone + 'static {
     /// The monotonic clock. It continues while the machine is suspended, so that leases expire then.
     fn now(&self) -> Time;
 
-    /// Milliseconds since 1970. Numbers incarnations, tells the age of ticket keys and tokens, and is displayed; no other
-    /// decision depends on it.
+    /// Milliseconds since 1970. Numbers incarnations, tells the age of tokens, and is displayed. It reaches the metadata
+    /// only as part of the median of the clocks of all voters.
     fn wall_ms(&self) -> u64;
 
     /// Fills `out` with random bytes.

@@ -15,6 +15,7 @@
 mod agent;
 mod assignment;
 mod balance;
+mod clocks;
 mod config;
 mod controller;
 mod elections;
@@ -34,6 +35,7 @@ mod tests;
 pub use agent::{Agent, LeaseRequests, NodeIdentity, Output};
 pub use assignment::Assignment;
 pub use balance::{Balance, REPORT_INTERVAL, Surplus};
+pub use clocks::{CLOCK_DIFFERENCE_MAX_MS, Clocks};
 pub use config::{ClusterConfig, ClusterConfigError};
 pub use controller::{Action, ConsensusFacts, Controller, ControllerInput, PROMOTE_LAG_MAX};
 pub use handshake::{HandshakeVerdict, RefusedPeer, check_peer};

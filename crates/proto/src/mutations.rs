@@ -140,6 +140,10 @@ mutations! {
     SilenceNeverNoticed "silence-never-noticed",
     /// A node that lost its disk keeps its old disk id, and with it its vote.
     WipedDiskKeepsItsVote "wiped-disk-keeps-its-vote",
+    /// Epochs count up by one, so they repeat after all disks were restored from a backup.
+    EpochIgnoresTime "epoch-ignores-time",
+    /// A node takes its own wall clock for the agreed time.
+    OwnClockBelieved "own-clock-believed",
     /// Nodes of different clusters accept each other.
     ClustersJoined "clusters-joined",
     /// A partition record is changed whatever its partition_epoch is.

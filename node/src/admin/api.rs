@@ -104,6 +104,6 @@ async fn disconnect(State(admin): State<Admin>, caller: Caller, body: Body) -> R
     match admin.cluster.revoke(subject.clone()).await.map_err(Problem::unavailable)? {
         Ok(()) => Ok(json(StatusCode::OK, &serde_json::json!({ "sub": subject }))),
         Err(error @ RevokeError::Refused(_)) => Err(Problem::new(StatusCode::CONFLICT, error)),
-        Err(error @ RevokeError::NotAgreed) => Err(Problem::unavailable(error)),
+        Err(error @ (RevokeError::NotAgreed | RevokeError::NoTime)) => Err(Problem::unavailable(error)),
     }
 }

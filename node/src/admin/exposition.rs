@@ -407,6 +407,7 @@ mod tests {
             "role{role=\"learner\"} 0",
             "role{role=\"stopped\"} 0",
             "write_seconds 0.000015",
+            "clock_error_seconds 0.019",
             "term 8",
             "lag 11",
         ];

@@ -65,6 +65,7 @@ async fn tick<P: Platform>(cluster: &Cluster<P>) -> io::Result<Infallible> {
         let now = cluster.now();
         if consensus_at <= now {
             consensus_at = now.next_multiple(cluster.inner.settings.times.heartbeat);
+            cluster.read_wall_clock();
             // The age of the last quorum acknowledgement changes without a notification.
             cluster.update_consensus();
             cluster.rotate_ticket_key();
@@ -290,6 +291,7 @@ impl<P: Platform> Cluster<P> {
         &self,
         batch: Batch,
     ) -> Result<multibeam_proto::cluster::metadata::Outcome, ProposeError> {
+        let batch = self.add_time(batch).await?;
         self.inner.consensus.propose(batch, self.inner.settings.times.consensus_timeout).await
     }
 

@@ -96,6 +96,7 @@ pub struct ClusterReadings {
     write_us: u64,
     term: u64,
     lag: u64,
+    clock_error_ms: u64,
 }
 
 /// Label (if the metric has one) and value; microseconds for a metric in seconds.
@@ -270,6 +271,11 @@ impl ClusterMetric {
             "Duration of this node's last durable write of the consensus, or of the one in progress if that is longer. A voter writes at least every 5 s.",
             |now| one(now.write_us),
         ),
+        gauge(
+            "clock_error_seconds",
+            "Difference between the wall clock of this node and the median of those of the voters.",
+            |now| one(now.clock_error_ms.saturating_mul(1000)),
+        ),
         gauge("term", "Term of the consensus.", |now| one(now.term)),
         gauge("lag", "Log entries that this node has not applied to its metadata yet.", |now| one(now.lag)),
     ];
@@ -352,6 +358,7 @@ impl<P: Platform> Cluster<P> {
             write_us: u64::try_from(self.inner.store.write_time().as_micros()).unwrap_or(u64::MAX),
             term: status.term,
             lag: super::status::lag(&status),
+            clock_error_ms: self.clock_error_ms().unsigned_abs(),
         }
     }
 }
@@ -422,6 +429,7 @@ impl ClusterReadings {
             write_us: 15,
             term: 8,
             lag: 11,
+            clock_error_ms: 19,
         }
     }
 }

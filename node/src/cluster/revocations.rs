@@ -22,6 +22,11 @@ pub enum RevokeError {
         APPLIED_MAX.as_secs()
     )]
     NotAgreed,
+    #[error(
+        "the time of the revocation is unknown, since too few voters answer or their clocks disagree: see 'multibeam \
+         cluster status', and repeat it"
+    )]
+    NoTime,
 }
 
 impl<P: Platform> Cluster<P> {
@@ -31,8 +36,15 @@ impl<P: Platform> Cluster<P> {
     /// See [`RevokeError`]. With [`RevokeError::NotAgreed`] the revocation may still follow.
     pub async fn revoke(&self, subject: &str) -> Result<(), RevokeError> {
         let lifetime_max = self.inner.control.policy().lifetime_max;
-        let revocation = Revocation::new(subject, self.inner.platform.wall_ms(), lifetime_max);
         let deadline = self.now() + APPLIED_MAX;
+        let revocation = loop {
+            let agreed_ms = self.inner.agent.borrow().clocks().revocation_ms(self.now());
+            match agreed_ms {
+                Some(agreed_ms) => break Revocation::new(subject, agreed_ms, lifetime_max),
+                None if self.now() >= deadline => return Err(RevokeError::NoTime),
+                None => self.inner.platform.sleep(RETRY).await,
+            }
+        };
         while !self.metadata().revoked().has(&revocation) {
             self.metadata().check_revocation(&revocation)?;
             if self.now() >= deadline {

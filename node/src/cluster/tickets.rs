@@ -11,7 +11,7 @@ impl<P: Platform> Cluster<P> {
         if !self.inner.agent.borrow().facts().is_controller {
             return;
         }
-        let created_ms = self.inner.platform.wall_ms();
+        let Some(created_ms) = self.agreed_ms() else { return };
         if let Some(number) = self.metadata().due_ticket_key(tls.settings.ticket_rotation, created_ms) {
             let mut key = TicketKey { number, created_ms, secret: [0; _] };
             self.inner.platform.entropy(&mut key.secret);

@@ -1,6 +1,7 @@
 //! Agent: takes a node's decisions about the cluster; see [`super`].
 
 use super::assignment::Assignment;
+use super::clocks::Clocks;
 use super::config::ClusterConfig;
 use super::controller::{Action, ConsensusFacts, Controller, ControllerInput, may_stop};
 use super::elections::Elections;
@@ -87,6 +88,7 @@ pub struct Agent {
     assignment: Assignment,
     facts: ConsensusFacts,
     peers: Peers,
+    clocks: Clocks,
     holder: LeaseHolder,
     grantor: Grantor,
     /// See [`Agent::set_served`].
@@ -149,6 +151,7 @@ impl Agent {
             assignment: Assignment::default(),
             facts: ConsensusFacts::default(),
             peers: Peers::new(config.heartbeat, config.silent_after),
+            clocks: Clocks::new(own.disk),
             own,
             config,
         })
@@ -192,6 +195,16 @@ impl Agent {
     #[must_use]
     pub const fn controller(&self) -> &Controller {
         &self.controller
+    }
+
+    #[must_use]
+    pub const fn clocks(&self) -> &Clocks {
+        &self.clocks
+    }
+
+    /// The wall clock of this node shows `wall_ms`. To be called at the start and once per heartbeat.
+    pub fn set_wall_clock(&mut self, wall_ms: u64, now: Time) {
+        self.clocks.set(self.own.disk, wall_ms, now);
     }
 
     /// Checks the handshake of a peer. After [`HandshakeVerdict::Adopt`] the driver makes the cluster id
@@ -267,6 +280,7 @@ impl Agent {
             epoch,
             lease_ms: self.lease_ms(),
             consensus: self.consensus_report(now),
+            wall_ms: self.clocks.wall_ms(self.own.disk, now).unwrap_or(0),
         };
         let Some(peer) = self.peers.handle_heartbeat(from, heartbeat, now) else { return lease };
         lease.incarnation = peer.incarnation;
@@ -285,6 +299,7 @@ impl Agent {
     /// The answer to a heartbeat of this node arrived.
     pub fn handle_lease(&mut self, from: DiskId, lease: &Lease, now: Time) {
         let Some(peer) = self.peers.handle_lease(from, lease, now) else { return };
+        self.clocks.handle_lease(from, lease, now);
         // A grant to another incarnation of this node does not count.
         let mut lease = *lease;
         lease.granted &= lease.incarnation == self.own.incarnation && !self.signed_off;
@@ -319,6 +334,7 @@ impl Agent {
 
     /// The state of this node's Raft has changed.
     pub fn handle_consensus_facts(&mut self, facts: ConsensusFacts, now: Time) {
+        self.clocks.handle_voters(facts.voters);
         self.facts = facts;
         self.update(now);
     }
@@ -606,7 +622,8 @@ impl Agent {
             let (incarnation, voters, lease_ms) =
                 (self.own.incarnation, self.facts.applied_voters(), self.lease_ms());
             let consensus = ConsensusReport::default();
-            let lease = Lease { number, granted, incarnation, voters, epoch, lease_ms, consensus };
+            let lease =
+                Lease { number, granted, incarnation, voters, epoch, lease_ms, wall_ms: 0, consensus };
             self.holder.handle_lease(disk, &lease, now);
         }
         if mutations::on(Mutation::HeartbeatNeverFires) && self.heartbeats > 20 {

@@ -7,7 +7,7 @@
 //! ```text
 //!  batch ─► op ─► members ──► a removed member leads no more; an earlier incarnation's replicas are deleted
 //!           op ─► record  ──► compare-and-set on its partition_epoch (R1)
-//!           ...             the epoch grows by one if anything changed
+//!           ...             the epoch grows if anything changed, up to the agreed time (R13)
 //! ```
 
 mod apply;
@@ -176,7 +176,7 @@ pub struct ClusterMetadata {
 }
 
 impl ClusterMetadata {
-    /// Grows by one with each batch that changes anything; 0 before the first.
+    /// Grows with each batch that changes anything; 0 before the first.
     #[must_use]
     pub const fn epoch(&self) -> u64 {
         self.epoch

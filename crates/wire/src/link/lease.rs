@@ -43,6 +43,8 @@ pub struct Lease {
     /// Length of a lease by the voter's settings, in milliseconds. If the holder's is shorter, that one
     /// counts.
     pub lease_ms: u32,
+    /// Wall clock of the answering node, in milliseconds since 1970.
+    pub wall_ms: u64,
     pub consensus: ConsensusReport,
 }
 
@@ -106,6 +108,7 @@ impl Lease {
         sink.varint(self.voters.index);
         sink.varint(self.epoch.0);
         sink.varint(self.lease_ms.into());
+        sink.varint(self.wall_ms);
         self.voters.present.put(sink);
         self.voters.before.put(sink);
         self.consensus.put(sink);
@@ -117,6 +120,7 @@ impl Lease {
         let incarnation = Incarnation(reader.varint("incarnation")?);
         let index = reader.varint("configuration")?;
         let (epoch, lease_ms) = (Epoch(reader.varint("epoch")?), reader.varint_u32("duration")?);
+        let wall_ms = reader.varint("wall clock")?;
         let present = VoterSet::decode(reader, "voters")?;
         let before = VoterSet::decode(reader, "previous voters")?;
         let consensus = ConsensusReport::decode(reader)?;
@@ -127,6 +131,7 @@ impl Lease {
             voters: Voters { index, present, before },
             epoch,
             lease_ms,
+            wall_ms,
             consensus,
         })
     }

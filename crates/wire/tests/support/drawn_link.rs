@@ -120,11 +120,20 @@ fn hello() -> BoxedStrategy<DrawnLink> {
 fn lease() -> BoxedStrategy<DrawnLink> {
     let voters = (number(), voter_set(), voter_set());
     let voters = voters.prop_map(|(index, present, before)| Voters { index, present, before });
-    (number(), any::<bool>(), number(), voters, number(), any::<u32>(), consensus_report())
-        .prop_map(|(number, granted, incarnation, voters, epoch, lease_ms, consensus)| {
+    (number(), any::<bool>(), number(), voters, number(), any::<u32>(), number(), consensus_report())
+        .prop_map(|(number, granted, incarnation, voters, epoch, lease_ms, wall_ms, consensus)| {
             let (incarnation, epoch) = (Incarnation(incarnation), Epoch(epoch));
-            LinkPayload::Lease(Lease { number, granted, incarnation, voters, epoch, lease_ms, consensus })
-                .into()
+            LinkPayload::Lease(Lease {
+                number,
+                granted,
+                incarnation,
+                voters,
+                epoch,
+                lease_ms,
+                wall_ms,
+                consensus,
+            })
+            .into()
         })
         .boxed()
 }

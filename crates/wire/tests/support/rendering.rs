@@ -190,6 +190,7 @@ pub(crate) fn link_frame(frame: &LinkFrame<'_>) -> String {
             line.plain("voters", lease.voters.index);
             line.plain("epoch", lease.epoch.0);
             line.plain("lease_ms", lease.lease_ms);
+            line.plain("wall_ms", lease.wall_ms);
             let (consensus, last) = (lease.consensus, lease.consensus.last_entry);
             line.plain("leadership", consensus.leadership as u8);
             line.plain("last_entry", format_args!("{}/{}/{}", last.term, last.leader.0, last.index));

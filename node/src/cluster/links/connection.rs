@@ -567,6 +567,7 @@ fn may_propose(op: &Op, node: NodeId) -> bool {
         | Op::Remove { .. }
         | Op::RaiseFeatureLevel { .. }
         | Op::AddTicketKey(_)
+        | Op::AdvanceEpoch { .. }
         | Op::Create { .. }
         | Op::Elect { .. }
         | Op::Renew { .. } => false,

@@ -218,8 +218,7 @@ mod tests {
         Op::Remove { node: NODE, incarnation: Incarnation(incarnation), reason: Departure::Failed }
     }
 
-    /// Metadata after these operations, each of which makes an epoch. The first is 1, like the incarnation of the first
-    /// member.
+    /// Metadata after these operations, each of which makes an epoch.
     fn after(ops: &[Op]) -> ClusterMetadata {
         let mut metadata = ClusterMetadata::default();
         let mut first = Some(join_of(NodeId(99), 1));

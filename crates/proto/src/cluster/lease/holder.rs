@@ -160,6 +160,7 @@ mod tests {
             voters,
             epoch,
             lease_ms,
+            wall_ms: 0,
             consensus: Default::default(),
         };
         let trip = holder.handle_lease(DiskId(voter), &lease, ms(sent + 5));
@@ -195,6 +196,7 @@ mod tests {
                 voters,
                 epoch: EPOCH,
                 lease_ms,
+                wall_ms: 0,
                 consensus: Default::default(),
             };
             holder.handle_lease(DiskId(1), &lease, ms(105));
@@ -257,6 +259,7 @@ mod tests {
                 voters: one,
                 epoch: EPOCH,
                 lease_ms,
+                wall_ms: 0,
                 consensus: Default::default(),
             };
             holder.handle_lease(DiskId(1), &lease, ms(100)).is_some()

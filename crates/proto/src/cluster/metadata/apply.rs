@@ -96,6 +96,9 @@ pub enum Op {
     AddTicketKey(TicketKey),
     /// All nodes refuse the tokens that were issued to a subject so far.
     Revoke(Revocation),
+    /// If the batch makes an epoch, that is at least `to`. The controller ends each batch with the agreed time in
+    /// milliseconds, so that no epoch is used twice even if the metadata goes back to a backup (R13).
+    AdvanceEpoch { to: u64 },
 }
 
 /// Why the history of a partition is given up (R3).
@@ -234,6 +237,7 @@ impl ClusterMetadata {
             Op::RaiseFeatureLevel { to } => self.raise_feature_level(*to),
             Op::AddTicketKey(key) => Ok(self.add_ticket_key(key)),
             Op::Revoke(revocation) => self.revoke(revocation),
+            Op::AdvanceEpoch { .. } => Ok(false),
             Op::Create { partition, leader, in_sync } => {
                 if self.records.contains_key(partition) {
                     return Err(Refusal::AlreadyCreated);
@@ -549,12 +553,16 @@ impl ClusterMetadata {
     }
 }
 
-/// The epoch that a batch makes. The first one of a cluster is the incarnation of its first member, which is the time
-/// in ms: so the generations of a cluster are not those of an earlier one.
+/// The epoch that a batch makes.
 fn next_epoch(before: u64, batch: &Batch) -> u64 {
-    let joining = |op: &Op| if let Op::Join { incarnation, .. } = op { Some(incarnation.0) } else { None };
-    let first = batch.ops.iter().find_map(joining).filter(|_| before == 0);
-    first.unwrap_or(before).min(EPOCH_MAX).max(before + 1)
+    let least = |op: &Op| if let Op::AdvanceEpoch { to } = op { Some(*to) } else { None };
+    let is_ignored = before > 0 && mutations::on(Mutation::EpochIgnoresTime);
+    advanced(before, batch.ops.iter().filter_map(least).max().filter(|_| !is_ignored).unwrap_or(0))
+}
+
+/// The epoch after `before` that is at least `least`. Even an absurd value leaves room to count on.
+pub(super) fn advanced(before: u64, least: u64) -> u64 {
+    least.min(EPOCH_MAX / 2).max(before + 1)
 }
 
 impl PartitionRecord {

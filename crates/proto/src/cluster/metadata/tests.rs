@@ -73,6 +73,20 @@ fn batch_makes_one_epoch_if_it_changes_anything() {
 
 /// Only a new incarnation, or a removal in between, begins another membership.
 #[test]
+fn epoch_advances_to_the_time_of_a_batch_and_never_goes_back() {
+    let mut metadata = ClusterMetadata::default();
+    let mut epoch_after = |node, to| {
+        let ops = vec![crate::cluster::assignment::tests::join(node), Op::AdvanceEpoch { to }];
+        metadata.apply(&Batch { if_epoch: None, ops }).epoch
+    };
+    assert_eq!([epoch_after(1, 5_000), epoch_after(2, 9_000), epoch_after(3, 7_000)], [5_000, 9_000, 9_001]);
+    assert_eq!(epoch_after(3, 20_000), 9_001, "the time alone makes no epoch");
+    epoch_after(4, u64::MAX);
+    epoch_after(5, u64::MAX);
+    assert_eq!(ClusterMetadata::decode(&metadata.encode()), Ok(metadata));
+}
+
+#[test]
 fn member_records_the_epoch_in_which_it_joined() {
     let mut metadata = three();
     assert_eq!(apply(&mut metadata, remove(2, 1)), None);
@@ -516,9 +530,7 @@ proptest! {
                 }
                 check(&alone, &was, &model);
             }
-            if before.epoch > 0 || !outcome.changed {
-                prop_assert_eq!(outcome.epoch, before.epoch + u64::from(outcome.changed));
-            }
+            prop_assert_eq!(outcome.epoch, before.epoch + u64::from(outcome.changed));
             let mut same = metadata.clone();
             same.epoch = before.epoch;
             for departed in same.departed.values_mut() {

@@ -67,6 +67,7 @@ fn voter_sends_members_no_heartbeats() {
     agent.handle_consensus_facts(facts, ms(0));
     assert_eq!(heartbeats(&mut agent, ms(0)), [2, 3], "the voter does not know the lease of node 2");
     let lease = Lease {
+        wall_ms: 0,
         number: 1,
         granted: false,
         incarnation: Incarnation(1),
@@ -113,6 +114,7 @@ fn member_defers_input_only_while_it_is_idle_and_its_lease_is_long() {
                 voters,
                 epoch,
                 lease_ms: 400,
+                wall_ms: 0,
                 consensus: Default::default(),
             };
             agent.handle_lease(

@@ -1,0 +1,96 @@
+//! Wall clocks in the cluster: the agreed time for batches, and reports about clocks that are wrong.
+
+use super::Cluster;
+use super::status::hex;
+use crate::platform::Platform;
+use multibeam_consensus::ProposeError;
+use multibeam_proto::cluster::CLOCK_DIFFERENCE_MAX_MS;
+use multibeam_proto::cluster::metadata::{Batch, Op};
+use std::cell::Cell;
+
+/// Heartbeats for which the clock has to be wrong before that is logged: a process that stood still reads old answers
+/// first.
+const WRONG_HEARTBEATS: u32 = 10;
+
+/// For how many heartbeats the clock of this node has been wrong.
+#[derive(Debug, Default)]
+pub(super) struct WrongClock(Cell<u32>);
+
+impl<P: Platform> Cluster<P> {
+    /// Tells the agent the wall clock, and logs when that begins or ceases to differ from those of the voters.
+    pub(super) fn read_wall_clock(&self) {
+        self.inner.agent.borrow_mut().set_wall_clock(self.inner.platform.wall_ms(), self.now());
+        let (error_ms, count) = (self.clock_error_ms(), &self.inner.wrong_clock.0);
+        if error_ms.unsigned_abs() <= CLOCK_DIFFERENCE_MAX_MS {
+            if count.replace(0) > WRONG_HEARTBEATS {
+                tracing::info!(node = %self.id(), "the wall clock agrees with those of the voters again");
+            }
+        } else if count.replace(count.get().saturating_add(1)) == WRONG_HEARTBEATS {
+            tracing::warn!(
+                node = %self.id(),
+                ahead_s = error_ms / 1000,
+                "the wall clock differs from those of the voters, so this node misjudges tokens and certificates; \
+                 synchronize the clock of its machine"
+            );
+        }
+    }
+
+    /// How far the clock of this node is ahead of the median of the voters; 0 if that is unknown.
+    pub(super) fn clock_error_ms(&self) -> i64 {
+        let agent = self.inner.agent.borrow();
+        agent.clocks().error_ms(agent.node_identity().disk, self.now()).unwrap_or(0)
+    }
+
+    /// Milliseconds since 1970 by the clocks of the voters; `None` until a majority of them has answered.
+    pub(super) fn agreed_ms(&self) -> Option<u64> {
+        let agent = self.inner.agent.borrow();
+        agent.clocks().agreed_ms(agent.metadata().epoch(), self.now())
+    }
+
+    /// Lets the batch advance the epoch to the agreed time (R13). Right after its start, a node has to wait for that.
+    pub(super) async fn add_time(&self, mut batch: Batch) -> Result<Batch, ProposeError> {
+        let times = &self.inner.settings.times;
+        let deadline = self.now() + times.consensus_timeout;
+        loop {
+            if let Some(to) = self.agreed_ms() {
+                batch.ops.push(Op::AdvanceEpoch { to });
+                return Ok(batch);
+            }
+            if self.now() >= deadline {
+                return Err(ProposeError::Unknown);
+            }
+            self.inner.platform.sleep(times.heartbeat / 4).await;
+        }
+    }
+
+    /// A sentence for each wrong clock of this node or a voter, and one if the epoch is in the future.
+    pub(super) fn clock_warnings(&self) -> Vec<String> {
+        let (agent, now) = (self.inner.agent.borrow(), self.now());
+        let (clocks, metadata) = (agent.clocks(), agent.metadata());
+        let mut warnings = Vec::new();
+        for (node, member) in metadata.members() {
+            let is_read = member.disk == agent.node_identity().disk || clocks.voters().contains(member.disk);
+            let error_ms = clocks.error_ms(member.disk, now).filter(|_| is_read).unwrap_or(0);
+            if error_ms.unsigned_abs() > CLOCK_DIFFERENCE_MAX_MS {
+                warnings.push(format!(
+                    "The clock of node {} ({}) is {} s {} the clocks of the voters, so it misjudges tokens and \
+                     certificates. Synchronize the clock of its machine.",
+                    hex(node.0),
+                    member.address,
+                    error_ms.unsigned_abs() / 1000,
+                    if error_ms > 0 { "ahead of" } else { "behind" },
+                ));
+            }
+        }
+        let ahead_ms = self.agreed_ms().map_or(0, |agreed_ms| metadata.epoch().saturating_sub(agreed_ms));
+        if ahead_ms > CLOCK_DIFFERENCE_MAX_MS {
+            warnings.push(format!(
+                "The epoch is {} s ahead of the clocks of the voters: most of them are wrong, or were wrong earlier. \
+                 Until they have caught up, do not restore data directories from a backup; use 'multibeam cluster \
+                 backup' and 'restore'.",
+                ahead_ms / 1000
+            ));
+        }
+        warnings
+    }
+}
