@@ -17,6 +17,7 @@ mod notice;
 mod origin;
 mod page;
 mod problem;
+mod recovery;
 mod reload;
 mod stations;
 mod why;
@@ -73,6 +74,9 @@ const INDEX: &str = "Multibeam node
 /cluster/remove     POST {\"node\": \"ID or address\"}: remove a node, like 'multibeam cluster remove'
 /cluster/drain      POST {\"node\": \"ID or address\"}: let a node drain and stop, like 'multibeam cluster drain'
 /cluster/abandon    POST: give up messages of partitions that are offline, like 'multibeam cluster abandon'
+/cluster/recover    POST {\"dry_run\": true}: go on without a lost majority, like 'multibeam cluster recover'
+/cluster/backup     POST: returns topic classes and revocations, like 'multibeam cluster backup'
+/cluster/restore    POST such a backup: load it, like 'multibeam cluster restore'
 /classes            GET: topic classes of the cluster, as JSON; POST such a list to replace them on all
                     nodes, like 'multibeam classes apply'
 /publish            POST {\"topic\": \"sys.news\", \"text\": \"...\"}: notify all clients, like 'multibeam notice'
@@ -186,6 +190,9 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, st
         .route("/cluster/remove", post(change::remove))
         .route("/cluster/drain", post(change::drain))
         .route("/cluster/abandon", post(change::abandon))
+        .route("/cluster/recover", post(recovery::recover))
+        .route("/cluster/backup", post(recovery::backup))
+        .route("/cluster/restore", post(recovery::restore))
         .route("/classes", post(change::apply_classes))
         .route("/publish", post(notice::publish))
         .route("/reload", post(reload::reload))

@@ -9,6 +9,7 @@
 //! All tasks run on the node's runtime thread. After each input to the agent, the task calls `settle`, which
 //! carries out the agent's outputs. No decisions are made here; durable state is in the consensus store.
 
+mod backup;
 mod balance;
 mod bootstrap;
 mod classes;
@@ -24,15 +25,18 @@ mod leadership;
 mod links;
 mod overview;
 mod readings;
+mod recovery;
 mod removal;
 mod requests;
 mod revocations;
 mod routes;
+mod standing;
 mod status;
 mod survey;
 mod tickets;
 
-pub use bootstrap::BootstrapError;
+pub use backup::{RestoreError, RestoreReport};
+pub use bootstrap::{BootstrapError, Bootstrapped};
 pub use classes::ClassesError;
 pub(crate) use control::CHANGE_MAX;
 pub use control::{
@@ -43,6 +47,7 @@ pub use health::AbsentStatus;
 pub use identity::{IdentityError, STORE_FILE, StoredIdentity};
 pub use overview::{Overview, Overviews};
 pub use readings::{ClusterMetric, ClusterReadings, LeaseStatus};
+pub use recovery::{RecoverError, RecoverOptions, RecoveryReport};
 pub use removal::{AbandonError, RemoveError};
 pub use revocations::RevokeError;
 pub use status::{ClusterStatus, LinkStatus, MemberStatus, PartitionCounts, PartitionStatus, VoterStatus};
@@ -130,6 +135,7 @@ struct Inner<P: Platform> {
     counters: Counters,
     events: RefCell<EventLog>,
     wrong_clock: clock::WrongClock,
+    standing: standing::StandingState,
 }
 
 /// Counters since the start.
@@ -213,9 +219,11 @@ impl<P: Platform> Cluster<P> {
         let fences = identity.fences.as_deref();
         // The classes of a node without a section [cluster] are applied at each start.
         let classes = if settings.is_configured() { config.classes.clone() } else { Vec::new() };
-        let agent = Agent::new(own, config, fences, platform.now()).map_err(|error| {
+        let mut agent = Agent::new(own, config, fences, platform.now()).map_err(|error| {
             ClusterError::Consensus(format!("{error}: start with an empty data directory"))
         })?;
+        agent.await_witnesses(platform.now());
+        let standing = standing::StandingState::load(&store).map_err(IdentityError::from)?;
         let stored_fences = agent.fences();
         identity::store_fences(&store, fences, &stored_fences)?;
         let lease_ended = Cell::new(platform.now());
@@ -252,6 +260,7 @@ impl<P: Platform> Cluster<P> {
             progress: Notify::new(),
             counters: Counters::default(),
             wrong_clock: clock::WrongClock::default(),
+            standing,
             events,
         };
         Ok((Self { inner: Rc::new(inner) }, rpcs_receiver))

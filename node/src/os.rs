@@ -25,6 +25,7 @@ use crate::epoll::{Clock, EpollKernel, Timer};
 use crate::event_loop::Loop;
 use crate::monitor::{Monitor, MonitorSetup, Profile, Tracker};
 use crate::platform::{Platform, ShardsSetup, Started};
+use crate::run::RunError;
 use crate::{Ready, run};
 use input_pause::InputPause;
 use multibeam_client::{Connector, TcpConnector};
@@ -35,7 +36,9 @@ use std::future::Future;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -76,7 +79,7 @@ impl StopHandle {
 
 /// Runs a node on this thread until SIGTERM or SIGINT. Raises the limit of open files, and reserves some for
 /// everything but clients. Not generic, so that the node's code is compiled once, in this crate, and not again
-/// in each binary and test.
+/// in each binary and test. If the node needs another disk id or incarnation, the process is executed again.
 ///
 /// # Errors
 /// A sentence that says why the node could not start, or stopped.
@@ -111,11 +114,27 @@ pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(
             signals::forward_hangups(Arc::clone(&reload.requested))
                 .map_err(|error| format!("can't catch SIGHUP: {error}"))?;
         }
-        run(platform, config, |started, _| ready(started)).await.map_err(|error| error.to_string())
+        match run(platform, config, |started, _| ready(started)).await {
+            Err(RunError::Restart) => {
+                Err(format!("{}; it can't do that itself: {}", RunError::Restart, restart()))
+            }
+            ended => ended.map_err(|error| error.to_string()),
+        }
     });
     runtime
         .block_on(pause.run(tasks.run_until(node)))
         .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+/// Replaces this process by a new one with the same process id and arguments. Returns only if that fails.
+fn restart() -> io::Error {
+    let mut arguments = std::env::args_os();
+    match std::env::current_exe() {
+        Ok(program) => {
+            Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec()
+        }
+        Err(error) => error,
+    }
 }
 
 impl OsPlatform {

@@ -80,6 +80,9 @@ pub enum RunError {
     /// The node can't join its cluster or remain in it.
     #[error("{0}")]
     Cluster(String),
+    /// The node needs another disk id or incarnation, and has prepared its store for that.
+    #[error("the node has to be started again; its log says why")]
+    Restart,
     #[error("a shard did not stop within {} s; its connections were closed", .0.as_secs())]
     Stuck(Duration),
 }
@@ -180,7 +183,9 @@ pub async fn run<P: Platform>(
     let result = tokio::select! {
         biased;
         end = &mut ended => Err(unexpected_end(end)),
-        failure = cluster.failure() => Err(RunError::Cluster(failure)),
+        failure = cluster.failure() => {
+            Err(if cluster.wants_restart() { RunError::Restart } else { RunError::Cluster(failure) })
+        }
         () = drained(&cluster, shutdown, &node) => {
             let stopped = stop(&platform, &config, &control, ended).await;
             // A shard that still runs may act as leader; without a sign-off other nodes wait for the lease to

@@ -1,9 +1,11 @@
 //! `multibeam cluster`: commands for operators of a cluster.
 
 mod abandon;
+mod backup;
 mod bootstrap;
 mod drain;
 mod init_ca;
+mod recover;
 mod remove;
 mod status;
 
@@ -31,6 +33,12 @@ enum ClusterCommand {
     Remove(remove::RemoveArgs),
     /// Give up the messages of partitions whose replicas are all away, so that they can be used again at once.
     Abandon(abandon::AbandonArgs),
+    /// Let a surviving node go on after a majority of the voters has lost its disks.
+    Recover(recover::RecoverArgs),
+    /// Save the topic classes and revocations of the cluster to a file.
+    Backup(backup::BackupArgs),
+    /// Create a cluster from a backup, or load a backup into a running one.
+    Restore(backup::RestoreArgs),
     /// Create a CA and certificates for links between nodes, for tests.
     InitCa(init_ca::InitCaArgs),
 }
@@ -42,6 +50,9 @@ pub(super) fn cluster(args: &ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Drain(args) => drain::drain(args),
         ClusterCommand::Remove(args) => remove::remove(args),
         ClusterCommand::Abandon(args) => abandon::abandon(args),
+        ClusterCommand::Recover(args) => recover::recover(args),
+        ClusterCommand::Backup(args) => backup::backup(args),
+        ClusterCommand::Restore(args) => backup::restore(args),
         ClusterCommand::InitCa(args) => init_ca::init_ca(args),
     }
 }

@@ -6,8 +6,8 @@ use crate::ports::free_addresses;
 use crate::processes::{agree, all_ready, begin, cluster, config, start, status};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op};
 use multibeam_wire::link::{
-    ClusterId, DiskId, Epoch, Identity, Incarnation, LinkDecoder, LinkDirection, LinkHeartbeat, LinkHello,
-    LinkPayload, LinkPurpose, NodeId, Part, State,
+    ClusterId, DiskId, Epoch, Identity, Incarnation, KnownPeer, LinkDecoder, LinkDirection, LinkHeartbeat,
+    LinkHello, LinkPayload, LinkPurpose, LinkWelcome, NodeId, Part, State,
 };
 use multibeam_wire::{CloseCode, Seq, Step};
 use serde_json::Value;
@@ -72,7 +72,8 @@ impl Wire {
                     },
                 );
             if said == Ok(purpose) {
-                wire.send(&LinkPayload::Welcome(identity(cluster)));
+                let (identity, dialler) = (identity(cluster), KnownPeer::default());
+                wire.send(&LinkPayload::Welcome(LinkWelcome { identity, disk_writes: 0, dialler }));
                 return wire;
             }
         }

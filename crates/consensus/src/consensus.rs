@@ -1,6 +1,7 @@
 //! The interface of the crate: the consensus of one node.
 
 mod health;
+mod replace;
 
 use crate::error::{ConsensusError, ProposeError, RpcError};
 use crate::machine::{Machine, Published};

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  entries   index          -> entry
-//!  state     name           -> format, vote, committed, purged, snapshot
+//!  state     name           -> format, vote, committed, purged, snapshot, writes
 //!  facts     name           -> bytes: properties of the node
 //! ```
 //!
@@ -96,6 +96,8 @@ struct Inner {
     committed: Mutex<Option<u64>>,
     last_entry: Mutex<Option<crate::types::LogId>>,
     writes: Mutex<WriteTimes>,
+    /// See [`Store::writes`].
+    counted_writes: Mutex<u64>,
     /// The newest snapshot, cached to send the same bytes to each node.
     snapshot: Mutex<Option<StoredSnapshot>>,
     disk: Arc<dyn Disk>,
@@ -161,6 +163,7 @@ impl Store {
                 fault,
                 committed,
                 last_entry: Mutex::default(),
+                counted_writes: Mutex::default(),
                 writes: Mutex::default(),
                 snapshot,
                 disk,
@@ -171,6 +174,7 @@ impl Store {
             store.inner.disk.keep().map_err(|error| StoreError::Open(error.to_string()))?;
         }
         *lock(&store.inner.snapshot) = store.state("snapshot")?;
+        *lock(&store.inner.counted_writes) = store.state("writes")?.unwrap_or(0);
         Ok(store)
     }
 
@@ -190,16 +194,37 @@ impl Store {
     /// # Errors
     /// [`StoreError::Failed`]. Whether the change was stored is known after the store is opened again.
     pub fn put_properties(&self, properties: &[(&str, Option<&[u8]>)]) -> Result<(), StoreError> {
-        self.write("writing properties", Durability::Immediate, |transaction| {
-            let mut table = transaction.open_table(PROPERTIES)?;
-            for (name, value) in properties {
-                match value {
-                    Some(value) => table.insert(name, value)?,
-                    None => table.remove(name)?,
-                };
-            }
+        self.write("writing properties", Durability::Immediate, |transaction| put(transaction, properties))
+    }
+
+    /// Sets a property that other nodes rely on, so it counts in [`Store::writes`].
+    ///
+    /// # Errors
+    /// As [`Store::put_properties`].
+    pub fn put_counted_property(&self, name: &str, value: &[u8]) -> Result<(), StoreError> {
+        let work = |transaction: &WriteTransaction| put(transaction, &[(name, Some(value))]);
+        self.write_counted("writing properties", Durability::Immediate, work)
+    }
+
+    /// Number of durable writes that other nodes may rely on: votes, log entries, snapshots and counted properties.
+    #[must_use]
+    pub fn writes(&self) -> u64 {
+        *lock(&self.inner.counted_writes)
+    }
+
+    /// Deletes everything but these properties, in one durable transaction. No consensus may be running.
+    ///
+    /// # Errors
+    /// [`StoreError::Failed`].
+    pub fn clear(&self, kept: &[&str]) -> Result<(), StoreError> {
+        self.write("emptying the store", Durability::Immediate, |transaction| {
+            transaction.open_table(ENTRIES)?.retain(|_, _| false)?;
+            transaction.open_table(STATE)?.retain(|name, _| name == "format")?;
+            transaction.open_table(PROPERTIES)?.retain(|name, _| kept.contains(&name))?;
             Ok(())
-        })
+        })?;
+        (*lock(&self.inner.snapshot), *lock(&self.inner.counted_writes)) = (None, 0);
+        Ok(())
     }
 
     /// Runs `work` where it may wait for the disk, and waits for its result without blocking the thread. It runs even
@@ -288,7 +313,7 @@ impl Store {
         value: &impl Serialize,
     ) -> Result<(), StoreError> {
         let bytes = encode(value);
-        self.write("writing the state", durability, |transaction| {
+        self.write_counted("writing the state", durability, |transaction| {
             transaction.open_table(STATE)?.insert(name, bytes.as_slice())?;
             Ok(())
         })
@@ -305,6 +330,22 @@ impl Store {
     ) -> Result<T, StoreError> {
         let run = || work(&self.inner.database.begin_read()?);
         run().map_err(|error| self.failed(StoreError::Failed { doing, why: error.to_string() }))
+    }
+
+    /// Runs `work` in one transaction, which counts in [`Store::writes`] if it is durable.
+    fn write_counted(
+        &self,
+        doing: &'static str,
+        durability: Durability,
+        work: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+    ) -> Result<(), StoreError> {
+        let writes = self.writes() + u64::from(matches!(durability, Durability::Immediate));
+        self.write(doing, durability, |transaction| {
+            transaction.open_table(STATE)?.insert("writes", encode(&writes).as_slice())?;
+            work(transaction)
+        })?;
+        *lock(&self.inner.counted_writes) = writes;
+        Ok(())
     }
 
     /// Runs `work` in one transaction.
@@ -324,6 +365,17 @@ impl Store {
         };
         run().map_err(|error: redb::Error| self.failed(StoreError::Failed { doing, why: error.to_string() }))
     }
+}
+
+fn put(transaction: &WriteTransaction, properties: &[(&str, Option<&[u8]>)]) -> Result<(), redb::Error> {
+    let mut table = transaction.open_table(PROPERTIES)?;
+    for (name, value) in properties {
+        match value {
+            Some(value) => table.insert(name, value)?,
+            None => table.remove(name)?,
+        };
+    }
+    Ok(())
 }
 
 fn open_error(error: DatabaseError) -> StoreError {

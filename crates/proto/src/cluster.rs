@@ -28,6 +28,7 @@ mod peers;
 mod placement;
 mod proof;
 mod reachability;
+mod standing;
 mod standstill;
 #[cfg(test)]
 mod tests;
@@ -46,6 +47,7 @@ pub use peers::{Contact, PeerState, PeerStatus, Peers};
 pub use placement::{MEMBERS_MAX, Placement, PlacementError, WEIGHT_MAX};
 pub use proof::{LinkCheck, PeerLink, Proof};
 pub use reachability::LinkReport;
+pub use standing::{OwnState, Standing, Witness};
 
 /// The clock rates of any two nodes differ by at most this factor (R7): 11 to 10.
 const RATE_NUMERATOR: u32 = 11;

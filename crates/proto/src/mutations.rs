@@ -144,6 +144,8 @@ mutations! {
     EpochIgnoresTime "epoch-ignores-time",
     /// A node takes its own wall clock for the agreed time.
     OwnClockBelieved "own-clock-believed",
+    /// Nodes do not notice that the disk of a voter has gone back to an earlier state.
+    RollbackUnnoticed "rollback-unnoticed",
     /// Nodes of different clusters accept each other.
     ClustersJoined "clusters-joined",
     /// A partition record is changed whatever its partition_epoch is.

@@ -64,6 +64,25 @@ impl Revocations {
         *at_s = revocation.at_s.max(*at_s);
     }
 
+    /// Each revocation, to add it to another table. Adding it makes that table forget nothing.
+    pub fn iter(&self) -> impl Iterator<Item = Revocation> + '_ {
+        self.0.iter().map(|(subject_id, at_s)| Revocation {
+            subject_id: *subject_id,
+            at_s: *at_s,
+            forget_before_s: 0,
+        })
+    }
+
+    /// Adds the revocations of another table, as far as there is room.
+    pub fn merge(&mut self, other: &Self) {
+        for (subject_id, at_s) in &other.0 {
+            if self.len() < REVOCATIONS_MAX || self.0.contains_key(subject_id) {
+                let known_s = self.0.entry(*subject_id).or_default();
+                *known_s = (*at_s).max(*known_s);
+            }
+        }
+    }
+
     pub(crate) fn contains(&self, authorization: &Authorization) -> bool {
         self.0.get(&authorization.subject_id).is_some_and(|at_s| authorization.issued_s <= *at_s)
     }

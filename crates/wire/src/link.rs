@@ -10,7 +10,9 @@ mod handshake;
 mod lease;
 
 pub use exchange::{Part, Request, Response, State};
-pub use handshake::{ClusterId, DiskId, Epoch, Identity, Incarnation, LinkHello, LinkPurpose, NodeId};
+pub use handshake::{
+    ClusterId, DiskId, Epoch, Identity, Incarnation, KnownPeer, LinkHello, LinkPurpose, LinkWelcome, NodeId,
+};
 pub use lease::{ConsensusReport, EntryId, Leadership, Lease, LinkHeartbeat, VoterSet, Voters};
 
 use crate::codec::{Count, Reader, Sink, Unreadable, Writer};
@@ -72,6 +74,8 @@ link_frame_types! {
     Response = 69 "RESPONSE" false,
     /// Part of the cluster metadata, for a node with an older epoch.
     State = 70 "STATE" true,
+    /// Number of writes that the sender has promised to remember.
+    DiskWrites = 71 "DISK_WRITES" false,
 }
 
 /// Direction of a frame on a link.
@@ -93,12 +97,15 @@ pub struct LinkFrame<'a> {
 pub enum LinkPayload<'a> {
     Bye(Bye<'a>),
     Hello(LinkHello<'a>),
-    Welcome(Identity),
+    Welcome(LinkWelcome),
     Heartbeat(LinkHeartbeat),
     Lease(Lease),
     Request(Request<'a>),
     Response(Response<'a>),
     State(State<'a>),
+    /// How often the sender has written votes, log entries or fencing votes to its disk. The number never falls, unless the
+    /// disk goes back to an earlier state.
+    DiskWrites(u64),
 }
 
 impl<'a> LinkPayload<'a> {
@@ -113,6 +120,7 @@ impl<'a> LinkPayload<'a> {
             Self::Request(_) => LinkFrameType::Request,
             Self::Response(_) => LinkFrameType::Response,
             Self::State(_) => LinkFrameType::State,
+            Self::DiskWrites(_) => LinkFrameType::DiskWrites,
         }
     }
 
@@ -140,12 +148,13 @@ impl<'a> LinkPayload<'a> {
         match self {
             Self::Bye(bye) => bye.put(sink),
             Self::Hello(hello) => hello.put(sink),
-            Self::Welcome(identity) => identity.put(sink),
+            Self::Welcome(welcome) => welcome.put(sink),
             Self::Heartbeat(heartbeat) => heartbeat.put(sink),
             Self::Lease(lease) => lease.put(sink),
             Self::Request(request) => request.put(sink),
             Self::Response(response) => response.put(sink),
             Self::State(state) => state.put(sink),
+            Self::DiskWrites(writes) => sink.varint(*writes),
         }
     }
 
@@ -161,12 +170,13 @@ impl<'a> LinkPayload<'a> {
         Ok(match frame_type {
             LinkFrameType::Bye => Self::Bye(Bye::decode(reader)?),
             LinkFrameType::Hello => Self::Hello(LinkHello::decode(reader)?),
-            LinkFrameType::Welcome => Self::Welcome(Identity::decode(reader)?),
+            LinkFrameType::Welcome => Self::Welcome(LinkWelcome::decode(reader)?),
             LinkFrameType::Heartbeat => Self::Heartbeat(LinkHeartbeat::decode(reader)?),
             LinkFrameType::Lease => Self::Lease(Lease::decode(reader)?),
             LinkFrameType::Request => Self::Request(Request::decode(reader)?),
             LinkFrameType::Response => Self::Response(Response::decode(reader)?),
             LinkFrameType::State => Self::State(State::decode(reader)?),
+            LinkFrameType::DiskWrites => Self::DiskWrites(reader.varint("disk writes")?),
         })
     }
 }
@@ -207,7 +217,8 @@ impl LinkDecoder {
             | LinkFrameType::Lease
             | LinkFrameType::Request
             | LinkFrameType::Response
-            | LinkFrameType::State => true,
+            | LinkFrameType::State
+            | LinkFrameType::DiskWrites => true,
         };
         if !is_allowed {
             return Err(Misbehaved::WrongDirection(frame_type.label()).into());

@@ -57,5 +57,8 @@ pub(super) async fn record(
     Ok(response)
 }
 
-/// The longest notice, in which JSON may take six bytes for one.
-const BODY_BYTES_MAX: usize = 8 * multibeam_wire::limits::BODY_BYTES_MAX;
+/// The largest backup.
+const BODY_BYTES_MAX: usize = super::recovery::BACKUP_BYTES_MAX;
+
+// The longest notice fits too, in which JSON may take six bytes for one.
+const _: () = assert!(8 * multibeam_wire::limits::BODY_BYTES_MAX <= BODY_BYTES_MAX);

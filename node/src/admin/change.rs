@@ -3,7 +3,9 @@
 
 use super::http_server::LIMITS;
 use super::{Admin, BODY_TIMEOUT, failed, json, read_json, unanswered};
-use crate::cluster::{AbandonError, BootstrapError, CHANGE_MAX, ClassesError, DrainError, RemoveError};
+use crate::cluster::{
+    AbandonError, BootstrapError, Bootstrapped, CHANGE_MAX, ClassesError, DrainError, RemoveError,
+};
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -29,9 +31,10 @@ struct OneNode {
 pub(super) async fn bootstrap(State(admin): State<Admin>) -> Response {
     match admin.cluster.bootstrap().await {
         Err(why) => unanswered(why),
-        Ok(Ok(cluster)) => {
-            json(StatusCode::OK, &serde_json::json!({ "cluster": format!("{:032x}", cluster.0) }))
-        }
+        Ok(Ok(Bootstrapped { cluster, is_new })) => json(
+            StatusCode::OK,
+            &serde_json::json!({ "cluster": format!("{:032x}", cluster.0), "created": is_new }),
+        ),
         Ok(Err(error)) => {
             let status = match error {
                 BootstrapError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
@@ -41,6 +44,7 @@ pub(super) async fn bootstrap(State(admin): State<Admin>) -> Response {
                 | BootstrapError::InOtherCluster { .. }
                 | BootstrapError::DuplicateVoter { .. }
                 | BootstrapError::VoterCount(_)
+                | BootstrapError::QuorumLost(_)
                 | BootstrapError::AlreadyJoined(_) => StatusCode::CONFLICT,
             };
             failed(status, error.to_string())

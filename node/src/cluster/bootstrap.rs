@@ -9,6 +9,7 @@ use super::links::Links;
 use super::{Cluster, identity};
 use crate::config::can_vote;
 use crate::platform::Platform;
+use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_wire::limits::VOTERS_MAX;
 use multibeam_wire::link::{ClusterId, DiskId};
 use std::collections::BTreeMap;
@@ -37,11 +38,25 @@ pub enum BootstrapError {
     )]
     VoterCount(usize),
     /// This node has joined a cluster that it did not bootstrap.
-    #[error("this node already belongs to cluster {:032x}", .0.0)]
+    #[error("this node already belongs to cluster {:032x}; 'multibeam cluster status' shows it", .0.0)]
     AlreadyJoined(ClusterId),
+    #[error(
+        "this node already belongs to cluster {:032x}, and reaches no majority of its voters: start or reconnect them; if \
+         their disks are lost for good, run 'multibeam cluster recover' on a surviving node",
+        .0.0
+    )]
+    QuorumLost(ClusterId),
     /// An error of the store or of the consensus.
     #[error("{0}")]
     Failed(String),
+}
+
+/// Result of a bootstrap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bootstrapped {
+    pub cluster: ClusterId,
+    /// False if this node had created the cluster before.
+    pub is_new: bool,
 }
 
 /// Completes a bootstrap that was interrupted by a restart; bootstraps a node without `[cluster]`.
@@ -60,11 +75,14 @@ pub(super) async fn resume<P: Platform>(cluster: &Cluster<P>) -> Result<(), Boot
     }
 }
 
-async fn create<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
+fn new_id<P: Platform>(cluster: &Cluster<P>) -> ClusterId {
     let mut bytes = [0; 16];
     cluster.inner.platform.entropy(&mut bytes);
-    // 0 means "no cluster".
-    let id = ClusterId(u128::from_be_bytes(bytes) | 1);
+    ClusterId::new(u128::from_be_bytes(bytes))
+}
+
+async fn create<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
+    let id = new_id(cluster);
     identity::store_cluster(&cluster.inner.store, id, Some(voters))
         .map_err(|error| BootstrapError::Failed(error.to_string()))?;
     cluster.joined(id);
@@ -81,7 +99,7 @@ async fn initialize<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Res
 
 impl<P: Platform> Cluster<P> {
     /// Records that the node belongs to cluster `id`, which is durable already. Closes all links: their
-    /// handshakes said that this node has no cluster.
+    /// handshakes named no cluster, or the one before a recovery.
     pub(super) fn joined(&self, id: ClusterId) {
         self.inner.agent.borrow_mut().set_cluster(id);
         self.inner.links.borrow().close_all();
@@ -92,15 +110,12 @@ impl<P: Platform> Cluster<P> {
     ///
     /// # Errors
     /// See [`BootstrapError`]. Nothing was changed, except with [`BootstrapError::Failed`].
-    pub async fn bootstrap(&self) -> Result<ClusterId, BootstrapError> {
-        let settings = &self.inner.settings;
-        if settings.initial_voters.is_empty() {
-            return Err(BootstrapError::NoVoters);
-        }
+    pub async fn bootstrap(&self) -> Result<Bootstrapped, BootstrapError> {
         let own = self.own();
-        if !settings.initial_voters.iter().any(|address| self.is_own(address)) {
-            return Err(BootstrapError::NotInitialVoter(own.address.to_string()));
+        if self.has_lost_quorum() {
+            return Err(BootstrapError::QuorumLost(own.cluster));
         }
+        self.check_initial_voter()?;
         if own.cluster != ClusterId::default() {
             let is_creator = identity::first_voters(&self.inner.store);
             let is_creator = is_creator.map_err(|error| BootstrapError::Failed(error.to_string()))?.is_some();
@@ -108,11 +123,43 @@ impl<P: Platform> Cluster<P> {
                 return Err(BootstrapError::AlreadyJoined(own.cluster));
             }
             resume(self).await?;
-            return Ok(own.cluster);
+            return Ok(Bootstrapped { cluster: own.cluster, is_new: false });
         }
         let voters = self.first_voters()?;
         create(self, &voters).await?;
-        Ok(self.own().cluster)
+        Ok(Bootstrapped { cluster: self.own().cluster, is_new: true })
+    }
+
+    /// As [`Cluster::bootstrap`] on a node without a cluster, but the cluster begins with `metadata`.
+    pub(super) async fn bootstrap_from(&self, metadata: &ClusterMetadata) -> Result<(), BootstrapError> {
+        self.check_initial_voter()?;
+        let voters = self.first_voters()?;
+        // The id comes last: no node uses the log before, so after a crash in between the command can be repeated.
+        let replaced = self.inner.consensus.replace(&voters, metadata).await;
+        replaced.map_err(|error| BootstrapError::Failed(error.to_string()))?;
+        if self.own().cluster != ClusterId::default() {
+            let reason =
+                "another node created a cluster at the same time; empty the data directory of this node";
+            self.fail(reason.to_owned());
+            return Err(BootstrapError::Failed(reason.to_owned()));
+        }
+        let id = new_id(self);
+        identity::store_cluster(&self.inner.store, id, Some(&voters))
+            .map_err(|error| BootstrapError::Failed(error.to_string()))?;
+        self.joined(id);
+        self.update_consensus();
+        Ok(())
+    }
+
+    fn check_initial_voter(&self) -> Result<(), BootstrapError> {
+        let voters = &self.inner.settings.initial_voters;
+        if voters.is_empty() {
+            return Err(BootstrapError::NoVoters);
+        }
+        if !voters.iter().any(|address| self.is_own(address)) {
+            return Err(BootstrapError::NotInitialVoter(self.own().address.to_string()));
+        }
+        Ok(())
     }
 
     /// The disks of the configured initial voters, none of which belongs to a cluster.
@@ -203,7 +250,7 @@ mod tests {
             cluster.joined(id);
             assert!(!cluster.inner.consensus.is_initialized().await);
             for _ in 0..2 {
-                assert_eq!(cluster.bootstrap().await.unwrap(), id);
+                assert_eq!(cluster.bootstrap().await.unwrap().cluster, id);
                 assert!(cluster.inner.consensus.is_initialized().await);
             }
             cluster.shutdown().await;

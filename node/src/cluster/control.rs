@@ -10,11 +10,13 @@
 
 use super::Survey;
 use super::{
-    AbandonError, BootstrapError, ClassesError, Cluster, ClusterReadings, ClusterStatus, DrainError,
-    LeaseStatus, RemoveError, RevokeError,
+    AbandonError, BootstrapError, Bootstrapped, ClassesError, Cluster, ClusterReadings, ClusterStatus,
+    DrainError, LeaseStatus, RecoverError, RecoverOptions, RecoveryReport, RemoveError, RestoreError,
+    RestoreReport, RevokeError,
 };
 use crate::platform::Platform;
 use multibeam_proto::Question;
+use multibeam_proto::cluster::metadata::Backup;
 use multibeam_proto::{Class, NodeId};
 use multibeam_wire::link::ClusterId;
 use std::cell::Cell;
@@ -54,12 +56,15 @@ enum Request {
     LeaseStatus(oneshot::Sender<LeaseStatus>),
     Status(oneshot::Sender<ClusterStatus>),
     Readings(oneshot::Sender<ClusterReadings>),
-    Bootstrap(oneshot::Sender<ChangeResult<ClusterId, BootstrapError>>),
+    Bootstrap(oneshot::Sender<ChangeResult<Bootstrapped, BootstrapError>>),
     Remove(String, oneshot::Sender<ChangeResult<(), RemoveError>>),
     Drain(String, oneshot::Sender<ChangeResult<NodeId, DrainError>>),
     AbandonOffline(oneshot::Sender<ChangeResult<usize, AbandonError>>),
     ApplyClasses(Vec<Class>, oneshot::Sender<ChangeResult<(), ClassesError>>),
     Revoke(String, oneshot::Sender<Result<(), RevokeError>>),
+    Recover(RecoverOptions, oneshot::Sender<ChangeResult<RecoveryReport, RecoverError>>),
+    Backup(oneshot::Sender<Option<Backup>>),
+    Restore(Backup, oneshot::Sender<ChangeResult<RestoreReport, RestoreError>>),
     ClusterId(oneshot::Sender<ClusterId>),
     Survey(Question, oneshot::Sender<Survey>),
     Overviews(oneshot::Sender<super::Overviews>),
@@ -104,7 +109,7 @@ impl ClusterControl {
     ///
     /// # Errors
     /// See [`ControlError`]; the inner error is that of the bootstrap.
-    pub async fn bootstrap(&self) -> ChangeResult<ClusterId, BootstrapError> {
+    pub async fn bootstrap(&self) -> ChangeResult<Bootstrapped, BootstrapError> {
         self.request(Request::Bootstrap).await?
     }
 
@@ -146,6 +151,30 @@ impl ClusterControl {
     /// [`ControlError::Overloaded`]; the inner error is that of the revocation.
     pub async fn revoke(&self, subject: String) -> ChangeResult<(), RevokeError> {
         self.request(|reply| Request::Revoke(subject, reply)).await
+    }
+
+    /// See [`Cluster::recover`].
+    ///
+    /// # Errors
+    /// See [`ControlError`]; the inner error is that of the recovery.
+    pub async fn recover(&self, options: RecoverOptions) -> ChangeResult<RecoveryReport, RecoverError> {
+        self.request(|reply| Request::Recover(options, reply)).await?
+    }
+
+    /// See [`Cluster::backup`].
+    ///
+    /// # Errors
+    /// [`ControlError::Overloaded`].
+    pub async fn backup(&self) -> Result<Option<Backup>, ControlError> {
+        self.request(Request::Backup).await
+    }
+
+    /// See [`Cluster::restore`].
+    ///
+    /// # Errors
+    /// See [`ControlError`]; the inner error says why the backup was not restored.
+    pub async fn restore(&self, backup: Backup) -> ChangeResult<RestoreReport, RestoreError> {
+        self.request(|reply| Request::Restore(backup, reply)).await?
     }
 
     /// Asks all members.
@@ -202,6 +231,15 @@ pub async fn serve_cluster<P: Platform>(cluster: Cluster<P>, requests: ClusterRe
             Request::Overviews(reply) => {
                 let own = cluster.clone();
                 answer_later(&cluster, async move { own.overviews().await }, reply);
+            }
+            Request::Backup(reply) => drop(reply.send(cluster.backup())),
+            Request::Restore(backup, reply) => {
+                let cluster = cluster.clone();
+                changes.start(async move { cluster.restore(backup).await }, reply);
+            }
+            Request::Recover(options, reply) => {
+                let cluster = cluster.clone();
+                changes.start(async move { cluster.recover(options).await }, reply);
             }
             Request::Bootstrap(reply) => {
                 let cluster = cluster.clone();

@@ -32,6 +32,7 @@ pub(super) fn spawn<P: Platform>(cluster: &Cluster<P>, rpcs: mpsc::Receiver<Rpc>
         spawn_periodic(cluster, Cluster::balance_clients);
         spawn_periodic(cluster, Cluster::log_risks);
         spawn.spawn(probe_disk(cluster.clone()));
+        spawn.spawn(cluster.clone().store_witness());
     }
     spawn.spawn(watch_consensus(cluster.clone()));
     spawn.spawn(send_rpcs(cluster.clone(), rpcs));

@@ -62,7 +62,7 @@ impl<P: Platform> Cluster<P> {
             // If this future is dropped during the write, it is not known what the disk has.
             stored.clear();
             let written = fences.clone();
-            let put = move |store: &Store| store.put_properties(&[(identity::FENCES, Some(&written))]);
+            let put = move |store: &Store| store.put_counted_property(identity::FENCES, &written);
             if let Err(error) = self.inner.store.in_background(put).await {
                 self.fail(error.to_string());
                 return None;

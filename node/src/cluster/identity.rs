@@ -21,6 +21,13 @@ const NAME_HASH: &str = "name_hash";
 pub(super) const FIRST_VOTERS: &str = "first-voters";
 /// Fencing votes of this voter.
 pub(super) const FENCES: &str = "fences";
+/// What other nodes have reported of their disks.
+pub(super) const WITNESS: &str = "witness";
+/// If it is set, the next start empties the store and draws a new disk id.
+const GIVEN_UP: &str = "given-up";
+
+/// Most that is added to an incarnation when the wall clock does not make it grow.
+const INCARNATION_STEP_MAX: u64 = 1 << 24;
 
 /// The identity of a node, read from its store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +76,9 @@ pub(super) fn open<P: Platform>(
     settings: &ClusterSettings,
 ) -> Result<(Store, StoredIdentity), IdentityError> {
     let store = Store::open(platform.open_disk(STORE_FILE).map_err(IdentityError::Disk)?)?;
+    if store.property(GIVEN_UP)?.is_some() {
+        store.clear(&[NODE, NAME_HASH, INCARNATION, CLUSTER])?;
+    }
     let identity = identify(platform, settings, &store)?;
     Ok((store, identity))
 }
@@ -95,7 +105,8 @@ fn identify<P: Platform>(
         None if mutations::on(Mutation::WipedDiskKeepsItsVote) => DiskId(node.0),
         None => DiskId(random(platform)),
     };
-    let incarnation = next_incarnation(read_u64(store, INCARNATION)?, platform.wall_ms());
+    let incarnation =
+        next_incarnation(read_u64(store, INCARNATION)?, platform.wall_ms(), || random(platform));
     let cluster = match store.property(CLUSTER)? {
         None => ClusterId::default(),
         Some(bytes) => {
@@ -129,6 +140,21 @@ pub(super) fn store_cluster(
     }
 }
 
+/// Lets the next start begin with an empty store, as a node of `cluster`.
+pub(super) fn give_up_disk(store: &Store, cluster: ClusterId) -> Result<(), StoreError> {
+    store.put_properties(&[(GIVEN_UP, Some(&[])), (CLUSTER, Some(&cluster.0.to_be_bytes()))])
+}
+
+/// Lets the next start have a higher incarnation than `known`.
+pub(super) fn skip_incarnations(store: &Store, known: Incarnation) -> Result<(), StoreError> {
+    store.put_properties(&[(INCARNATION, Some(&known.0.to_be_bytes()))])
+}
+
+/// Stores the id of a recovered cluster. This node does not count as the one that bootstrapped it.
+pub(super) fn store_recovered(store: &Store, cluster: ClusterId) -> Result<(), StoreError> {
+    store.put_properties(&[(CLUSTER, Some(&cluster.0.to_be_bytes())), (FIRST_VOTERS, None)])
+}
+
 /// Stores the fencing votes of a voter that starts, before it grants its first lease.
 pub(super) fn store_fences(store: &Store, before: Option<&[u8]>, fences: &[u8]) -> Result<(), IdentityError> {
     if before != Some(fences) {
@@ -157,10 +183,13 @@ fn damaged(property: &str) -> IdentityError {
     StoreError::Damaged(format!("{property} has a wrong length")).into()
 }
 
-/// Grows with each start, also if the clock was set back. A wiped disk has no `last` incarnation: then only the
-/// clock makes the number grow.
-fn next_incarnation(last: Option<u64>, wall_ms: u64) -> Incarnation {
-    Incarnation(last.map_or(wall_ms, |last| wall_ms.max(last + 1)).max(1))
+/// Grows with each start, also if the clock was set back. The clock only spares a node with an empty disk a second start
+/// ([`skip_incarnations`]). Without it the step is random, so that copies of a disk do not count the same numbers.
+fn next_incarnation(last: Option<u64>, wall_ms: u64, random: impl FnOnce() -> u64) -> Incarnation {
+    Incarnation(match last {
+        Some(last) if last >= wall_ms => last.saturating_add(1 + random() % INCARNATION_STEP_MAX),
+        Some(_) | None => wall_ms.max(1),
+    })
 }
 
 /// A random number other than 0.
@@ -193,7 +222,7 @@ mod tests {
             (Some(1_790_000_000_000), 1_790_000_000_000, 1_790_000_000_001),
             (Some(1_790_000_000_000), 0, 1_790_000_000_001),
         ] {
-            assert_eq!(next_incarnation(last, wall_ms), Incarnation(next), "{last:?} {wall_ms}");
+            assert_eq!(next_incarnation(last, wall_ms, || 0), Incarnation(next), "{last:?} {wall_ms}");
         }
     }
 }

@@ -329,6 +329,8 @@ impl<P: Platform> Cluster<P> {
         warnings.extend(
             self.inner.control.slow_replicas(self.now()).iter().filter_map(|slow| self.slow_warning(slow)),
         );
+        warnings.extend(self.recovery_warning());
+        warnings.extend(self.clock_warnings());
         warnings
     }
 

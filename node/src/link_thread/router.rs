@@ -79,7 +79,7 @@ impl<M: Mailbox> Router<M> {
     pub(super) fn open(&mut self, replica: Replica) -> Option<Rc<Port>> {
         let sides = vec![Side::default(); self.unanswered.len()];
         let peer = self.peers.entry(replica.node).or_insert(Peer { replica, port: None, sides });
-        if peer.replica.incarnation > replica.incarnation {
+        if peer.port.is_some() && peer.replica.incarnation > replica.incarnation {
             return None;
         }
         self.last_link += 1;

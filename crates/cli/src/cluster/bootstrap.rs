@@ -28,7 +28,9 @@ pub(super) fn bootstrap(args: &BootstrapArgs) -> Result<(), Failure> {
     } else {
         let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
         let cluster = answer["cluster"].as_str().unwrap_or_default();
-        format!("cluster {cluster} created; `multibeam cluster status` lists its members\n")
+        let state =
+            if answer["created"] == true { "created" } else { "exists already, and nothing was changed" };
+        format!("cluster {cluster} {state}; `multibeam cluster status` lists its members\n")
     };
     // A closed output is no failure.
     let _ = std::io::stdout().write_all(text.as_bytes());

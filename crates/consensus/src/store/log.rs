@@ -56,7 +56,7 @@ impl Log {
     }
 
     pub(super) fn write_entries(&self, entries: Vec<Entry>) -> Result<(), StoreError> {
-        self.0.write("writing the log", synced(), |transaction| {
+        self.0.write_counted("writing the log", synced(), |transaction| {
             let mut table = transaction.open_table(ENTRIES)?;
             for entry in &entries {
                 table.insert(entry.log_id.index, encode(entry).as_slice())?;

@@ -32,7 +32,7 @@ impl Store {
             return Ok(());
         }
         let bytes = encode(&snapshot);
-        self.write("writing a snapshot", Durability::Immediate, |transaction| {
+        self.write_counted("writing a snapshot", Durability::Immediate, |transaction| {
             transaction.open_table(STATE)?.insert("snapshot", bytes.as_slice())?;
             Ok(())
         })?;

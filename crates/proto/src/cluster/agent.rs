@@ -106,6 +106,8 @@ pub struct Agent {
     /// The last heartbeat whose answers may have been left unread for a while.
     deferred: u64,
     signed_off: bool,
+    /// See [`Agent::await_witnesses`].
+    unconfirmed_until: Time,
     requests: LeaseRequests,
     outputs: VecDeque<Output>,
 }
@@ -145,6 +147,7 @@ impl Agent {
             active_at: 0,
             deferred: 0,
             signed_off: false,
+            unconfirmed_until: now,
             requests: LeaseRequests::default(),
             outputs: VecDeque::new(),
             metadata: Arc::default(),
@@ -216,7 +219,8 @@ impl Agent {
 
     /// This node belongs to `cluster` from now on; that is durable.
     pub fn set_cluster(&mut self, cluster: ClusterId) {
-        assert!(self.own.cluster == ClusterId::default() || self.own.cluster == cluster);
+        let before = self.own.cluster;
+        assert!(before == ClusterId::default() || before == cluster || cluster.succeeds(before));
         self.own.cluster = cluster;
     }
 
@@ -271,7 +275,7 @@ impl Agent {
     /// A heartbeat arrived on a connection that the peer dialled. Returns the answer.
     pub fn handle_heartbeat(&mut self, from: DiskId, heartbeat: &LinkHeartbeat, now: Time) -> Lease {
         let epoch = self.epoch();
-        let is_voter = self.facts.voters.contains(self.own.disk);
+        let (is_voter, may_grant) = (self.facts.voters.contains(self.own.disk), self.may_grant(now));
         let mut lease = Lease {
             number: heartbeat.number,
             granted: false,
@@ -284,8 +288,7 @@ impl Agent {
         };
         let Some(peer) = self.peers.handle_heartbeat(from, heartbeat, now) else { return lease };
         lease.incarnation = peer.incarnation;
-        lease.granted = self.facts.may_grant(self.own.disk)
-            && self.grantor.grant(peer.node, peer.incarnation, &self.metadata, now);
+        lease.granted = may_grant && self.grantor.grant(peer.node, peer.incarnation, &self.metadata, now);
         self.requests.granted += u64::from(lease.granted);
         self.requests.refused += u64::from(is_voter && !lease.granted);
         // Only voters send metadata. The grant counts only once the peer has this epoch, so another voter gets it this way too,
@@ -559,6 +562,26 @@ impl Agent {
         })
     }
 
+    /// For `silent_after`, this voter grants no lease unless it has dialled all other voters. One of them may know that its
+    /// disk has gone back, and has forgotten fencing votes ([`super::Standing`]).
+    pub fn await_witnesses(&mut self, now: Time) {
+        self.unconfirmed_until = now + self.config.silent_after;
+    }
+
+    fn may_grant(&self, now: Time) -> bool {
+        let has_confirmed =
+            |voter| voter == self.own.disk || self.peers.get(voter).is_some_and(|peer| peer.dialled);
+        self.facts.may_grant(self.own.disk)
+            && (now >= self.unconfirmed_until || self.facts.voters.all().all(has_confirmed))
+    }
+
+    /// Whether this node is isolated and hears no majority of the voters.
+    #[must_use]
+    pub fn has_lost_quorum(&self, now: Time) -> bool {
+        let is_heard = |voter| voter == self.own.disk || self.peers.is_alive(voter, now);
+        self.is_isolated() && !self.clocks.voters().majority(is_heard)
+    }
+
     fn lease_ms(&self) -> u32 {
         u32::try_from(self.config.lease.as_millis()).unwrap_or(u32::MAX)
     }
@@ -617,7 +640,7 @@ impl Agent {
         if self.facts.voters.contains(self.own.disk) && !self.signed_off {
             let disk = self.own.disk;
             self.holder.record_request(disk, number, now);
-            let granted = self.facts.may_grant(self.own.disk)
+            let granted = self.may_grant(now)
                 && self.grantor.grant(self.own.node, self.own.incarnation, &self.metadata, now);
             let (incarnation, voters, lease_ms) =
                 (self.own.incarnation, self.facts.applied_voters(), self.lease_ms());

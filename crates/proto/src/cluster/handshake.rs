@@ -39,11 +39,20 @@ pub enum RefusedPeer {
     )]
     DuplicateDiskId,
     #[error(
-        "the cluster knows a later incarnation of node {:016x}; stop the earlier one, or correct its machine's clock \
-         if its disk was wiped",
+        "the cluster knows a later incarnation of node {:016x}; if two processes have that name, stop one of them",
         .0.0
     )]
     StaleIncarnation(NodeId),
+    #[error(
+        "the cluster was recovered from a lost quorum, and one of the nodes still has the former cluster id; its log \
+         says whether it joins by itself or needs an empty data directory"
+    )]
+    Recovered,
+    #[error(
+        "the disk of node {:016x} has gone back to an earlier state; that node empties it and joins again",
+        .0.0
+    )]
+    RolledBack(NodeId),
 }
 
 /// Checks the handshake of a peer. `invited`: the configuration of this node names the peer's address.
@@ -57,6 +66,9 @@ pub fn check_peer(
 ) -> HandshakeVerdict {
     if (peer.node, peer.disk) == (own.node, own.disk) {
         return HandshakeVerdict::Refused(RefusedPeer::SelfConnection);
+    }
+    if own.cluster.succeeds(peer.cluster) || peer.cluster.succeeds(own.cluster) {
+        return HandshakeVerdict::Refused(RefusedPeer::Recovered);
     }
     let none = ClusterId::default();
     if own.cluster != none

@@ -13,6 +13,7 @@
 mod apply;
 mod changes;
 mod codec;
+mod recovery;
 mod revocations;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ mod tickets;
 pub use apply::{Batch, Op, Outcome, Refusal, RenewReason};
 pub use changes::RecentChanges;
 pub use codec::{BATCH_BYTES_MAX, Undecodable};
+pub use recovery::{Backup, BadBackup, Recovery};
 pub use tickets::TicketKey;
 
 use crate::class::{ClassSet, PartitionId, stable_hash};
@@ -171,6 +173,7 @@ pub struct ClusterMetadata {
     departed: BTreeMap<NodeId, Departed>,
     /// Disks that will not return, the newest last.
     lost: Vec<DiskId>,
+    recovered: Option<recovery::Recovered>,
     ticket_keys: Vec<TicketKey>,
     revoked: Arc<Revocations>,
 }

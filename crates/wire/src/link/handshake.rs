@@ -3,10 +3,41 @@
 use crate::codec::{Reader, Sink, Unreadable};
 use crate::limits::{ADDRESS_BYTES_MAX, ZONE_BYTES_MAX};
 
-/// Random id of a cluster, drawn when it is bootstrapped. 0: the node belongs to no cluster yet.
+const WELCOME_SURVIVOR: u64 = 1;
+
+/// Id of a cluster: 64 random bits that are drawn when it is bootstrapped, 16 that count its recoveries from a lost quorum,
+/// and 48 random bits that change with each. 0: the node belongs to no cluster yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ClusterId(pub u128);
+
+impl ClusterId {
+    const RECOVERIES_SHIFT: u32 = 48;
+    const RECOVERIES: u128 = 0xffff << Self::RECOVERIES_SHIFT;
+
+    /// The id of a new cluster.
+    #[must_use]
+    pub const fn new(random: u128) -> Self {
+        Self(random & !Self::RECOVERIES | 1)
+    }
+
+    /// The id that this cluster has after a recovery.
+    #[must_use]
+    pub const fn recovered(self, random: u64) -> Self {
+        Self(
+            ((self.0 >> Self::RECOVERIES_SHIFT).wrapping_add(1) << Self::RECOVERIES_SHIFT)
+                | (random >> 16) as u128,
+        )
+    }
+
+    /// Whether this cluster has come from `earlier` by recoveries.
+    #[must_use]
+    pub const fn succeeds(self, earlier: Self) -> bool {
+        earlier.0 != 0
+            && self.0 >> 64 == earlier.0 >> 64
+            && self.0 & Self::RECOVERIES > earlier.0 & Self::RECOVERIES
+    }
+}
 
 /// Id of a node; it stays the same when the disk is lost. 0: not set yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -114,6 +145,52 @@ impl<'a> LinkHello<'a> {
             clients: reader.str("client address", ADDRESS_BYTES_MAX)?,
             weight: reader.varint_u16("weight")?,
             zone: reader.str("zone", ZONE_BYTES_MAX)?,
+        })
+    }
+}
+
+/// LINK_WELCOME.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkWelcome {
+    pub identity: Identity,
+    /// See [`super::LinkPayload::DiskWrites`].
+    pub disk_writes: u64,
+    pub dialler: KnownPeer,
+}
+
+/// What the acceptor knows of the dialler. The dialler learns from it if its own disk is out of date.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KnownPeer {
+    /// Disk with which its node joined last; 0 if it never did.
+    pub disk: DiskId,
+    /// Incarnation in which its node joined last.
+    pub incarnation: Incarnation,
+    /// Most writes that the dialler has reported for its present disk.
+    pub disk_writes: u64,
+    /// The acceptor's cluster was recovered from that of the dialler, with the dialler as one of the survivors.
+    pub is_survivor: bool,
+}
+
+impl LinkWelcome {
+    pub(super) fn put<S: Sink>(&self, sink: &mut S) {
+        self.identity.put(sink);
+        sink.varint(self.disk_writes);
+        sink.raw(&self.dialler.disk.0.to_be_bytes());
+        sink.varint(self.dialler.incarnation.0);
+        sink.varint(self.dialler.disk_writes);
+        sink.varint(if self.dialler.is_survivor { WELCOME_SURVIVOR } else { 0 });
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Unreadable> {
+        Ok(Self {
+            identity: Identity::decode(reader)?,
+            disk_writes: reader.varint("disk writes")?,
+            dialler: KnownPeer {
+                disk: DiskId(u64::from_be_bytes(reader.array("known disk id")?)),
+                incarnation: Incarnation(reader.varint("known incarnation")?),
+                disk_writes: reader.varint("known disk writes")?,
+                is_survivor: reader.flags(WELCOME_SURVIVOR)? != 0,
+            },
         })
     }
 }

@@ -4,9 +4,9 @@ use crate::values::{body, number, number_u16, text};
 use multibeam_wire::Bye;
 use multibeam_wire::limits::{ADDRESS_BYTES_MAX, DETAIL_BYTES_MAX, LINK_PART_BYTES_MAX, VOTERS_MAX};
 use multibeam_wire::link::{
-    ClusterId, ConsensusReport, DiskId, EntryId, Epoch, Identity, Incarnation, Leadership, Lease,
-    LinkDirection, LinkFrameType, LinkHeartbeat, LinkHello, LinkPayload, LinkPurpose, NodeId, Part, Request,
-    Response, State, VoterSet, Voters,
+    ClusterId, ConsensusReport, DiskId, EntryId, Epoch, Identity, Incarnation, KnownPeer, Leadership, Lease,
+    LinkDirection, LinkFrameType, LinkHeartbeat, LinkHello, LinkPayload, LinkPurpose, LinkWelcome, NodeId,
+    Part, Request, Response, State, VoterSet, Voters,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -35,7 +35,10 @@ impl DrawnLink {
                 LinkPayload::Response(Response { part: fill(response.part), ..response })
             }
             LinkPayload::State(state) => LinkPayload::State(State { part: fill(state.part), ..state }),
-            bare @ (LinkPayload::Welcome(_) | LinkPayload::Heartbeat(_) | LinkPayload::Lease(_)) => bare,
+            bare @ (LinkPayload::Welcome(_)
+            | LinkPayload::Heartbeat(_)
+            | LinkPayload::Lease(_)
+            | LinkPayload::DiskWrites(_)) => bare,
         })
     }
 }
@@ -65,9 +68,7 @@ pub(crate) fn payload_of(frame_type: LinkFrameType) -> BoxedStrategy<DrawnLink> 
             .prop_map(|(code, text)| DrawnLink { text, ..LinkPayload::Bye(Bye { code, detail: "" }).into() })
             .boxed(),
         LinkFrameType::Hello => hello(),
-        LinkFrameType::Welcome => {
-            identity().prop_map(|identity| LinkPayload::Welcome(identity).into()).boxed()
-        }
+        LinkFrameType::Welcome => welcome(),
         LinkFrameType::Heartbeat => (number(), number())
             .prop_map(|(number, epoch)| {
                 LinkPayload::Heartbeat(LinkHeartbeat { number, epoch: Epoch(epoch) }).into()
@@ -87,6 +88,9 @@ pub(crate) fn payload_of(frame_type: LinkFrameType) -> BoxedStrategy<DrawnLink> 
             })
             .boxed(),
         LinkFrameType::State => state(),
+        LinkFrameType::DiskWrites => {
+            number().prop_map(|writes| LinkPayload::DiskWrites(writes).into()).boxed()
+        }
     }
 }
 
@@ -113,6 +117,22 @@ fn hello() -> BoxedStrategy<DrawnLink> {
         .prop_map(|(identity, purpose, text, weight)| {
             let hello = LinkHello { identity, purpose, address: "", clients: "", weight, zone: "eu-1a" };
             DrawnLink { text, ..LinkPayload::Hello(hello).into() }
+        })
+        .boxed()
+}
+
+fn welcome() -> BoxedStrategy<DrawnLink> {
+    let dialler = (any::<(u64, bool)>(), number(), number()).prop_map(
+        |((disk, is_survivor), incarnation, disk_writes)| KnownPeer {
+            disk: DiskId(disk),
+            incarnation: Incarnation(incarnation),
+            disk_writes,
+            is_survivor,
+        },
+    );
+    (identity(), number(), dialler)
+        .prop_map(|(identity, disk_writes, dialler)| {
+            LinkPayload::Welcome(LinkWelcome { identity, disk_writes, dialler }).into()
         })
         .boxed()
 }

@@ -178,7 +178,15 @@ pub(crate) fn link_frame(frame: &LinkFrame<'_>) -> String {
             line.plain("weight", hello.weight);
             line.text("zone", hello.zone);
         }
-        LinkPayload::Welcome(identity) => line.identity(identity),
+        LinkPayload::Welcome(welcome) => {
+            line.identity(&welcome.identity);
+            line.plain("disk_writes", welcome.disk_writes);
+            line.plain("known_disk", format_args!("{:016x}", welcome.dialler.disk.0));
+            line.plain("known_incarnation", welcome.dialler.incarnation.0);
+            line.plain("known_disk_writes", welcome.dialler.disk_writes);
+            line.flag("survivor", welcome.dialler.is_survivor);
+        }
+        LinkPayload::DiskWrites(writes) => line.plain("writes", writes),
         LinkPayload::Heartbeat(heartbeat) => {
             line.plain("number", heartbeat.number);
             line.plain("epoch", heartbeat.epoch.0);

@@ -129,6 +129,8 @@ struct Connection<P: Platform> {
     kinds: std::collections::BTreeMap<u64, u16>,
     responses: Parts,
     state: Vec<u8>,
+    /// The number of disk writes that the peer was told last.
+    disk_writes: u64,
     in_progress: Rc<Cell<usize>>,
 }
 
@@ -139,8 +141,9 @@ pub(super) async fn run<P: Platform>(
     established: Established,
 ) -> Ended {
     let checked = cluster.inner.agent.borrow().check_link(&established.link(cluster));
-    if !matches!(checked, LinkCheck::Accepted(_)) {
-        // The peer restarted during this handshake.
+    let has_moved = cluster.own().cluster.succeeds(established.peer.cluster) || cluster.is_withdrawn();
+    if has_moved || !matches!(checked, LinkCheck::Accepted(_)) {
+        // During this handshake the peer has restarted, or this node has left the peer's cluster.
         return Ended::ByThisNode;
     }
     match established.purpose {
@@ -190,6 +193,7 @@ async fn run_control<P: Platform>(
         kinds: std::collections::BTreeMap::new(),
         responses: Parts::default(),
         state: Vec::new(),
+        disk_writes: 0,
         in_progress: Rc::default(),
     };
     let ended = connection.exchange_frames().await;
@@ -226,6 +230,7 @@ impl<P: Platform> Connection<P> {
                 (self.written, self.flushed) = (0, self.flushed && self.output.is_empty());
                 self.output.clear();
                 self.outbox.fill(&mut self.output);
+                self.tell_disk_writes();
                 if self.output.is_empty() && !self.outbox.is_empty() {
                     continue;
                 }
@@ -240,6 +245,14 @@ impl<P: Platform> Connection<P> {
             if let Err(ended) = moved {
                 return ended;
             }
+        }
+    }
+
+    /// Puts the number of disk writes before the output, which may depend on them.
+    fn tell_disk_writes(&mut self) {
+        let writes = self.cluster.inner.store.writes();
+        if !self.output.is_empty() && std::mem::replace(&mut self.disk_writes, writes) != writes {
+            self.output.splice(..0, self.outbox.frame(&LinkPayload::DiskWrites(writes)));
         }
     }
 
@@ -360,6 +373,7 @@ impl<P: Platform> Connection<P> {
             LinkPayload::State(state) if self.established.dialled => {
                 self.handle_state(frame.header.seq, state)?;
             }
+            LinkPayload::DiskWrites(writes) => cluster.record_disk_writes(peer, *writes),
             LinkPayload::Request(request) => {
                 if self.kinds.len() > REQUESTS_MAX * 2 {
                     return Err(Ended::violation(CloseCode::WindowExceeded, "too many concurrent requests"));

@@ -6,9 +6,10 @@ use crate::cluster::status::hex;
 use crate::cluster::{Cluster, count, identity};
 use crate::link_tls::LinkTlsError;
 use crate::platform::Platform;
-use multibeam_proto::cluster::{HandshakeVerdict, LinkCheck, RefusedPeer};
+use multibeam_proto::cluster::{HandshakeVerdict, LinkCheck, RefusedPeer, Witness};
 use multibeam_wire::link::{
-    ClusterId, DiskId, Identity, LinkDecoder, LinkDirection, LinkHello, LinkPayload, LinkPurpose, NodeId,
+    ClusterId, DiskId, Identity, LinkDecoder, LinkDirection, LinkHello, LinkPayload, LinkPurpose,
+    LinkWelcome, NodeId,
 };
 use multibeam_wire::{Bye, CloseCode, HEADER_BYTES, Seq, Step};
 use std::io;
@@ -21,6 +22,8 @@ pub(super) enum HandshakeError {
     Io(#[from] io::Error),
     #[error("closed during the handshake; is this a cluster port?")]
     Closed,
+    #[error("closed by this node, which has left the cluster or has a new cluster id")]
+    Changed,
     #[error("does not speak the link protocol; is this a cluster port?")]
     NotALink,
     #[error("rejected this node: {0}")]
@@ -60,6 +63,13 @@ impl HandshakeError {
         matches!(self, Self::Rejected(RefusedPeer::SelfConnection))
     }
 
+    /// Whether a dialler that is rejected for this gets LINK_WELCOME first: it recognises its own identity there, or
+    /// learns what it has to change.
+    const fn needs_welcome(&self) -> bool {
+        self.is_itself()
+            || matches!(self, Self::Rejected(RefusedPeer::StaleIncarnation(_) | RefusedPeer::Recovered))
+    }
+
     /// Whether another attempt would fail the same way until an operator intervenes.
     pub(super) const fn is_lasting(&self) -> bool {
         match self {
@@ -70,7 +80,7 @@ impl HandshakeError {
             | Self::Unproven(_)
             | Self::Full
             | Self::Store(_) => true,
-            Self::Io(_) | Self::Closed => false,
+            Self::Io(_) | Self::Closed | Self::Changed => false,
         }
     }
 
@@ -85,6 +95,7 @@ impl HandshakeError {
 struct HandshakeFrame {
     identity: Identity,
     hello: Option<(LinkPurpose, String, String, u16, String)>,
+    welcome: Option<LinkWelcome>,
 }
 
 /// The dialling side.
@@ -106,9 +117,12 @@ pub(super) async fn dial<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
         weight: own.weight.into(),
         zone: &own.zone,
     };
+    // Later reports on other connections may overtake the answer.
+    let witness = cluster.inner.standing.witness.borrow().clone();
     send(stream, &LinkPayload::Hello(hello)).await?;
     let mut input = Vec::new();
     let received = read_frame(stream, LinkDirection::ToDialler, &mut input).await?;
+    check_welcome(cluster, &received.welcome.ok_or(HandshakeError::NotALink)?, &witness, address)?;
     let invited = cluster.inner.settings.names(address);
     if let Some(cluster_id) = check_peer(cluster, &received.identity, invited)? {
         join_cluster(cluster, &received.identity, cluster_id)?;
@@ -137,6 +151,9 @@ pub(super) async fn accept<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<Established, Failed> {
     let mut input = Vec::new();
     let received = read_frame(stream, LinkDirection::ToAcceptor, &mut input).await?;
+    if cluster.is_withdrawn() {
+        return Err(HandshakeError::Closed.into());
+    }
     let Some((purpose, address, clients, weight, zone)) = received.hello else {
         return Err(HandshakeError::NotALink.into());
     };
@@ -152,10 +169,10 @@ pub(super) async fn accept<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
         Some(_) | None => Ok(()),
     });
     if let Err(error) = joined {
+        if let Some(welcome) = cluster.welcome(&received.identity).filter(|_| error.needs_welcome()) {
+            send(stream, &LinkPayload::Welcome(welcome)).await?;
+        }
         if error.is_itself() {
-            // The address leads to this node itself: the dialling side recognises its own identity.
-            let identity = cluster.inner.agent.borrow().handshake_identity();
-            send(stream, &LinkPayload::Welcome(identity)).await?;
             return Err(error.into());
         }
         let detail = error.to_string();
@@ -165,9 +182,9 @@ pub(super) async fn accept<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
         let _ = stream.shutdown().await;
         return Err(Failed { peer: Some(received.identity.disk), error });
     }
-    let identity = cluster.inner.agent.borrow().handshake_identity();
-    send(stream, &LinkPayload::Welcome(identity)).await?;
-    if cluster.own().cluster != identity.cluster {
+    let welcome = cluster.welcome(&received.identity).ok_or(HandshakeError::Closed)?;
+    send(stream, &LinkPayload::Welcome(welcome)).await?;
+    if cluster.own().cluster != welcome.identity.cluster {
         // This node joined a cluster meanwhile. The peer dials again and learns that.
         return Err(HandshakeError::Closed.into());
     }
@@ -181,6 +198,27 @@ pub(super) async fn accept<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
         zone,
         input,
     })
+}
+
+/// Checks whether the disk of either node is out of date. `witness`: as it was before this node sent LINK_HELLO.
+fn check_welcome<P: Platform>(
+    cluster: &Cluster<P>,
+    welcome: &LinkWelcome,
+    witness: &Witness,
+    address: &str,
+) -> Result<(), HandshakeError> {
+    let Identity { node, disk, .. } = welcome.identity;
+    if disk == cluster.own().disk {
+        return Ok(());
+    }
+    if !cluster.handle_welcome(welcome, address).map_err(|error| HandshakeError::Store(error.to_string()))? {
+        return Err(HandshakeError::Changed);
+    }
+    if welcome.disk_writes < witness.writes(disk) {
+        count(&cluster.inner.counters.peers_rejected);
+        return Err(HandshakeError::Rejected(RefusedPeer::RolledBack(node)));
+    }
+    Ok(())
 }
 
 /// Checks the peer's identity. Returns the cluster that this node should join, if it has none.
@@ -222,12 +260,15 @@ fn close_code(error: &HandshakeError) -> CloseCode {
             RefusedPeer::OtherCluster { .. }
             | RefusedPeer::SelfConnection
             | RefusedPeer::NotConfigured
+            | RefusedPeer::Recovered
+            | RefusedPeer::RolledBack(_)
             | RefusedPeer::DuplicateNodeId(_)
             | RefusedPeer::DuplicateDiskId,
         )
         | HandshakeError::Io(_)
         | HandshakeError::Tls(_)
         | HandshakeError::Closed
+        | HandshakeError::Changed
         | HandshakeError::NotALink
         | HandshakeError::RejectedByPeer(_)
         | HandshakeError::Unproven(_)
@@ -262,11 +303,13 @@ async fn read_frame<S: AsyncRead + Unpin>(
         match decoder.step(input).map_err(|_| HandshakeError::NotALink)? {
             Step::Frame(frame, taken) => {
                 let received = match frame.payload {
-                    LinkPayload::Welcome(identity) => HandshakeFrame { identity, hello: None },
+                    LinkPayload::Welcome(welcome) => {
+                        HandshakeFrame { identity: welcome.identity, hello: None, welcome: Some(welcome) }
+                    }
                     LinkPayload::Hello(LinkHello { identity, purpose, address, clients, weight, zone }) => {
                         let hello =
                             Some((purpose, address.to_owned(), clients.to_owned(), weight, zone.to_owned()));
-                        HandshakeFrame { identity, hello }
+                        HandshakeFrame { identity, hello, welcome: None }
                     }
                     LinkPayload::Bye(bye) => {
                         return Err(HandshakeError::RejectedByPeer(bye.detail.to_owned()));
@@ -275,6 +318,7 @@ async fn read_frame<S: AsyncRead + Unpin>(
                     | LinkPayload::Lease(_)
                     | LinkPayload::Request(_)
                     | LinkPayload::Response(_)
+                    | LinkPayload::DiskWrites(_)
                     | LinkPayload::State(_) => return Err(HandshakeError::NotALink),
                 };
                 input.drain(..taken);

@@ -1,0 +1,96 @@
+//! `multibeam cluster backup` and `restore`: save the metadata that outlasts the nodes, and load it.
+
+use super::super::Failure;
+use super::super::admin_client::{AdminArgs, Question, ask, print_answer};
+use clap::Args;
+use serde_json::{Value, json};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+const BACKUP_EXAMPLES: &str = "Examples:
+  multibeam cluster backup cluster.json
+  multibeam cluster backup - --admin 127.0.0.1:7490";
+
+const RESTORE_EXAMPLES: &str = "Examples:
+  multibeam cluster restore cluster.json
+  multibeam cluster restore cluster.json --json --admin 127.0.0.1:7490";
+
+/// In place of a file: the standard output or input.
+const STANDARD: &str = "-";
+
+#[derive(Debug, Args)]
+#[command(after_help = BACKUP_EXAMPLES)]
+pub(super) struct BackupArgs {
+    /// Where to write the backup; - prints it. It has no messages and no keys.
+    file: PathBuf,
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = RESTORE_EXAMPLES)]
+pub(super) struct RestoreArgs {
+    /// A file that 'cluster backup' has written; - reads the standard input.
+    file: PathBuf,
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
+    let answer = ask(&args.admin, &Question::Change("/cluster/backup", json!({})))?;
+    let file = args.file.display().to_string();
+    if file == STANDARD {
+        let written = io::stdout().write_all(answer.as_bytes());
+        return Ok(written.map_err(|error| format!("can't print the backup: {error}"))?);
+    }
+    save(&args.file, &answer).map_err(|error| format!("can't write {file}: {error}"))?;
+    let backup: Value = serde_json::from_str(&answer).unwrap_or_default();
+    let classes = backup["classes"].as_array().map_or(0, Vec::len);
+    let revocations = backup["revocations"].as_object().map_or(0, serde_json::Map::len);
+    let saved =
+        json!({ "file": file, "cluster": backup["cluster"], "classes": classes, "revocations": revocations });
+    print_answer(&format!("{saved}\n"), args.json, |_| {
+        format!("saved {classes} topic classes and {revocations} revocations to {file}\n")
+    });
+    Ok(())
+}
+
+/// Replaces an earlier backup only by a complete one. Only the owner may read it.
+fn save(path: &Path, text: &str) -> io::Result<()> {
+    let mut options = std::fs::OpenOptions::new();
+    if path.metadata().is_ok_and(|present| !present.is_file()) {
+        // A device or a pipe must not be replaced.
+        return options.write(true).open(path)?.write_all(text.as_bytes());
+    }
+    let mut partial = path.as_os_str().to_owned();
+    partial.push(format!(".{}.partial", std::process::id()));
+    let mut file = options.write(true).create_new(true).mode(0o600).open(&partial)?;
+    let saved = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+    saved.and_then(|()| std::fs::rename(&partial, path)).inspect_err(|_| drop(std::fs::remove_file(&partial)))
+}
+
+pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
+    let file = args.file.display().to_string();
+    let text =
+        if file == STANDARD { io::read_to_string(io::stdin()) } else { std::fs::read_to_string(&args.file) };
+    let text = text.map_err(|error| format!("can't read {file}: {error}"))?;
+    let backup = serde_json::from_str(&text)
+        .map_err(|error| format!("{file} is no backup ({error}); 'multibeam cluster backup' writes one"))?;
+    let answer = ask(&args.admin, &Question::Change("/cluster/restore", backup))?;
+    print_answer(&answer, args.json, |answer| {
+        let cluster = answer["cluster"].as_str().unwrap_or_default();
+        let verb = if answer["created"] == true { "created with" } else { "has got" };
+        let (classes, revocations) = (&answer["classes"], &answer["revocations"]);
+        format!(
+            "cluster {cluster} {verb} the {classes} topic classes and {revocations} revocations of the backup\n"
+        )
+    });
+    Ok(())
+}

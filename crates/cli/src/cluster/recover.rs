@@ -1,0 +1,99 @@
+//! `multibeam cluster recover`: lets a surviving node go on after the quorum is lost.
+
+use super::super::Failure;
+use super::super::admin_client::{AdminArgs, Question, ask};
+use clap::Args;
+use multibeam_node::cluster::RecoveryReport;
+use serde_json::json;
+use std::io::Write;
+
+const EXAMPLES: &str = "Examples:
+  multibeam cluster recover
+  multibeam cluster recover --dry-run --json
+  multibeam cluster recover --yes --admin 127.0.0.1:7490";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct RecoverArgs {
+    /// Do not ask.
+    #[arg(long, conflicts_with = "dry_run")]
+    yes: bool,
+    /// Only print what would happen.
+    #[arg(long)]
+    dry_run: bool,
+    /// Begin all partitions anew. Use it if the lost nodes went on serving after this one was cut off.
+    #[arg(long)]
+    discard_messages: bool,
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
+    let request = |dry_run: bool| -> Result<(String, RecoveryReport), Failure> {
+        let options = json!({ "dry_run": dry_run, "discard_messages": args.discard_messages });
+        let answer = ask(&args.admin, &Question::Change("/cluster/recover", options))?;
+        let report = serde_json::from_str(&answer);
+        let report = report
+            .map_err(|error| format!("the response is not readable ({error}); is it another version?"))?;
+        Ok((answer, report))
+    };
+    // A closed output is no failure.
+    let print = |text: &str| drop(std::io::stdout().write_all(text.as_bytes()));
+    let (answer, plan) = request(true)?;
+    if args.dry_run {
+        print(&if args.json { answer } else { explanation(&plan) });
+        return Ok(());
+    }
+    if !args.yes {
+        confirm(&explanation(&plan))?;
+    } else if !args.json {
+        print(&explanation(&plan));
+    }
+    let (answer, done) = request(false)?;
+    print(&if args.json { answer } else { result(&done) });
+    Ok(())
+}
+
+fn confirm(explanation: &str) -> Result<(), String> {
+    let _ = write!(std::io::stderr(), "{explanation}Type 'yes' to recover the cluster: ");
+    let mut answer = String::new();
+    match std::io::stdin().read_line(&mut answer) {
+        Ok(_) if answer.trim() == "yes" => Ok(()),
+        Ok(_) | Err(_) => {
+            Err("the recovery was not confirmed, and nothing was changed; scripts can use --yes".to_owned())
+        }
+    }
+}
+
+fn explanation(plan: &RecoveryReport) -> String {
+    let RecoveryReport { cluster, node, partitions_kept, partitions_lost, classes, revocations, .. } = plan;
+    let (survivors, lost) = (plan.survivors.join(", "), plan.lost.join(", "));
+    let stale = if *partitions_kept > 0 {
+        "If the lost nodes went on serving after this one was cut off, use --discard-messages. Otherwise\n\
+         subscribers could miss messages without a GAP.\n"
+    } else {
+        ""
+    };
+    format!(
+        "Node {node} reaches no majority of the voters of cluster {cluster}.\n\
+         A recovery makes it the only voter, and gives the cluster a new id.\n\n  \
+         nodes that go on    {survivors}\n  \
+         nodes given up      {lost}\n  \
+         partitions          {partitions_kept} keep their messages, {partitions_lost} begin anew with a GAP\n  \
+         also kept           {classes} topic classes, {revocations} revocations\n\n\
+         Make sure that the nodes that are given up do not run with their old disks. If they are only cut off,\n\
+         there will be two clusters. Changes that did not reach this node are lost, also revocations.\n\
+         {stale}\n"
+    )
+}
+
+fn result(done: &RecoveryReport) -> String {
+    format!(
+        "cluster recovered as {}\n\
+         Start the other nodes with empty data directories. They join and get votes; until then there is no failover.\n",
+        done.cluster
+    )
+}

@@ -1,0 +1,219 @@
+//! Metadata that does not come from the log: that of a cluster which is recovered from a lost quorum, or created from a
+//! backup.
+
+use super::apply::advanced;
+use super::codec::EPOCH_MAX;
+use super::{Batch, ClusterMetadata, Departure, Op};
+use crate::class::{Class, ClassError, ClassSet};
+use multibeam_token::{REVOCATIONS_MAX, Revocations};
+use multibeam_wire::link::{ClusterId, DiskId, Identity, Incarnation, NodeId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// A replica may have accepted a leader from metadata that did not reach its node. Each record skips more changes than that.
+const PARTITION_EPOCHS_SKIPPED: u64 = 1 << 20;
+
+/// Format of a [`Backup`].
+const BACKUP_FORMAT: u32 = 1;
+
+/// The last recovery of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) struct Recovered {
+    /// The id that it gave the cluster.
+    cluster: ClusterId,
+    /// The epoch that it started from.
+    from_epoch: u64,
+}
+
+/// How to recover a cluster.
+#[derive(Clone, Debug)]
+pub struct Recovery {
+    /// The new id.
+    pub cluster: ClusterId,
+    /// Disks of the nodes that go on. All others are declared lost.
+    pub survivors: BTreeSet<DiskId>,
+    /// All partitions begin a new generation, also those that a survivor has in sync.
+    pub discards_messages: bool,
+    /// Milliseconds since 1970 (R13).
+    pub time_ms: u64,
+}
+
+/// What outlasts a cluster. It has no members or partitions, since messages end with their nodes, and no ticket keys, so
+/// it is no secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Backup {
+    pub format: u32,
+    /// Id of the cluster, 32 hexadecimal digits. Only for people.
+    pub cluster: String,
+    /// No generation was higher (R13).
+    pub epoch: u64,
+    pub classes: Vec<Class>,
+    /// Subjects are named by a hash.
+    pub revocations: Revocations,
+}
+
+/// Why a backup can't be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BadBackup {
+    #[error(
+        "the backup has format {0}, and this build reads format {BACKUP_FORMAT}; use the build that wrote it"
+    )]
+    Format(u32),
+    #[error("the topic classes of the backup are invalid: {0}")]
+    Classes(#[from] ClassError),
+    #[error("the epoch or the number of revocations in the backup is out of range; the file is damaged")]
+    OutOfRange,
+}
+
+impl ClusterMetadata {
+    /// Gives up all nodes but the survivors. No partition has a leader afterwards: the controller elects one of the
+    /// survivors that are in sync, or begins a new generation.
+    pub fn recover(&mut self, recovery: &Recovery) {
+        let from_epoch = self.epoch;
+        let is_lost = |disk: &DiskId| !recovery.survivors.contains(disk);
+        let members = self.members.iter().filter(|(_, member)| is_lost(&member.disk));
+        let ops = members
+            .map(|(node, member)| Op::Remove {
+                node: *node,
+                incarnation: member.incarnation,
+                reason: Departure::Failed,
+            })
+            .collect();
+        self.apply(&Batch { if_epoch: None, ops });
+        let departed = self.departed.iter().filter(|(_, gone)| is_lost(&gone.disk));
+        let lost: BTreeSet<NodeId> = departed.map(|(node, _)| *node).collect();
+        self.apply(&Batch {
+            if_epoch: None,
+            ops: lost.iter().map(|node| Op::DeclareLost { node: *node }).collect(),
+        });
+        for record in self.records.values_mut() {
+            record.partition_epoch += PARTITION_EPOCHS_SKIPPED;
+            (record.leader, record.leader_epoch) = (None, record.partition_epoch);
+            if record.in_sync.iter().any(|replica| !lost.contains(&replica.node)) {
+                record.in_sync.retain(|replica| !lost.contains(&replica.node));
+            }
+            if recovery.discards_messages {
+                // Replicas of earlier incarnations are dead.
+                record.in_sync.iter_mut().for_each(|replica| replica.incarnation = Incarnation(0));
+            }
+        }
+        self.epoch = advanced(self.epoch, recovery.time_ms);
+        self.recovered = Some(Recovered { cluster: recovery.cluster, from_epoch });
+    }
+
+    /// Whether a node of an earlier cluster may join the recovered cluster `own` as it is. `None` if this metadata is from
+    /// before that recovery.
+    pub(in crate::cluster) fn has_survived(&self, own: ClusterId, peer: &Identity) -> Option<bool> {
+        let recovered = self.recovered.filter(|recovered| recovered.cluster == own)?;
+        let is_member = self.members.get(&peer.node).is_some_and(|member| member.disk == peer.disk);
+        let is_away = self
+            .departed
+            .get(&peer.node)
+            .is_some_and(|gone| gone.disk == peer.disk && gone.reason != Departure::Lost);
+        // With a later epoch it has followed the former majority since.
+        Some((is_member || is_away) && peer.epoch.0 <= recovered.from_epoch)
+    }
+
+    /// The later of two versions of the metadata, with the revocations of both.
+    #[must_use]
+    pub fn later_of(one: &Self, other: &Self) -> Self {
+        let (mut later, earlier) =
+            if one.epoch >= other.epoch { (one.clone(), other) } else { (other.clone(), one) };
+        Arc::make_mut(&mut later.revoked).merge(&earlier.revoked);
+        later
+    }
+
+    /// `None` before the cluster has topic classes.
+    #[must_use]
+    pub fn backup(&self, cluster: ClusterId) -> Option<Backup> {
+        Some(Backup {
+            format: BACKUP_FORMAT,
+            cluster: format!("{:032x}", cluster.0),
+            epoch: self.epoch,
+            classes: self.classes.as_ref()?.iter().map(|(_, class)| class.clone()).collect(),
+            revocations: Revocations::clone(&self.revoked),
+        })
+    }
+
+    /// The first metadata of a cluster that is created from a backup. Its generations will be later than those of the
+    /// backup, whatever the clocks show.
+    ///
+    /// # Errors
+    /// See [`BadBackup`].
+    pub fn restored(backup: &Backup) -> Result<Self, BadBackup> {
+        if backup.format != BACKUP_FORMAT {
+            return Err(BadBackup::Format(backup.format));
+        }
+        if backup.epoch >= EPOCH_MAX / 2 || backup.revocations.len() > REVOCATIONS_MAX {
+            return Err(BadBackup::OutOfRange);
+        }
+        Ok(Self {
+            epoch: backup.epoch + 1,
+            classes: Some(Arc::new(ClassSet::complete(backup.classes.clone())?)),
+            revoked: Arc::new(backup.revocations.clone()),
+            ..Self::default()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::class::{ClassId, PartitionId};
+    use crate::cluster::assignment::tests::join;
+    use crate::ids::Replica;
+    use multibeam_wire::link::Epoch;
+
+    const CLUSTER: ClusterId = ClusterId::new(5 << 64).recovered(0);
+
+    fn replica(metadata: &ClusterMetadata, node: u64) -> Replica {
+        Replica { node: NodeId(node), incarnation: metadata.members[&NodeId(node)].incarnation }
+    }
+
+    /// Three nodes, of which the first survives. It has a replica of the first of two partitions.
+    fn before_and_after(discards_messages: bool) -> (ClusterMetadata, ClusterMetadata) {
+        let mut before = ClusterMetadata::default();
+        before.apply(&Batch { if_epoch: None, ops: (1..=3).map(join).collect() });
+        let create = |(index, nodes): (u16, [u64; 2])| Op::Create {
+            partition: PartitionId { class: ClassId(0), index },
+            leader: NodeId(2),
+            in_sync: nodes.map(|node| replica(&before, node)).into(),
+        };
+        let ops = [(0, [1, 2]), (1, [2, 3])].map(create).into();
+        assert_eq!(before.apply(&Batch { if_epoch: None, ops }).refused, []);
+        let (mut after, survivors) = (before.clone(), [before.members[&NodeId(1)].disk].into());
+        after.recover(&Recovery { cluster: CLUSTER, survivors, discards_messages, time_ms: 9_000 });
+        (before, after)
+    }
+
+    fn dead(metadata: &ClusterMetadata) -> Vec<bool> {
+        let records = metadata.records.values();
+        records.map(|record| record.in_sync.iter().all(|replica| metadata.is_dead(replica))).collect()
+    }
+
+    #[test]
+    fn recovery_keeps_the_replicas_of_survivors_unless_messages_are_discarded() {
+        let (before, after) = before_and_after(false);
+        assert_eq!((after.epoch, after.members.len(), dead(&after)), (9_000, 1, vec![false, true]));
+        assert_eq!(after.records.values().next().unwrap().in_sync, [replica(&before, 1)]);
+        assert!(after.records.values().all(|record| record.leader.is_none()));
+        assert_eq!(ClusterMetadata::decode(&after.encode()), Ok(after));
+        assert_eq!(dead(&before_and_after(true).1), [true, true]);
+    }
+
+    #[test]
+    fn lost_nodes_and_those_that_followed_them_have_not_survived() {
+        let (before, after) = before_and_after(false);
+        let peer = |node, epoch| {
+            let (node, cluster) = (NodeId(node), ClusterId::new(5 << 64));
+            let (disk, incarnation) = (before.members[&node].disk, before.members[&node].incarnation);
+            Identity { feature_level: 1, cluster, node, disk, incarnation, epoch: Epoch(epoch) }
+        };
+        assert_eq!(after.has_survived(CLUSTER, &peer(1, before.epoch)), Some(true));
+        assert_eq!(after.has_survived(CLUSTER, &peer(1, before.epoch + 1)), Some(false));
+        assert_eq!(after.has_survived(CLUSTER, &peer(2, before.epoch)), Some(false));
+        assert_eq!(before.has_survived(CLUSTER, &peer(2, before.epoch)), None);
+    }
+}

@@ -1,0 +1,100 @@
+//! Backups of the metadata: topic classes, revocations and the epoch.
+
+use super::{BootstrapError, ClassesError, Cluster, RevokeError};
+use crate::platform::Platform;
+use multibeam_proto::cluster::CLOCK_DIFFERENCE_MAX_MS;
+use multibeam_proto::cluster::metadata::{Backup, BadBackup, ClusterMetadata, Op};
+use multibeam_token::Revocations;
+use multibeam_wire::link::ClusterId;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Revocations in one request to the controller.
+const REVOCATIONS_AT_ONCE: usize = 1024;
+
+/// Time for one such request to be agreed on and to reach this node.
+const APPLIED_MAX: Duration = Duration::from_secs(5);
+
+/// Pause before another look at the metadata, and another attempt.
+const RETRY: Duration = Duration::from_millis(250);
+
+/// What was restored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreReport {
+    /// Id of the cluster, 32 digits.
+    pub cluster: String,
+    /// The cluster was created from the backup.
+    pub created: bool,
+    pub classes: usize,
+    pub revocations: usize,
+}
+
+/// Why a backup was not restored, or only in part. The command can be repeated.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error(transparent)]
+    Backup(#[from] BadBackup),
+    #[error(transparent)]
+    Bootstrap(#[from] BootstrapError),
+    #[error(transparent)]
+    Classes(#[from] ClassesError),
+    #[error(transparent)]
+    Revocations(#[from] RevokeError),
+    #[error(
+        "the epoch of the backup is ahead of this cluster's clocks, so its generations could be used again: restore it \
+         to nodes with empty data directories, in place of 'multibeam cluster bootstrap'"
+    )]
+    EpochAhead,
+}
+
+impl<P: Platform> Cluster<P> {
+    /// The metadata that this node has, also without a quorum. `None` before it has any.
+    #[must_use]
+    pub fn backup(&self) -> Option<Backup> {
+        self.metadata().backup(self.own().cluster)
+    }
+
+    /// Creates a cluster from a backup, as a bootstrap does. If this node has a cluster, that gets the classes of the
+    /// backup, and its revocations beside the present ones.
+    ///
+    /// # Errors
+    /// See [`RestoreError`].
+    pub async fn restore(&self, backup: Backup) -> Result<RestoreReport, RestoreError> {
+        let metadata = ClusterMetadata::restored(&backup)?;
+        let (classes, revocations) = (backup.classes.len(), backup.revocations.len());
+        let created = self.own().cluster == ClusterId::default();
+        if created {
+            self.bootstrap_from(&metadata).await?;
+        } else if self.has_lost_quorum() {
+            return Err(BootstrapError::QuorumLost(self.own().cluster).into());
+        } else {
+            let latest = self.agreed_ms().unwrap_or(u64::MAX).saturating_add(CLOCK_DIFFERENCE_MAX_MS);
+            if backup.epoch > latest.max(self.metadata().epoch()) {
+                return Err(RestoreError::EpochAhead);
+            }
+            self.add_revocations(&backup.revocations).await?;
+            self.apply_classes(backup.classes).await?;
+        }
+        tracing::info!(node = %self.id(), of = ?backup.cluster, classes, revocations, "backup restored");
+        Ok(RestoreReport { cluster: format!("{:032x}", self.own().cluster.0), created, classes, revocations })
+    }
+
+    async fn add_revocations(&self, revocations: &Revocations) -> Result<(), RevokeError> {
+        let all: Vec<_> = revocations.iter().collect();
+        for some in all.chunks(REVOCATIONS_AT_ONCE) {
+            let deadline = self.now() + APPLIED_MAX;
+            loop {
+                let metadata = self.metadata();
+                let missing: Vec<_> = some.iter().filter(|it| !metadata.revoked().has(it)).copied().collect();
+                let Some(first) = missing.first() else { break };
+                metadata.check_revocation(first)?;
+                if self.now() >= deadline {
+                    return Err(RevokeError::NotAgreed);
+                }
+                self.propose_changes(missing.into_iter().map(Op::Revoke).collect()).await;
+                self.inner.platform.sleep(RETRY).await;
+            }
+        }
+        Ok(())
+    }
+}

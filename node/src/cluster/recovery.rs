@@ -1,0 +1,193 @@
+//! Recovery from a lost quorum: one surviving node becomes the only voter of a cluster with a new id.
+//!
+//! The new id keeps the former majority out. Other survivors take it when they dial this node (`standing.rs`), and the
+//! controller adds voters as usual.
+
+use super::status::hex;
+use super::{Cluster, identity};
+use crate::platform::Platform;
+use multibeam_proto::cluster::metadata::{ClusterMetadata, PartitionRecord, Recovery};
+use multibeam_proto::cluster::{Contact, PeerStatus};
+use multibeam_wire::link::{ClusterId, DiskId};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Time for the node to elect itself, which takes an election timeout and a few disk writes.
+const ELECTED_MAX: Duration = Duration::from_secs(8);
+
+/// What the operator has asked for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RecoverOptions {
+    /// Only report what would happen.
+    pub dry_run: bool,
+    /// All partitions begin a new generation.
+    pub discard_messages: bool,
+}
+
+/// What a recovery would do, or has done.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryReport {
+    /// False after a dry run.
+    pub recovered: bool,
+    /// The present id of the cluster, 32 digits.
+    pub cluster: String,
+    /// Id of this node, which becomes the only voter.
+    pub node: String,
+    /// Link addresses of the nodes that go on, including this one.
+    pub survivors: Vec<String>,
+    /// Link addresses of the members and voters that are given up.
+    pub lost: Vec<String>,
+    /// Partitions that keep their messages.
+    pub partitions_kept: usize,
+    /// Partitions that begin a new generation.
+    pub partitions_lost: usize,
+    pub classes: usize,
+    pub revocations: usize,
+}
+
+/// Why a cluster was not recovered.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    #[error(
+        "this node has no cluster metadata to recover from: use a node that has, or 'multibeam cluster restore' with a backup"
+    )]
+    NoMetadata,
+    #[error(
+        "the quorum is not lost: this node reaches a majority of the voters, or did a moment ago; see 'multibeam cluster \
+         status', and use 'multibeam cluster remove' for single nodes"
+    )]
+    QuorumReachable,
+    #[error("the node at {0} has survived too and knows more of the cluster: run the command there")]
+    BetterSurvivor(String),
+    #[error("{0}")]
+    Superseded(String),
+    /// An error of the store or of the consensus.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl<P: Platform> Cluster<P> {
+    /// Makes this node the only voter, with all that it knows. Its messages stay, as do those of the nodes that it is
+    /// linked with.
+    ///
+    /// # Errors
+    /// See [`RecoverError`]. Nothing was changed, except with [`RecoverError::Failed`].
+    pub async fn recover(&self, options: RecoverOptions) -> Result<RecoveryReport, RecoverError> {
+        let logged = self.inner.consensus.metadata_of_whole_log().await.map_err(failed)?;
+        let before = ClusterMetadata::later_of(&logged, &self.metadata());
+        let own = self.own();
+        let recovery = Recovery {
+            cluster: own.cluster.recovered(identity::random(&self.inner.platform)),
+            survivors: self.survivors(&before)?.into_iter().chain([own.disk]).collect(),
+            discards_messages: options.discard_messages,
+            time_ms: self.agreed_ms().unwrap_or_else(|| self.inner.platform.wall_ms()),
+        };
+        let mut after = before.clone();
+        after.recover(&recovery);
+        let report = self.report(&before, &after, &recovery);
+        if options.dry_run {
+            return Ok(report);
+        }
+        // The id comes first, so that no former voter ever meets the new log. After a crash in between, the quorum is
+        // still lost, and the command can be repeated.
+        identity::store_recovered(&self.inner.store, recovery.cluster).map_err(failed)?;
+        self.joined(recovery.cluster);
+        self.inner.consensus.replace(&[own.disk], &after).await.map_err(failed)?;
+        self.update_consensus();
+        let cluster = format!("{:032x}", recovery.cluster.0);
+        tracing::warn!(
+            node = %self.id(),
+            %cluster,
+            lost = %report.lost.join(", "),
+            partitions_lost = report.partitions_lost,
+            "cluster recovered from a lost quorum; this node is the only voter until others join"
+        );
+        self.wait_for_lease(ELECTED_MAX).await;
+        Ok(RecoveryReport { recovered: true, cluster, ..report })
+    }
+
+    /// Disks of the other nodes that go on, if the cluster may be recovered here.
+    fn survivors(&self, metadata: &ClusterMetadata) -> Result<Vec<DiskId>, RecoverError> {
+        let (agent, now) = (self.inner.agent.borrow(), self.now());
+        let own = agent.node_identity();
+        if let Some(reason) = self.superseded() {
+            return Err(RecoverError::Superseded(reason));
+        }
+        if own.cluster == ClusterId::default() || metadata.epoch() == 0 {
+            return Err(RecoverError::NoMetadata);
+        }
+        if !agent.has_lost_quorum(now) {
+            return Err(RecoverError::QuorumReachable);
+        }
+        let is_known = |disk: DiskId| metadata.address_of(disk).is_some() && !metadata.is_lost(disk);
+        let has_survived = |status: &PeerStatus| {
+            let is_heard = status.peer.is_linked() && status.contact != Contact::Silent;
+            is_heard && status.peer.cluster == own.cluster && is_known(status.disk)
+        };
+        let survivors: Vec<PeerStatus> = agent.peers(now).filter(has_survived).collect();
+        // The log of a voter may have more than its metadata.
+        let rank = |epoch: u64, disk: DiskId| (epoch, agent.clocks().voters().contains(disk), is_known(disk));
+        let own_rank = rank(metadata.epoch(), own.disk);
+        match survivors.iter().find(|status| rank(status.peer.epoch.0, status.disk) > own_rank) {
+            Some(better) => Err(RecoverError::BetterSurvivor(better.peer.address.to_string())),
+            None => Ok(survivors.iter().map(|status| status.disk).collect()),
+        }
+    }
+
+    fn report(
+        &self,
+        before: &ClusterMetadata,
+        after: &ClusterMetadata,
+        recovery: &Recovery,
+    ) -> RecoveryReport {
+        let agent = self.inner.agent.borrow();
+        let own = agent.node_identity();
+        let address = |disk: DiskId| match before.address_of(disk) {
+            Some(address) => address.to_owned(),
+            None if disk == own.disk => own.address.to_string(),
+            None => format!("disk {}", hex(disk.0)),
+        };
+        let addresses = |disks: &mut dyn Iterator<Item = DiskId>| {
+            disks.map(address).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+        };
+        let known = before.members().values().map(|member| member.disk).chain(agent.clocks().voters().all());
+        // After a restart without a majority, the metadata still names the earlier process of a survivor.
+        let linked: Vec<_> =
+            agent.peers(self.now()).map(|status| (status.peer.node, status.peer.incarnation)).collect();
+        let is_kept = |record: &&PartitionRecord| {
+            let processes = || linked.iter().copied().chain([(own.node, own.incarnation)]);
+            let mut living = record.in_sync.iter().filter(|replica| !after.is_dead(replica));
+            living.any(|replica| processes().any(|process| process == (replica.node, replica.incarnation)))
+        };
+        let partitions_kept = after.records().values().filter(is_kept).count();
+        RecoveryReport {
+            recovered: false,
+            cluster: format!("{:032x}", own.cluster.0),
+            node: hex(own.node.0),
+            survivors: addresses(&mut recovery.survivors.iter().copied()),
+            lost: addresses(&mut known.filter(|disk| !recovery.survivors.contains(disk))),
+            partitions_kept,
+            partitions_lost: after.records().len() - partitions_kept,
+            classes: after.classes().map_or(0, |classes| classes.iter().count()),
+            revocations: after.revoked().len(),
+        }
+    }
+
+    /// Whether this node has metadata, and no majority of the voters in reach.
+    pub(super) fn has_lost_quorum(&self) -> bool {
+        let agent = self.inner.agent.borrow();
+        agent.metadata().epoch() > 0 && agent.has_lost_quorum(self.now())
+    }
+
+    /// What an operator has to do if this node is cut off from its cluster for good.
+    pub(super) fn recovery_warning(&self) -> Option<String> {
+        let lost = "This node reaches no majority of the voters. Start or reconnect them. Only if their disks are lost \
+                    for good, run 'multibeam cluster recover' here.";
+        self.superseded().or_else(|| self.has_lost_quorum().then(|| lost.to_owned()))
+    }
+}
+
+fn failed(error: impl ToString) -> RecoverError {
+    RecoverError::Failed(error.to_string())
+}
