@@ -2,6 +2,7 @@
 //! that draws it.
 
 pub mod client_deadlines;
+pub mod disasters;
 mod moves;
 pub mod oracles;
 pub mod plan;

@@ -113,6 +113,8 @@ pub enum What {
         host: usize,
     },
     HostileEnd(HostileEnd),
+    /// The disks of all nodes were restored from a backup.
+    Restored,
     /// All faults have ended.
     Healed,
 }

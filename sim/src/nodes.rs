@@ -1,5 +1,6 @@
 //! Nodes of a run, each with its own disks, clock and kernel.
 
+use crate::cluster::disasters;
 use crate::cluster::plan::ClusterPlan;
 use crate::log;
 use crate::plan::{CLIENT_PORT, HostKnobs, Plan, at_port};
@@ -9,6 +10,7 @@ use crate::world::World;
 use multibeam_consensus::Settings;
 use multibeam_node::cluster::Cluster;
 use multibeam_node::config::NodeConfig;
+use multibeam_node::run::RunError;
 use multibeam_testkit::core::metadata::FEATURE_LEVEL;
 use multibeam_testkit::core::{Class, ClassSet, PartitionId, Pattern};
 use multibeam_wire::link::{DiskId, Voters};
@@ -50,6 +52,10 @@ pub struct Node {
     pub cluster: RefCell<Option<Cluster<SimPlatform>>>,
     pub resolver: Cell<Resolver>,
     up: Cell<bool>,
+    /// How far its wall clock is ahead.
+    pub(crate) wall_error_s: Cell<i64>,
+    /// Lets an operator recover the cluster at this node.
+    pub(crate) recovery: Notify,
     /// Lets it move a topic to another partition; whether by a class more or fewer.
     class_change: Rc<(Notify, Cell<bool>)>,
     /// Takes commands of an operator for the running incarnation.
@@ -79,6 +85,8 @@ impl Node {
                 cluster: RefCell::new(None),
                 resolver: Cell::new(Resolver::Healthy),
                 up: Cell::new(true),
+                wall_error_s: Cell::new(0),
+                recovery: Notify::new(),
                 class_change: Rc::default(),
                 commands: RefCell::default(),
                 seen: Cell::default(),
@@ -357,6 +365,7 @@ pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
                 command(commanded.clone()).await;
             }
         });
+        tokio::task::spawn_local(disasters::recover(Rc::clone(&shared), node, cluster.clone()));
         if bootstraps {
             let cluster = cluster.clone();
             tokio::task::spawn_local(async move {
@@ -370,6 +379,10 @@ pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
     let result = multibeam_node::run(platform, world.config(node), started).await;
     *own.cluster.borrow_mut() = None;
     incarnation.ended.set(true);
+    if matches!(result, Err(RunError::Restart)) {
+        world.log(world.time_us() / 1000, &format!("{} restarts itself", own.name));
+        incarnation.exit_expected.set(true);
+    }
     if !incarnation.exit_expected.get() {
         let why = result.err().map_or_else(|| "without a request".to_owned(), |error| error.to_string());
         world.fail("node", format!("{} exited: {why}", own.name));

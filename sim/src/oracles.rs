@@ -9,6 +9,7 @@ pub mod p4_duplicates;
 pub mod p7_credit;
 pub mod p8_dead_peers;
 pub mod p9_hostile_input;
+pub mod r13_generations;
 
 use crate::history::{Entry, Failure};
 use crate::plan::Plan;
@@ -16,7 +17,8 @@ use crate::plan::Plan;
 /// Checks a history against all guarantees. The first failure is the most specific one.
 #[must_use]
 pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
-    let mut failures = p2_order::check(plan, history);
+    let mut failures = r13_generations::check(history);
+    failures.extend(p2_order::check(plan, history));
     failures.extend(p3_gaps::check(plan, history));
     failures.extend(p4_duplicates::check(plan, history));
     failures.extend(p9_hostile_input::check(plan, history));

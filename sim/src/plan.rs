@@ -16,7 +16,7 @@ use multibeam_wire::Position;
 use serde::{Deserialize, Serialize};
 
 pub use classes::{ClassPlan, OverflowPlan, class_of, matches};
-pub use faults::{ClientFault, FaultEvent, NodeFault};
+pub use faults::{ClientFault, Disaster, FaultEvent, NodeFault};
 pub use lasting::{LastingFault, LastingKind};
 pub(crate) use lasting::{PROBE_PARTITIONS, PROBE_PATTERN};
 pub use node::NodeKnobs;

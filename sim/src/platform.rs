@@ -191,7 +191,7 @@ impl Platform for SimPlatform {
     }
 
     fn wall_ms(&self) -> u64 {
-        crate::plan::tokens::wall_ms()
+        crate::plan::tokens::wall_ms().saturating_add_signed(self.node().wall_error_s.get() * 1000)
     }
 
     fn entropy(&self, out: &mut [u8]) {

@@ -155,7 +155,7 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
     let mut builder = turmoil::Builder::new();
     builder
         .rng_seed(world.plan.seed)
-        .epoch(SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000))
+        .epoch(SystemTime::UNIX_EPOCH + Duration::from_secs(crate::cluster::disasters::START_S))
         .simulation_duration(SIMULATED_MAX)
         .tick_duration(Duration::from_millis(network.tick_ms))
         .min_message_latency(Duration::from_millis(network.latency_ms_min))

@@ -68,6 +68,7 @@ pub struct World {
     pub failures: RefCell<Vec<Failure>>,
     pub nodes: Vec<Node>,
     pub replicas: RefCell<Replicas>,
+    pub disasters: crate::cluster::disasters::Disasters,
     pub phase: Cell<Phase>,
     /// Open connections to nodes, by client host.
     pub streams: RefCell<BTreeMap<IpAddr, usize>>,
@@ -144,6 +145,7 @@ impl World {
             failures: RefCell::default(),
             nodes: Node::all(&plan),
             replicas: RefCell::default(),
+            disasters: crate::cluster::disasters::Disasters::default(),
             phase: Cell::new(Phase::Faults),
             streams: RefCell::default(),
             subscriptions: RefCell::new(followers),
@@ -239,6 +241,7 @@ impl World {
             | What::Blamed { .. }
             | What::Killed { .. }
             | What::HostileEnd(_)
+            | What::Restored
             | What::Healed => {}
         }
         self.history.borrow_mut().push(Entry { time_us, what });

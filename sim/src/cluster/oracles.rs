@@ -123,6 +123,11 @@ impl Oracles {
 
     /// Checks all nodes.
     pub(crate) fn observe(&mut self, schedule: &Schedule, now_ms: u64) {
+        if self.world.disasters.is_rewound.take() {
+            self.newest = None;
+            // Whether epochs repeat after a restore is judged by what clients see (R13).
+            self.metadata.retain(|(is_stranger, _), _| *is_stranger);
+        }
         for node in 0..self.world.nodes.len() {
             let cluster = self.world.nodes[node].cluster.borrow().clone();
             match cluster {
@@ -178,6 +183,7 @@ impl Oracles {
             self.check_removals(&newest, &metadata, schedule, now_ms);
             self.check_drains(&newest, &metadata, schedule, now_ms);
             self.note_hand_overs(&newest, &metadata);
+            self.world.check_times(&newest, &metadata, now_ms);
         }
         let own = cluster.own();
         let member = metadata.members().get(&own.node);

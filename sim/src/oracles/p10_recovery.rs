@@ -57,6 +57,7 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
             | What::Refused { .. }
             | What::Blamed { .. }
             | What::HostileEnd(_)
+            | What::Restored
             | What::Healed => {}
         }
     }

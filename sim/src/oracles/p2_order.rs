@@ -97,6 +97,7 @@ impl<'a> Checker<'a> {
             | What::Blamed { .. }
             | What::Killed { .. }
             | What::HostileEnd(_)
+            | What::Restored
             | What::Healed => {}
         }
         Ok(())
@@ -166,7 +167,10 @@ impl<'a> Checker<'a> {
 
     fn orders(&self) -> Result<(), String> {
         let mut last: BTreeMap<(usize, usize, usize), (u64, Position)> = BTreeMap::new();
-        for ((_, position), (publish, topic)) in &self.by_position {
+        // A topic that moves begins a later generation, but after a restore not in a partition with a higher number.
+        let mut stored: Vec<_> = self.by_position.iter().collect();
+        stored.sort_by_key(|((_, position), _)| position.generation);
+        for ((_, position), (publish, topic)) in stored {
             if self.not_stored.contains(publish) {
                 return Err(format!(
                     "{publish:?} is stored at {position}, but its publisher was told that it is not"

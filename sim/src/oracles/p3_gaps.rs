@@ -116,6 +116,7 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
             | What::Blamed { .. }
             | What::Killed { .. }
             | What::HostileEnd(_)
+            | What::Restored
             | What::Healed => continue,
         };
         let Some(log) = subscription_logs.get_mut(subscription) else { continue };

@@ -75,6 +75,7 @@ impl Checker {
             | What::Blamed { .. }
             | What::Killed { .. }
             | What::HostileEnd(_)
+            | What::Restored
             | What::Healed => {}
         }
         Ok(())

@@ -2,6 +2,7 @@
 //! only when little else happens.
 
 mod delivery;
+mod disasters;
 mod faults;
 
 use super::{
@@ -44,6 +45,7 @@ impl Plan {
             scenario.adapt(&mut plan);
             return plan;
         }
+        plan.add_disaster(&mut Random::new(seed, "disaster"));
         if Self::has_transports(seed) {
             plan.add_transports(&mut Random::new(seed, "transports"));
         }

@@ -45,13 +45,15 @@ impl FaultEvent {
     pub const fn label(&self) -> &'static str {
         match self {
             Self::Client(fault) => fault.label(),
+            Self::Node(NodeFault::Disaster(disaster)) => disaster.label(),
             Self::Node(fault) => fault.label(),
         }
     }
 
     /// Names of all kinds. A sweep fails if one of them never had an effect.
     pub fn labels() -> impl Iterator<Item = &'static str> {
-        ClientFault::LABELS.iter().chain(NodeFault::LABELS).copied()
+        let labels = ClientFault::LABELS.iter().chain(NodeFault::LABELS).chain(Disaster::LABELS).copied();
+        labels.filter(|label| *label != NodeFault::Disaster(Disaster::Backup).label())
     }
 }
 
@@ -126,6 +128,37 @@ pub enum NodeFault {
     Unreachable { node: usize, for_ms: u64 },
     /// A node moves a topic to another partition, by a class more or fewer or by another number of partitions.
     Classes { node: usize, split: bool },
+    /// A fault that damages what nodes keep on their disks, or the time that they believe.
+    Disaster(Disaster),
+}
+
+/// Faults of wall clocks, and of disks that go back in time or are lost together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Disaster {
+    /// Sets the wall clock of a node wrong, and right again afterwards.
+    ClockJump { node: usize, by_s: i64, for_ms: u64 },
+    /// An operator revokes tokens at a node.
+    Revoke { node: usize },
+    /// Copies the disks of all nodes at one moment.
+    Backup,
+    /// Cuts the power of a node, and replaces its disk by that of the backup.
+    RollBack { node: usize, for_ms: u64 },
+    /// Cuts the power of all nodes, and replaces their disks by those of the backup.
+    RestoreAll { for_ms: u64 },
+    /// Cuts the power of all voters but one, where an operator recovers the cluster. The others start again with empty
+    /// disks. With `keep_disks` they first try it with their old ones.
+    LoseQuorum { keep_disks: bool, for_ms: u64 },
+}
+
+labels! {
+    Disaster {
+        ClockJump => "clock jump",
+        Revoke => "revoke",
+        Backup => "backup",
+        RollBack => "roll back",
+        RestoreAll => "restore all",
+        LoseQuorum => "lose quorum",
+    }
 }
 
 labels! {
@@ -164,6 +197,7 @@ labels! {
         Split => "split",
         Unreachable => "unreachable",
         Classes => "classes",
+        Disaster => "disaster",
     }
 }
 
@@ -180,15 +214,19 @@ impl NodeFault {
             | Self::Pause { node, for_ms }
             | Self::Stutter { node, for_ms, .. }
             | Self::NameLookups { node, for_ms, .. }
+            | Self::Disaster(Disaster::RollBack { node, for_ms })
             | Self::DiskFails { node, for_ms } => (vec![node], for_ms),
             Self::LinkPartition { a, b, for_ms }
             | Self::LinkHold { a, b, for_ms }
             | Self::SlowLink { a, b, for_ms, .. } => (vec![a, b], for_ms),
             Self::LinkOneWay { from, to, for_ms } => (vec![from, to], for_ms),
-            Self::RestartAll { for_ms, .. } | Self::Split { for_ms, .. } => ((0..count).collect(), for_ms),
+            Self::RestartAll { for_ms, .. }
+            | Self::Disaster(Disaster::RestoreAll { for_ms } | Disaster::LoseQuorum { for_ms, .. })
+            | Self::Split { for_ms, .. } => ((0..count).collect(), for_ms),
             Self::NoDescriptors { .. }
             | Self::DiskStalls { .. }
             | Self::Unreachable { .. }
+            | Self::Disaster(Disaster::ClockJump { .. } | Disaster::Revoke { .. } | Disaster::Backup)
             | Self::Classes { .. } => (Vec::new(), 0),
         }
     }

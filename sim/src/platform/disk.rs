@@ -141,6 +141,20 @@ impl SimDisk {
         state.kept = false;
     }
 
+    /// What a snapshot of the volume has: all that was synced.
+    #[must_use]
+    pub fn copy(&self) -> Vec<u8> {
+        let state = self.state();
+        if state.kept { state.durable.clone() } else { Vec::new() }
+    }
+
+    /// Replaces the disk by a [copy](Self::copy).
+    pub fn restore(&self, copy: Vec<u8>) {
+        self.wipe();
+        let mut state = self.state();
+        (state.kept, state.present, state.durable) = (!copy.is_empty(), copy.clone(), copy);
+    }
+
     /// Sets the share of calls that fail, in 1/1000.
     pub fn fail(&self, permille: u64) {
         self.state().fails_permille = permille;

@@ -1,6 +1,7 @@
 //! Schedule of a plan's faults: begins and ends them, and records which had an effect.
 
 mod clients;
+mod disasters;
 
 use super::CLIENTS;
 use crate::network_faults::NetworkFaults;
@@ -59,6 +60,9 @@ enum Undo {
     /// The node can be reached by clients again.
     Reachable(usize),
     Host(HostFault),
+    SetClock(usize),
+    /// An operator empties the disk of a voter that the recovered cluster has left out.
+    GiveUp(usize),
 }
 
 /// Begins and ends the faults of a plan.
@@ -267,6 +271,8 @@ impl Schedule {
                 | Undo::RepairDisk(_)
                 | Undo::Descriptors(_)
                 | Undo::Reachable(_)
+                | Undo::SetClock(_)
+                | Undo::GiveUp(_)
                 | Undo::Host(_) => return None,
             };
             if cut_off_node.replace(node).is_some_and(|other| other != node) {
@@ -390,6 +396,7 @@ impl Schedule {
                 self.is_up(node)
             }
             NodeFault::Classes { node, split } => self.world.nodes[node].change_classes(split),
+            NodeFault::Disaster(disaster) => self.begin_disaster(sim, disaster, now_ms),
             NodeFault::Unreachable { node, for_ms } => {
                 CLIENTS.iter().for_each(|host| self.network.partition(sim, self.world.name(node), host));
                 self.reachable_ms[node] = None;
@@ -478,6 +485,8 @@ impl Schedule {
                 world.disturb();
                 sim.bounce(world.name(node));
             }
+            Undo::SetClock(node) => world.nodes[node].wall_error_s.set(0),
+            Undo::GiveUp(node) => self.give_up(sim, node, now_ms),
             Undo::RestoreLatency(a, b) => {
                 let latency = Duration::from_millis(
                     world.plan.network.latency_ms_max.max(world.plan.cluster.round_trip_ms / 2),

@@ -57,11 +57,11 @@ impl Recorder {
                 self.faults_left_out = true;
             }
         } else if hit {
-            self.process_fault(fault, now_ms);
+            self.process_fault(world, fault, now_ms);
         }
     }
 
-    fn process_fault(&mut self, fault: NodeFault, now_ms: u64) {
+    fn process_fault(&mut self, world: &World, fault: NodeFault, now_ms: u64) {
         match fault {
             NodeFault::Kill { node, .. } => self.nodes[node].reason = Some(DownReason::Killed),
             NodeFault::PowerLoss { node, .. } => self.nodes[node].reason = Some(DownReason::PowerLost),
@@ -71,6 +71,12 @@ impl Recorder {
             NodeFault::RestartAll { power, .. } => {
                 let reason = if power { DownReason::PowerLost } else { DownReason::Killed };
                 self.nodes.iter_mut().for_each(|node| node.reason = Some(reason));
+            }
+            NodeFault::Disaster(_) => {
+                let is_down = |(_, node): &(_, &crate::nodes::Node)| !node.is_up();
+                for (recorded, _) in self.nodes.iter_mut().zip(&world.nodes).filter(is_down) {
+                    recorded.reason.get_or_insert(DownReason::PowerLost);
+                }
             }
             // The disk's state is sampled.
             NodeFault::DiskFails { .. }
@@ -193,6 +199,7 @@ fn network_fault(world: &World, fault: NodeFault) -> Option<(Network, String, u6
         | NodeFault::DiskFails { .. }
         | NodeFault::DiskStalls { .. }
         | NodeFault::NoDescriptors { .. }
+        | NodeFault::Disaster(_)
         | NodeFault::Classes { .. } => return None,
     })
 }

@@ -78,6 +78,7 @@ impl<'a> Known<'a> {
                 | What::Blamed { .. }
                 | What::Killed { .. }
                 | What::HostileEnd(_)
+                | What::Restored
                 | What::Healed => {}
             }
         }

@@ -1,0 +1,107 @@
+//! The operator who recovers a lost quorum, and what users expect of the metadata whatever happens to clocks and disks:
+//! revocations hold and cover the right tokens, a survivor keeps its messages, and no epoch lies in the future.
+
+use crate::platform::SimPlatform;
+use crate::world::World;
+use multibeam_node::cluster::{Cluster, RecoverError, RecoverOptions};
+use multibeam_testkit::core::Replica;
+use multibeam_testkit::core::metadata::ClusterMetadata;
+use multibeam_token::Revocation;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The true wall clock at the start of a run, in seconds since 1970.
+pub(crate) const START_S: u64 = 1_700_000_000;
+
+/// How far the agreed time may be off: clocks that count as equal, and those of nodes that are down, which drift.
+const TIME_ERROR_MS: u64 = 6_000;
+
+/// Interval of the operator's attempts.
+const RETRY: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Default)]
+pub struct Disasters {
+    /// The disk of each node; empty without a backup.
+    pub(crate) backup: RefCell<Vec<Vec<u8>>>,
+    /// The metadata has gone back to that of the backup, and the oracles have not noticed yet.
+    pub(crate) is_rewound: Cell<bool>,
+    /// When the operator asked for each revocation.
+    revoked_ms: RefCell<Vec<u64>>,
+}
+
+fn subject(number: usize) -> String {
+    format!("thief-{number}")
+}
+
+impl Disasters {
+    /// Returns a new subject to revoke.
+    pub(crate) fn next_revocation(&self, now_ms: u64) -> String {
+        let mut revoked_ms = self.revoked_ms.borrow_mut();
+        revoked_ms.push(now_ms);
+        subject(revoked_ms.len())
+    }
+}
+
+impl World {
+    /// Checks the next metadata of the cluster.
+    pub(super) fn check_times(&self, before: &ClusterMetadata, metadata: &ClusterMetadata, now_ms: u64) {
+        let latest_ms = START_S * 1000 + now_ms + TIME_ERROR_MS;
+        if metadata.epoch() > latest_ms {
+            let ahead_s = (metadata.epoch() - latest_ms) / 1000;
+            self.fail(
+                "R13",
+                format!("the epoch is {ahead_s} s in the future, so a restore would repeat generations"),
+            );
+        }
+        // No run lasts as long as a token may.
+        if before.revoked().iter().any(|revocation| !metadata.revoked().has(&revocation)) {
+            self.fail("P13", format!("epoch {} has forgotten a revocation", metadata.epoch()));
+        }
+        for (number, asked_ms) in (1..).zip(self.disasters.revoked_ms.borrow().iter()) {
+            let subject = subject(number);
+            let refuses =
+                |issued_ms| metadata.revoked().has(&Revocation::new(&subject, issued_ms, Duration::ZERO));
+            if refuses(0) && !refuses(START_S * 1000 + asked_ms - TIME_ERROR_MS) {
+                self.fail(
+                    "P13",
+                    format!("tokens that {subject} got before its revocation are still accepted"),
+                );
+            }
+            if refuses(latest_ms + 1000) {
+                self.fail("P13", format!("tokens that {subject} gets after its revocation are refused"));
+            }
+        }
+    }
+}
+
+/// Waits until the node is asked to recover the cluster, and does what the command says.
+pub(crate) async fn recover(world: Rc<World>, node: usize, cluster: Cluster<SimPlatform>) {
+    world.nodes[node].recovery.notified().await;
+    let before = loop {
+        let before = cluster.metadata();
+        match cluster.recover(RecoverOptions::default()).await {
+            Ok(_) => break before,
+            Err(RecoverError::QuorumReachable) => tokio::time::sleep(RETRY).await,
+            Err(RecoverError::BetterSurvivor(address)) => {
+                let better = (0..world.nodes.len()).find(|other| world.link_address(*other) == address);
+                return better.into_iter().for_each(|other| world.nodes[other].recovery.notify_one());
+            }
+            Err(error) => return world.fail("recovery", error.to_string()),
+        }
+    };
+    world.log(world.time_us() / 1000, &format!("{} has recovered the cluster", world.name(node)));
+    while cluster.metadata().records().values().any(|record| record.leader.is_none()) {
+        tokio::time::sleep(RETRY).await;
+    }
+    let (own, after) = (cluster.own(), cluster.metadata());
+    let own = Replica { node: own.node, incarnation: own.incarnation };
+    for (id, record) in before.records().iter().filter(|(_, record)| record.in_sync.contains(&own)) {
+        if after.records().get(id).is_some_and(|now| now.generation != record.generation) {
+            world.fail(
+                "recovery",
+                format!("{} had the messages of {id:?}, and they are lost", world.name(node)),
+            );
+        }
+    }
+}
