@@ -228,6 +228,9 @@ fn operations_commands_parse_and_cover_admin_commands() {
         "cluster drain",
         "cluster remove",
         "cluster abandon",
+        "cluster recover",
+        "cluster backup",
+        "cluster restore",
         "notice",
     ] {
         assert!(code.contains(&format!("multibeam {subcommand}")), "{subcommand}");
@@ -268,6 +271,9 @@ fn help_examples_parse() {
         "cluster drain",
         "cluster remove",
         "cluster abandon",
+        "cluster recover",
+        "cluster backup",
+        "cluster restore",
         "dev",
         "bench",
     ] {

@@ -9,6 +9,7 @@ mod cluster;
 mod cluster_cut_off;
 mod cluster_messages;
 mod cluster_process;
+mod cluster_recovery;
 mod cluster_stopped;
 #[path = "support/command_line.rs"]
 mod command_line;

@@ -1,0 +1,217 @@
+//! Disasters on real processes: a lost quorum, backups of the metadata, and data directories that go back in time.
+
+use crate::cluster_messages::history;
+use crate::command_line::{Ended, PROGRAM, multibeam, output, output_of, publish, scratch, wait_until};
+use crate::node_process::NodeProcess;
+use crate::ports::free_addresses;
+use crate::processes::{agree, all_ready, begin, cluster, config, http, start, status};
+use serde_json::Value;
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const CLASS: &str = "[[class]]\npattern = 'many.*'\npartitions = 4\n";
+
+/// Starts a node with the files of an earlier one. Its log goes to a file.
+fn start_logged(own: SocketAddr, voters: &[SocketAddr], data_dir: PathBuf) -> NodeProcess {
+    let mut command = Command::new(PROGRAM);
+    command.stderr(File::create(data_dir.join("log")).unwrap());
+    NodeProcess::start_in(command, &config(own, voters, ""), data_dir)
+}
+
+#[track_caller]
+fn wait_for_log(node: &NodeProcess, text: &str) {
+    let log = node.data_dir().join("log");
+    wait_until(&format!("the log says {text:?}"), || fs::read_to_string(&log).unwrap().contains(text));
+}
+
+/// A cluster with a class of its own, messages, and a revocation.
+fn populated(addresses: &[SocketAddr], voters: &[SocketAddr]) -> Vec<NodeProcess> {
+    let nodes: Vec<NodeProcess> = addresses.iter().map(|own| start(*own, voters, CLASS)).collect();
+    begin(&nodes);
+    wait_until("all replicas are in sync", || status(&nodes[0])["partitions"]["moving"] == 0);
+    (0..8).for_each(|topic| drop(publish(&nodes[0], &[&format!("many.{topic}"), "before"])));
+    revoke(&nodes[0], "thief");
+    nodes
+}
+
+fn revoke(node: &NodeProcess, subject: &str) {
+    let body = format!(r#"{{"sub": "{subject}"}}"#);
+    let request = format!(
+        "POST /v1/disconnect HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    wait_until("it is revoked", || http(node.admin(), &request).0 == 200);
+}
+
+/// Classes and revocations.
+fn lasting(node: &NodeProcess) -> [Value; 2] {
+    let backup = cluster(node, &["backup", "-"]).good().json().remove(0);
+    [backup["classes"].clone(), backup["revocations"].clone()]
+}
+
+#[track_caller]
+fn assert_refused(ended: &Ended, text: &str) {
+    assert!(ended.code == Some(1) && ended.stderr.contains(text), "{ended:?}");
+}
+
+/// Waits until so many members are voters, and returns the disks of the voters.
+fn wait_for_voters(node: &NodeProcess, count: usize) -> Vec<Value> {
+    let mut voters = Vec::new();
+    wait_until(&format!("{count} members are voters"), || {
+        voters.clone_from(status(node)["voters"].as_array().unwrap());
+        voters.len() == count && voters.iter().all(|voter| voter["node"] != "")
+    });
+    voters.iter().map(|voter| voter["disk"].clone()).collect()
+}
+
+fn generation(node: &NodeProcess) -> u64 {
+    let stored = publish(node, &["many.0", "new", "--json"]).json().remove(0);
+    stored["receipts"][0]["generation"].as_u64().unwrap()
+}
+
+fn store(data_dir: &Path) -> PathBuf {
+    data_dir.join(multibeam_node::cluster::STORE_FILE)
+}
+
+#[test]
+fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_out() {
+    let addresses = free_addresses(4);
+    let voters = &addresses[..3];
+    let mut nodes = populated(&addresses, voters);
+    let (messages, kept, before) = (history(&nodes[0]), lasting(&nodes[0]), status(&nodes[0]));
+    assert_refused(&cluster(&nodes[0], &["recover", "--yes"]), "the quorum is not lost");
+    let again = cluster(&nodes[0], &["bootstrap"]).good().stdout;
+    assert!(again.contains("exists already") && !again.contains("created"), "{again}");
+
+    let lost: Vec<PathBuf> = nodes.drain(1..3).map(NodeProcess::kill).collect();
+    wait_until("the quorum is lost", || cluster(&nodes[0], &["recover", "--dry-run"]).code == Some(0));
+    assert_refused(&cluster(&nodes[0], &["bootstrap"]), "multibeam cluster recover");
+    let admin = nodes[0].admin().to_string();
+    let recover = |answer: &[u8]| output_of(multibeam(&["cluster", "recover", "--admin", &admin]), answer);
+    let declined = recover(b"no\n");
+    assert_refused(&declined, "nothing was changed");
+    assert!(voters.iter().all(|voter| declined.stderr.contains(&voter.to_string())), "{declined:?}");
+    assert_eq!(status(&nodes[0])["cluster"], before["cluster"]);
+    recover(b"yes\n").good();
+
+    // The member without a vote has not restarted.
+    let members = agree(&[&nodes[0], &nodes[1]], 2);
+    let is_same =
+        |member: &Value| members.iter().any(|(_, _, incarnation)| member["incarnation"] == *incarnation);
+    assert_eq!(before["members"].as_array().unwrap().iter().filter(|member| is_same(member)).count(), 2);
+    all_ready(&nodes);
+    assert_eq!(
+        (history(&nodes[0]), history(&nodes[1]), lasting(&nodes[1])),
+        (messages.clone(), messages, kept)
+    );
+    publish(&nodes[1], &["many.0", "after"]);
+
+    let returned =
+        lost.into_iter().zip(&voters[1..]).map(|(data_dir, own)| start_logged(*own, voters, data_dir));
+    for node in returned.collect::<Vec<_>>() {
+        wait_for_log(&node, "empty its data directory");
+        assert_eq!(status(&node)["lease_ms"], 0);
+    }
+    agree(&[&nodes[0], &nodes[1]], 2);
+    nodes.extend(voters[1..].iter().map(|own| start(*own, voters, "")));
+    agree(&nodes.iter().collect::<Vec<_>>(), 4);
+    wait_for_voters(&nodes[0], 3);
+}
+
+#[test]
+fn recovery_can_discard_messages_and_takes_in_nodes_that_were_wiped_before() {
+    let voters = free_addresses(3);
+    let mut nodes = populated(&voters, &voters);
+    let before = generation(&nodes[0]);
+    nodes.truncate(1);
+    let _wiped: Vec<NodeProcess> = voters[1..].iter().map(|own| start(*own, &voters, "")).collect();
+    let recover = || cluster(&nodes[0], &["recover", "--yes", "--discard-messages", "--json"]);
+    wait_until("it is recovered", || recover().code == Some(0));
+    wait_for_voters(&nodes[0], 3);
+    all_ready(&nodes);
+    assert!(!history(&nodes[0]).contains("before"));
+    assert!(generation(&nodes[0]) > before);
+}
+
+#[test]
+fn backup_creates_a_cluster_or_is_added_to_one() {
+    let voters = free_addresses(3);
+    let nodes = populated(&voters, &voters);
+    let (kept, file) = (lasting(&nodes[0]), scratch("cluster-backup").join("cluster.json"));
+    let name = file.to_str().unwrap();
+    cluster(&nodes[0], &["backup", name]).good();
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    drop(nodes);
+    // As if the clocks had been a year ahead.
+    let mut backup: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    let (sound, ahead) = (backup.to_string(), backup["epoch"].as_u64().unwrap() + 365 * 86_400_000);
+    backup["epoch"] = ahead.into();
+    fs::write(&file, backup.to_string()).unwrap();
+
+    let nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, "")).collect();
+    wait_until("there are links to all", || cluster(&nodes[1], &["restore", name]).code == Some(0));
+    agree(&nodes.iter().collect::<Vec<_>>(), 3);
+    all_ready(&nodes);
+    assert_eq!(lasting(&nodes[2]), kept);
+    assert!(generation(&nodes[0]) > ahead);
+    drop(nodes);
+
+    let nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, "")).collect();
+    begin(&nodes);
+    revoke(&nodes[0], "another");
+    assert_refused(&cluster(&nodes[0], &["restore", name]), "empty data directories");
+    let admin = nodes[0].admin().to_string();
+    output_of(multibeam(&["cluster", "restore", "-", "--admin", &admin]), sound.as_bytes()).good();
+    let [classes, revocations] = lasting(&nodes[0]);
+    assert_eq!((&classes, revocations.as_object().unwrap().len()), (&kept[0], 2));
+    fs::write(&file, "{}").unwrap();
+    assert_refused(&output(multibeam(&["cluster", "restore", name, "--admin", &admin])), "expected a backup");
+}
+
+#[test]
+fn voter_whose_disk_went_back_joins_with_a_new_one() {
+    let voters = free_addresses(3);
+    let mut nodes = populated(&voters, &voters);
+    let disk = status(&nodes[2])["disk"].clone();
+    // The snapshot is taken while the process runs.
+    nodes[2].signal(rustix::process::Signal::STOP);
+    wait_until("it stands still", || nodes[2].stands_still());
+    let snapshot = fs::read(store(nodes[2].data_dir())).unwrap();
+    nodes[2].signal(rustix::process::Signal::CONT);
+    // Without the second voter, no decision is made before the third has stored it.
+    let second = nodes.remove(1).kill();
+    revoke(&nodes[0], "later");
+    nodes.insert(1, start_logged(voters[1], &voters, second));
+    agree(&nodes.iter().collect::<Vec<_>>(), 3);
+    let kept = lasting(&nodes[0]);
+
+    let data_dir = nodes.pop().unwrap().kill();
+    fs::write(store(&data_dir), snapshot).unwrap();
+    let restored = start_logged(voters[2], &voters, data_dir);
+    wait_for_log(&restored, "has gone back to an earlier state, as after a restore");
+    wait_until("its vote is replaced", || !wait_for_voters(&nodes[0], 3).contains(&disk));
+    assert_eq!(lasting(&nodes[1]), kept);
+}
+
+#[test]
+fn generations_do_not_repeat_after_all_disks_went_back() {
+    let voters = free_addresses(3);
+    let stop = |nodes: Vec<NodeProcess>| nodes.into_iter().map(NodeProcess::kill).collect::<Vec<_>>();
+    let mut data_dirs = stop(populated(&voters, &voters));
+    let backup: Vec<Vec<u8>> = data_dirs.iter().map(|data_dir| fs::read(store(data_dir)).unwrap()).collect();
+    let mut generations = Vec::new();
+    for _ in 0..4 {
+        data_dirs.iter().zip(&backup).for_each(|(data_dir, copy)| fs::write(store(data_dir), copy).unwrap());
+        let nodes =
+            data_dirs.into_iter().zip(&voters).map(|(data_dir, own)| start_logged(*own, &voters, data_dir));
+        let nodes: Vec<NodeProcess> = nodes.collect();
+        all_ready(&nodes);
+        generations.push(generation(&nodes[0]));
+        data_dirs = stop(nodes);
+    }
+    data_dirs.iter().for_each(|data_dir| fs::remove_dir_all(data_dir).unwrap());
+    assert!(generations.is_sorted_by(|earlier, later| earlier < later), "{generations:?}");
+}
