@@ -173,7 +173,7 @@ fn metadata(epoch: u64) -> ClusterMetadata {
         zone: "".into(),
         feature_level: 1,
     };
-    metadata.apply(&Batch { if_epoch: None, ops: vec![join] });
+    metadata.apply(&Batch { if_epoch: None, ops: vec![join, Op::AdvanceEpoch { to: epoch }] });
     assert_eq!(metadata.epoch(), epoch);
     metadata
 }
@@ -199,7 +199,10 @@ fn malformed_state_closes_the_link_with_a_reason() {
     assert_eq!(refused(4, &metadata(3).encode()), other);
     let (code, detail) = refused(3, &later);
     assert_eq!(code, CloseCode::BadVersion as u16);
-    assert!(detail.contains("cluster metadata has version 255") && detail.contains("upgrade"), "{detail}");
+    assert!(
+        detail.contains("cluster metadata has version 255") && detail.contains("use the build"),
+        "{detail}"
+    );
     let text = cluster(&node, &["status"]).good().stdout;
     let trouble = format!("{}: incompatible metadata: {detail}", peer.local_addr().unwrap());
     assert!(text.contains(&trouble), "{text}");
@@ -240,7 +243,7 @@ fn metadata_is_accepted_only_from_dialled_members_and_by_the_controller_only_fro
     let id = status(&leader)["cluster"].as_str().unwrap().to_owned();
     let id = ClusterId(u128::from_str_radix(&id, 16).unwrap());
     let mut member = Wire::accept(&peer, LinkPurpose::Control, id);
-    let later = epoch(&leader) + 1000;
+    let later = epoch(&leader) + 3_600_000;
     member.state(later, &metadata(later).encode());
     for _ in 0..3 {
         member.next(|payload| matches!(payload, LinkPayload::Heartbeat(_)).then_some(())).unwrap();

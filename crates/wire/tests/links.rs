@@ -146,7 +146,7 @@ fn invalid_header_is_rejected_at_the_first_wrong_byte() {
         (&b"\x00"[..], Malformed::Magic.into()),
         (b"MB\x00", Incompatible::Version(0).into()),
         (b"MB\x01\x00", Malformed::UnknownType(0).into()),
-        (b"MB\x01\x47", Malformed::UnknownType(71).into()),
+        (b"MB\x01\x48", Malformed::UnknownType(72).into()),
         (b"MB\x01\x41\0\0\0\0\0\0\0\0\0\0\0\0", Misbehaved::WrongDirection("LINK_WELCOME").into()),
         (b"MB\x01\x40\0\0\0\0\0\0\0\0\0\0\x02\x01", too_long("LINK_HELLO").into()),
     ] {
@@ -176,14 +176,14 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
         ("field flags at byte 1: unknown value 254", LinkFrameType::Lease, b"\x01\xff\x01\x01"),
         ("field epoch at byte 4: the payload ends within it", LinkFrameType::Lease, b"\x01\x01\x01\x01"),
         (
-            "field voters at byte 6: 8 exceeds the limit of 7",
+            "field voters at byte 7: 8 exceeds the limit of 7",
             LinkFrameType::Lease,
-            b"\x01\x01\x01\x01\x01\x09\x08",
+            b"\x01\x01\x01\x01\x01\x09\x01\x08",
         ),
         (
-            "field voters at byte 15: must be in ascending order",
+            "field voters at byte 16: must be in ascending order",
             LinkFrameType::Lease,
-            &[&b"\x01\x01\x01\x01\x01\x09\x02"[..], &[1; 16], b"\x00"].concat(),
+            &[&b"\x01\x01\x01\x01\x01\x09\x01\x02"[..], &[1; 16], b"\x00"].concat(),
         ),
         (
             "field kind at byte 1: 65536 exceeds the limit of 65535",
