@@ -1,5 +1,6 @@
 //! The operator who recovers a lost quorum, and what users expect of the metadata whatever happens to clocks and disks:
-//! revocations hold and cover the right tokens, a survivor keeps its messages, and no epoch lies in the future.
+//! revocations hold and cover the right tokens, a survivor keeps its messages, no epoch lies in the future, and a disk
+//! that went back does not return.
 
 use crate::platform::SimPlatform;
 use crate::world::World;
@@ -7,6 +8,7 @@ use multibeam_node::cluster::{Cluster, RecoverError, RecoverOptions};
 use multibeam_testkit::core::Replica;
 use multibeam_testkit::core::metadata::ClusterMetadata;
 use multibeam_token::Revocation;
+use multibeam_wire::link::{DiskId, Incarnation};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,6 +19,9 @@ pub(crate) const START_S: u64 = 1_700_000_000;
 /// How far the agreed time may be off: clocks that count as equal, and those of nodes that are down, which drift.
 const TIME_ERROR_MS: u64 = 6_000;
 
+/// A batch that was proposed this long after the backup is certainly not in it.
+const DECIDED_MS: u64 = 50;
+
 /// Interval of the operator's attempts.
 const RETRY: Duration = Duration::from_millis(200);
 
@@ -24,6 +29,9 @@ const RETRY: Duration = Duration::from_millis(200);
 pub struct Disasters {
     /// The disk of each node; empty without a backup.
     pub(crate) backup: RefCell<Vec<Vec<u8>>>,
+    pub(crate) backup_ms: Cell<u64>,
+    /// The disk of a voter that has forgotten something, and the last process that had it whole.
+    rolled_back: Cell<Option<(DiskId, Incarnation)>>,
     /// The metadata has gone back to that of the backup, and the oracles have not noticed yet.
     pub(crate) is_rewound: Cell<bool>,
     /// When the operator asked for each revocation.
@@ -35,6 +43,14 @@ fn subject(number: usize) -> String {
 }
 
 impl Disasters {
+    /// The disk of this voter is about to go back to the backup.
+    pub(crate) fn note_rollback(&self, cluster: &Cluster<SimPlatform>) {
+        let has_forgotten = cluster.metadata().epoch() > START_S * 1000 + self.backup_ms.get() + DECIDED_MS;
+        if has_forgotten && !self.backup.borrow().is_empty() {
+            self.rolled_back.set(Some((cluster.own().disk, cluster.own().incarnation)));
+        }
+    }
+
     /// Returns a new subject to revoke.
     pub(crate) fn next_revocation(&self, now_ms: u64) -> String {
         let mut revoked_ms = self.revoked_ms.borrow_mut();
@@ -45,13 +61,22 @@ impl Disasters {
 
 impl World {
     /// Checks the next metadata of the cluster.
-    pub(super) fn check_times(&self, before: &ClusterMetadata, metadata: &ClusterMetadata, now_ms: u64) {
+    pub(super) fn check_disasters(&self, before: &ClusterMetadata, metadata: &ClusterMetadata, now_ms: u64) {
         let latest_ms = START_S * 1000 + now_ms + TIME_ERROR_MS;
         if metadata.epoch() > latest_ms {
             let ahead_s = (metadata.epoch() - latest_ms) / 1000;
             self.fail(
                 "R13",
                 format!("the epoch is {ahead_s} s in the future, so a restore would repeat generations"),
+            );
+        }
+        if let Some((disk, last)) = self.disasters.rolled_back.get()
+            && let Some(member) =
+                metadata.members().values().find(|it| it.disk == disk && it.incarnation > last)
+        {
+            self.fail(
+                "rollback",
+                format!("{} has joined with a disk that has forgotten entries", member.address),
             );
         }
         // No run lasts as long as a token may.

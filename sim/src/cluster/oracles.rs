@@ -183,7 +183,7 @@ impl Oracles {
             self.check_removals(&newest, &metadata, schedule, now_ms);
             self.check_drains(&newest, &metadata, schedule, now_ms);
             self.note_hand_overs(&newest, &metadata);
-            self.world.check_times(&newest, &metadata, now_ms);
+            self.world.check_disasters(&newest, &metadata, now_ms);
         }
         let own = cluster.own();
         let member = metadata.members().get(&own.node);

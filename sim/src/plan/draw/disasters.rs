@@ -53,6 +53,10 @@ impl Plan {
             self.add(QUIET_MS + 600, NodeFault::Kill { node, for_ms: 300 });
         }
         self.add(at_ms, Disaster::RollBack { node, for_ms });
+        if random.chance(40) {
+            // Then the others know it only from their disks.
+            self.add(at_ms, NodeFault::RestartAll { power: true, for_ms });
+        }
     }
 
     fn add_restore(&mut self, node: usize, random: &mut Random) {

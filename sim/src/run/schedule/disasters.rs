@@ -29,10 +29,18 @@ impl Schedule {
             Disaster::Backup => {
                 let has_formed = self.voters().len() >= 3;
                 let disks = all.map(|node| world.nodes[node].consensus_disk().copy());
+                state.backup_ms.set(now_ms);
                 *state.backup.borrow_mut() = disks.filter(|_| has_formed).collect();
                 has_formed
             }
-            Disaster::RollBack { node, for_ms } => self.restore(sim, node, now_ms + for_ms),
+            Disaster::RollBack { node, for_ms } => {
+                if self.voters().contains(&node)
+                    && let Some(cluster) = &*world.nodes[node].cluster.borrow()
+                {
+                    state.note_rollback(cluster);
+                }
+                self.restore(sim, node, now_ms + for_ms)
+            }
             Disaster::RestoreAll { .. } if state.backup.borrow().is_empty() => false,
             Disaster::RestoreAll { for_ms } => {
                 for node in all {
