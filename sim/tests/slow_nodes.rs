@@ -54,6 +54,23 @@ fn restarted_node_joins_although_its_first_look_ups_take_seconds() {
     assert!(log.contains("member joined"), "{log}");
 }
 
+/// Its former address leads to the node that dials, or to the third one.
+#[test]
+fn name_that_moves_is_followed() {
+    for leads_to in [0, 1] {
+        let mut plan = plan([
+            (4_000, NodeFault::StaleName { node: 0, of: 2, leads_to, for_ms: 4_000 }),
+            (4_500, NodeFault::Kill { node: 2, for_ms: 2_000 }),
+        ]);
+        plan.heal_at_ms = 11_000;
+        let log = log_during_faults(&plan, None);
+        let moves = log.split("name has a new address").collect::<Vec<_>>();
+        let is_link =
+            |line: &str| line.contains("link established") && line.contains("node-c:7500 dialled=true");
+        assert!(moves.len() == 3 && moves[2].lines().any(is_link), "{leads_to}:\n{log}");
+    }
+}
+
 #[test]
 fn pause_of_all_nodes_closes_no_link() {
     let plan = plan((0..3).map(|node| (5_000, NodeFault::Pause { node, for_ms: 600 })));

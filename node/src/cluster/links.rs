@@ -183,7 +183,18 @@ impl Links {
         if was_registered {
             self.established.remove(&key);
         }
+        if was_registered && established.dialled {
+            self.other_targets(established.peer.disk, &established.address)
+                .for_each(|target| target.due.notify_one());
+        }
         was_registered
+    }
+
+    /// Other addresses at which a node has answered. They are not dialled while a connection by `address` is open.
+    fn other_targets(&self, disk: DiskId, address: &str) -> impl Iterator<Item = &Rc<DialTarget>> {
+        let others =
+            self.targets.iter().filter(move |(other, _)| *other != address).map(|(_, target)| target);
+        others.filter(move |target| target.disk.get() == Some(disk))
     }
 
     pub(super) fn close_all(&self) {

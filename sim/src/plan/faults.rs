@@ -108,6 +108,9 @@ pub enum NodeFault {
     Stutter { node: usize, pause_ms: u64, for_ms: u64 },
     /// Lets the name look-ups of a node take `delay_ms`, or fail if that is `None`. It outlasts restarts of the node.
     NameLookups { node: usize, delay_ms: Option<u64>, for_ms: u64 },
+    /// Lets the name server of `node` answer the name of `of` with the address of `leads_to`, which may be `node` itself: as
+    /// if `of` had moved and its former address was used again.
+    StaleName { node: usize, of: usize, leads_to: usize, for_ms: u64 },
     /// Lets calls to a node's disk fail.
     DiskFails { node: usize, for_ms: u64 },
     /// Lets writes to a node's disk wait until the end of the fault. No node may leave the cluster for that.
@@ -187,6 +190,7 @@ labels! {
         Pause => "pause",
         Stutter => "stutter",
         NameLookups => "name look-ups",
+        StaleName => "stale name",
         DiskFails => "disk fails",
         DiskStalls => "disk stalls",
         CutOff => "cut off",
@@ -219,6 +223,7 @@ impl NodeFault {
             Self::LinkPartition { a, b, for_ms }
             | Self::LinkHold { a, b, for_ms }
             | Self::SlowLink { a, b, for_ms, .. } => (vec![a, b], for_ms),
+            Self::StaleName { node, of, leads_to, for_ms } => (vec![node, of, leads_to], for_ms),
             Self::LinkOneWay { from, to, for_ms } => (vec![from, to], for_ms),
             Self::RestartAll { for_ms, .. }
             | Self::Disaster(Disaster::RestoreAll { for_ms } | Disaster::LoseQuorum { for_ms, .. })

@@ -175,6 +175,11 @@ pub enum Resolver {
     /// It answers after so many milliseconds.
     Slow(u64),
     Dead,
+    /// It answers one name with the address of another host.
+    Stale {
+        host: &'static str,
+        leads_to: &'static str,
+    },
 }
 
 /// Time after which a look-up at a dead name server fails.
@@ -184,19 +189,20 @@ const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn look_up(name: &str, resolver: &Cell<Resolver>) -> io::Result<Vec<SocketAddr>> {
+    let (host, port) = name.rsplit_once(':').ok_or(io::ErrorKind::InvalidInput)?;
+    let port = port.parse().map_err(|_| io::ErrorKind::InvalidInput)?;
     let began = Instant::now();
-    loop {
+    let host = loop {
         match resolver.get() {
-            Resolver::Healthy => break,
-            Resolver::Slow(delay_ms) if began.elapsed() >= Duration::from_millis(delay_ms) => break,
+            Resolver::Stale { host: stale, leads_to } if stale == host => break leads_to,
+            Resolver::Healthy | Resolver::Stale { .. } => break host,
+            Resolver::Slow(delay_ms) if began.elapsed() >= Duration::from_millis(delay_ms) => break host,
             Resolver::Dead if began.elapsed() >= LOOK_UP_TIMEOUT => {
                 return Err(io::Error::other("temporary failure in name resolution"));
             }
             Resolver::Slow(_) | Resolver::Dead => tokio::time::sleep(QUERY_INTERVAL).await,
         }
-    }
-    let (host, port) = name.rsplit_once(':').ok_or(io::ErrorKind::InvalidInput)?;
-    let port = port.parse().map_err(|_| io::ErrorKind::InvalidInput)?;
+    };
     Ok(vec![SocketAddr::new(turmoil::lookup(host), port)])
 }
 

@@ -384,6 +384,13 @@ impl Schedule {
                 self.later(now_ms + for_ms, Undo::RepairResolver(node));
                 true
             }
+            NodeFault::StaleName { node, of, leads_to, for_ms } => {
+                self.world.nodes[node]
+                    .resolver
+                    .set(Resolver::Stale { host: name(of), leads_to: name(leads_to) });
+                self.later(now_ms + for_ms, Undo::RepairResolver(node));
+                true
+            }
             NodeFault::DiskFails { node, for_ms } => {
                 self.world.nodes[node].consensus_disk().fail(DISK_FAILS_PERMILLE);
                 self.world.nodes[node].expect_exit();

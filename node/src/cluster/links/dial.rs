@@ -2,7 +2,7 @@
 //! Each address has a task for the control connection and one for the data connection, and a third one that looks up
 //! its name.
 
-use super::connection::{self, Ended};
+use super::connection::{self, Ended, Established};
 use super::handshake::{self, HandshakeError};
 use super::{DIALS_MAX, DialTarget, names};
 use crate::cluster::{Cluster, count, identity};
@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// Time to connect, and again for each half of the handshake. Each of them takes one round trip.
 const DIAL_MAX: Duration = Duration::from_secs(1);
@@ -71,9 +72,10 @@ pub(in crate::cluster) fn update_targets<P: Platform>(cluster: &Cluster<P>) {
         if links.targets.len() >= DIALS_MAX {
             break;
         }
-        if links.own.contains(&address) {
+        if expected.is_empty() && links.own.contains(&address) {
             continue;
         }
+        links.own.remove(&address);
         let target = Rc::new(DialTarget { name: links.names.name(&address), ..DialTarget::default() });
         if target.name.start_task() {
             cluster.inner.platform.spawn(names::look_up(
@@ -161,7 +163,8 @@ impl<P: Platform> Dialler<P> {
                     pause = self.pause_after(&ended, lasted, pause);
                     (ended.to_string(), None)
                 }
-                Err(error) if error.is_itself() => {
+                // The name of another node may lead here for a while, if this node has got its former IP address.
+                Err(error) if error.is_itself() && self.target.expected.borrow().is_empty() => {
                     let mut links = self.cluster.inner.links.borrow_mut();
                     links.own.insert(self.address.clone());
                     links.targets.remove(&self.address);
@@ -252,8 +255,8 @@ impl<P: Platform> Dialler<P> {
             }
             tokio::select! {
                 biased;
-                () = self.target.changed.notified(), if self.purpose == LinkPurpose::Data => {}
-                // The end of a connection by another address is not notified.
+                () = self.due() => {}
+                // A change of the expected nodes is not notified.
                 () = self.cluster.inner.platform.sleep(PAUSE_REJECTED), if has_other => {}
             }
         }
@@ -369,22 +372,50 @@ impl<P: Platform> Dialler<P> {
         let cluster = &self.cluster;
         let established =
             self.in_time(handshake::dial(cluster, &mut stream, self.purpose, &self.address)).await??;
-        if self.purpose == LinkPurpose::Control {
-            self.target.disk.set(Some(established.peer.disk));
-            self.target.connected_to.set(Some(at));
-            self.target.name.worked_at(at);
-            if self.target.misdirected_to().is_some() {
-                self.target.name.refresh();
-            }
-            self.target.changed.notify_one();
-            *self.target.last_error.borrow_mut() = None;
-        }
         let began = cluster.now();
-        let ended = connection::run(cluster, stream, established).await;
-        if self.purpose == LinkPurpose::Control {
-            self.target.connected_to.set(None);
-        }
+        let ended = match self.purpose {
+            LinkPurpose::Control => self.run_control(stream, established, at).await,
+            LinkPurpose::Data => self.run_data(stream, established).await,
+        };
         Ok((ended, cluster.now().since(began)))
+    }
+
+    async fn run_control(
+        &self,
+        stream: MaybeTls<P::LinkStream>,
+        established: Established,
+        at: SocketAddr,
+    ) -> Ended {
+        let target = &self.target;
+        target.disk.set(Some(established.peer.disk));
+        target.connected_to.set(Some(at));
+        target.name.worked_at(at);
+        if target.misdirected_to().is_some() {
+            target.name.refresh();
+        }
+        target.changed.notify_one();
+        *target.last_error.borrow_mut() = None;
+        let ended = connection::run(&self.cluster, stream, established).await;
+        target.connected_to.set(None);
+        ended
+    }
+
+    /// Also returns when the address has come to lead to another node. The connection then goes on by itself.
+    async fn run_data(&self, stream: MaybeTls<P::LinkStream>, established: Established) -> Ended {
+        let (cluster, peer, (end, ended)) = (self.cluster.clone(), established.peer.disk, oneshot::channel());
+        self.cluster.inner.platform.spawn(async move {
+            let _ = end.send(connection::run(&cluster, stream, established).await);
+        });
+        let moved = async {
+            while self.target.disk.get().is_none_or(|disk| disk == peer) {
+                self.target.changed.notified().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            ended = ended => ended.unwrap_or(Ended::ByThisNode),
+            () = moved => Ended::ByThisNode,
+        }
     }
 
     async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T, HandshakeError> {

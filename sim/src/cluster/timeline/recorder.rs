@@ -90,6 +90,7 @@ impl Recorder {
             | NodeFault::SlowLink { .. }
             | NodeFault::Stutter { .. }
             | NodeFault::NameLookups { .. }
+            | NodeFault::StaleName { .. }
             | NodeFault::NoDescriptors { .. }
             | NodeFault::Unreachable { .. } => {}
         }
@@ -186,6 +187,9 @@ fn network_fault(world: &World, fault: NodeFault) -> Option<(Network, String, u6
         NodeFault::NameLookups { node, delay_ms, for_ms } => {
             let how = delay_ms.map_or("fail".to_owned(), |delay_ms| format!("take {delay_ms} ms"));
             (Network::Slow, format!("look-ups of {} {how}", name(node)), for_ms)
+        }
+        NodeFault::StaleName { node, of, leads_to, for_ms } => {
+            (Network::OneWay, format!("{} takes {} for {}", name(node), name(leads_to), name(of)), for_ms)
         }
         NodeFault::Unreachable { node, for_ms } => {
             (Network::Apart, format!("{} and clients partitioned", name(node)), for_ms)

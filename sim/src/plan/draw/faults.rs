@@ -126,6 +126,10 @@ fn several_nodes(random: &mut Random, cluster: &ClusterPlan) -> Vec<FaultEvent> 
                 for_ms: random.pick(&[4_000, 9_000]),
             },
             // Long, since it matters only together with another fault.
+            17 if random.chance(30) => {
+                let leads_to = (other + random.length(1..=nodes - 1)) % nodes;
+                NodeFault::StaleName { node, of: other, leads_to, for_ms: 4_000 }
+            }
             17 => NodeFault::NameLookups {
                 node,
                 delay_ms: random.pick(&[None, Some(1_200), Some(3_000)]),
