@@ -17,8 +17,7 @@ use crate::plan::Plan;
 /// Checks a history against all guarantees. The first failure is the most specific one.
 #[must_use]
 pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
-    let mut failures = r13_generations::check(history);
-    failures.extend(p2_order::check(plan, history));
+    let mut failures = p2_order::check(plan, history);
     failures.extend(p3_gaps::check(plan, history));
     failures.extend(p4_duplicates::check(plan, history));
     failures.extend(p9_hostile_input::check(plan, history));

@@ -13,7 +13,7 @@ use crate::cluster::timeline::Recorder;
 use crate::entropy;
 use crate::history::{Failure, What};
 use crate::log::RunLog;
-use crate::oracles::{self, p7_credit, p10_recovery, p11_fairness, p12_availability};
+use crate::oracles::{self, p7_credit, p10_recovery, p11_fairness, p12_availability, r13_generations};
 use crate::plan::{GOOD_HOSTS, Plan};
 use crate::platform::Incarnation;
 use crate::report::Outcome;
@@ -134,6 +134,9 @@ fn run(plan: Plan, options: Options) -> Outcome {
 }
 
 fn check_history(world: &World) {
+    // A generation that repeats explains why subscribers have stopped receiving, which ends the run.
+    let repeated = r13_generations::check(&world.history.borrow());
+    world.failures.borrow_mut().splice(..0, repeated);
     // The first failure during the run explains later ones, so the history is checked only without any.
     if world.failures.borrow().is_empty() {
         let failures = oracles::check(&world.plan, &world.history.borrow());
