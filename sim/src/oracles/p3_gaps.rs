@@ -136,6 +136,8 @@ impl SubscriptionLog {
     /// Checks that no known message was skipped without a gap. Returns the last positions.
     fn walk(&self, known: &Known<'_>) -> Result<Places, String> {
         let mut last = Places::new();
+        // Positions after which a gap has reported all that is missing, as their topic went to another partition.
+        let mut moved_from = BTreeSet::new();
         for Received { time_us, step, .. } in &self.steps {
             match step {
                 Step::Resume(None) => last.clear(),
@@ -157,7 +159,11 @@ impl SubscriptionLog {
                 }
                 Step::Gap { partition, from, to, reason } => {
                     let before = *last.entry(*partition).or_insert(*from);
-                    if before < *from {
+                    if matches!(self.target, Target::Topic(_)) && from.generation < to.generation {
+                        moved_from.insert(*from);
+                    }
+                    // After a restore from a backup, a later class may get the number of that partition again.
+                    if before < *from && !moved_from.contains(&before) {
                         self.nothing_between(known, *partition, before, *from)?;
                     }
                     self.gap(known, *partition, before.max(*from), *to, *reason, *time_us)?;
