@@ -24,7 +24,7 @@ groups:
           summary: "{{ $value }} nodes are excluded because of broken links"
           runbook: docs/RUNBOOK.md#multibeamnodeexcluded
       - alert: MultibeamNoFaultTolerance
-        expr: min by (job) (multibeam_cluster_failures_tolerated and multibeam_cluster_members > 1) < 1
+        expr: max by (job) (multibeam_cluster_failures_tolerated and multibeam_cluster_members > 1) < 1
         for: 5m
         labels: {severity: critical}
         annotations:

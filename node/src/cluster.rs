@@ -65,7 +65,7 @@ use crate::platform::Platform;
 use crate::runtime::{Control, Proposals};
 use events::EventLog;
 use fences::Fences;
-use leadership::Leadership;
+use leadership::LeaderWatch;
 use links::Links;
 use links::outbox::StateToSend;
 use multibeam_consensus::{Consensus, Rpc, Settings, Setup, Store};
@@ -123,7 +123,7 @@ struct Inner<P: Platform> {
     surveys: Semaphore,
     metrics: Arc<[Arc<ShardMetrics>]>,
     monitor: Option<Monitor>,
-    leadership: RefCell<Leadership>,
+    leadership: RefCell<LeaderWatch>,
     links: RefCell<Links>,
     /// The newest metadata that was sent to a peer, encoded.
     state: RefCell<Option<StateToSend>>,

@@ -35,7 +35,9 @@ struct Left {
 /// Why a node does not drain.
 #[derive(Debug, thiserror::Error)]
 pub enum DrainError {
-    #[error("no member has the id or address {0}: see 'multibeam cluster status'")]
+    #[error(
+        "no member has the id or address {0}; a node that is not a member can be stopped and then removed: see 'multibeam cluster status'"
+    )]
     Unknown(String),
     #[error("no other node could take over its partitions: start another one first, or stop the node")]
     Last,
@@ -68,13 +70,13 @@ impl<P: Platform> Cluster<P> {
 
     /// Returns once an operator wants this node to drain and stop.
     pub async fn drain_requested(&self) {
-        while !self.is_draining() {
+        while !self.is_leaving() {
             self.inner.progress.notified().await;
         }
     }
 
-    /// Whether the cluster knows that this node drains.
-    pub(super) fn is_draining(&self) -> bool {
+    /// Whether the cluster knows that this node is about to stop, for good or not.
+    pub(super) fn is_leaving(&self) -> bool {
         let agent = self.inner.agent.borrow();
         let own = agent.node_identity();
         let member = agent.metadata().members().get(&own.node);
@@ -99,17 +101,17 @@ impl<P: Platform> Cluster<P> {
         let until = began + self.inner.settings.drain_max;
         // A change of voters may interrupt the lease for a moment.
         let can_drain = || self.has_successor(own.node) && !self.is_isolated();
-        if !can_drain() || began >= until {
+        if !can_drain() {
             return;
         }
         // Only `cluster drain` announces the stop before the node does.
-        let for_good = self.is_draining();
+        let for_good = self.is_leaving();
         let (node, left) = (self.id(), self.left());
         tracing::info!(%node, clients = left.clients, leads = left.leads, replicas = left.replicas, "draining");
         self.inner.draining.set(Some(until));
         self.update_redirect();
         while can_drain() {
-            if !self.is_draining() {
+            if !self.is_leaving() {
                 let drain = Op::Drain { node: own.node, incarnation: own.incarnation, for_good };
                 self.propose_changes(vec![drain]).await;
             }
@@ -120,6 +122,9 @@ impl<P: Platform> Cluster<P> {
                 return;
             }
             if self.now() >= until && (may_stop || self.now() >= began + VOTE_MOVED_MAX) {
+                if may_stop && until == began {
+                    return;
+                }
                 let Left { clients, leads, replicas } = left;
                 tracing::warn!(%node, clients, leads, replicas, vote_needed = !may_stop, "not drained in time, the node stops nevertheless");
                 return;

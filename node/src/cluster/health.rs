@@ -64,8 +64,8 @@ pub(super) fn warnings(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<
 fn absence(AbsentStatus { node, address, state, silence_ms, .. }: &AbsentStatus) -> Option<String> {
     if state == Departure::Excluded.label() {
         return Some(format!(
-            "Node {node} ({address}) is excluded, because it could not exchange data with all members. Its own status \
-             names them. It returns by itself once the network is repaired."
+            "Node {node} ({address}) is excluded, because it could not exchange data with all members. If it still runs, its own \
+             status names them, and it returns once the network is repaired. Otherwise start it again or remove it."
         ));
     }
     let ago = silence_ms.map_or_else(String::new, |ms| format!(" {} s ago", ms / 1000));
@@ -81,7 +81,8 @@ fn absence(AbsentStatus { node, address, state, silence_ms, .. }: &AbsentStatus)
 fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str, DiskId), String)> {
     let (metadata, voters) = (agent.metadata(), agent.voters().all().count());
     let is_alone = metadata.members().len() <= 1 && absent(agent, now).is_empty();
-    if is_alone || voters == 0 {
+    // An excluded node misses voters that the others have.
+    if is_alone || voters == 0 || metadata.is_excluded(agent.node_identity().node) {
         return Vec::new();
     }
     let Health { failures_tolerated, missing_voters, lagging_voters, critical_zones, slow_links, slow_disks } =

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// What has to be remembered between two looks at the status.
 #[derive(Debug, Default)]
-pub(super) struct Leadership {
+pub(super) struct LeaderWatch {
     /// Number of reports of the consensus about itself, and when the last one was noticed.
     reported: (u64, Time),
     elected: Option<Elected>,
@@ -23,7 +23,7 @@ struct Elected {
     last_log: Option<u64>,
 }
 
-impl Leadership {
+impl LeaderWatch {
     /// `timeout`: time without an answer of a majority after which a leader does not count as one.
     pub(super) fn facts(
         &mut self,
@@ -53,7 +53,6 @@ impl Leadership {
             // A new leader proposes nothing until its metadata contains everything that was in its log when its term began.
             is_controller: leading.is_some_and(|elected| status.applied >= elected.last_log),
             term: status.term,
-            leader: status.leader,
             voters: status.voters,
             voters_committed,
             applied: count(status.applied),

@@ -21,7 +21,7 @@ const RETRY: Duration = Duration::from_millis(100);
 pub enum RemoveError {
     #[error("no current or former member has the id or address {0}: see 'multibeam cluster status'")]
     Unknown(String),
-    #[error("node {0} is alive: use 'multibeam cluster drain' to take a running node out of the cluster")]
+    #[error("node {0} is alive: stop it first, or use 'multibeam cluster drain' if it is a member")]
     Alive(String),
     #[error(
         "the cluster has not agreed on the removal: see 'multibeam cluster status' for whether a majority of the voters is \

@@ -281,7 +281,7 @@ cluster_settings! {
         /// The replicas of a node that is away for this long are replaced on other nodes; at once if fewer than
         /// `min_in_sync` are left.
         replace_after_ms: 0 to 604_800_000 => times.replace_after;
-        /// Time for a node that stops to give its partitions and clients to others; 0: it stops at once.
+        /// Time for a node that stops to give its partitions and clients to others; 0: it waits only until its vote is not needed.
         drain_ms: 0 to 3_600_000 => drain_max;
         /// Clients that are asked to use another node in a second, if their node stops or has more than 1.2 times the mean.
         redirect_rate: 1 to 1_000_000 => redirect_rate;

@@ -119,6 +119,7 @@ pub fn keys() -> Vec<Key> {
         key("cluster.advertise", Text, CLUSTER, |it| json!(it.cluster.advertise)),
         key("cluster.advertise_clients", Text, CLUSTER, |it| json!(it.cluster.advertise_clients)),
         key("cluster.name", Text, CLUSTER, |it| json!(it.cluster.name)),
+        key("cluster.zone", Text, CLUSTER, |it| json!(it.cluster.zone)),
         key("cluster.initial_voters", List, CLUSTER, |it| json!(it.cluster.initial_voters)),
         key("cluster.join", List, CLUSTER, |it| json!(it.cluster.join)),
         link_tls("cluster.tls.ca", |files| &files.ca),

@@ -23,8 +23,11 @@ const ORACLE: &str = "P12";
 /// Name of the host that runs the check.
 pub(crate) const HOST: &str = "availability";
 
-/// Time for one answer to `/readyz`, or for one message, with retries as an application would make them.
-const ATTEMPTS_MAX: Duration = Duration::from_secs(4);
+/// Time in which `/readyz` is asked again: a node that keeps standing still causes short failovers.
+const ASKED_AGAIN_MAX: Duration = Duration::from_secs(1);
+
+/// Time to connect, subscribe, publish and receive, with retries as an application would make them.
+const DELIVERY_MAX: Duration = Duration::from_secs(3);
 
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -65,11 +68,12 @@ async fn check(world: &Rc<World>, untouched: &BTreeSet<usize>) -> Result<u64, St
         );
         for topic in topics {
             let (client, name) = (client.clone(), world.name(node));
+            let is_touched = !untouched.contains(&node);
             checks.spawn_local(async move {
                 match deliver(&client, &topic).await {
                     Ok(()) => Ok(1),
                     // A node that keeps standing still is ready only now and then.
-                    Err(_) if readiness(name).await.is_err() => Ok(0),
+                    Err(_) if is_touched && readiness(name).await.is_err() => Ok(0),
                     Err(why) => Err(format!("{name} is ready, and does not serve {topic}: {why}")),
                 }
             });
@@ -80,7 +84,7 @@ async fn check(world: &Rc<World>, untouched: &BTreeSet<usize>) -> Result<u64, St
 
 /// The nodes that are ready. They are at least one, and include the untouched ones.
 async fn ready_nodes(world: &World, untouched: &BTreeSet<usize>) -> Result<BTreeSet<usize>, String> {
-    let deadline = Instant::now() + ATTEMPTS_MAX;
+    let deadline = Instant::now() + ASKED_AGAIN_MAX;
     loop {
         let mut asked = JoinSet::new();
         for node in (0..world.plan.cluster.nodes).filter(|node| world.nodes[*node].is_up()) {
@@ -159,7 +163,7 @@ async fn deliver(client: &Client, topic: &str) -> Result<(), String> {
         }
         Err("the subscription has ended".to_owned())
     };
-    timeout_at(Instant::now() + ATTEMPTS_MAX, attempts).await.unwrap_or(Err(last))
+    timeout_at(Instant::now() + DELIVERY_MAX, attempts).await.unwrap_or(Err(last))
 }
 
 /// Connects to one node, wherever the client is sent.

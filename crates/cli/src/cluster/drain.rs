@@ -58,6 +58,10 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
             Err(error) => return Err(format!("the node drains, but its progress is unknown: {error}").into()),
         };
         is_asked = status.node == node;
+        if let Some(absent) = status.absent.iter().find(|absent| absent.node == node) {
+            let state = &absent.state;
+            return Err(format!("node {node} is {state}, and was not drained: stop it, and run 'multibeam cluster remove {node}'").into());
+        }
         let Some(member) = status.members.iter().find(|member| member.node == node) else { break };
         let line = progress(member);
         if line != last && !args.json {

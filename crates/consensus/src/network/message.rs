@@ -208,6 +208,11 @@ mod tests {
         assert_eq!(decode_error(&Request::Vote(VoteRequest::new(Vote::new(3, 1), Some(id(2, 7))))), None);
     }
 
+    /// Returns bytes that begin with the version of this build and cannot be decoded.
+    fn damaged_metadata() -> Vec<u8> {
+        vec![ClusterMetadata::default().encode()[0], 9]
+    }
+
     #[test]
     fn impossible_entries_are_rejected() {
         let blank = || vec![EntryPayload::Blank, EntryPayload::Blank];
@@ -224,7 +229,7 @@ mod tests {
         let mut endless = append(2, 3, vec![]);
         endless.vote = Vote::new_committed(u64::MAX, 1);
         let later_term = append(3, 3, blank());
-        let damaged = append(2, 3, vec![batch(vec![3, 9])]);
+        let damaged = append(2, 3, vec![batch(damaged_metadata())]);
         let many_voters = append(2, 3, vec![EntryPayload::Membership(membership(1..9, 1..1))]);
         let many_nodes = append(2, 3, vec![EntryPayload::Membership(membership(1..4, 10..70))]);
         let no_voters = append(2, 3, vec![EntryPayload::Membership(membership(1..1, 1..4))]);
@@ -267,7 +272,7 @@ mod tests {
             snapshot(leader, Some(id(2, 9)), None, &metadata),
             snapshot(leader, Some(id(2, 9)), Some(id(2, 10)), &metadata),
             snapshot(leader, Some(id(2, 9)), Some(id(1, 0)), &metadata[..metadata.len() - 1]),
-            snapshot(leader, Some(id(2, 9)), Some(id(1, 0)), &[3, 9]),
+            snapshot(leader, Some(id(2, 9)), Some(id(1, 0)), &damaged_metadata()),
         ] {
             let text = format!("{request:?}");
             assert_eq!(decode_error(&request), Some(DecodeError::Malformed), "{text}");

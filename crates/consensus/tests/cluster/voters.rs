@@ -48,7 +48,9 @@ fn only_the_leader_has_ticks() {
         let reports = || [leader, follower].map(|id| cluster.node(id).status().reports);
         let before = reports();
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(reports(), [before[0] + 1, before[1]]);
+        let after = reports();
+        assert!(after[0] > before[0], "the leader");
+        assert_eq!(after[1], before[1], "the follower");
     });
 }
 

@@ -1,6 +1,6 @@
 //! Controller: proposes joins, removals, leaders of partitions, and changes of voters.
 //!
-//! Every node has one. It acts only on the Raft leader, while a majority has acknowledged that leadership. It
+//! Every node has one. It acts only on the Raft leader, once it has all entries of earlier terms. It
 //! has no authority: if two controllers propose at the same time, the metadata refuses what does not fit
 //! (R1).
 //!
@@ -15,6 +15,7 @@
 mod exclusion;
 mod fencing;
 mod partitions;
+mod resignation;
 mod voters;
 
 use super::config::ClusterConfig;
@@ -31,6 +32,7 @@ use exclusion::Exclusion;
 use fencing::Fencing;
 use multibeam_wire::link::{DiskId, EntryId, Incarnation, NodeId, Voters};
 use partitions::Partitions;
+use resignation::Resignation;
 use std::collections::BTreeMap;
 use std::time::Duration;
 pub use voters::PROMOTE_LAG_MAX;
@@ -57,8 +59,6 @@ pub struct ConsensusFacts {
     /// It leads, and the metadata includes all entries of earlier terms.
     pub is_controller: bool,
     pub term: u64,
-    /// The Raft leader, if known.
-    pub leader: Option<DiskId>,
     /// The newest voters in this node's log, committed or not. Reported before the entry is acknowledged,
     /// since leases are counted by them.
     pub voters: Voters,
@@ -104,6 +104,13 @@ impl ControllerInput<'_> {
         disk == self.own.disk || self.peers.is_alive(disk, now)
     }
 
+    /// Whether a voter is heard, and does not report a disk that hangs.
+    pub(super) fn is_working(&self, disk: DiskId, now: Time) -> bool {
+        let reported = self.peers.consensus(disk, now).map_or(0, |report| report.write_ms);
+        let write_ms = if disk == self.own.disk { self.facts.write_ms } else { reported };
+        self.is_alive(disk, now) && Duration::from_millis(write_ms.into()) < self.config.consensus_timeout
+    }
+
     /// Whether this node can send requests to that one.
     pub(super) fn is_dialled(&self, disk: DiskId) -> bool {
         disk == self.own.disk || self.peers.get(disk).is_some_and(|peer| peer.dialled)
@@ -140,7 +147,7 @@ struct Observed {
 
 /// State of one term as controller.
 #[derive(Clone, Debug)]
-struct Leadership {
+struct Term {
     term: u64,
     fences_requested_at: Option<Time>,
     fencing: Fencing,
@@ -158,9 +165,10 @@ struct Leadership {
 #[derive(Clone, Debug, Default)]
 pub struct Controller {
     observed: Observed,
-    leadership: Option<Leadership>,
+    leadership: Option<Term>,
     partitions: Partitions,
     exclusion: Exclusion,
+    resignation: Resignation,
     last_refusal: Option<Refusal>,
 }
 
@@ -174,7 +182,7 @@ impl Controller {
             return Vec::new();
         }
         if self.leadership.as_ref().is_none_or(|leadership| leadership.term != input.facts.term) {
-            self.leadership = Some(Leadership::new(input.facts.term));
+            self.leadership = Some(Term::new(input.facts.term));
             self.partitions.restart_offline();
         }
         if stood_still {
@@ -182,7 +190,12 @@ impl Controller {
         }
         let Some(leadership) = &mut self.leadership else { return Vec::new() };
         leadership.fencing.update(input, self.observed.listening_since, now);
-        for node in self.exclusion.choose(input, |node| leadership.fencing.is_leaving(node), now) {
+        for node in self.exclusion.choose(
+            input,
+            |node| leadership.fencing.is_leaving(node),
+            &mut self.resignation,
+            now,
+        ) {
             leadership.fencing.exclude(node, &input.metadata.members()[&node]);
         }
         let mut actions = leadership.request_fences(input, now);
@@ -214,7 +227,7 @@ impl Controller {
             self.last_refusal = Some(refusal);
         }
         let action = if ops.is_empty() {
-            leadership.voter_change.next_step(input, now)
+            leadership.voter_change.next_step(input, &mut self.resignation, now)
         } else {
             Some(Action::Propose(Batch { if_epoch: None, ops }))
         };
@@ -262,14 +275,16 @@ impl Controller {
         self.exclusion.handle_report(from, report, now);
     }
 
-    /// Whether this controller waits for another voter to take over, because it should be excluded.
+    /// Whether this controller waits for another voter to take over.
     pub(super) fn is_resigning(&self, input: &ControllerInput<'_>, now: Time) -> bool {
-        self.exclusion.is_resigning(input, now)
+        self.resignation.is_under_way(input, now)
     }
 
     /// Whether this node should be controller only if no other voter can.
     pub(super) fn is_reluctant(&self, input: &ControllerInput<'_>, now: Time) -> bool {
-        self.exclusion.has_resigned(now) || input.metadata.is_excluded(input.own.node)
+        self.resignation.is_recent(now)
+            || input.metadata.is_excluded(input.own.node)
+            || voters::is_stopping(input, input.own.disk)
     }
 
     /// An operator gives up the messages of all partitions without a replica among the members. Returns how many there
@@ -315,7 +330,7 @@ impl Observed {
     }
 }
 
-impl Leadership {
+impl Term {
     fn new(term: u64) -> Self {
         Self {
             term,

@@ -16,7 +16,7 @@ const LAG_MAX: u64 = 32;
 pub struct Health {
     /// How many more voters may fail before the cluster stops; `None` if it has no majority now.
     pub failures_tolerated: Option<usize>,
-    /// Voters that are no members, or that this node does not hear.
+    /// Voters that are no members, that this node does not hear, or whose disk hangs.
     pub missing_voters: Vec<DiskId>,
     /// Voters that lack many log entries, with their number.
     pub lagging_voters: Vec<(DiskId, u64)>,
@@ -37,7 +37,7 @@ impl Health {
         now: Time,
     ) -> Self {
         let ControllerInput { metadata, config, .. } = input;
-        let is_present = |disk: DiskId| metadata.member_with(disk).is_some() && input.is_alive(disk, now);
+        let is_present = |disk: DiskId| metadata.member_with(disk).is_some() && input.is_working(disk, now);
         let spare = |set: &VoterSet| {
             set.disks()
                 .iter()

@@ -101,6 +101,10 @@ fn remove(node: u64) -> Op {
     Op::Remove { node: NodeId(node), incarnation: Incarnation(1), reason: Departure::Failed }
 }
 
+fn exclude(node: u64) -> Op {
+    Op::Remove { node: NodeId(node), incarnation: Incarnation(1), reason: Departure::Excluded }
+}
+
 /// Metadata after these batches.
 fn metadata(batches: &[&[Op]]) -> Arc<ClusterMetadata> {
     let mut metadata = ClusterMetadata::default();
@@ -116,7 +120,6 @@ fn as_controller(present: VoterSet, before: VoterSet) -> ConsensusFacts {
         leads: true,
         is_controller: true,
         term: 1,
-        leader: Some(DiskId(101)),
         voters: Voters { index: 5, present, before },
         voters_committed: true,
         applied: 9,

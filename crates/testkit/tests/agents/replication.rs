@@ -64,7 +64,6 @@ fn facts(process: &Process, disk: &Disk, now: Time) -> ConsensusFacts {
         last_entry: EntryId { term: disk.last().0, index: disk.log.len() as u64, ..EntryId::default() },
         write_ms: 0,
         term: disk.term,
-        leader: process.leader,
         voters,
         voters_committed: process.commit >= disk.membership_index(),
         applied: process.applied as u64,
@@ -151,7 +150,6 @@ impl World {
         machine.disk.term = term;
         let first = machine.disk.append(term, Entry::Blank);
         let Some(process) = &mut machine.process else { return Ok(()) };
-        process.leader = Some(machine.disk.id);
         let process_id = process.process_id;
         process.leading = Some(Leader {
             term,
@@ -169,7 +167,6 @@ impl World {
         let now = self.clock(at);
         let Some(process) = self.process(at) else { return };
         if let Some(leader) = process.leading.take() {
-            process.leader = None;
             if leader.operation.is_some() {
                 process.agent.handle_action_done(None, now);
             }
@@ -190,11 +187,7 @@ impl World {
             machine.disk.voters().all().chain(machine.disk.membership().learners.iter().copied()).collect();
         let log = Rc::clone(&machine.disk.log);
         for disk_id in others.into_iter().filter(|disk_id| *disk_id != leader) {
-            self.request(
-                at,
-                disk_id,
-                Message::Append { term, leader, log: Rc::clone(&log), commit, sent: now },
-            );
+            self.request(at, disk_id, Message::Append { term, log: Rc::clone(&log), commit, sent: now });
         }
         if again {
             self.at(self.now + APPEND_INTERVAL, Event::Replicate(at, process_id, term));
@@ -206,7 +199,7 @@ impl World {
         &mut self,
         at: usize,
         name: u64,
-        (term, leader): (u64, DiskId),
+        term: u64,
         log: Log,
         commit: usize,
         sent: Time,
@@ -228,7 +221,6 @@ impl World {
         }
         let has = disk.log.len();
         if let Some(process) = self.process(at) {
-            process.leader = Some(leader);
             process.commit = process.commit.max(commit.min(has));
         }
         self.apply_soon(at);
@@ -298,11 +290,7 @@ impl World {
         let log = Rc::clone(&machine.disk.log);
         let voters: Vec<DiskId> = machine.disk.voters().all().chain(membership.learners).collect();
         for disk_id in voters.into_iter().filter(|disk_id| *disk_id != leader) {
-            self.request(
-                at,
-                disk_id,
-                Message::Append { term, leader, log: Rc::clone(&log), commit, sent: now },
-            );
+            self.request(at, disk_id, Message::Append { term, log: Rc::clone(&log), commit, sent: now });
         }
     }
 
@@ -514,7 +502,7 @@ impl World {
                 ops.push(Op::Change { partition, if_epoch, proposer: leader, leader, in_sync });
             }
         }
-        let leader = process.agent.facts().leader;
+        let leader = process.agent.leader(now);
         if let Some(to) = leader.and_then(|disk_id| self.machine_with_disk(disk_id))
             && !ops.is_empty()
             && !self.cut[at][to]

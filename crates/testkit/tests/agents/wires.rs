@@ -16,7 +16,7 @@ pub(crate) enum Message {
     Heartbeat(LinkHeartbeat),
     Lease(Lease),
     State(Arc<ClusterMetadata>),
-    Append { term: u64, leader: DiskId, log: Log, commit: usize, sent: Time },
+    Append { term: u64, log: Log, commit: usize, sent: Time },
     Appended { term: u64, accepted: bool, has: usize, sent: Time },
     RequestFences(Vec<FenceRequest>),
     FenceVotes { votes: Vec<(FenceTarget, FenceVote)>, pending: Vec<FenceTarget> },
@@ -215,9 +215,9 @@ impl World {
                 process.agent.mark_heard(from.disk, now);
                 process.agent.handle_metadata(metadata, now);
             }
-            Message::Append { term, leader, log, commit, sent } => {
+            Message::Append { term, log, commit, sent } => {
                 process.agent.mark_heard(from.disk, now);
-                self.append(at, name, (term, leader), log, commit, sent)?;
+                self.append(at, name, term, log, commit, sent)?;
             }
             Message::Appended { term, accepted, has, sent } => {
                 process.agent.mark_heard(from.disk, now);

@@ -6,7 +6,6 @@ import { askForToken, token, waitsForToken } from "./token.js";
 const POLL_INTERVAL_MS = 1000;
 const POLL_TIMEOUT_MS = 5000;
 
-
 /** States of partitions, the worst first, as in `multibeam cluster status`. */
 const PARTITION_PROBLEMS = [
   ["offline", "bad", "offline. Start the nodes that have their replicas."],
@@ -89,7 +88,13 @@ function problems(cluster, readiness) {
 
 /** Members, and then absent nodes in the same shape. Only their address for links is known. */
 export function allNodes({ members, absent }) {
-  const asMember = (node) => ({ ...node, clients: node.address, contact: node.state, leader_of: 0, in_sync: 0 });
+  const asMember = (node) => ({
+    ...node,
+    clients: node.address,
+    contact: node.state,
+    leader_of: 0,
+    in_sync: 0,
+  });
   return [...members, ...absent.map(asMember)];
 }
 

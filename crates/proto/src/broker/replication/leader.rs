@@ -315,10 +315,10 @@ impl Leader {
         self.end_probes(true, |follower, offset| follower == from && offset <= last);
     }
 
-    fn end_probes(&mut self, is_answered: bool, is_meant: impl Fn(Replica, Offset) -> bool) {
+    fn end_probes(&mut self, is_answered: bool, matches: impl Fn(Replica, Offset) -> bool) {
         for at in 0..self.followers.len() {
             let replica = self.followers[at].replica;
-            if let Some(probe) = self.followers[at].probe.take_if(|probe| is_meant(replica, probe.offset)) {
+            if let Some(probe) = self.followers[at].probe.take_if(|probe| matches(replica, probe.offset)) {
                 let has_others = self.others_have(replica, probe.offset).is_some();
                 self.followers[at].sample = Some(probe.end(is_answered, has_others));
             }

@@ -8,7 +8,8 @@
 mod cover;
 
 use super::ControllerInput;
-use crate::cluster::metadata::{ClusterMetadata, MemberState, PartitionRecord};
+use super::resignation::Resignation;
+use crate::cluster::metadata::{ClusterMetadata, Member, MemberState, PartitionRecord};
 use crate::cluster::reachability::{LinkReport, REPORT_HEARTBEATS};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
@@ -30,9 +31,6 @@ const PROBATION_MAX: Duration = Duration::from_secs(64);
 
 /// Exclusions of a node are forgotten once it has had none for this long.
 const EXCLUSIONS_REMEMBERED: Duration = Duration::from_secs(600);
-
-/// A controller resigns at most once in this time. If it is elected again, no other voter could take over.
-const RESIGNATION_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
 struct Received {
@@ -59,8 +57,6 @@ pub(super) struct Exclusion {
     history: BTreeMap<NodeId, Exclusions>,
     /// Since when this controller has known of a broken link.
     broken_since: Option<Time>,
-    /// The term in which this controller last resigned, and when.
-    resigned: Option<(u64, Time)>,
 }
 
 impl Exclusion {
@@ -86,17 +82,6 @@ impl Exclusion {
         }
     }
 
-    /// Whether this controller waits for another voter to take over.
-    pub(super) fn is_resigning(&self, input: &ControllerInput<'_>, now: Time) -> bool {
-        self.resigned.is_some_and(|(term, at)| {
-            term == input.facts.term && now.since(at) < input.config.consensus_timeout
-        })
-    }
-
-    pub(super) fn has_resigned(&self, now: Time) -> bool {
-        self.resigned.is_some_and(|(_, at)| now.since(at) < RESIGNATION_INTERVAL)
-    }
-
     /// Whether a node may join: it is not excluded, or has reached all members for long enough.
     pub(super) fn may_join(&self, metadata: &ClusterMetadata, process: Replica, now: Time) -> bool {
         if !metadata.is_excluded(process.node) || mutations::on(Mutation::ExcludedReturnsAtOnce) {
@@ -114,10 +99,14 @@ impl Exclusion {
         &mut self,
         input: &ControllerInput<'_>,
         is_leaving: impl Fn(NodeId) -> bool,
+        resignation: &mut Resignation,
         now: Time,
     ) -> Vec<NodeId> {
         let links = self.broken_links(input, is_leaving);
-        if links.is_empty() || self.is_resigning(input, now) || mutations::on(Mutation::BrokenLinksIgnored) {
+        if links.is_empty()
+            || resignation.is_under_way(input, now)
+            || mutations::on(Mutation::BrokenLinksIgnored)
+        {
             self.broken_since = None;
             return Vec::new();
         }
@@ -134,13 +123,12 @@ impl Exclusion {
         if !excluded.contains(&own) {
             return excluded;
         }
-        let could_take_over = |(node, member): (&NodeId, &crate::cluster::metadata::Member)| {
+        let could_take_over = |(node, member): (&NodeId, &Member)| {
             !excluded.contains(node)
                 && input.facts.voters.contains(member.disk)
                 && input.is_alive(member.disk, now)
         };
-        if !self.has_resigned(now) && input.metadata.members().iter().any(could_take_over) {
-            self.resigned = Some((input.facts.term, now));
+        if input.metadata.members().iter().any(could_take_over) && resignation.resign(input, now) {
             return Vec::new();
         }
         graph.cover(&graph.neighbours(own), cost)

@@ -5,12 +5,15 @@
 //!
 //! Votes leave before their nodes do (R11). A node that stops waits for that; see [`may_stop`].
 
+use super::resignation::Resignation;
 use super::{Action, ControllerInput};
 use crate::cluster::metadata::{Departure, MemberState};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_wire::limits::VOTERS_MAX;
 use multibeam_wire::link::{DiskId, Voters};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Entries that a learner may lack when it becomes a voter: a busy cluster commits as many in a moment.
@@ -23,15 +26,22 @@ const SHRINK_AFTER: Duration = Duration::from_secs(2);
 /// See the module's documentation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VoterChange {
-    /// Voters that are not heard, and since when.
+    /// Voters that are not heard or whose disk hangs, and since when.
     silent: Vec<(DiskId, Time)>,
-    /// Since when the majority has depended on voters that are about to stop.
+    /// Learners that lack too much of the log to vote, and since when.
+    lagging: BTreeMap<DiskId, Time>,
+    /// Since when the majority has depended on voters that are about to stop or excluded.
     endangered_since: Option<Time>,
 }
 
 impl VoterChange {
     /// The next step, if one is needed.
-    pub(super) fn next_step(&mut self, input: &ControllerInput<'_>, now: Time) -> Option<Action> {
+    pub(super) fn next_step(
+        &mut self,
+        input: &ControllerInput<'_>,
+        resignation: &mut Resignation,
+        now: Time,
+    ) -> Option<Action> {
         let facts = input.facts;
         if !facts.voters_committed {
             return None;
@@ -41,9 +51,9 @@ impl VoterChange {
             // An earlier controller began this change. Until it is finished, no member can be removed.
             return Some(Action::ChangeVoters(voters.to_vec()));
         }
-        self.silent.retain(|(disk, _)| voters.contains(disk) && !input.is_alive(*disk, now));
+        self.silent.retain(|(disk, _)| voters.contains(disk) && !input.is_working(*disk, now));
         for disk in voters {
-            if !input.is_alive(*disk, now) && self.silent.iter().all(|(silent, _)| silent != disk) {
+            if !input.is_working(*disk, now) && self.silent.iter().all(|(silent, _)| silent != disk) {
                 self.silent.push((*disk, now));
             }
         }
@@ -53,18 +63,44 @@ impl VoterChange {
         if !left.is_empty() {
             return Some(Action::RemoveLearners(left));
         }
-        let is_endangered = voters.iter().any(|disk| is_stopping(input, *disk))
+        let lagging =
+            facts.matched.keys().filter(|disk| !voters.contains(disk) && !has_caught_up(input, **disk));
+        self.lagging = lagging.map(|disk| (*disk, self.lagging.get(disk).copied().unwrap_or(now))).collect();
+
+        // An excluded node keeps its vote, but cannot announce a stop. So the majority should not depend on it either.
+        let is_excluded =
+            |disk| input.metadata.departed_with(disk).is_some_and(|gone| gone.reason == Departure::Excluded);
+        let any_stops = voters.iter().any(|disk| is_stopping(input, *disk));
+        let is_endangered = (any_stops || voters.iter().copied().any(is_excluded))
             && !facts.voters.majority(|disk| stays(input, disk, now))
             && !mutations::on(Mutation::VotesKept);
         self.endangered_since = is_endangered.then(|| self.endangered_since.unwrap_or(now));
-        let wanted = match self.endangered_since {
-            Some(since) => with_majority(input, now)
-                .filter(|wanted| wanted.len() == voters.len() || now.since(since) >= SHRINK_AFTER),
-            None => self.replaced(input, now).or_else(|| grown(input, now)).or_else(|| spread(input, now)),
+        let may_shrink =
+            any_stops && self.endangered_since.is_some_and(|since| now.since(since) >= SHRINK_AFTER);
+        let wanted = if is_endangered {
+            self.with_majority(input, now).filter(|wanted| wanted.len() == voters.len() || may_shrink)
+        } else {
+            self.replaced(input, now).or_else(|| self.grown(input, now)).or_else(|| self.spread(input, now))
         }?;
-        let (others, candidates): (Vec<_>, Vec<_>) =
-            wanted.into_iter().partition(|disk| voters.contains(disk));
-        promote(input, &candidates, others, now)
+        let working =
+            wanted.iter().filter(|disk| input.is_working(**disk, now) && !is_stopping(input, **disk));
+        // Otherwise nothing could be decided any more.
+        if working.count() * 2 <= wanted.len() {
+            return None;
+        }
+        if wanted.contains(&input.own.disk) {
+            return change_to(input, wanted);
+        }
+        // A leader that dies while it removes itself may have the longest log, and no right to stand. Then no voter could win.
+        // So a successor makes the change, and gets a vote first if it has none.
+        let staying: Vec<DiskId> = wanted.iter().copied().filter(|disk| stays(input, *disk, now)).collect();
+        if !staying.iter().any(|disk| voters.contains(disk)) {
+            return change_to(
+                input,
+                staying.into_iter().take(VOTERS_MAX - 1).chain([input.own.disk]).collect(),
+            );
+        }
+        if resignation.resign(input, now) { None } else { change_to(input, wanted) }
     }
 
     /// The voters without one that will not return, or that has been silent for too long.
@@ -74,9 +110,77 @@ impl VoterChange {
         let silent = self.silent.iter().find(|(_, since)| now.since(*since) >= input.config.voter_patience);
         let replaced = gone.or(silent.map(|(disk, _)| *disk))?;
         let others = voters.iter().copied().filter(|disk| *disk != replaced).collect();
-        let wanted = filled(input, others, voters.len(), now);
+        let wanted = self.filled(input, others, voters.len(), now);
         // Without a candidate, a silent voter keeps its vote, since it may return.
         (wanted.len() == voters.len() || (gone.is_some() && !wanted.is_empty())).then_some(wanted)
+    }
+
+    /// Voters of which a majority stays. There are fewer than now if too few members can take a vote.
+    fn with_majority(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
+        let voters = input.facts.voters.present.disks();
+        let (staying, away): (Vec<_>, Vec<_>) = voters.iter().partition(|disk| stays(input, **disk, now));
+        let mut wanted = self.filled(input, staying, voters.len(), now);
+        let room = (wanted.len().checked_sub(1)?).min(voters.len() - wanted.len());
+        wanted.extend(away.into_iter().filter(|disk| !is_gone(input, *disk)).take(room));
+        Some(wanted)
+    }
+
+    /// The next odd number of voters, up to the configured one.
+    fn grown(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
+        let voters = input.facts.voters.present.disks();
+        let count = (voters.len() + 1) | 1;
+        let wanted =
+            (count <= input.config.voters).then(|| self.filled(input, voters.to_vec(), count, now))?;
+        (wanted.len() == count).then_some(wanted)
+    }
+
+    /// The voters with one moved from the zone that has most to a zone that has at least two fewer.
+    fn spread(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
+        let voters = input.facts.voters.present.disks();
+        // The controller keeps its vote if it can, which saves an election.
+        let rank = |disk: &DiskId| (in_zone_of(input, *disk, voters), *disk != input.own.disk);
+        let crowded = voters.iter().copied().max_by_key(rank)?;
+        let candidate = self.best_candidate(input, voters, now)?;
+        let is_better = in_zone_of(input, candidate, voters) + 2 <= in_zone_of(input, crowded, voters);
+        let others = voters.iter().copied().filter(|disk| *disk != crowded);
+        (is_better && voters.iter().all(|disk| stays(input, *disk, now)))
+            .then(|| others.chain([candidate]).collect())
+    }
+
+    /// `wanted` and the best candidates, up to `count` in all.
+    fn filled(
+        &self,
+        input: &ControllerInput<'_>,
+        mut wanted: Vec<DiskId>,
+        count: usize,
+        now: Time,
+    ) -> Vec<DiskId> {
+        while wanted.len() < count
+            && let Some(candidate) = self.best_candidate(input, &wanted, now)
+        {
+            wanted.push(candidate);
+        }
+        wanted
+    }
+
+    /// The member that should vote beside `others`: one from a zone that has fewest of them, and then the one with most of the log.
+    fn best_candidate(&self, input: &ControllerInput<'_>, others: &[DiskId], now: Time) -> Option<DiskId> {
+        let members = input.metadata.members().values();
+        let candidates = members.filter(|member| {
+            member.state == MemberState::Up
+            && !input.facts.voters.contains(member.disk)
+            && !others.contains(&member.disk)
+            && input.is_alive(member.disk, now)
+            && input.is_dialled(member.disk)
+// A learner whose disk hangs would hold up the change for ever.
+&& self.lagging.get(&member.disk).is_none_or(|since| now.since(*since) < input.config.consensus_timeout * 2)
+        });
+        let zones: Vec<&str> = others.iter().map(|disk| input.metadata.zone_of(*disk)).collect();
+        let best = candidates.min_by_key(|member| {
+            let in_zone = zones.iter().filter(|zone| **zone == member.zone).count();
+            (in_zone, Reverse(input.facts.matched.get(&member.disk).copied().flatten()))
+        });
+        best.map(|member| member.disk)
     }
 }
 
@@ -89,14 +193,14 @@ pub(in crate::cluster) fn may_stop(input: &ControllerInput<'_>, voters: &Voters,
     (is_stopping(input, own) && is_dispensable) || mutations::on(Mutation::VotesKept)
 }
 
-fn is_stopping(input: &ControllerInput<'_>, disk: DiskId) -> bool {
+pub(super) fn is_stopping(input: &ControllerInput<'_>, disk: DiskId) -> bool {
     input.metadata.member_with(disk).is_some_and(|member| member.state != MemberState::Up)
 }
 
-/// Whether the node of a disk is a member that is heard and not about to stop.
+/// Whether the node of a disk is a member that works and is not about to stop.
 fn stays(input: &ControllerInput<'_>, disk: DiskId, now: Time) -> bool {
     let is_up = input.metadata.member_with(disk).is_some_and(|member| member.state == MemberState::Up);
-    is_up && input.is_alive(disk, now) && input.is_dialled(disk)
+    is_up && input.is_working(disk, now) && input.is_dialled(disk)
 }
 
 /// Whether a disk is lost, or its node leaves or has left for good.
@@ -109,95 +213,23 @@ fn is_gone(input: &ControllerInput<'_>, disk: DiskId) -> bool {
     metadata.is_lost(disk) || (is_drained && !mutations::on(Mutation::VotesKept))
 }
 
-/// Voters of which a majority stays. There are fewer than now if too few members can take a vote.
-fn with_majority(input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
-    let voters = input.facts.voters.present.disks();
-    let (staying, away): (Vec<_>, Vec<_>) = voters.iter().partition(|disk| stays(input, **disk, now));
-    let mut wanted = filled(input, staying, voters.len(), now);
-    let room = (wanted.len().checked_sub(1)?).min(voters.len() - wanted.len());
-    wanted.extend(away.into_iter().filter(|disk| !is_gone(input, *disk)).take(room));
-    Some(wanted)
-}
-
-/// The next odd number of voters, up to the configured one.
-fn grown(input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
-    let voters = input.facts.voters.present.disks();
-    let count = (voters.len() + 1) | 1;
-    let wanted = (count <= input.config.voters).then(|| filled(input, voters.to_vec(), count, now))?;
-    (wanted.len() == count).then_some(wanted)
-}
-
-/// The voters with one moved from the zone that has most to a zone that has at least two fewer.
-fn spread(input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
-    let voters = input.facts.voters.present.disks();
-    // The controller keeps its vote if it can, which saves an election.
-    let rank = |disk: &DiskId| (in_zone_of(input, *disk, voters), *disk != input.own.disk);
-    let crowded = voters.iter().copied().max_by_key(rank)?;
-    let candidate = best_candidate(input, voters, now)?;
-    let is_better = in_zone_of(input, candidate, voters) + 2 <= in_zone_of(input, crowded, voters);
-    let others = voters.iter().copied().filter(|disk| *disk != crowded);
-    (is_better && voters.iter().all(|disk| stays(input, *disk, now)))
-        .then(|| others.chain([candidate]).collect())
-}
-
-/// `wanted` and the best candidates, up to `count` in all.
-fn filled(input: &ControllerInput<'_>, mut wanted: Vec<DiskId>, count: usize, now: Time) -> Vec<DiskId> {
-    while wanted.len() < count
-        && let Some(candidate) = best_candidate(input, &wanted, now)
-    {
-        wanted.push(candidate);
-    }
-    wanted
-}
-
-/// The member that should vote beside `others`: one from a zone that has fewest of them, and then the one with most of the log.
-fn best_candidate(input: &ControllerInput<'_>, others: &[DiskId], now: Time) -> Option<DiskId> {
-    let members = input.metadata.members().values();
-    let candidates = members.filter(|member| {
-        member.state == MemberState::Up
-            && !input.facts.voters.contains(member.disk)
-            && !others.contains(&member.disk)
-            && input.is_alive(member.disk, now)
-            && input.is_dialled(member.disk)
-    });
-    let zones: Vec<&str> = others.iter().map(|disk| input.metadata.zone_of(*disk)).collect();
-    let best = candidates.min_by_key(|member| {
-        let in_zone = zones.iter().filter(|zone| **zone == member.zone).count();
-        (in_zone, Reverse(input.facts.matched.get(&member.disk).copied().flatten()))
-    });
-    best.map(|member| member.disk)
-}
-
 /// How many of `voters` are in the zone of that disk's node.
 fn in_zone_of(input: &ControllerInput<'_>, disk: DiskId, voters: &[DiskId]) -> usize {
     let zone = input.metadata.zone_of(disk);
     voters.iter().filter(|voter| input.metadata.zone_of(**voter) == zone).count()
 }
 
-/// Adds the candidates to the voters `others`, or first makes them learners.
-fn promote(
-    input: &ControllerInput<'_>,
-    candidates: &[DiskId],
-    others: Vec<DiskId>,
-    now: Time,
-) -> Option<Action> {
-    for candidate in candidates {
-        match input.facts.matched.get(candidate) {
-            None => return Some(Action::AddLearner(*candidate)),
-            Some(Some(matched)) if matched + PROMOTE_LAG_MAX >= input.facts.last_log => {}
-            // It is still catching up.
-            Some(_) => return None,
-        }
-    }
-    let mut voters = others;
-    voters.extend_from_slice(candidates);
-    change_voters(input, voters, now)
+fn has_caught_up(input: &ControllerInput<'_>, learner: DiskId) -> bool {
+    let matched = input.facts.matched.get(&learner).copied().flatten();
+    matched.is_some_and(|matched| matched + PROMOTE_LAG_MAX >= input.facts.last_log)
 }
 
-/// Changes the voters only if a majority of the new ones is heard and not about to stop: otherwise nothing could be
-/// decided any more.
-fn change_voters(input: &ControllerInput<'_>, voters: Vec<DiskId>, now: Time) -> Option<Action> {
-    let alive =
-        voters.iter().filter(|disk| input.is_alive(**disk, now) && !is_stopping(input, **disk)).count();
-    (alive * 2 > voters.len()).then_some(Action::ChangeVoters(voters))
+/// Changes the voters, or first makes the new ones learners and lets them catch up.
+fn change_to(input: &ControllerInput<'_>, voters: Vec<DiskId>) -> Option<Action> {
+    let new = || voters.iter().copied().filter(|disk| !input.facts.voters.contains(*disk));
+    if let Some(candidate) = new().find(|disk| !input.facts.matched.contains_key(disk)) {
+        return Some(Action::AddLearner(candidate));
+    }
+    let are_ready = new().all(|disk| has_caught_up(input, disk));
+    are_ready.then_some(Action::ChangeVoters(voters))
 }

@@ -17,10 +17,6 @@ fn unstable(nodes: &[u64]) -> LinkReport {
     LinkReport { unstable: broken(nodes).broken, ..LinkReport::default() }
 }
 
-fn exclude(node: u64) -> Op {
-    Op::Remove { node: NodeId(node), incarnation: Incarnation(1), reason: Departure::Excluded }
-}
-
 /// Node 1 hears the nodes 2 to 5, which send these reports. Returns its outputs, each with its time.
 fn run(agent: &mut Agent, reports: &[(u64, LinkReport)], times: Range<u64>) -> Vec<(u64, Output)> {
     let mut outputs = Vec::new();
@@ -83,10 +79,12 @@ fn excluded_node_returns_after_it_has_reached_all_members_for_a_time_that_double
     for (round, probation) in [1000, 2000, 4000].into_iter().enumerate() {
         let began = 10_000 * round as u64;
         metadata.apply(&Batch { if_epoch: None, ops: vec![exclude(4)] });
-        agent.handle_metadata(Arc::new(metadata.clone()), ms(began));
         let mut facts = agent.facts().clone();
         facts.matched.remove(&DiskId(104));
+        agent.handle_metadata(Arc::new(metadata.clone()), ms(began));
         agent.handle_consensus_facts(facts, ms(began));
+        agent.handle_action_done(None, ms(began));
+        while agent.poll_output().is_some() {}
         let mut outputs = run(&mut agent, &[(4, broken(&[5]))], began..began + 3000);
         outputs.extend(run(&mut agent, &[(4, LinkReport::default())], began + 3000..began + 10_000));
         let proposed =

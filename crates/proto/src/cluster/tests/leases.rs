@@ -24,7 +24,7 @@ fn voter_grants_only_once_it_has_applied_its_newest_voters() {
         let lease = heartbeat(&mut agent, number, now);
         assert_eq!(
             (lease.granted, lease.voters.index),
-            (applied >= 5, 5),
+            if applied >= 5 { (true, 5) } else { (false, 0) },
             "to another, with {applied} entries"
         );
         agent.tick(now);
@@ -69,5 +69,5 @@ fn voter_that_lags_gets_metadata_in_time_to_keep_its_lease() {
         let states = outputs.filter(|output| matches!(output, Output::State { to: DiskId(102), .. }));
         sent.extend(states.map(|_| number));
     }
-    assert_eq!(sent, [2]);
+    assert_eq!(sent, [1]);
 }

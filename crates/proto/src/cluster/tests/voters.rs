@@ -99,9 +99,49 @@ fn node_that_leaves_for_good_hands_over_its_vote_and_one_that_restarts_keeps_it(
 
 #[test]
 fn votes_move_before_a_second_voter_stops() {
-    let mut agent = controller_of(5, &[1, 2, 3], &[remove(2), drain(1, false)]);
+    assert!(!controller_of(5, &[1, 2, 3], &[remove(2), drain(1, false)]).may_stop(ms(0)));
+    let mut agent = controller_of(5, &[1, 2, 3], &[remove(2), drain(3, false)]);
+    assert_eq!(new_voters(&mut agent), Some(vec![1, 4, 5]));
+}
+
+#[test]
+fn voter_whose_disk_hangs_does_not_count_for_a_stop() {
+    let mut agent = controller_of(3, &[1, 2, 3], &[drain(1, false)]);
+    answer(&mut agent, 2, ConsensusReport { write_ms: 4000, ..ConsensusReport::default() }, ms(0));
     assert!(!agent.may_stop(ms(0)));
-    assert_eq!(new_voters(&mut agent), Some(vec![3, 4, 5]));
+}
+
+#[test]
+fn excluded_voter_keeps_its_vote_unless_the_majority_depends_on_it() {
+    assert_eq!(new_voters(&mut controller_of(5, &[1, 2, 3], &[exclude(3)])), None);
+    assert_eq!(new_voters(&mut controller_of(5, &[1, 2, 3], &[exclude(3), remove(2)])), Some(vec![1, 4, 5]));
+}
+
+#[test]
+fn controller_leaves_the_removal_of_its_own_vote_to_a_successor() {
+    let mut agent = controller_of(4, &[1, 2, 3], &[drain(1, true)]);
+    assert_eq!((new_voters(&mut agent), agent.leader(ms(0))), (None, None));
+    let mut only_voter = controller_of(2, &[1], &[drain(1, true)]);
+    assert_eq!(new_voters(&mut only_voter), Some(vec![1, 2]), "the successor needs a vote");
+}
+
+#[test]
+fn learner_that_does_not_catch_up_is_passed_over() {
+    let mut agent = agent();
+    let members: Vec<Op> =
+        (1..=5).zip(["a", "b", "c", "b", "a"]).map(|(node, zone)| join_in(node, zone)).collect();
+    agent.handle_metadata(metadata(&[&members, &[drain(2, true)]]), ms(0));
+    (2..=5).for_each(|node| link(&mut agent, node, ms(0)));
+    let matched = [(DiskId(104), None)].into();
+    agent.handle_consensus_facts(
+        ConsensusFacts { matched, ..as_controller(set(&[1, 2, 3]), set(&[])) },
+        ms(0),
+    );
+    for now in (0..=8000).step_by(100) {
+        (2..=5).for_each(|node| agent.mark_heard(DiskId(100 + node), ms(now)));
+        agent.tick(ms(now));
+        assert_eq!(operations(&mut agent) == [Action::AddLearner(DiskId(105))], now == 8000, "at {now} ms");
+    }
 }
 
 #[test]
