@@ -1,7 +1,7 @@
 //! A cluster of processes as an operator meets it: configuration files, commands, the admin server.
 
 use crate::command_line;
-use crate::command_line::{Ended, PROGRAM, fails, interrupt, multibeam, node, output, wait_until};
+use crate::command_line::{PROGRAM, fails, interrupt, multibeam, node, output, wait_until};
 use crate::node_process::NodeProcess;
 use crate::ports::{free_addresses, free_base};
 use crate::processes::{agree, cluster, config, http, ready, start, status, three};
@@ -60,18 +60,15 @@ fn cluster_of_three_survives_the_loss_of_one_node() {
         assert!(node.metric("multibeam_cluster_lease_requests_total", "granted") > 0);
     }
 
-    // Only the controller decides; other nodes name it. A live node is not removed.
+    // Every node passes the command on to the controller, which does not remove a live node.
     let third = voters[2].to_string();
-    wait_until("the leader refuses to remove a live node", || {
-        let refused: Vec<Ended> = nodes.iter().map(|node| cluster(node, &["remove", &third])).collect();
-        assert!(refused.iter().all(|refused| refused.code == Some(1)), "{refused:?}");
-        assert!(refused.iter().all(|refused| refused.stderr.lines().count() == 1), "{refused:?}");
-        let leader = refused.iter().position(|refused| refused.stderr.contains("is alive: stop it first"));
-        let named = leader.map(|leader| format!("clients connect to {}\n", nodes[leader].clients()));
-        named.is_some_and(|named| {
-            refused.iter().filter(|refused| refused.stderr.ends_with(&named)).count() == 2
-        })
-    });
+    for node in &nodes {
+        wait_until("the controller refuses to remove a live node", || {
+            let refused = cluster(node, &["remove", &third]);
+            assert!(refused.code == Some(1) && refused.stderr.lines().count() == 1, "{refused:?}");
+            refused.stderr.contains("is alive")
+        });
+    }
     assert_eq!(agree(&all, 3), members);
 
     let (name, _, before) = members.iter().find(|(_, address, _)| *address == third).unwrap().clone();

@@ -20,8 +20,11 @@ pub(crate) use log::Log;
 pub(crate) use snapshot::StoredSnapshot;
 
 use crate::disk::{Backend, Disk};
+use crate::types::Types;
 use multibeam_proto::cluster::metadata::Undecodable;
 use multibeam_proto::mutations::{self, Mutation};
+use openraft::TokioInstant;
+use openraft::type_config::TypeConfigExt;
 use redb::{
     Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageError, TableDefinition,
     WriteTransaction,
@@ -32,7 +35,6 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 /// Format of keys and values. Increase it with any change.
 const FORMAT: u8 = 1;
@@ -107,19 +109,19 @@ struct Inner {
 #[derive(Debug, Default)]
 struct WriteTimes {
     /// When each write in progress was asked for, the oldest first.
-    began: VecDeque<Instant>,
+    began: VecDeque<TokioInstant>,
     last: Duration,
 }
 
 /// Counts a write in [`WriteTimes`] until it is dropped.
 struct TimedWrite<'a> {
     times: &'a Mutex<WriteTimes>,
-    began: Instant,
+    began: TokioInstant,
 }
 
 impl<'a> TimedWrite<'a> {
     fn begin(times: &'a Mutex<WriteTimes>) -> Self {
-        let began = Instant::now();
+        let began = Types::now();
         lock(times).began.push_back(began);
         Self { times, began }
     }

@@ -81,7 +81,7 @@ impl World {
         }
         // No run lasts as long as a token may.
         if before.revoked().iter().any(|revocation| !metadata.revoked().has(&revocation)) {
-            self.fail("P13", format!("epoch {} has forgotten a revocation", metadata.epoch()));
+            self.fail("revocations", format!("epoch {} has forgotten a revocation", metadata.epoch()));
         }
         for (number, asked_ms) in (1..).zip(self.disasters.revoked_ms.borrow().iter()) {
             let subject = subject(number);
@@ -89,12 +89,15 @@ impl World {
                 |issued_ms| metadata.revoked().has(&Revocation::new(&subject, issued_ms, Duration::ZERO));
             if refuses(0) && !refuses(START_S * 1000 + asked_ms - TIME_ERROR_MS) {
                 self.fail(
-                    "P13",
+                    "revocations",
                     format!("tokens that {subject} got before its revocation are still accepted"),
                 );
             }
             if refuses(latest_ms + 1000) {
-                self.fail("P13", format!("tokens that {subject} gets after its revocation are refused"));
+                self.fail(
+                    "revocations",
+                    format!("tokens that {subject} gets after its revocation are refused"),
+                );
             }
         }
     }

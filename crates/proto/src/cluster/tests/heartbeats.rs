@@ -55,7 +55,9 @@ fn members_without_a_vote_send_each_other_no_heartbeats() {
     assert_eq!(contact(&agent, 4, ms(600)), Contact::Silent);
 
     // A node that has been without a lease for long asks everybody, because the voters may have changed.
-    assert_eq!(heartbeats(&mut agent, ms(5000)), [2, 3, 4]);
+    assert_eq!(heartbeats(&mut agent, ms(5000)), [2, 4]);
+    assert!(agent.is_isolated());
+    assert_eq!(heartbeats(&mut agent, ms(5100)), [2, 3, 4]);
 }
 
 /// Node 1 has the only vote. Members ask it for leases, so it hears them anyway.
