@@ -188,6 +188,11 @@ impl Controller {
         if stood_still {
             self.partitions.restart_offline();
         }
+        // Raft notices a disk that hangs only when it has something to write, but fencing votes need the disk too.
+        let is_working = |voter| input.is_working(voter, now);
+        if !is_working(input.own.disk) && input.facts.voters.majority(is_working) {
+            self.resignation.resign(input, now);
+        }
         let Some(leadership) = &mut self.leadership else { return Vec::new() };
         leadership.fencing.update(input, self.observed.listening_since, now);
         for node in self.exclusion.choose(
@@ -283,6 +288,7 @@ impl Controller {
     /// Whether this node should be controller only if no other voter can.
     pub(super) fn is_reluctant(&self, input: &ControllerInput<'_>, now: Time) -> bool {
         self.resignation.is_recent(now)
+            || !input.is_working(input.own.disk, now)
             || input.metadata.is_excluded(input.own.node)
             || voters::is_stopping(input, input.own.disk)
     }

@@ -60,6 +60,17 @@ fn controller_that_should_be_excluded_resigns_and_stays_if_no_other_takes_over()
     assert_eq!(agent.leader(ms(5900)), Some(DiskId(101)));
 }
 
+/// It could not store its own fencing vote, and its Raft notices nothing while the log does not grow (seed 142).
+#[test]
+fn controller_whose_disk_hangs_resigns() {
+    let mut agent = controller_of(5, &[1, 2, 3], &[]);
+    for (write_ms, leader) in [(500, Some(DiskId(101))), (60_000, None)] {
+        agent.handle_consensus_facts(ConsensusFacts { write_ms, ..agent.facts().clone() }, ms(0));
+        run(&mut agent, &[], 0..100);
+        assert_eq!(agent.leader(ms(0)), leader, "with a write of {write_ms} ms");
+    }
+}
+
 /// Under overload, all links are unstable.
 #[test]
 fn unstable_links_exclude_one_node_and_no_second_one() {
