@@ -223,7 +223,7 @@ impl<P: Platform> Cluster<P> {
             ClusterError::Consensus(format!("{error}: start with an empty data directory"))
         })?;
         agent.await_witnesses(platform.now());
-        let standing = standing::StandingState::load(&store).map_err(IdentityError::from)?;
+        let standing = standing::StandingState::load(&store, &mut agent)?;
         let stored_fences = agent.fences();
         identity::store_fences(&store, fences, &stored_fences)?;
         let lease_ended = Cell::new(platform.now());

@@ -24,6 +24,7 @@ fn plan(seed: u64, replicas: usize, faults: &[(u64, NodeFault)]) -> Plan {
     plan.host.disk_fails_percent = 0;
     plan.kernel.clear();
     plan.hostile.clear();
+    plan.lasting.clear();
     for (at, subscriber) in plan.workload.subscribers.iter_mut().enumerate() {
         subscriber.client.server = at % NODES;
     }

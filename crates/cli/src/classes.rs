@@ -1,6 +1,6 @@
 //! `multibeam classes`: prints topic classes, or the class and partition of topics, and changes those of a cluster.
 
-mod apply;
+pub(crate) mod apply;
 
 use super::Failure;
 use super::table::table;

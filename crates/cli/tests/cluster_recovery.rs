@@ -5,6 +5,7 @@ use crate::command_line::{Ended, PROGRAM, multibeam, output, output_of, publish,
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
 use crate::processes::{agree, all_ready, begin, cluster, config, http, start, status};
+use multibeam_proto::cluster::metadata::Backup;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -111,9 +112,14 @@ fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_
 
     let returned =
         lost.into_iter().zip(&voters[1..]).map(|(data_dir, own)| start_logged(*own, voters, data_dir));
-    for node in returned.collect::<Vec<_>>() {
+    for (node, own) in returned.collect::<Vec<_>>().into_iter().zip(&voters[1..]) {
         wait_for_log(&node, "empty its data directory");
         assert_eq!(status(&node)["lease_ms"], 0);
+        // It still knows that after a restart, when no recovered node can tell it.
+        nodes.iter().for_each(|node| node.signal(rustix::process::Signal::STOP));
+        let again = start_logged(*own, voters, node.kill());
+        assert!(cluster(&again, &["status"]).stdout.contains("empty its data directory"));
+        nodes.iter().for_each(|node| node.signal(rustix::process::Signal::CONT));
     }
     agree(&[&nodes[0], &nodes[1]], 2);
     nodes.extend(voters[1..].iter().map(|own| start(*own, voters, "")));
@@ -144,12 +150,18 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     let name = file.to_str().unwrap();
     cluster(&nodes[0], &["backup", name]).good();
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-    drop(nodes);
+    let sound = fs::read_to_string(&file).unwrap();
+    fs::write(&file, "a secret").unwrap();
+    assert_refused(&cluster(&nodes[0], &["backup", name]), "is no backup");
     // As if the clocks had been a year ahead.
-    let mut backup: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
-    let (sound, ahead) = (backup.to_string(), backup["epoch"].as_u64().unwrap() + 365 * 86_400_000);
-    backup["epoch"] = ahead.into();
-    fs::write(&file, backup.to_string()).unwrap();
+    let mut backup: Backup = serde_json::from_str(&sound).unwrap();
+    backup.epoch += 365 * 86_400_000;
+    let ahead = backup.epoch;
+    fs::write(&file, serde_json::to_vec(&backup).unwrap()).unwrap();
+    assert_refused(&cluster(&nodes[0], &["restore", name]), "is damaged");
+    drop(nodes);
+    backup.checksum = backup.expected_checksum();
+    fs::write(&file, serde_json::to_vec(&backup).unwrap()).unwrap();
 
     let nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, "")).collect();
     wait_until("there are links to all", || cluster(&nodes[1], &["restore", name]).code == Some(0));
@@ -162,13 +174,18 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     let nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, "")).collect();
     begin(&nodes);
     revoke(&nodes[0], "another");
-    assert_refused(&cluster(&nodes[0], &["restore", name]), "empty data directories");
+    assert_refused(&cluster(&nodes[0], &["restore", name, "--yes"]), "empty data directories");
     let admin = nodes[0].admin().to_string();
-    output_of(multibeam(&["cluster", "restore", "-", "--admin", &admin]), sound.as_bytes()).good();
+    let unasked = output_of(multibeam(&["cluster", "restore", "-", "--admin", &admin]), sound.as_bytes());
+    assert!(
+        unasked.code == Some(1) && unasked.stderr.contains("their messages are discarded"),
+        "{unasked:?}"
+    );
+    output_of(multibeam(&["cluster", "restore", "-", "--yes", "--admin", &admin]), sound.as_bytes()).good();
     let [classes, revocations] = lasting(&nodes[0]);
     assert_eq!((&classes, revocations.as_object().unwrap().len()), (&kept[0], 2));
     fs::write(&file, "{}").unwrap();
-    assert_refused(&output(multibeam(&["cluster", "restore", name, "--admin", &admin])), "expected a backup");
+    assert_refused(&output(multibeam(&["cluster", "restore", name, "--admin", &admin])), "is no backup");
 }
 
 #[test]

@@ -65,7 +65,11 @@ impl<P: Platform> Cluster<P> {
             present.is_none_or(|it| it.state == MemberState::Draining || it.incarnation != member.incarnation)
         };
         let drain = Op::Drain { node: *node, incarnation: member.incarnation, for_good: true };
-        if self.propose_until(&drain, is_agreed).await { Ok(*node) } else { Err(DrainError::NotAgreed) }
+        let is_decided = |metadata: &ClusterMetadata| is_agreed(metadata) || !metadata.has_successor(*node);
+        if !self.propose_until(&drain, is_decided).await {
+            return Err(DrainError::NotAgreed);
+        }
+        if is_agreed(&self.metadata()) { Ok(*node) } else { Err(DrainError::Last) }
     }
 
     /// Returns once an operator wants this node to drain and stop.

@@ -4,7 +4,7 @@ use super::Cluster;
 use super::status::{hex, millis};
 use crate::platform::Platform;
 use multibeam_proto::Time;
-use multibeam_proto::cluster::metadata::Departure;
+use multibeam_proto::cluster::metadata::{Departed, Departure};
 use multibeam_proto::cluster::{Agent, ClusterConfig, Health};
 use multibeam_wire::link::DiskId;
 use serde::{Deserialize, Serialize};
@@ -80,9 +80,15 @@ fn absence(AbsentStatus { node, address, state, silence_ms, .. }: &AbsentStatus)
 /// What makes the cluster more likely to stop, each with a key that stays the same while the risk lasts.
 fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str, DiskId), String)> {
     let (metadata, voters) = (agent.metadata(), agent.voters().all().count());
+    let own = agent.node_identity();
+    let is_removed = |gone: &Departed| gone.reason == Departure::Lost && gone.incarnation == own.incarnation;
+    if metadata.departed().get(&own.node).is_some_and(is_removed) {
+        let sentence = "An operator has removed this node from the cluster. Stop it, or restart it so that it joins without its messages.";
+        return vec![(("removed", own.disk), sentence.to_owned())];
+    }
     let is_alone = metadata.members().len() <= 1 && absent(agent, now).is_empty();
     // An excluded node misses voters that the others have.
-    if is_alone || voters == 0 || metadata.is_excluded(agent.node_identity().node) {
+    if is_alone || voters == 0 || metadata.is_excluded(own.node) {
         return Vec::new();
     }
     let Health { failures_tolerated, missing_voters, lagging_voters, critical_zones, slow_links, slow_disks } =

@@ -23,6 +23,8 @@ pub(super) const FIRST_VOTERS: &str = "first-voters";
 pub(super) const FENCES: &str = "fences";
 /// What other nodes have reported of their disks.
 pub(super) const WITNESS: &str = "witness";
+/// The id of the cluster that was recovered without this node.
+const SUPERSEDED: &str = "superseded";
 /// If it is set, the next start empties the store and draws a new disk id.
 const GIVEN_UP: &str = "given-up";
 
@@ -107,13 +109,7 @@ fn identify<P: Platform>(
     };
     let incarnation =
         next_incarnation(read_u64(store, INCARNATION)?, platform.wall_ms(), || random(platform));
-    let cluster = match store.property(CLUSTER)? {
-        None => ClusterId::default(),
-        Some(bytes) => {
-            let bytes = bytes.try_into().map_err(|_| damaged(CLUSTER))?;
-            ClusterId(u128::from_be_bytes(bytes))
-        }
-    };
+    let cluster = read_cluster(store, CLUSTER)?.unwrap_or_default();
     let name_hash = name_hash.or(configured).map(u64::to_be_bytes);
     store.put_properties(&[
         (NAME_HASH, name_hash.as_ref().map(<[u8; 8]>::as_slice)),
@@ -155,6 +151,16 @@ pub(super) fn store_recovered(store: &Store, cluster: ClusterId) -> Result<(), S
     store.put_properties(&[(CLUSTER, Some(&cluster.0.to_be_bytes())), (FIRST_VOTERS, None)])
 }
 
+/// Notes that `cluster` was recovered without this node, which must never serve with this disk again.
+pub(super) fn store_superseded(store: &Store, cluster: ClusterId) -> Result<(), StoreError> {
+    store.put_properties(&[(SUPERSEDED, Some(&cluster.0.to_be_bytes()))])
+}
+
+/// What [`store_superseded`] has noted.
+pub(super) fn superseded_by(store: &Store) -> Result<Option<ClusterId>, IdentityError> {
+    read_cluster(store, SUPERSEDED)
+}
+
 /// Stores the fencing votes of a voter that starts, before it grants its first lease.
 pub(super) fn store_fences(store: &Store, before: Option<&[u8]>, fences: &[u8]) -> Result<(), IdentityError> {
     if before != Some(fences) {
@@ -177,6 +183,12 @@ fn read_u64(store: &Store, name: &'static str) -> Result<Option<u64>, IdentityEr
     let Some(bytes) = store.property(name)? else { return Ok(None) };
     let bytes = bytes.try_into().map_err(|_| damaged(name))?;
     Ok(Some(u64::from_be_bytes(bytes)))
+}
+
+fn read_cluster(store: &Store, name: &'static str) -> Result<Option<ClusterId>, IdentityError> {
+    let Some(bytes) = store.property(name)? else { return Ok(None) };
+    let bytes = bytes.try_into().map_err(|_| damaged(name))?;
+    Ok(Some(ClusterId(u128::from_be_bytes(bytes))))
 }
 
 fn damaged(property: &str) -> IdentityError {

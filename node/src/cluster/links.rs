@@ -12,7 +12,7 @@ mod parts;
 use connection::Established;
 use multibeam_consensus::Unreachable;
 use multibeam_proto::Time;
-use multibeam_wire::link::{DiskId, Identity, LinkPayload, LinkPurpose};
+use multibeam_wire::link::{DiskId, Identity, LinkPayload, LinkPurpose, NodeId};
 use names::{Name, Names};
 use outbox::Outbox;
 use smol_str::SmolStr;
@@ -66,8 +66,8 @@ struct DialTarget {
 /// A peer that dialled this node and was rejected.
 struct RejectedPeer {
     from: IpAddr,
-    /// `None` if the peer did not get as far as naming its disk.
-    peer: Option<DiskId>,
+    /// `None` if the peer did not get as far as naming itself.
+    peer: Option<NodeId>,
     reason: String,
     at: Time,
 }
@@ -154,7 +154,7 @@ impl Links {
     fn register(&mut self, established: &Established, outbox: &Rc<Outbox>) {
         let Established { peer, dialled, .. } = established;
         // While nodes find each other, a peer may be rejected first and accepted a moment later.
-        self.last_rejected.take_if(|last| last.peer == Some(peer.disk));
+        self.last_rejected.take_if(|last| last.peer == Some(peer.node));
         let link = EstablishedLink { outbox: Rc::clone(outbox), peer: *peer };
         if let Some(before) = self.established.insert((peer.disk, *dialled), link) {
             before.outbox.close();
@@ -257,14 +257,14 @@ impl Links {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_wire::link::{ClusterId, Epoch, Incarnation, NodeId};
+    use multibeam_wire::link::{ClusterId, Epoch, Incarnation};
 
     #[test]
     fn rejected_peer_is_not_shown_after_it_was_linked() {
         let mut links = Links::default();
         let from = IpAddr::from([127, 0, 0, 1]);
         let now = Time(0);
-        let (peer, reason) = (Some(DiskId(2)), "a reason".to_owned());
+        let (peer, reason) = (Some(NodeId(2)), "a reason".to_owned());
         links.last_rejected = Some(RejectedPeer { from, peer, reason, at: now });
         let established = |disk| Established {
             peer: Identity {

@@ -182,9 +182,8 @@ impl<P: Platform> Cluster<P> {
 
     /// What an operator has to do if this node is cut off from its cluster for good.
     pub(super) fn recovery_warning(&self) -> Option<String> {
-        let lost = "This node reaches no majority of the voters. Start or reconnect them. Only if their disks are lost \
-                    for good, run 'multibeam cluster recover' here.";
-        self.superseded().or_else(|| self.has_lost_quorum().then(|| lost.to_owned()))
+        let lost = "If the disks of the missing voters are lost for good, and only then, run 'multibeam cluster recover' here.";
+        self.has_lost_quorum().then(|| lost.to_owned())
     }
 }
 

@@ -3,11 +3,12 @@
 //! Disk id and incarnation are fixed for the life of a process. To change them, the node notes that in its store and
 //! starts again.
 
+use super::identity::IdentityError;
 use super::status::hex;
 use super::{Cluster, identity, requests};
 use crate::platform::Platform;
 use multibeam_consensus::{Store, StoreError};
-use multibeam_proto::cluster::{OwnState, Standing, Witness};
+use multibeam_proto::cluster::{Agent, OwnState, Standing, Witness};
 use multibeam_wire::link::{ClusterId, DiskId, Identity, LinkWelcome};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -30,10 +31,19 @@ pub(super) struct StandingState {
 }
 
 impl StandingState {
-    pub(super) fn load(store: &Store) -> Result<Self, StoreError> {
+    /// Signs `agent` off if an earlier process has learned that the cluster was recovered without this node.
+    pub(super) fn load(store: &Store, agent: &mut Agent) -> Result<Self, IdentityError> {
         let stored = store.property(identity::WITNESS)?;
         let witness = stored.and_then(|bytes| requests::decode(&bytes)).unwrap_or_default();
-        Ok(Self { witness: RefCell::new(witness), withdrawal: Cell::default() })
+        let successor = identity::superseded_by(store)?;
+        if let Some(cluster) = successor {
+            agent.sign_off();
+            tracing::error!(node = %hex(agent.node_identity().node.0), "{}", superseded(cluster));
+        }
+        Ok(Self {
+            witness: RefCell::new(witness),
+            withdrawal: Cell::new(successor.map(Withdrawal::Superseded)),
+        })
     }
 }
 
@@ -113,6 +123,7 @@ impl<P: Platform> Cluster<P> {
             }
             Standing::Superseded(cluster) => {
                 self.withdraw(Withdrawal::Superseded(cluster));
+                identity::store_superseded(store, cluster)?;
                 tracing::error!(%node, %peer, "{}", superseded(cluster));
             }
         }

@@ -283,7 +283,7 @@ impl<P: Platform> Cluster<P> {
             },
             links: agent
                 .peers(now)
-                .filter(|peer| peer.peer.is_linked() || metadata.members().contains_key(&peer.peer.node))
+                .filter(|peer| peer.peer.is_linked() || metadata.member_with(peer.disk).is_some())
                 .map(|status| LinkStatus {
                     node: hex(status.peer.node.0),
                     disk: hex(status.disk.0),
@@ -322,6 +322,9 @@ impl<P: Platform> Cluster<P> {
     }
 
     fn warnings(&self) -> Vec<String> {
+        if let Some(superseded) = self.superseded() {
+            return vec![superseded];
+        }
         let mut warnings =
             health::warnings(&self.inner.agent.borrow(), &self.inner.settings.times, self.now());
         warnings.extend(self.inner.certificates.warnings());

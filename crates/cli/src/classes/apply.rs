@@ -30,11 +30,7 @@ pub(super) struct ApplyArgs {
 
 pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
     let wanted: Vec<Class> = load(Some(&args.file))?.iter().map(|(_, class)| class.clone()).collect();
-    let present = ask(&args.admin, &Question::Look("/classes"))?;
-    let present: Vec<Class> = serde_json::from_str(&present).map_err(|error| {
-        format!("the classes of the cluster are not readable ({error}); is it another version?")
-    })?;
-    let difference = Difference::between(present, &wanted)?;
+    let difference = Difference::between(classes_of_cluster(&args.admin)?, &wanted)?;
     let is_needed = !difference.changes.is_empty();
     if !args.json {
         print(&difference.text());
@@ -52,6 +48,23 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
         print("applied on all nodes\n");
     }
     Ok(())
+}
+
+/// Asks for confirmation if the cluster would discard messages when it gets the classes `wanted`.
+pub(crate) fn confirm_discarding(admin: &AdminArgs, wanted: &[Class]) -> Result<(), Failure> {
+    let difference = Difference::between(classes_of_cluster(admin)?, wanted)?;
+    if difference.restarted.is_empty() {
+        return Ok(());
+    }
+    eprint!("{}", difference.text());
+    if is_confirmed()? { Ok(()) } else { Err("nothing was changed".to_owned().into()) }
+}
+
+fn classes_of_cluster(admin: &AdminArgs) -> Result<Vec<Class>, Failure> {
+    let classes = ask(admin, &Question::Look("/classes"))?;
+    serde_json::from_str(&classes).map_err(|error| {
+        format!("the classes of the cluster are not readable ({error}); is it another version?").into()
+    })
 }
 
 fn print(text: &str) {

@@ -2,7 +2,9 @@
 
 use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask, print_answer};
+use crate::classes::apply::confirm_discarding;
 use clap::Args;
+use multibeam_proto::cluster::metadata::Backup;
 use serde_json::{Value, json};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -36,6 +38,9 @@ pub(super) struct BackupArgs {
 pub(super) struct RestoreArgs {
     /// A file that 'cluster backup' has written; - reads the standard input.
     file: PathBuf,
+    /// Do not ask if the classes of the backup make a running cluster discard messages.
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     admin: AdminArgs,
     /// Print JSON.
@@ -69,6 +74,9 @@ fn save(path: &Path, text: &str) -> io::Result<()> {
         // A device or a pipe must not be replaced.
         return options.write(true).open(path)?.write_all(text.as_bytes());
     }
+    if std::fs::read(path).is_ok_and(|present| !present.is_empty() && !is_backup(&present)) {
+        return Err(io::Error::other("the file exists and is no backup; choose another name, or delete it"));
+    }
     let mut partial = path.as_os_str().to_owned();
     partial.push(format!(".{}.partial", std::process::id()));
     let mut file = options.write(true).create_new(true).mode(0o600).open(&partial)?;
@@ -76,14 +84,25 @@ fn save(path: &Path, text: &str) -> io::Result<()> {
     saved.and_then(|()| std::fs::rename(&partial, path)).inspect_err(|_| drop(std::fs::remove_file(&partial)))
 }
 
+/// Also accepts the backups of other builds.
+fn is_backup(bytes: &[u8]) -> bool {
+    serde_json::from_slice(bytes).is_ok_and(|json: Value| json["revocations"].is_object())
+}
+
 pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     let file = args.file.display().to_string();
     let text =
         if file == STANDARD { io::read_to_string(io::stdin()) } else { std::fs::read_to_string(&args.file) };
     let text = text.map_err(|error| format!("can't read {file}: {error}"))?;
-    let backup = serde_json::from_str(&text)
+    let backup: Backup = serde_json::from_str(&text)
         .map_err(|error| format!("{file} is no backup ({error}); 'multibeam cluster backup' writes one"))?;
-    let answer = ask(&args.admin, &Question::Change("/cluster/restore", backup))?;
+    backup.verify().map_err(|error| format!("can't restore {file}: {error}"))?;
+    let status: Value =
+        serde_json::from_str(&ask(&args.admin, &Question::Look("/cluster"))?).unwrap_or_default();
+    if !args.yes && status["cluster"] != "" {
+        confirm_discarding(&args.admin, &backup.classes)?;
+    }
+    let answer = ask(&args.admin, &Question::Change("/cluster/restore", json!(backup)))?;
     print_answer(&answer, args.json, |answer| {
         let cluster = answer["cluster"].as_str().unwrap_or_default();
         let verb = if answer["created"] == true { "created with" } else { "has got" };

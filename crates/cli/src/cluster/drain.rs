@@ -63,6 +63,9 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
             return Err(format!("node {node} is {state}, and was not drained: stop it, and run 'multibeam cluster remove {node}'").into());
         }
         let Some(member) = status.members.iter().find(|member| member.node == node) else { break };
+        if last.is_empty() && status.members.iter().filter(|member| member.state == "up").count() == 1 {
+            eprintln!("warning: only one node stays, and it will acknowledge messages without a second copy");
+        }
         let line = progress(member);
         if line != last && !args.json {
             eprintln!("{line}");

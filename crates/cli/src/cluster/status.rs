@@ -88,7 +88,10 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
             "without enough in-sync replicas: they accept no publishes until more nodes are back",
         ),
         ("electing", "about to get another leader"),
-        ("moving", "moving: their messages are being copied to other nodes"),
+        (
+            "moving",
+            "not on the nodes that should have them: they are being copied, or a slow replica is left out",
+        ),
     ] {
         let affected = status.records.iter().filter(|record| record.state == state);
         let affected: Vec<&str> = affected.map(|record| record.partition.as_str()).collect();

@@ -255,7 +255,9 @@ impl Controller {
             leadership.pause_until = pause.map(|pause| now + pause);
             let unchanged = outcome.filter(|outcome| !outcome.changed);
             let refused = unchanged.and_then(|outcome| outcome.refused.first());
-            self.last_refusal = refused.map(|(_, refusal)| *refusal).or(self.last_refusal);
+            // A refusal that still holds is found again at the next attempt.
+            let earlier = self.last_refusal.filter(|_| !outcome.is_some_and(|outcome| outcome.changed));
+            self.last_refusal = refused.map(|(_, refusal)| *refusal).or(earlier);
         }
         self.partitions.invalidate();
     }

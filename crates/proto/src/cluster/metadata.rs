@@ -238,6 +238,12 @@ impl ClusterMetadata {
         member.or_else(|| self.departed_with(disk).map(|gone| &gone.zone)).map_or("", SmolStr::as_str)
     }
 
+    /// Whether a member other than `node` is not about to stop.
+    #[must_use]
+    pub fn has_successor(&self, node: NodeId) -> bool {
+        self.members.iter().any(|(other, member)| *other != node && member.state == MemberState::Up)
+    }
+
     /// Whether the node was excluded (R12) and has not joined again.
     #[must_use]
     pub fn is_excluded(&self, node: NodeId) -> bool {

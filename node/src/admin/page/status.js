@@ -11,7 +11,7 @@ const PARTITION_PROBLEMS = [
   ["offline", "bad", "offline. Start the nodes that have their replicas."],
   ["below_min_in_sync", "bad", "without enough in-sync replicas. Publishes need more nodes."],
   ["electing", "warn", "about to get another leader."],
-  ["moving", "warn", "being copied to other nodes."],
+  ["moving", "warn", "being copied to other nodes, or without a replica that is slow."],
 ];
 
 /** The admin server does not accept the token, or needs one. */

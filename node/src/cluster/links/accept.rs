@@ -105,7 +105,7 @@ impl<P: Platform> Accept<P> {
         let proven = self.in_time(proven).await;
         dial::end_proof(cluster, &addresses);
         let error = HandshakeError::Unproven(established.peer.node);
-        proven.ok_or(Failed { peer: Some(established.peer.disk), error })
+        proven.ok_or(Failed { peer: Some(established.peer.node), error })
     }
 
     fn end_handshake(&self) {

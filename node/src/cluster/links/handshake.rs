@@ -8,8 +8,7 @@ use crate::link_tls::LinkTlsError;
 use crate::platform::Platform;
 use multibeam_proto::cluster::{HandshakeVerdict, LinkCheck, RefusedPeer, Witness};
 use multibeam_wire::link::{
-    ClusterId, DiskId, Identity, LinkDecoder, LinkDirection, LinkHello, LinkPayload, LinkPurpose,
-    LinkWelcome, NodeId,
+    ClusterId, Identity, LinkDecoder, LinkDirection, LinkHello, LinkPayload, LinkPurpose, LinkWelcome, NodeId,
 };
 use multibeam_wire::{Bye, CloseCode, HEADER_BYTES, Seq, Step};
 use std::io;
@@ -45,10 +44,10 @@ pub(super) enum HandshakeError {
     Store(String),
 }
 
-/// A failed inbound handshake, with the peer's disk if it was received.
+/// A failed inbound handshake, with the peer's id if it was received.
 #[derive(Debug)]
 pub(super) struct Failed {
-    pub(super) peer: Option<DiskId>,
+    pub(super) peer: Option<NodeId>,
     pub(super) error: HandshakeError,
 }
 
@@ -180,7 +179,7 @@ pub(super) async fn accept<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
         // The peer may have closed already.
         let _ = send(stream, &LinkPayload::Bye(bye)).await;
         let _ = stream.shutdown().await;
-        return Err(Failed { peer: Some(received.identity.disk), error });
+        return Err(Failed { peer: Some(received.identity.node), error });
     }
     let welcome = cluster.welcome(&received.identity).ok_or(HandshakeError::Closed)?;
     send(stream, &LinkPayload::Welcome(welcome)).await?;

@@ -182,6 +182,8 @@ pub enum Refusal {
     /// The earlier process may still run, and is not fenced.
     #[error("node {:016x} is a member with another disk; that one has to be removed first", .0.0)]
     OtherDisk(NodeId),
+    #[error("node {:016x} cannot leave for good, because all other members are leaving", .0.0)]
+    LastMember(NodeId),
     #[error(
         "{REVOCATIONS_MAX} subjects are revoked already; remove the key of the tokens instead, or use tokens that last less long"
     )]
@@ -335,8 +337,13 @@ impl ClusterMetadata {
     }
 
     fn drain(&mut self, node: NodeId, incarnation: Incarnation, for_good: bool) -> Result<bool, Refusal> {
+        let has_successor = self.has_successor(node);
         let member = self.members.get_mut(&node).filter(|member| member.incarnation == incarnation);
         let member = member.ok_or(Refusal::NoSuchMember(node))?;
+        // Commands at different nodes may each have counted on the other node to stay.
+        if for_good && member.state != MemberState::Draining && !has_successor {
+            return Err(Refusal::LastMember(node));
+        }
         let state = member.state.max(if for_good { MemberState::Draining } else { MemberState::Stopping });
         Ok(std::mem::replace(&mut member.state, state) != state)
     }

@@ -5,6 +5,7 @@ use super::apply::advanced;
 use super::codec::EPOCH_MAX;
 use super::{Batch, ClusterMetadata, Departure, Op};
 use crate::class::{Class, ClassError, ClassSet};
+use crate::stable_hash;
 use multibeam_token::{REVOCATIONS_MAX, Revocations};
 use multibeam_wire::link::{ClusterId, DiskId, Identity, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
@@ -52,6 +53,36 @@ pub struct Backup {
     pub classes: Vec<Class>,
     /// Subjects are named by a hash.
     pub revocations: Revocations,
+    /// See [`Backup::expected_checksum`].
+    pub checksum: String,
+}
+
+impl Backup {
+    /// A hash of the epoch, the classes and the revocations, as 16 hexadecimal digits. It detects damage, not forgery.
+    ///
+    /// # Panics
+    /// Never: all sequences have a known length.
+    #[must_use]
+    pub fn expected_checksum(&self) -> String {
+        let bytes = postcard::to_extend(&(self.epoch, &self.classes, &self.revocations), Vec::new());
+        format!("{:016x}", stable_hash(&bytes.expect("all sequences have a known length")))
+    }
+
+    /// Checks that this build can read the backup, and that it is as it was written.
+    ///
+    /// # Errors
+    /// [`BadBackup::Format`] or [`BadBackup::Damaged`].
+    pub fn verify(&self) -> Result<(), BadBackup> {
+        if self.format != BACKUP_FORMAT {
+            return Err(BadBackup::Format(self.format));
+        }
+        let is_in_range = self.epoch < EPOCH_MAX / 2 && self.revocations.len() <= REVOCATIONS_MAX;
+        if is_in_range && self.checksum == self.expected_checksum() {
+            Ok(())
+        } else {
+            Err(BadBackup::Damaged)
+        }
+    }
 }
 
 /// Why a backup can't be used.
@@ -63,8 +94,8 @@ pub enum BadBackup {
     Format(u32),
     #[error("the topic classes of the backup are invalid: {0}")]
     Classes(#[from] ClassError),
-    #[error("the epoch or the number of revocations in the backup is out of range; the file is damaged")]
-    OutOfRange,
+    #[error("the backup is damaged, or was edited; use another one")]
+    Damaged,
 }
 
 impl ClusterMetadata {
@@ -128,13 +159,15 @@ impl ClusterMetadata {
     /// `None` before the cluster has topic classes.
     #[must_use]
     pub fn backup(&self, cluster: ClusterId) -> Option<Backup> {
-        Some(Backup {
+        let backup = Backup {
             format: BACKUP_FORMAT,
             cluster: format!("{:032x}", cluster.0),
             epoch: self.epoch,
             classes: self.classes.as_ref()?.iter().map(|(_, class)| class.clone()).collect(),
             revocations: Revocations::clone(&self.revoked),
-        })
+            checksum: String::new(),
+        };
+        Some(Backup { checksum: backup.expected_checksum(), ..backup })
     }
 
     /// The first metadata of a cluster that is created from a backup. Its generations will be later than those of the
@@ -143,12 +176,7 @@ impl ClusterMetadata {
     /// # Errors
     /// See [`BadBackup`].
     pub fn restored(backup: &Backup) -> Result<Self, BadBackup> {
-        if backup.format != BACKUP_FORMAT {
-            return Err(BadBackup::Format(backup.format));
-        }
-        if backup.epoch >= EPOCH_MAX / 2 || backup.revocations.len() > REVOCATIONS_MAX {
-            return Err(BadBackup::OutOfRange);
-        }
+        backup.verify()?;
         Ok(Self {
             epoch: backup.epoch + 1,
             classes: Some(Arc::new(ClassSet::complete(backup.classes.clone())?)),

@@ -87,6 +87,16 @@ fn epoch_advances_to_the_time_of_a_batch_and_never_goes_back() {
 }
 
 #[test]
+fn last_member_cannot_be_drained_but_may_stop() {
+    let mut metadata = three();
+    let drain = |id, for_good| Op::Drain { node: node(id), incarnation: Incarnation(1), for_good };
+    assert_eq!(apply(&mut metadata, drain(1, true)), None);
+    assert_eq!(apply(&mut metadata, drain(2, true)), None);
+    assert_eq!(apply(&mut metadata, drain(3, true)), Some(Refusal::LastMember(node(3))));
+    assert_eq!(apply(&mut metadata, drain(3, false)), None);
+}
+
+#[test]
 fn member_records_the_epoch_in_which_it_joined() {
     let mut metadata = three();
     assert_eq!(apply(&mut metadata, remove(2, 1)), None);
