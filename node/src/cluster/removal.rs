@@ -77,8 +77,11 @@ impl<P: Platform> Cluster<P> {
     fn hears(&self, node: NodeId) -> bool {
         let agent = self.inner.agent.borrow();
         let mut peers = agent.peers(self.now()).filter(|status| status.peer.node == node);
+        // A node that has signed off may close its links a moment later.
         node == agent.node_identity().node
-            || peers.any(|status| status.peer.is_linked() && status.contact != Contact::Silent)
+            || peers.any(|status| {
+                status.peer.is_linked() && !status.peer.leaving && status.contact != Contact::Silent
+            })
     }
 
     /// Gives up the messages of partitions without a replica among the members, so that they begin a new generation at

@@ -25,7 +25,10 @@ const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
     (Mutation::GrantWithOldMetadata, AGENTS),
     (Mutation::StaleIncarnationGranted, AGENTS),
     (Mutation::FenceForgottenOnRestart, AGENTS),
-    (Mutation::EndedForgottenOnRestart, AGENTS),
+    (
+        Mutation::EndedForgottenOnRestart,
+        "needs a restart just after a removal; detected by the tests of crates/proto/src/cluster/lease/grantor.rs",
+    ),
     (Mutation::StartIsNoGrant, AGENTS),
     (Mutation::TakeoverAfterVoters, AGENTS),
     (Mutation::CompareAndSetSkipped, AGENTS),

@@ -51,16 +51,15 @@ fn histories_have_one_leader_and_recover() {
 /// Mutations of the control plane, what each breaks, and the first history that shows it. A change of how histories are drawn moves
 /// them: then the test searches, which takes minutes, and prints the new ones. `ClustersJoined` is not here: it only
 /// concerns the handshake.
-const CAUGHT: [(Mutation, &str, u64); 12] = [
-    (Mutation::LeaseFromAnswer, "P5", 2505),
+const CAUGHT: [(Mutation, &str, u64); 11] = [
+    (Mutation::LeaseFromAnswer, "P5", 50),
     (Mutation::GrantWithOldMetadata, "P5", 203),
     (Mutation::StaleIncarnationGranted, "R7", 5),
-    (Mutation::FenceForgottenOnRestart, "P5", 10),
-    (Mutation::EndedForgottenOnRestart, "P5", 3342),
-    (Mutation::StartIsNoGrant, "P5", 496),
-    (Mutation::FenceEffectiveAtOnce, "P5", 18),
-    (Mutation::TakeoverWithoutFence, "P5", 1),
-    (Mutation::TakeoverAfterVoters, "P5", 2),
+    (Mutation::FenceForgottenOnRestart, "P5", 55),
+    (Mutation::StartIsNoGrant, "P5", 166),
+    (Mutation::FenceEffectiveAtOnce, "P5", 6),
+    (Mutation::TakeoverWithoutFence, "P5", 2),
+    (Mutation::TakeoverAfterVoters, "P5", 18),
     (Mutation::HeartbeatNeverFires, "P10", 0),
     (Mutation::SilenceNeverNoticed, "P10", 1),
     (Mutation::CompareAndSetSkipped, "R1", 6),
