@@ -190,7 +190,7 @@ impl Controller {
         }
         // Raft notices a disk that hangs only when it has something to write, but fencing votes need the disk too.
         let is_working = |voter| input.is_working(voter, now);
-        if !is_working(input.own.disk) && input.facts.voters.majority(is_working) {
+        if !is_working(input.own.disk) && input.facts.voters.all().any(is_working) {
             self.resignation.resign(input, now);
         }
         let Some(leadership) = &mut self.leadership else { return Vec::new() };

@@ -318,9 +318,14 @@ mod tests {
         grantor.fence(target(NODE, INCARNATION, 1));
         grantor.handle_metadata(&after(&ops[..2]), ms(1));
         assert_eq!(grantor.pending_fences().count(), 0);
-        let mut grantor = Grantor::new(LEASE, Some(&grantor.fences()), ms(10)).unwrap();
-        assert!(!grantor.grant(NODE, INCARNATION, &after(&ops[..1]), ms(11)));
-        assert!(grantor.grant(NODE, INCARNATION, &after(&ops), ms(12)), "it has joined again");
+        let restarted = || Grantor::new(LEASE, Some(&grantor.fences()), ms(10)).unwrap();
+        assert!(!restarted().grant(NODE, INCARNATION, &after(&ops[..1]), ms(11)));
+        assert!(restarted().grant(NODE, INCARNATION, &after(&ops), ms(12)), "it has joined again");
+
+        mutations::activate(Some(Mutation::EndedForgottenOnRestart));
+        let mut forgetful = restarted();
+        mutations::activate(None);
+        assert!(forgetful.grant(NODE, INCARNATION, &after(&ops[..1]), ms(11)));
     }
 
     /// The controller has seen the node join again; this voter still has older metadata.
