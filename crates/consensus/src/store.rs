@@ -7,9 +7,14 @@
 //!  facts     name           -> bytes: properties of the node
 //! ```
 //!
-//! Writes are synced, in two phases, before the call returns. The exception is `committed`, which a node can
-//! find out again. A running node writes with [`Store::in_background`], because a disk may take seconds. After the
-//! first error every operation fails, and [`Store::fault`] returns that error.
+//! Writes are synced before the call returns. The exception is `committed`, which a node can find out again. A running
+//! node writes with [`Store::in_background`], because a disk may take seconds. After the first error every operation
+//! fails, and [`Store::fault`] returns that error.
+//!
+//! A commit in two phases lets redb tell a damaged last commit from one that a power loss has interrupted. Only the identity of
+//! the node is written that way. The writes of a running voter take one sync, because a failover waits for nine of them in
+//! sequence. If the last of them is damaged, redb falls back to the commit before it, and peers notice by [`Store::writes`] that
+//! the disk has gone back.
 
 mod log;
 mod snapshot;
@@ -196,7 +201,20 @@ impl Store {
     /// # Errors
     /// [`StoreError::Failed`]. Whether the change was stored is known after the store is opened again.
     pub fn put_properties(&self, properties: &[(&str, Option<&[u8]>)]) -> Result<(), StoreError> {
-        self.write("writing properties", Durability::Immediate, |transaction| put(transaction, properties))
+        self.write("writing properties", Durability::Immediate, |transaction| {
+            transaction.set_two_phase_commit(true);
+            put(transaction, properties)
+        })
+    }
+
+    /// Sets a property with one sync. Damage to the file can undo that without notice, so no guarantee may depend on it.
+    ///
+    /// # Errors
+    /// As [`Store::put_properties`].
+    pub fn put_hint(&self, name: &str, value: &[u8]) -> Result<(), StoreError> {
+        self.write("writing properties", Durability::Immediate, |transaction| {
+            put(transaction, &[(name, Some(value))])
+        })
     }
 
     /// Sets a property that other nodes rely on, so it counts in [`Store::writes`].
@@ -355,13 +373,12 @@ impl Store {
         &self,
         doing: &'static str,
         durability: Durability,
-        work: impl FnOnce(&WriteTransaction) -> Result<T, redb::Error>,
+        work: impl FnOnce(&mut WriteTransaction) -> Result<T, redb::Error>,
     ) -> Result<T, StoreError> {
         let run = || {
             let mut transaction = self.inner.database.begin_write()?;
             transaction.set_durability(durability)?;
-            transaction.set_two_phase_commit(true);
-            let value = work(&transaction)?;
+            let value = work(&mut transaction)?;
             transaction.commit()?;
             Ok(value)
         };

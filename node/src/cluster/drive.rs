@@ -87,7 +87,7 @@ async fn probe_disk<P: Platform>(cluster: Cluster<P>) {
     loop {
         cluster.inner.platform.sleep(DISK_PROBE_INTERVAL).await;
         let is_voter = cluster.inner.agent.borrow().voters().contains(cluster.own().disk);
-        let write = |store: &Store| store.put_properties(&[("probe", Some(&[]))]);
+        let write = |store: &Store| store.put_hint("probe", &[]);
         if is_voter && let Err(error) = cluster.inner.store.in_background(write).await {
             return cluster.fail(error.to_string());
         }

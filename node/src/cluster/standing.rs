@@ -16,9 +16,10 @@ use std::time::Duration;
 /// Interval in which a voter stores what others have reported, so that it also knows it after a restart.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After it has stored that, a voter pauses this many times as long as the write took, which leaves a slow disk to Raft.
-const PAUSE_PER_WRITE: u32 = 10;
-const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// After it has stored that, a voter pauses this many times as long as the write took, so that these writes do not delay
+/// Raft on a slow disk.
+const PAUSE_PER_WRITE: u32 = 4;
+const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// Why a node takes no part in its cluster any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +75,7 @@ impl<P: Platform> Cluster<P> {
             }
             stored.clone_from(&self.inner.standing.witness.borrow());
             let bytes = requests::encode(&stored);
-            let put = move |store: &Store| store.put_properties(&[(identity::WITNESS, Some(&bytes))]);
+            let put = move |store: &Store| store.put_hint(identity::WITNESS, &bytes);
             let began = self.now();
             if let Err(error) = self.inner.store.in_background(put).await {
                 return self.fail(error.to_string());

@@ -134,7 +134,6 @@ fn clock(machine: &Machine) -> Option<Verdict> {
     ))
 }
 
-/// A voter stores an entry with two syncs.
 fn disk(machine: &Machine, config: &NodeConfig) -> Verdict {
     let directory = config.data_dir.display();
     let disk = match &machine.disk {
@@ -148,7 +147,7 @@ fn disk(machine: &Machine, config: &NodeConfig) -> Verdict {
             };
         }
     };
-    let (allowed, is_member) = (config.cluster.times.write_time_max() / 2, config.cluster.is_configured());
+    let (allowed, is_member) = (config.cluster.times.write_time_max(), config.cluster.is_configured());
     let faster =
         "put data_dir on a faster disk or one of its own, or raise consensus_timeout_ms in [cluster]";
     let fact = format!(

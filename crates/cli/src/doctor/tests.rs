@@ -144,8 +144,8 @@ fn each_defect_is_one_finding_with_its_remedy() {
         (|it| it.tcp_pressure_pages = None, "TCP memory", Unknown, ""),
         (|it| it.clock_source = Some("hpet".to_owned()), "clock source", Warning, "current_clocksource"),
         (|it| it.is_clock_synchronised = Some(false), "clock", Warning, "set-ntp"),
-        (|it| it.disk = Ok(disk(1, 400)), "disk", Warning, "faster disk"),
-        (|it| it.disk = Ok(disk(400, 400)), "disk", Error, "consensus_timeout_ms"),
+        (|it| it.disk = Ok(disk(1, 800)), "disk", Warning, "faster disk"),
+        (|it| it.disk = Ok(disk(800, 800)), "disk", Error, "consensus_timeout_ms"),
         (|it| it.disk = Ok(Disk { is_memory: true, ..disk(0, 0) }), "disk", Warning, "on a disk"),
         (|it| it.disk = Err(ErrorKind::PermissionDenied.into()), "disk", Error, "data_dir"),
         (|it| it.kernel = "5.4.0".to_owned(), "kernel", Error, "Linux 5.11"),
@@ -165,7 +165,7 @@ fn each_defect_is_one_finding_with_its_remedy() {
 fn reserved_port_and_slow_disk_of_a_single_node_are_no_defects() {
     let report = judged(&NodeConfig { shards: 4, ..NodeConfig::with_data_dir("data".into()) }, |it| {
         (it.ephemeral_ports, it.reserved_ports) = (Some(1024..=65_535), port_ranges("2000-2010,7400"));
-        it.disk = Ok(disk(500, 500));
+        it.disk = Ok(disk(1000, 1000));
     });
     assert_eq!(complaints(&report), []);
 }

@@ -67,7 +67,7 @@ impl Log {
     }
 
     async fn cut(&self, range: (Bound<u64>, Bound<u64>), purged: Option<LogId>) -> Result<(), StorageError> {
-        let cut = move |transaction: &redb::WriteTransaction| {
+        let cut = move |transaction: &mut redb::WriteTransaction| {
             transaction.open_table(ENTRIES)?.retain_in(range, |_, _| false)?;
             if let Some(purged) = purged {
                 transaction.open_table(STATE)?.insert("purged", encode(&purged).as_slice())?;

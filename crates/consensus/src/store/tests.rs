@@ -97,7 +97,7 @@ fn store_of_a_later_format_is_rejected() {
 fn damaged_snapshot_is_reported() {
     let memory = Memory::default();
     let store = Store::open(memory.clone()).unwrap();
-    let damage = |transaction: &redb::WriteTransaction| {
+    let damage = |transaction: &mut redb::WriteTransaction| {
         transaction.open_table(STATE)?.insert("snapshot", [1_u8].as_slice())?;
         Ok(())
     };
@@ -175,6 +175,31 @@ fn flipped_bits_are_detected_or_harmless() {
     }
     println!("{detected} detected, {harmless} harmless");
     assert!(detected > 8192 && harmless > 0, "{detected} detected, {harmless} harmless");
+}
+
+/// A vote takes one sync, so damage to it looks like an interrupted write. Peers then notice the lower count.
+#[test]
+fn damaged_last_vote_is_detected_or_lowers_the_count_of_writes() {
+    let memory = Memory::default();
+    let store = Store::open(memory.clone()).unwrap();
+    fill(&store);
+    let (before, writes) = (memory.0.lock().unwrap().clone(), store.writes());
+    block_on(Log(store.clone()).save_vote(&Vote::new(2, 1))).unwrap();
+    let (killed, expected) = (memory.0.lock().unwrap().clone(), content(&store));
+    let mut went_back = 0;
+    for at in (0..killed.len()).filter(|at| before.get(*at) != Some(&killed[*at])).step_by(7) {
+        let mut flipped = killed.clone();
+        flipped[at] ^= 1;
+        match Store::open(Memory(Arc::new(Mutex::new(flipped)))) {
+            Ok(found) if content(&found) == expected => {}
+            Ok(found) => {
+                assert_eq!(found.writes(), writes, "the vote was lost without notice; byte {at}");
+                went_back += 1;
+            }
+            Err(error) => assert!(matches!(error, StoreError::Damaged(_)), "{error}; byte {at}"),
+        }
+    }
+    assert!(went_back > 0, "the vote was committed in two phases");
 }
 
 /// Otherwise its metadata would differ from that of other nodes.

@@ -92,7 +92,7 @@ impl ClusterConfig {
         self.lease.min(self.silent_after).saturating_sub(self.heartbeat * 3 / 2)
     }
 
-    /// Longest durable write of a voter that these settings can handle; one write takes two syncs. Between two
+    /// Longest durable write of a voter that these settings can handle; a write is one sync. Between two
     /// acknowledgements of a majority there can be five writes and two round trips.
     #[must_use]
     pub fn write_time_max(&self) -> Duration {
