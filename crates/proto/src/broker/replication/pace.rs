@@ -96,7 +96,7 @@ pub(super) struct Sample {
 
 impl Sample {
     fn is_late(&self, normal: Duration) -> bool {
-        self.took > normal.max(self.others) * 2 + MARGIN
+        self.took > (normal * 2).min(NORMAL_MAX).max(self.others * 2) + MARGIN
     }
 }
 
@@ -130,7 +130,7 @@ impl Pace {
         }
     }
 
-    /// Returns whether the replica is slow for longer than before.
+    /// Returns whether the probation began or was extended.
     fn record(&mut self, sample: &Sample, now: Time) -> bool {
         self.sampled_at = now;
         if !sample.is_late(self.normal) {

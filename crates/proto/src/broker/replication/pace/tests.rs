@@ -233,6 +233,16 @@ fn distance_is_not_slowness() {
 }
 
 #[test]
+fn replica_that_always_takes_longer_than_any_supported_round_trip_is_slow() {
+    for at_start in [LOCAL, [0, 2, 500]] {
+        let mut group = Group::new(at_start);
+        group.round_trip_ms = [0, 2, 500];
+        group.run(20_000, |_, _| false);
+        assert_eq!(group.facts.in_sync, [LEADER, HEALTHY].map(replica), "{at_start:?}");
+    }
+}
+
+#[test]
 fn rare_hiccups_are_not_slowness() {
     let mut group = Group::new(LOCAL);
     group.run(60_000, |node, ms| node == SLOW && ms % 10_000 < 1_200);
