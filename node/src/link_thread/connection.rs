@@ -25,8 +25,9 @@ const SLICES_MAX: usize = 16;
 /// gone.
 const BUSY_INTERVALS: u32 = 10;
 
-/// In a cluster of 60 nodes, keep-alives of all connections would otherwise take more processor time than all else.
-const QUIET_HEARTBEATS: u32 = 30;
+/// In a cluster of 60 nodes, keep-alives of all connections would otherwise take more processor time than all else. This has to
+/// be well below `exclude_after_ms`: a keep-alive is what tells the dialler that the other side has closed a quiet connection.
+const QUIET_HEARTBEATS: u32 = 15;
 
 pub(super) struct Connection<T: LinkThread> {
     thread: T,
