@@ -3,10 +3,10 @@
 //! ```text
 //!  links (a task each) ─┐                       ┌─► lease cell ─► shards
 //!  tick, consensus ─────┼─► Agent ─► outputs ───┼─► links, consensus
-//!  admin ───────────────┘     (settle)          └─► Isolated ──────────► shards
+//!  admin ───────────────┘ (process_outputs)     └─► Isolated ──────────► shards
 //! ```
 //!
-//! All tasks run on the node's runtime thread. After each input to the agent, the task calls `settle`, which
+//! All tasks run on the node's runtime thread. After each input to the agent, the task calls `process_outputs`, which
 //! carries out the agent's outputs. No decisions are made here; durable state is in the consensus store.
 
 mod backup;

@@ -205,13 +205,19 @@ pub async fn run<P: Platform>(
 
 /// Waits for a request to stop, from this process or the cluster, and gives partitions and clients to other nodes.
 async fn drained<P: Platform>(cluster: &Cluster<P>, shutdown: impl Future<Output = ()>, node: &str) {
+    let for_good = async {
+        cluster.drain_requested().await;
+        tracing::info!(%node, "node stopping");
+        cluster.drain_for_good().await;
+    };
     tokio::select! {
         biased;
-        () = shutdown => {}
-        () = cluster.drain_requested() => {}
+        () = shutdown => {
+            tracing::info!(%node, "node stopping");
+            cluster.drain().await;
+        }
+        () = for_good => {}
     }
-    tracing::info!(%node, "node stopping");
-    cluster.drain().await;
 }
 
 /// An address that a client on this machine can connect to.

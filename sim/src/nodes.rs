@@ -272,7 +272,7 @@ impl World {
             cluster.initial_voters = voters(plan.first_voters);
             cluster.join = voters(plan.nodes);
         }
-        cluster.drain_max = DRAIN_MAX + Duration::from_millis(plan.slack_ms());
+        cluster.drain_max = DRAIN_MAX + Duration::from_millis(2 * plan.slack_ms());
         if plan.zones > 1 {
             cluster.zone = format!("zone-{}", node % plan.zones);
         }

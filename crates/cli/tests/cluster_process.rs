@@ -28,6 +28,24 @@ fn drained_node_leaves_the_cluster_and_ends() {
     }
 }
 
+/// R11: the operator deletes the disks of drained nodes.
+#[test]
+fn draining_node_keeps_running_while_no_other_can_take_over() {
+    let mut nodes = three("[limits]\nhello_timeout_ms = 60000");
+    // A client that ignores the redirect keeps the drain from ending at once.
+    let client = std::net::TcpStream::connect(nodes[0].clients()).unwrap();
+    let id = status(&nodes[0])["node"].as_str().unwrap().to_owned();
+    cluster(&nodes[1], &["drain", &id, "--within", "1s"]);
+    nodes[1..].iter().for_each(|node| node.signal(Signal::STOP));
+    wait_until("it is isolated", || status(&nodes[0])["isolated"] == true);
+    nodes[1..].iter().for_each(|node| node.signal(Signal::CONT));
+    drop(client);
+    let (ended, _) = nodes.remove(0).wait();
+    assert!(ended.success(), "{ended}");
+    let has_vote = |node| status(node)["voters"].as_array().unwrap().iter().any(|voter| voter["node"] == *id);
+    wait_until("the others know that its vote has moved", || !nodes.iter().any(has_vote));
+}
+
 #[test]
 fn cluster_of_three_survives_the_loss_of_one_node() {
     let voters = free_addresses(3);

@@ -95,6 +95,12 @@ fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_
     let declined = recover(b"no\n");
     assert_refused(&declined, "nothing was changed");
     assert!(voters.iter().all(|voter| declined.stderr.contains(&voter.to_string())), "{declined:?}");
+    let body = r#"{"survivors": []}"#;
+    let request = format!(
+        "POST /cluster/recover HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    assert_eq!(http(nodes[0].admin(), &request).0, 409, "other survivors were confirmed");
     assert_eq!(status(&nodes[0])["cluster"], before["cluster"]);
     recover(b"yes\n").good();
 
@@ -152,7 +158,7 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let sound = fs::read_to_string(&file).unwrap();
     fs::write(&file, "a secret").unwrap();
-    assert_refused(&cluster(&nodes[0], &["backup", name]), "is no backup");
+    assert_refused(&cluster(&nodes[0], &["backup", name]), "is not a backup");
     // As if the clocks had been a year ahead.
     let mut backup: Backup = serde_json::from_str(&sound).unwrap();
     backup.epoch += 365 * 86_400_000;
@@ -175,6 +181,7 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     begin(&nodes);
     revoke(&nodes[0], "another");
     assert_refused(&cluster(&nodes[0], &["restore", name, "--yes"]), "empty data directories");
+    assert_refused(&cluster(&nodes[0], &["backup", name]), "a backup of another cluster");
     let admin = nodes[0].admin().to_string();
     let unasked = output_of(multibeam(&["cluster", "restore", "-", "--admin", &admin]), sound.as_bytes());
     assert!(
@@ -185,7 +192,7 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     let [classes, revocations] = lasting(&nodes[0]);
     assert_eq!((&classes, revocations.as_object().unwrap().len()), (&kept[0], 2));
     fs::write(&file, "{}").unwrap();
-    assert_refused(&output(multibeam(&["cluster", "restore", name, "--admin", &admin])), "is no backup");
+    assert_refused(&output(multibeam(&["cluster", "restore", name, "--admin", &admin])), "is not a backup");
 }
 
 #[test]

@@ -30,6 +30,7 @@ mod proof;
 mod reachability;
 mod standing;
 mod standstill;
+mod survivors;
 #[cfg(test)]
 mod tests;
 
@@ -48,6 +49,7 @@ pub use placement::{MEMBERS_MAX, Placement, PlacementError, WEIGHT_MAX};
 pub use proof::{LinkCheck, PeerLink, Proof};
 pub use reachability::LinkReport;
 pub use standing::{OwnState, Standing, Witness};
+pub use survivors::NotRecoverable;
 
 /// The clock rates of any two nodes differ by at most this factor (R7): 11 to 10.
 const RATE_NUMERATOR: u32 = 11;

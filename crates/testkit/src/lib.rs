@@ -26,7 +26,7 @@ pub mod core {
     pub use multibeam_proto::mutations;
     pub use multibeam_proto::{Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, Route};
     pub use multibeam_proto::{Command, Replica, Shard, Stat, StatKind, Time};
-    pub use multibeam_proto::{NodeId, PartitionId, cluster::metadata, replication};
+    pub use multibeam_proto::{NodeId, PartitionId, cluster::NotRecoverable, cluster::metadata, replication};
 }
 
 /// The built-in classes, with a retention of `messages` per topic.

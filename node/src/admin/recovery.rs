@@ -9,8 +9,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_token::REVOCATIONS_MAX;
 
-/// A body holds two flags.
-const OPTIONS_BYTES_MAX: usize = 1024;
+/// A body holds three flags and the addresses of up to 100 survivors.
+const OPTIONS_BYTES_MAX: usize = 32 << 10;
 
 /// All classes, and all revocations with two numbers each.
 pub(super) const BACKUP_BYTES_MAX: usize = CLASSES_BYTES_MAX + 48 * REVOCATIONS_MAX;

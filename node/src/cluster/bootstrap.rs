@@ -59,11 +59,17 @@ pub struct Bootstrapped {
     pub is_new: bool,
 }
 
-/// Completes a bootstrap that was interrupted by a restart; bootstraps a node without `[cluster]`.
+/// Completes a bootstrap, restore or recovery that was interrupted by a restart; bootstraps a node without `[cluster]`.
 pub(super) async fn resume<P: Platform>(cluster: &Cluster<P>) -> Result<(), BootstrapError> {
     let own = cluster.own();
-    let first = identity::first_voters(&cluster.inner.store);
-    let first = first.map_err(|error| BootstrapError::Failed(error.to_string()))?;
+    let first = identity::first_voters(&cluster.inner.store).map_err(failed)?;
+    if let Some(metadata) = identity::first_metadata(&cluster.inner.store).map_err(failed)? {
+        let voters = first.unwrap_or_else(|| vec![own.disk]);
+        cluster.inner.consensus.replace(&voters, &metadata).await.map_err(failed)?;
+        identity::remove_first_metadata(&cluster.inner.store).map_err(failed)?;
+        cluster.update_consensus();
+        return Ok(());
+    }
     match first {
         // The voters may have changed since.
         Some(_) if cluster.inner.consensus.is_initialized().await => Ok(()),
@@ -75,6 +81,10 @@ pub(super) async fn resume<P: Platform>(cluster: &Cluster<P>) -> Result<(), Boot
     }
 }
 
+fn failed(error: impl ToString) -> BootstrapError {
+    BootstrapError::Failed(error.to_string())
+}
+
 fn new_id<P: Platform>(cluster: &Cluster<P>) -> ClusterId {
     let mut bytes = [0; 16];
     cluster.inner.platform.entropy(&mut bytes);
@@ -83,8 +93,7 @@ fn new_id<P: Platform>(cluster: &Cluster<P>) -> ClusterId {
 
 async fn create<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
     let id = new_id(cluster);
-    identity::store_cluster(&cluster.inner.store, id, Some(voters))
-        .map_err(|error| BootstrapError::Failed(error.to_string()))?;
+    identity::store_cluster(&cluster.inner.store, id, Some(voters)).map_err(failed)?;
     cluster.joined(id);
     tracing::info!(node = %cluster.id(), cluster = %format_args!("{:032x}", id.0), voters = voters.len(), "cluster bootstrapped");
     initialize(cluster, voters).await
@@ -92,7 +101,7 @@ async fn create<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Result<
 
 async fn initialize<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
     let initialized = cluster.inner.consensus.initialize(voters).await;
-    initialized.map_err(|error| BootstrapError::Failed(error.to_string()))?;
+    initialized.map_err(failed)?;
     cluster.update_consensus();
     Ok(())
 }
@@ -118,7 +127,7 @@ impl<P: Platform> Cluster<P> {
         self.check_initial_voter()?;
         if own.cluster != ClusterId::default() {
             let is_creator = identity::first_voters(&self.inner.store);
-            let is_creator = is_creator.map_err(|error| BootstrapError::Failed(error.to_string()))?.is_some();
+            let is_creator = is_creator.map_err(failed)?.is_some();
             if !is_creator {
                 return Err(BootstrapError::AlreadyJoined(own.cluster));
             }
@@ -134,21 +143,22 @@ impl<P: Platform> Cluster<P> {
     pub(super) async fn bootstrap_from(&self, metadata: &ClusterMetadata) -> Result<(), BootstrapError> {
         self.check_initial_voter()?;
         let voters = self.first_voters()?;
-        // The id comes last: no node uses the log before, so after a crash in between the command can be repeated.
-        let replaced = self.inner.consensus.replace(&voters, metadata).await;
-        replaced.map_err(|error| BootstrapError::Failed(error.to_string()))?;
-        if self.own().cluster != ClusterId::default() {
-            let reason =
-                "another node created a cluster at the same time; empty the data directory of this node";
-            self.fail(reason.to_owned());
-            return Err(BootstrapError::Failed(reason.to_owned()));
-        }
-        let id = new_id(self);
-        identity::store_cluster(&self.inner.store, id, Some(&voters))
-            .map_err(|error| BootstrapError::Failed(error.to_string()))?;
+        self.begin_with(new_id(self), Some(&voters), metadata).await
+    }
+
+    /// Takes the cluster id `id`, and replaces the log by `metadata`. Without `first_voters`, this node is the only voter.
+    ///
+    /// The id comes first, so that no node of another cluster ever meets the new log. The metadata is stored with it, so
+    /// that [`resume`] can finish after a crash.
+    pub(super) async fn begin_with(
+        &self,
+        id: ClusterId,
+        first_voters: Option<&[DiskId]>,
+        metadata: &ClusterMetadata,
+    ) -> Result<(), BootstrapError> {
+        identity::store_beginning(&self.inner.store, id, first_voters, metadata).map_err(failed)?;
         self.joined(id);
-        self.update_consensus();
-        Ok(())
+        resume(self).await
     }
 
     fn check_initial_voter(&self) -> Result<(), BootstrapError> {
@@ -208,12 +218,14 @@ mod tests {
     use crate::lease::LeaseCell;
     use crate::link_thread::data_links;
     use crate::os::OsPlatform;
+    use multibeam_proto::built_in;
     use multibeam_proto::cluster::ClusterConfig;
+    use multibeam_proto::cluster::metadata::{Batch, Op};
     use tokio::task::LocalSet;
 
-    #[test]
-    fn interrupted_bootstrap_is_completed_by_repeating_it() {
-        let dir = std::env::temp_dir().join(format!("multibeam-bootstrap-{}", std::process::id()));
+    /// Runs `test` with a node that is the only initial voter and has no cluster yet.
+    fn with_node(name: &str, test: impl AsyncFnOnce(&Cluster<OsPlatform>)) {
+        let dir = std::env::temp_dir().join(format!("multibeam-{name}-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&dir);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         LocalSet::new().block_on(&runtime, async {
@@ -245,6 +257,15 @@ mod tests {
             let config = ClusterConfig::default();
             let started = Cluster::start(platform, settings, config, opened, None, threads, addresses).await;
             let (cluster, _rpcs) = started.unwrap();
+            test(&cluster).await;
+            cluster.shutdown().await;
+        });
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn interrupted_bootstrap_is_completed_by_repeating_it() {
+        with_node("bootstrap", async |cluster| {
             let id = ClusterId(9);
             identity::store_cluster(&cluster.inner.store, id, Some(&[cluster.own().disk])).unwrap();
             cluster.joined(id);
@@ -253,8 +274,23 @@ mod tests {
                 assert_eq!(cluster.bootstrap().await.unwrap().cluster, id);
                 assert!(cluster.inner.consensus.is_initialized().await);
             }
-            cluster.shutdown().await;
         });
-        std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn interrupted_recovery_is_completed_at_the_next_start() {
+        with_node("recovery", async |cluster| {
+            let (store, mut metadata) = (&cluster.inner.store, ClusterMetadata::default());
+            metadata.apply(&Batch { if_epoch: None, ops: vec![Op::SetClasses { classes: built_in() }] });
+            identity::store_beginning(store, ClusterId(9), None, &metadata).unwrap();
+            resume(cluster).await.unwrap();
+            let logged = cluster.inner.consensus.metadata_of_whole_log().await.unwrap();
+            assert!(logged.classes().is_some());
+            assert_eq!(
+                identity::first_metadata(store).unwrap(),
+                None,
+                "a later start would replace the log again"
+            );
+        });
     }
 }

@@ -6,12 +6,11 @@
 //!                                          └─► GOAWAY to clients, spread ────────────┘
 //! ```
 //!
-//! The leaders of the cluster do the work: a member that drains is no place for a replica. So nothing is lost if the node
+//! The leaders of the cluster do the work: no replicas are assigned to a draining member. So nothing is lost if the node
 //! dies meanwhile.
 
 use super::Cluster;
 use super::removal::find_node;
-use super::routes::AGREED_MAX;
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, MemberState, Op};
 use multibeam_proto::cluster::{Contact, Isolation};
@@ -32,6 +31,14 @@ struct Left {
     replicas: usize,
 }
 
+/// How an attempt to drain has ended.
+enum Drained {
+    /// The node may stop.
+    Yes,
+    VoteNeeded,
+    NoSuccessor,
+}
+
 /// Why a node does not drain.
 #[derive(Debug, thiserror::Error)]
 pub enum DrainError {
@@ -42,8 +49,7 @@ pub enum DrainError {
     #[error("no other node could take over its partitions: start another one first, or stop the node")]
     Last,
     #[error(
-        "the cluster has not agreed on it within {} s: see 'multibeam cluster status', and repeat the command",
-        AGREED_MAX.as_secs()
+        "the cluster has not agreed on it in time: see 'multibeam cluster status', and repeat the command"
     )]
     NotAgreed,
 }
@@ -57,7 +63,7 @@ impl<P: Platform> Cluster<P> {
         let metadata = self.metadata();
         let found = find_node(&metadata, name).and_then(|node| metadata.members().get_key_value(&node));
         let (node, member) = found.ok_or_else(|| DrainError::Unknown(name.to_owned()))?;
-        if !self.has_successor(*node) {
+        if !self.has_live_successor(*node) {
             return Err(DrainError::Last);
         }
         let is_agreed = |metadata: &ClusterMetadata| {
@@ -88,7 +94,7 @@ impl<P: Platform> Cluster<P> {
     }
 
     /// Whether another member is alive that does not drain.
-    fn has_successor(&self, node: NodeId) -> bool {
+    fn has_live_successor(&self, node: NodeId) -> bool {
         let agent = self.inner.agent.borrow();
         let own = agent.node_identity().node;
         let is_alive =
@@ -98,44 +104,80 @@ impl<P: Platform> Cluster<P> {
         })
     }
 
-    /// Gives this node's partitions and clients to other nodes, and its vote if the majority depends on it. Returns once it has
-    /// none left, no other node can take them, or `drain_max` has passed.
+    /// Before a stop: gives this node's partitions and clients to other nodes, and its vote if the majority depends on it.
+    /// Returns once it has none left, no other node can take them, or `drain_max` has passed.
     pub async fn drain(&self) {
-        let (own, began) = (self.own(), self.now());
-        let until = began + self.inner.settings.drain_max;
-        // A change of voters may interrupt the lease for a moment.
-        let can_drain = || self.has_successor(own.node) && !self.is_isolated();
-        if !can_drain() {
+        if !self.can_drain() {
             return;
         }
         // Only `cluster drain` announces the stop before the node does.
-        let for_good = self.is_leaving();
+        match self.give_away(self.is_leaving()).await {
+            Drained::Yes => {}
+            Drained::VoteNeeded => {
+                tracing::warn!(node = %self.id(), "the vote has not moved in time, the node stops nevertheless")
+            }
+            Drained::NoSuccessor => {
+                tracing::warn!(node = %self.id(), "no other node can take over, the node stops")
+            }
+        }
+    }
+
+    /// As [`Cluster::drain`], for a node whose disk may be deleted next. It never returns while the node has its vote (R11).
+    /// While no other node can take over, this one serves.
+    pub async fn drain_for_good(&self) {
+        loop {
+            match self.give_away(true).await {
+                Drained::Yes => return,
+                Drained::VoteNeeded => {
+                    tracing::warn!(node = %self.id(), "the vote has not moved yet, the node goes on draining")
+                }
+                Drained::NoSuccessor => {
+                    tracing::warn!(node = %self.id(), "no other node can take over, the node serves until one can");
+                    self.inner.draining.set(None);
+                    self.update_redirect();
+                    while !self.can_drain() {
+                        self.inner.platform.sleep(LOOK_EACH).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// A change of voters may interrupt the lease for a moment, so only isolation counts.
+    fn can_drain(&self) -> bool {
+        self.has_live_successor(self.own().node) && !self.is_isolated()
+    }
+
+    async fn give_away(&self, for_good: bool) -> Drained {
+        let (own, began) = (self.own(), self.now());
+        let until = began + self.inner.settings.drain_max;
         let (node, left) = (self.id(), self.left());
         tracing::info!(%node, clients = left.clients, leads = left.leads, replicas = left.replicas, "draining");
         self.inner.draining.set(Some(until));
         self.update_redirect();
-        while can_drain() {
+        while self.can_drain() {
             if !self.is_leaving() {
                 let drain = Op::Drain { node: own.node, incarnation: own.incarnation, for_good };
                 self.propose_changes(vec![drain]).await;
             }
-            let left = self.left();
+            let left @ Left { clients, leads, replicas } = self.left();
             let may_stop = self.inner.agent.borrow().may_stop(self.now());
-            if left == Left::default() && may_stop {
+            if may_stop && left == Left::default() {
                 tracing::info!(%node, "drained");
-                return;
+                return Drained::Yes;
             }
-            if self.now() >= until && (may_stop || self.now() >= began + VOTE_MOVED_MAX) {
-                if may_stop && until == began {
-                    return;
+            if may_stop && self.now() >= until {
+                if until > began {
+                    tracing::warn!(%node, clients, leads, replicas, "not drained in time, the node stops nevertheless");
                 }
-                let Left { clients, leads, replicas } = left;
-                tracing::warn!(%node, clients, leads, replicas, vote_needed = !may_stop, "not drained in time, the node stops nevertheless");
-                return;
+                return Drained::Yes;
+            }
+            if self.now() >= until.max(began + VOTE_MOVED_MAX) {
+                return Drained::VoteNeeded;
             }
             self.inner.platform.sleep(LOOK_EACH).await;
         }
-        tracing::warn!(%node, "no other node can take over, the node stops");
+        Drained::NoSuccessor
     }
 
     fn left(&self) -> Left {

@@ -3,6 +3,7 @@
 use crate::config::ClusterSettings;
 use crate::platform::Platform;
 use multibeam_consensus::{Store, StoreError};
+use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::stable_hash;
 use multibeam_wire::link::{ClusterId, DiskId, Incarnation, NodeId};
@@ -19,6 +20,8 @@ const CLUSTER: &str = "cluster";
 const NAME_HASH: &str = "name_hash";
 /// The first voters, on the node that bootstrapped the cluster.
 pub(super) const FIRST_VOTERS: &str = "first-voters";
+/// The metadata of a restore or a recovery, until it has replaced the log.
+const FIRST_METADATA: &str = "first-metadata";
 /// Fencing votes of this voter.
 pub(super) const FENCES: &str = "fences";
 /// What other nodes have reported of their disks.
@@ -128,12 +131,38 @@ pub(super) fn store_cluster(
     first_voters: Option<&[DiskId]>,
 ) -> Result<(), StoreError> {
     let cluster = cluster.0.to_be_bytes();
-    let voters: Option<Vec<u8>> =
-        first_voters.map(|voters| voters.iter().flat_map(|disk| disk.0.to_be_bytes()).collect());
-    match &voters {
+    match &first_voters.map(encode_voters) {
         None => store.put_properties(&[(CLUSTER, Some(&cluster))]),
         Some(voters) => store.put_properties(&[(CLUSTER, Some(&cluster)), (FIRST_VOTERS, Some(voters))]),
     }
+}
+
+/// Stores the id of a cluster that is restored or recovered here, with the metadata that it begins with.
+pub(super) fn store_beginning(
+    store: &Store,
+    cluster: ClusterId,
+    first_voters: Option<&[DiskId]>,
+    metadata: &ClusterMetadata,
+) -> Result<(), StoreError> {
+    store.put_properties(&[
+        (CLUSTER, Some(&cluster.0.to_be_bytes())),
+        (FIRST_VOTERS, first_voters.map(encode_voters).as_deref()),
+        (FIRST_METADATA, Some(&metadata.encode())),
+    ])
+}
+
+/// The metadata of [`store_beginning`], until [`remove_first_metadata`].
+pub(super) fn first_metadata(store: &Store) -> Result<Option<ClusterMetadata>, IdentityError> {
+    let decode = |bytes: Vec<u8>| ClusterMetadata::decode(&bytes).map_err(|_| damaged(FIRST_METADATA));
+    store.property(FIRST_METADATA)?.map(decode).transpose()
+}
+
+pub(super) fn remove_first_metadata(store: &Store) -> Result<(), StoreError> {
+    store.put_properties(&[(FIRST_METADATA, None)])
+}
+
+fn encode_voters(voters: &[DiskId]) -> Vec<u8> {
+    voters.iter().flat_map(|disk| disk.0.to_be_bytes()).collect()
 }
 
 /// Lets the next start begin with an empty store, as a node of `cluster`.
@@ -192,11 +221,11 @@ fn read_cluster(store: &Store, name: &'static str) -> Result<Option<ClusterId>, 
 }
 
 fn damaged(property: &str) -> IdentityError {
-    StoreError::Damaged(format!("{property} has a wrong length")).into()
+    StoreError::Damaged(format!("{property} is not readable")).into()
 }
 
-/// Grows with each start, also if the clock was set back. The clock only spares a node with an empty disk a second start
-/// ([`skip_incarnations`]). Without it the step is random, so that copies of a disk do not count the same numbers.
+/// Grows with each start, also if the clock was set back. Starting from the wall clock usually saves a node with an empty
+/// disk one extra restart ([`skip_incarnations`]). Without it the step is random, so that copies of a disk do not count the same numbers.
 fn next_incarnation(last: Option<u64>, wall_ms: u64, random: impl FnOnce() -> u64) -> Incarnation {
     Incarnation(match last {
         Some(last) if last >= wall_ms => last.saturating_add(1 + random() % INCARNATION_STEP_MAX),

@@ -6,9 +6,9 @@
 use super::status::hex;
 use super::{Cluster, identity};
 use crate::platform::Platform;
+use multibeam_proto::cluster::NotRecoverable;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, PartitionRecord, Recovery};
-use multibeam_proto::cluster::{Contact, PeerStatus};
-use multibeam_wire::link::{ClusterId, DiskId};
+use multibeam_wire::link::DiskId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -16,13 +16,17 @@ use std::time::Duration;
 const ELECTED_MAX: Duration = Duration::from_secs(8);
 
 /// What the operator has asked for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RecoverOptions {
     /// Only report what would happen.
     pub dry_run: bool,
     /// All partitions begin a new generation.
     pub discard_messages: bool,
+    /// Recover although the clock of this node is ahead of those of the voters.
+    pub trust_clock: bool,
+    /// The survivors that a dry run has reported. The recovery is refused if they differ.
+    pub survivors: Option<Vec<String>>,
 }
 
 /// What a recovery would do, or has done.
@@ -49,17 +53,12 @@ pub struct RecoveryReport {
 /// Why a cluster was not recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
+    #[error(transparent)]
+    NotRecoverable(#[from] NotRecoverable),
     #[error(
-        "this node has no cluster metadata to recover from: use a node that has, or 'multibeam cluster restore' with a backup"
+        "other nodes would go on than those that were confirmed, since a link has changed: repeat the command"
     )]
-    NoMetadata,
-    #[error(
-        "the quorum is not lost: this node reaches a majority of the voters, or did a moment ago; see 'multibeam cluster \
-         status', and use 'multibeam cluster remove' for single nodes"
-    )]
-    QuorumReachable,
-    #[error("the node at {0} has survived too and knows more of the cluster: run the command there")]
-    BetterSurvivor(String),
+    SurvivorsChanged,
     #[error("{0}")]
     Superseded(String),
     /// An error of the store or of the consensus.
@@ -76,10 +75,14 @@ impl<P: Platform> Cluster<P> {
     pub async fn recover(&self, options: RecoverOptions) -> Result<RecoveryReport, RecoverError> {
         let logged = self.inner.consensus.metadata_of_whole_log().await.map_err(failed)?;
         let before = ClusterMetadata::later_of(&logged, &self.metadata());
+        if let Some(reason) = self.superseded() {
+            return Err(RecoverError::Superseded(reason));
+        }
         let own = self.own();
+        let others = self.inner.agent.borrow().survivors(&before, options.trust_clock, self.now())?;
         let recovery = Recovery {
             cluster: own.cluster.recovered(identity::random(&self.inner.platform)),
-            survivors: self.survivors(&before)?.into_iter().chain([own.disk]).collect(),
+            survivors: others.into_iter().chain([own.disk]).collect(),
             discards_messages: options.discard_messages,
             time_ms: self.agreed_ms().unwrap_or_else(|| self.inner.platform.wall_ms()),
         };
@@ -89,12 +92,10 @@ impl<P: Platform> Cluster<P> {
         if options.dry_run {
             return Ok(report);
         }
-        // The id comes first, so that no former voter ever meets the new log. After a crash in between, the quorum is
-        // still lost, and the command can be repeated.
-        identity::store_recovered(&self.inner.store, recovery.cluster).map_err(failed)?;
-        self.joined(recovery.cluster);
-        self.inner.consensus.replace(&[own.disk], &after).await.map_err(failed)?;
-        self.update_consensus();
+        if options.survivors.is_some_and(|confirmed| confirmed != report.survivors) {
+            return Err(RecoverError::SurvivorsChanged);
+        }
+        self.begin_with(recovery.cluster, None, &after).await.map_err(failed)?;
         let cluster = format!("{:032x}", recovery.cluster.0);
         tracing::warn!(
             node = %self.id(),
@@ -105,34 +106,6 @@ impl<P: Platform> Cluster<P> {
         );
         self.wait_for_lease(ELECTED_MAX).await;
         Ok(RecoveryReport { recovered: true, cluster, ..report })
-    }
-
-    /// Disks of the other nodes that go on, if the cluster may be recovered here.
-    fn survivors(&self, metadata: &ClusterMetadata) -> Result<Vec<DiskId>, RecoverError> {
-        let (agent, now) = (self.inner.agent.borrow(), self.now());
-        let own = agent.node_identity();
-        if let Some(reason) = self.superseded() {
-            return Err(RecoverError::Superseded(reason));
-        }
-        if own.cluster == ClusterId::default() || metadata.epoch() == 0 {
-            return Err(RecoverError::NoMetadata);
-        }
-        if !agent.has_lost_quorum(now) {
-            return Err(RecoverError::QuorumReachable);
-        }
-        let is_known = |disk: DiskId| metadata.address_of(disk).is_some() && !metadata.is_lost(disk);
-        let has_survived = |status: &PeerStatus| {
-            let is_heard = status.peer.is_linked() && status.contact != Contact::Silent;
-            is_heard && status.peer.cluster == own.cluster && is_known(status.disk)
-        };
-        let survivors: Vec<PeerStatus> = agent.peers(now).filter(has_survived).collect();
-        // The log of a voter may have more than its metadata.
-        let rank = |epoch: u64, disk: DiskId| (epoch, agent.clocks().voters().contains(disk), is_known(disk));
-        let own_rank = rank(metadata.epoch(), own.disk);
-        match survivors.iter().find(|status| rank(status.peer.epoch.0, status.disk) > own_rank) {
-            Some(better) => Err(RecoverError::BetterSurvivor(better.peer.address.to_string())),
-            None => Ok(survivors.iter().map(|status| status.disk).collect()),
-        }
     }
 
     fn report(

@@ -1,7 +1,6 @@
 //! Commands that give something up: `cluster remove` a node, and `cluster abandon` the messages of offline partitions.
 //! Both work at every node.
 
-use super::routes::AGREED_MAX;
 use super::status::hex;
 use super::{Cluster, requests};
 use crate::platform::Platform;
@@ -34,8 +33,7 @@ pub enum RemoveError {
 #[derive(Debug, thiserror::Error)]
 pub enum AbandonError {
     #[error(
-        "the cluster has not agreed on new generations within {} s: see 'multibeam cluster status', and repeat the command",
-        AGREED_MAX.as_secs()
+        "the cluster has not agreed on new generations in time: see 'multibeam cluster status', and repeat the command"
     )]
     NotAgreed,
 }
@@ -59,19 +57,27 @@ impl<P: Platform> Cluster<P> {
         let node = find_node(&self.metadata(), name).ok_or_else(|| RemoveError::Unknown(name.to_owned()))?;
         let is_member = || self.metadata().members().contains_key(&node);
         let deadline = self.now() + REMOVED_MAX;
-        while is_member() && self.now() < deadline && node != self.own().node {
+        while (is_member() || self.hears(node)) && self.now() < deadline && node != self.own().node {
             self.inner.platform.sleep(RETRY).await;
         }
         if self.hears(node) {
             return Err(RemoveError::Alive(hex(node.0)));
         }
-        let is_lost = |metadata: &ClusterMetadata| {
-            metadata.departed().get(&node).is_some_and(|gone| gone.reason == Departure::Lost)
+        let departed = self.metadata().departed().get(&node).map(|gone| gone.incarnation);
+        let incarnation = departed.filter(|_| !is_member()).ok_or(RemoveError::NotAgreed)?;
+        let reason = |metadata: &ClusterMetadata| {
+            metadata
+                .departed()
+                .get(&node)
+                .filter(|gone| gone.incarnation == incarnation)
+                .map(|gone| gone.reason)
         };
-        if is_member() || !self.propose_until(&Op::DeclareLost { node }, is_lost).await {
+        let is_decided = |metadata: &ClusterMetadata| reason(metadata).is_none_or(|it| it == Departure::Lost);
+        if !self.propose_until(&Op::DeclareLost { node, incarnation }, is_decided).await {
             return Err(RemoveError::NotAgreed);
         }
-        Ok(())
+        // Otherwise it has joined again meanwhile.
+        reason(&self.metadata()).map(drop).ok_or_else(|| RemoveError::Alive(hex(node.0)))
     }
 
     fn hears(&self, node: NodeId) -> bool {
@@ -90,7 +96,7 @@ impl<P: Platform> Cluster<P> {
     /// # Errors
     /// See [`AbandonError`].
     pub async fn abandon_offline(&self) -> Result<usize, AbandonError> {
-        let deadline = self.now() + AGREED_MAX;
+        let deadline = self.now() + self.agreed_max();
         let mut total = 0;
         while self.now() < deadline {
             let offline = match self.abandon_as_controller() {

@@ -22,9 +22,6 @@ const OPS_MAX: usize = 256;
 /// Changes that wait at the controller. More are dropped, and proposed again by the leaders.
 const CHANGES_MAX: usize = 16 * 1024;
 
-/// Time for the cluster to agree on the command of an operator.
-pub(super) const AGREED_MAX: Duration = Duration::from_secs(6);
-
 /// Time for the controller to answer.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
@@ -131,9 +128,9 @@ impl<P: Platform> Cluster<P> {
         self.ask_controller(requests::CHANGES, &bytes, |answer| (answer == [1]).then_some(())).await;
     }
 
-    /// Proposes an operation until the metadata shows its effect. Returns false if that takes longer than [`AGREED_MAX`].
+    /// Proposes an operation until the metadata shows its effect. Returns false if that takes longer than [`Cluster::agreed_max`].
     pub(super) async fn propose_until(&self, op: &Op, is_done: impl Fn(&ClusterMetadata) -> bool) -> bool {
-        let deadline = self.now() + AGREED_MAX;
+        let deadline = self.now() + self.agreed_max();
         while !is_done(&self.metadata()) {
             if self.now() >= deadline {
                 return false;
@@ -142,6 +139,11 @@ impl<P: Platform> Cluster<P> {
             self.inner.platform.sleep(self.inner.settings.times.heartbeat).await;
         }
         true
+    }
+
+    /// Time for the cluster to agree on the command of an operator, which may have to wait for an election.
+    pub(super) fn agreed_max(&self) -> Duration {
+        self.inner.settings.times.consensus_timeout * 3 / 2
     }
 
     /// Sends a request to one voter after the other, until `of_controller` accepts an answer.
@@ -220,7 +222,7 @@ mod tests {
 
     #[test]
     fn changes_that_come_together_become_one_batch() {
-        let op = |node| Op::DeclareLost { node: NodeId(node) };
+        let op = |node| Op::DeclareLost { node: NodeId(node), incarnation: Default::default() };
         let mut waiting = WaitingChanges::default();
         assert!(waiting.add(vec![op(1)]));
         assert_eq!(waiting.next_batch(), Some(vec![op(1)]));

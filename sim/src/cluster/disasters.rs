@@ -5,6 +5,7 @@
 use crate::platform::SimPlatform;
 use crate::world::World;
 use multibeam_node::cluster::{Cluster, RecoverError, RecoverOptions};
+use multibeam_testkit::core::NotRecoverable;
 use multibeam_testkit::core::Replica;
 use multibeam_testkit::core::metadata::ClusterMetadata;
 use multibeam_token::Revocation;
@@ -110,8 +111,10 @@ pub(crate) async fn recover(world: Rc<World>, node: usize, cluster: Cluster<SimP
         let before = cluster.metadata();
         match cluster.recover(RecoverOptions::default()).await {
             Ok(_) => break before,
-            Err(RecoverError::QuorumReachable) => tokio::time::sleep(RETRY).await,
-            Err(RecoverError::BetterSurvivor(address)) => {
+            Err(RecoverError::NotRecoverable(NotRecoverable::QuorumReachable)) => {
+                tokio::time::sleep(RETRY).await
+            }
+            Err(RecoverError::NotRecoverable(NotRecoverable::BetterSurvivor(address))) => {
                 let better = (0..world.nodes.len()).find(|other| world.link_address(*other) == address);
                 return better.into_iter().for_each(|other| world.nodes[other].recovery.notify_one());
             }

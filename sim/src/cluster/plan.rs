@@ -143,10 +143,17 @@ impl ClusterPlan {
     }
 
     /// How much longer a failover takes because of the round trips and syncs that follow each other in it: an election,
-    /// fencing votes, the removal, and the change of the in-sync sets. Deadlines of the oracles grow by this time.
+    /// fencing votes, the removal, and the change of the in-sync sets. Deadlines of the oracles grow by this time, except that of P12.
     #[must_use]
     pub const fn slack_ms(&self) -> u64 {
-        10 * self.round_trip_ms + 20 * self.sync_ms
+        10 * self.round_trip_ms + 10 * self.sync_ms
+    }
+
+    /// Time from the last fault until the cluster has to serve (P12): 10 s, plus what the operator has added to the
+    /// time-out of the consensus.
+    #[must_use]
+    pub fn served_within_ms(&self) -> u64 {
+        10_000 + self.consensus_timeout_ms.saturating_sub(Self::single_node().consensus_timeout_ms)
     }
 
     /// No fault begins earlier, so that the cluster can form.

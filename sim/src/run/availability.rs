@@ -14,11 +14,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use turmoil::Sim;
 
-/// From the last fault until the cluster has to serve.
-const SERVED_WITHIN_MS: u64 = 10_000;
-
-/// What is left of [`SERVED_WITHIN_MS`] for detection and time-outs if disks and round trips take more than the rest.
-const DETECTED_WITHIN_MS: u64 = 5_000;
+/// From the end of a command until the cluster has to serve.
+const SERVED_AFTER_COMMAND_MS: u64 = 2_500;
 
 /// Time for a command, including the exit of a node that stops.
 const COMMAND_MAX_MS: u64 = 25_000;
@@ -90,7 +87,7 @@ impl Availability {
                 }
             }
             Stage::Steps => {
-                let within_ms = SERVED_WITHIN_MS.max(DETECTED_WITHIN_MS + slack_ms);
+                let within_ms = self.world.plan.cluster.served_within_ms();
                 let served_ms = self.fault_ms.map_or(0, |fault_ms| fault_ms + within_ms);
                 match self.world.plan.lasting.get(self.next).copied() {
                     // An operator first lets the cluster get over a fault.
@@ -107,7 +104,7 @@ impl Availability {
                         }
                     }
                     // After an orderly action, the cluster at most has to elect another controller.
-                    None if now_ms >= served_ms.max(self.step_ms + DETECTED_WITHIN_MS / 2 + slack_ms) => {
+                    None if now_ms >= served_ms.max(self.step_ms + SERVED_AFTER_COMMAND_MS + slack_ms) => {
                         self.world.log(now_ms, "the service is checked");
                         *self.world.service_check.untouched.borrow_mut() = Some(&self.core - &self.touched);
                         self.stage = Stage::Checking;
@@ -198,6 +195,8 @@ impl Availability {
             schedule.inject(sim, NodeFault::Stop { node, for_ms: FOR_GOOD_MS }, now_ms);
         } else if kind == LastingKind::Replace {
             schedule.replace(node, now_ms);
+            // For the new process, a broken link of its machine is a new fault.
+            self.fault_ms = self.fault_ms.map(|at_ms| if self.touched.is_empty() { at_ms } else { now_ms });
         } else {
             if stops {
                 schedule.expect_drain(node, FOR_GOOD_MS, now_ms);

@@ -26,6 +26,9 @@ const STANDARD: &str = "-";
 pub(super) struct BackupArgs {
     /// Where to write the backup; - prints it. It has no messages and no keys.
     file: PathBuf,
+    /// Also replace a backup that is newer, or of another cluster.
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     admin: AdminArgs,
     /// Print JSON.
@@ -55,8 +58,9 @@ pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
         let written = io::stdout().write_all(answer.as_bytes());
         return Ok(written.map_err(|error| format!("can't print the backup: {error}"))?);
     }
-    save(&args.file, &answer).map_err(|error| format!("can't write {file}: {error}"))?;
     let backup: Value = serde_json::from_str(&answer).unwrap_or_default();
+    let saved = check_replaceable(&args.file, &backup, args.force).and_then(|()| save(&args.file, &answer));
+    saved.map_err(|error| format!("can't write {file}: {error}"))?;
     let classes = backup["classes"].as_array().map_or(0, Vec::len);
     let revocations = backup["revocations"].as_object().map_or(0, serde_json::Map::len);
     let saved =
@@ -74,19 +78,34 @@ fn save(path: &Path, text: &str) -> io::Result<()> {
         // A device or a pipe must not be replaced.
         return options.write(true).open(path)?.write_all(text.as_bytes());
     }
-    if std::fs::read(path).is_ok_and(|present| !present.is_empty() && !is_backup(&present)) {
-        return Err(io::Error::other("the file exists and is no backup; choose another name, or delete it"));
-    }
     let mut partial = path.as_os_str().to_owned();
     partial.push(format!(".{}.partial", std::process::id()));
     let mut file = options.write(true).create_new(true).mode(0o600).open(&partial)?;
     let saved = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
-    saved.and_then(|()| std::fs::rename(&partial, path)).inspect_err(|_| drop(std::fs::remove_file(&partial)))
+    saved
+        .and_then(|()| std::fs::rename(&partial, path))
+        .inspect_err(|_| drop(std::fs::remove_file(&partial)))?;
+    std::fs::File::open(std::path::absolute(path)?.with_file_name("."))?.sync_all()
 }
 
-/// Also accepts the backups of other builds.
-fn is_backup(bytes: &[u8]) -> bool {
-    serde_json::from_slice(bytes).is_ok_and(|json: Value| json["revocations"].is_object())
+/// Refuses to replace a file that has something that `backup` lacks. Also accepts the backups of other builds.
+fn check_replaceable(path: &Path, backup: &Value, force: bool) -> io::Result<()> {
+    if !path.metadata().is_ok_and(|present| present.is_file() && present.len() > 0) {
+        return Ok(());
+    }
+    let present: Value = serde_json::from_slice(&std::fs::read(path)?).unwrap_or_default();
+    let refusal = if !present["revocations"].is_object() {
+        "the file exists and is not a backup; choose another name, or delete it"
+    } else if force {
+        return Ok(());
+    } else if present["cluster"] != backup["cluster"] {
+        "the file is a backup of another cluster, and may be the only one; choose another name, or add --force"
+    } else if present["epoch"].as_u64() > backup["epoch"].as_u64() {
+        "the file is newer than the metadata of this node; ask another node, or add --force"
+    } else {
+        return Ok(());
+    };
+    Err(io::Error::other(refusal))
 }
 
 pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
@@ -94,8 +113,9 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     let text =
         if file == STANDARD { io::read_to_string(io::stdin()) } else { std::fs::read_to_string(&args.file) };
     let text = text.map_err(|error| format!("can't read {file}: {error}"))?;
-    let backup: Backup = serde_json::from_str(&text)
-        .map_err(|error| format!("{file} is no backup ({error}); 'multibeam cluster backup' writes one"))?;
+    let backup: Backup = serde_json::from_str(&text).map_err(|error| {
+        format!("{file} is not a backup ({error}); 'multibeam cluster backup' writes one")
+    })?;
     backup.verify().map_err(|error| format!("can't restore {file}: {error}"))?;
     let status: Value =
         serde_json::from_str(&ask(&args.admin, &Question::Look("/cluster"))?).unwrap_or_default();

@@ -15,6 +15,9 @@ const EXAMPLES: &str = "Examples:
 /// How often the cluster is asked how far the node is.
 const LOOK_EACH: Duration = Duration::from_millis(500);
 
+/// A node that joins again in the same process is up for a moment, and then drains again.
+const LOOKS_UP_MAX: u32 = 10;
+
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct DrainArgs {
@@ -49,20 +52,36 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
     let answer = args.admin.request(&ask).await?.good(admin)?;
     let answer: serde_json::Value = serde_json::from_str(&answer).unwrap_or_default();
     let node = answer["draining"].as_str().unwrap_or_default().to_owned();
-    let (mut last, mut is_asked) = (String::new(), false);
+    let (mut last, mut is_asked, mut has_vote, mut looks_up) = (String::new(), false, false, 0);
     loop {
         let status: ClusterStatus = match args.admin.request(&Question::Look("/cluster")).await {
             Ok(answer) => answer.json(admin)?,
             // The node that was asked has stopped itself.
-            Err(_) if is_asked => break,
+            Err(_) if is_asked => {
+                if has_vote {
+                    eprintln!(
+                        "note: the node has stopped; before you delete its disk, check with 'multibeam cluster status' \
+                         at another node that it is not listed as a voter"
+                    );
+                }
+                break;
+            }
             Err(error) => return Err(format!("the node drains, but its progress is unknown: {error}").into()),
         };
         is_asked = status.node == node;
+        has_vote = status.voters.iter().any(|voter| voter.node == node);
         if let Some(absent) = status.absent.iter().find(|absent| absent.node == node) {
             let state = &absent.state;
             return Err(format!("node {node} is {state}, and was not drained: stop it, and run 'multibeam cluster remove {node}'").into());
         }
         let Some(member) = status.members.iter().find(|member| member.node == node) else { break };
+        looks_up = if member.state == "up" { looks_up + 1 } else { 0 };
+        if looks_up > LOOKS_UP_MAX {
+            return Err(format!(
+                "node {node} has restarted, and does not drain any more: repeat the command"
+            )
+            .into());
+        }
         if last.is_empty() && status.members.iter().filter(|member| member.state == "up").count() == 1 {
             eprintln!("warning: only one node stays, and it will acknowledge messages without a second copy");
         }

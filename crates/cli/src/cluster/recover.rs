@@ -24,6 +24,9 @@ pub(super) struct RecoverArgs {
     /// Begin all partitions anew. Use it if the lost nodes went on serving after this one was cut off.
     #[arg(long)]
     discard_messages: bool,
+    /// Recover although the clock of this node is ahead of those of the lost voters.
+    #[arg(long)]
+    trust_clock: bool,
     #[command(flatten)]
     admin: AdminArgs,
     /// Print JSON.
@@ -32,8 +35,13 @@ pub(super) struct RecoverArgs {
 }
 
 pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
-    let request = |dry_run: bool| -> Result<(String, RecoveryReport), Failure> {
-        let options = json!({ "dry_run": dry_run, "discard_messages": args.discard_messages });
+    let request = |confirmed: Option<&[String]>| -> Result<(String, RecoveryReport), Failure> {
+        let options = json!({
+            "dry_run": confirmed.is_none(),
+            "survivors": confirmed,
+            "discard_messages": args.discard_messages,
+            "trust_clock": args.trust_clock,
+        });
         let answer = ask(&args.admin, &Question::Change("/cluster/recover", options))?;
         let report = serde_json::from_str(&answer);
         let report = report
@@ -42,7 +50,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
     };
     // A closed output is no failure.
     let print = |text: &str| drop(std::io::stdout().write_all(text.as_bytes()));
-    let (answer, plan) = request(true)?;
+    let (answer, plan) = request(None)?;
     if args.dry_run {
         print(&if args.json { answer } else { explanation(&plan) });
         return Ok(());
@@ -52,7 +60,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
     } else if !args.json {
         print(&explanation(&plan));
     }
-    let (answer, done) = request(false)?;
+    let (answer, done) = request(Some(&plan.survivors))?;
     print(&if args.json { answer } else { result(&done) });
     Ok(())
 }

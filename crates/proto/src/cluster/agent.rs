@@ -8,7 +8,7 @@ use super::elections::Elections;
 use super::handshake::{HandshakeVerdict, check_peer};
 use super::health::Health;
 use super::isolation::{Isolation, IsolationTimer};
-use super::lease::{DamagedFences, FenceRequest, FenceTarget, FenceVote, Grantor, LeaseHolder};
+use super::lease::{DamagedFences, FenceRequest, FenceTarget, FenceVote, GrantBasis, Grantor, LeaseHolder};
 use super::peers::{Contact, PeerState, PeerStatus, Peers};
 use super::proof::{LinkCheck, PeerLink, check_link};
 use super::reachability::{LinkReport, REPORT_HEARTBEATS, Reachability};
@@ -91,6 +91,7 @@ pub struct Agent {
     clocks: Clocks,
     holder: LeaseHolder,
     grantor: Grantor,
+    basis: GrantBasis,
     /// See [`Agent::set_served`].
     served: Epoch,
     isolation: IsolationTimer,
@@ -136,6 +137,7 @@ impl Agent {
         Ok(Self {
             holder: LeaseHolder::new(config.lease),
             grantor,
+            basis: GrantBasis::default(),
             served: Epoch(u64::MAX),
             isolation: IsolationTimer::new(now),
             elections: Elections::default(),
@@ -276,11 +278,13 @@ impl Agent {
     pub fn handle_heartbeat(&mut self, from: DiskId, heartbeat: &LinkHeartbeat, now: Time) -> Lease {
         let epoch = self.epoch();
         let (is_voter, may_grant) = (self.facts.voters.contains(self.own.disk), self.may_grant(now));
+        let (voters, pending) = self.basis.sets(&self.facts);
         let mut lease = Lease {
             number: heartbeat.number,
             granted: false,
             incarnation: Incarnation::default(),
-            voters: self.facts.applied_voters(),
+            voters,
+            pending,
             epoch,
             lease_ms: self.lease_ms(),
             consensus: self.consensus_report(now),
@@ -338,6 +342,7 @@ impl Agent {
     /// The state of this node's Raft has changed.
     pub fn handle_consensus_facts(&mut self, facts: ConsensusFacts, now: Time) {
         self.clocks.handle_voters(facts.voters);
+        self.basis.update(&facts);
         self.facts = facts;
         self.update(now);
     }
@@ -571,7 +576,7 @@ impl Agent {
     fn may_grant(&self, now: Time) -> bool {
         let has_confirmed =
             |voter| voter == self.own.disk || self.peers.get(voter).is_some_and(|peer| peer.dialled);
-        self.facts.may_grant(self.own.disk)
+        self.basis.sets(&self.facts).0.contains(self.own.disk)
             && (now >= self.unconfirmed_until || self.facts.voters.all().all(has_confirmed))
     }
 
@@ -637,16 +642,25 @@ impl Agent {
         self.choose_watched(now);
         self.heartbeats += 1;
         let (number, epoch) = (self.heartbeats, self.epoch());
-        if self.facts.voters.contains(self.own.disk) && !self.signed_off {
+        if (self.facts.voters.contains(self.own.disk) || self.may_grant(now)) && !self.signed_off {
             let disk = self.own.disk;
             self.holder.record_request(disk, number, now);
             let granted = self.may_grant(now)
                 && self.grantor.grant(self.own.node, self.own.incarnation, &self.metadata, now);
-            let (incarnation, voters, lease_ms) =
-                (self.own.incarnation, self.facts.applied_voters(), self.lease_ms());
+            let (incarnation, lease_ms) = (self.own.incarnation, self.lease_ms());
+            let (voters, pending) = self.basis.sets(&self.facts);
             let consensus = ConsensusReport::default();
-            let lease =
-                Lease { number, granted, incarnation, voters, epoch, lease_ms, wall_ms: 0, consensus };
+            let lease = Lease {
+                number,
+                granted,
+                incarnation,
+                voters,
+                pending,
+                epoch,
+                lease_ms,
+                wall_ms: 0,
+                consensus,
+            };
             self.holder.handle_lease(disk, &lease, now);
         }
         if mutations::on(Mutation::HeartbeatNeverFires) && self.heartbeats > 20 {

@@ -299,7 +299,9 @@ pub(super) mod tests {
     #[test]
     fn node_that_will_not_return_is_replaced_at_once() {
         let drained = vec![Op::Drain { node: NodeId(2), incarnation: Incarnation(1), for_good: true }];
-        for ops in [drained, vec![remove(2), Op::DeclareLost { node: NodeId(2) }]] {
+        for ops in
+            [drained, vec![remove(2), Op::DeclareLost { node: NodeId(2), incarnation: Incarnation(1) }]]
+        {
             let mut cluster = Cluster::of(&[1, 2, 3, 4], 3);
             cluster.apply(ops);
             assert!(cluster.placed().values().all(|placed| placed.len() == 3 && !placed.contains(&2)));

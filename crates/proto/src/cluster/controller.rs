@@ -75,20 +75,6 @@ pub struct ConsensusFacts {
     pub matched: BTreeMap<DiskId, Option<u64>>,
 }
 
-impl ConsensusFacts {
-    /// The newest voters if they are applied, and so certainly committed; otherwise none.
-    pub(super) fn applied_voters(&self) -> Voters {
-        if self.applied >= self.voters.index { self.voters } else { Voters::default() }
-    }
-
-    /// Whether the node with disk `own` may grant leases: it votes, and has applied everything up to its
-    /// newest set of voters. Removals before that were fenced by other voters; with older metadata it would
-    /// grant a lease to a removed node (R7).
-    pub(super) fn may_grant(&self, own: DiskId) -> bool {
-        self.voters.contains(own) && self.applied >= self.voters.index
-    }
-}
-
 /// What the controller decides from.
 #[derive(Clone, Copy, Debug)]
 pub struct ControllerInput<'a> {
@@ -106,7 +92,7 @@ impl ControllerInput<'_> {
 
     /// Whether a voter is heard, and does not report a disk that hangs.
     pub(super) fn is_working(&self, disk: DiskId, now: Time) -> bool {
-        let reported = self.peers.consensus(disk, now).map_or(0, |report| report.write_ms);
+        let reported = self.peers.get(disk).map_or(0, |peer| peer.write_ms);
         let write_ms = if disk == self.own.disk { self.facts.write_ms } else { reported };
         self.is_alive(disk, now) && Duration::from_millis(write_ms.into()) < self.config.consensus_timeout
     }

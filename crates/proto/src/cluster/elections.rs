@@ -36,7 +36,9 @@ enum Cause {
     NoLeader,
     /// This node has told its Raft to stand, which has not begun a term yet.
     Stood,
-    /// A term has begun, so an election is under way.
+    /// That term has begun, so this node's election is under way.
+    OwnTerm,
+    /// Another voter has begun a term.
     NewTerm,
 }
 
@@ -60,17 +62,22 @@ impl Elections {
         }
         let wait = self.wait.get_or_insert(Wait { since: now, after: Cause::NoLeader });
         if is_new_term {
-            *wait = Wait { since: now, after: Cause::NewTerm };
+            let after = if wait.after == Cause::Stood { Cause::OwnTerm } else { Cause::NewTerm };
+            *wait = Wait { since: now, after };
         }
         let config = input.config;
         let election = election_time(input, own).min(config.consensus_timeout);
+        // Waiting for other voters is of no use if all their logs are too old to win.
+        let has_rival = has_rival(input, own, now);
         let timeout = self::timeout(input, wait.since)
             + match wait.after {
-                Cause::NoLeader => Duration::ZERO,
                 Cause::Stood => config.consensus_timeout,
-                Cause::NewTerm => election,
+                Cause::OwnTerm => election,
+                Cause::NewTerm if has_rival => election,
+                Cause::NewTerm | Cause::NoLeader => Duration::ZERO,
             };
-        let delay = if is_reluctant { config.election_max * 2 + election } else { Duration::ZERO };
+        let delay =
+            if is_reluctant && has_rival { config.election_max * 2 + election } else { Duration::ZERO };
         let stands = now.since(wait.since) >= timeout + delay;
         if stands {
             *wait = Wait { since: now, after: Cause::Stood };
@@ -85,15 +92,29 @@ fn would_win(input: &ControllerInput<'_>, own: &ConsensusReport, now: Time) -> b
         report.leadership == Leadership::None && report.last_entry <= own.last_entry
     };
     let supports = |disk: DiskId| {
-        disk == input.own.disk || input.peers.consensus(disk, now).is_some_and(|report| would_vote(&report))
+        // A voter whose disk hangs cannot store a vote.
+        let report = input.peers.consensus(disk, now).filter(|_| input.is_working(disk, now));
+        disk == input.own.disk || report.is_some_and(|report| would_vote(&report))
     };
     would_vote(own) && input.facts.voters.contains(input.own.disk) && input.facts.voters.majority(supports)
 }
 
-/// How long an election takes with the slowest disk and the longest round trip among the voters.
+/// Whether the log of another voter is recent enough for the votes of a majority.
+fn has_rival(input: &ControllerInput<'_>, own: &ConsensusReport, now: Time) -> bool {
+    let last_entry = |disk: DiskId| {
+        let report = if disk == input.own.disk { Some(*own) } else { input.peers.consensus(disk, now) };
+        report.filter(|_| input.is_working(disk, now)).map(|report| report.last_entry)
+    };
+    let voters = &input.facts.voters;
+    let mut rivals = voters.all().filter(|disk| *disk != input.own.disk).filter_map(last_entry);
+    rivals.any(|rival| voters.majority(|disk| last_entry(disk).is_some_and(|entry| entry <= rival)))
+}
+
+/// How long an election takes with the slowest working disk and the longest round trip among the voters.
 fn election_time(input: &ControllerInput<'_>, own: &ConsensusReport) -> Duration {
     let peers = || input.facts.voters.all().filter_map(|disk| input.peers.get(disk));
-    let write_ms = peers().filter_map(|peer| Some(peer.consensus?.write_ms)).fold(own.write_ms, u32::max);
+    let works = |write_ms: &u32| Duration::from_millis((*write_ms).into()) < input.config.consensus_timeout;
+    let write_ms = peers().map(|peer| peer.write_ms).filter(works).fold(own.write_ms, u32::max);
     let round_trip = peers().filter_map(|peer| peer.round_trip).max().unwrap_or_default();
     Duration::from_millis(write_ms.into()) * ELECTION_WRITES + round_trip * 2
 }

@@ -91,6 +91,8 @@ pub struct PeerState {
     pub round_trip: Option<Duration>,
     /// What its last answer to a heartbeat said; `None` while this node gets no answers.
     pub consensus: Option<ConsensusReport>,
+    /// The write time in its last report. A disk that hangs still does so after a new connection was opened.
+    pub write_ms: u32,
     /// Since when this node sends the peer heartbeats; `None` if it doesn't.
     pub sends_since: Option<Time>,
     /// Since when the peer sends this node heartbeats.
@@ -119,6 +121,7 @@ impl PeerState {
             lease: Duration::ZERO,
             round_trip: None,
             consensus: None,
+            write_ms: 0,
             sends_since: Some(now),
             receives_since: Some(now),
             metadata_sent: None,
@@ -295,6 +298,7 @@ impl Peers {
         peer.heard = now;
         peer.epoch = peer.epoch.max(lease.epoch);
         peer.consensus = peer.sends_since.and(Some(lease.consensus));
+        peer.write_ms = peer.consensus.map_or(0, |report| report.write_ms);
         let length = Duration::from_millis(lease.lease_ms.into());
         self.has_changed |= std::mem::replace(&mut peer.lease, length) != length;
         Some(peer)
@@ -335,7 +339,7 @@ impl Peers {
                 *since = is_on.then(|| since.unwrap_or(now));
             }
             if !sends {
-                (peer.round_trip, peer.consensus) = (None, None);
+                (peer.round_trip, peer.consensus, peer.write_ms) = (None, None, 0);
             }
         }
         self.index();

@@ -9,6 +9,7 @@ mod joins;
 mod leases;
 mod partitions;
 mod removals;
+mod survivors;
 mod voters;
 
 use super::{Action, Agent, ClusterConfig, ConsensusFacts, NodeIdentity, Output, PeerLink};
@@ -153,8 +154,17 @@ fn controller_of(count: u64, voters: &[u64], ops: &[Op]) -> Agent {
 /// A node answers a heartbeat without a grant.
 fn answer(agent: &mut Agent, node: u64, consensus: ConsensusReport, now: Time) {
     let (incarnation, voters, epoch) = (Incarnation(1), Voters::default(), Epoch(0));
-    let lease =
-        Lease { wall_ms: 0, number: 0, granted: false, incarnation, voters, epoch, lease_ms: 400, consensus };
+    let lease = Lease {
+        pending: VoterSet::default(),
+        wall_ms: 0,
+        number: 0,
+        granted: false,
+        incarnation,
+        voters,
+        epoch,
+        lease_ms: 400,
+        consensus,
+    };
     agent.handle_lease(DiskId(100 + node), &lease, now);
 }
 

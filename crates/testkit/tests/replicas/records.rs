@@ -157,7 +157,7 @@ fn node_that_was_declared_lost_must_restart() {
     detects(Mutation::LostNodeJoins, || {
         let mut history = History::of(&[1]);
         history.remove(1);
-        history.apply(Op::DeclareLost { node: NodeId(1) }).unwrap();
+        history.apply(Op::DeclareLost { node: NodeId(1), incarnation: Incarnation(1) }).unwrap();
         assert_eq!(history.join(1, 1), Err(Refusal::DeclaredLost(NodeId(1))));
         history.renew(2, RenewReason::Dead).unwrap();
         history.join(1, 2).unwrap();

@@ -36,8 +36,10 @@ pub struct Lease {
     pub granted: bool,
     /// Incarnation that the grant is for.
     pub incarnation: Incarnation,
-    /// The newest set of voters in the log of the answering node.
+    /// The newest set of voters that the answering node has applied.
     pub voters: Voters,
+    /// A later set in its log that may not be committed yet, or empty. The grant counts only together with a majority of it.
+    pub pending: VoterSet,
     /// Epoch that the voter has applied; the grant counts once its holder has applied it too.
     pub epoch: Epoch,
     /// Length of a lease by the voter's settings, in milliseconds. If the holder's is shorter, that one
@@ -112,6 +114,7 @@ impl Lease {
         self.voters.present.put(sink);
         self.voters.before.put(sink);
         self.consensus.put(sink);
+        self.pending.put(sink);
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Unreadable> {
@@ -124,9 +127,11 @@ impl Lease {
         let present = VoterSet::decode(reader, "voters")?;
         let before = VoterSet::decode(reader, "previous voters")?;
         let consensus = ConsensusReport::decode(reader)?;
+        let pending = VoterSet::decode(reader, "pending voters")?;
         Ok(Self {
             number,
             granted,
+            pending,
             incarnation,
             voters: Voters { index, present, before },
             epoch,

@@ -138,14 +138,16 @@ fn welcome() -> BoxedStrategy<DrawnLink> {
 }
 
 fn lease() -> BoxedStrategy<DrawnLink> {
-    let voters = (number(), voter_set(), voter_set());
-    let voters = voters.prop_map(|(index, present, before)| Voters { index, present, before });
+    let voters = (number(), voter_set(), voter_set(), voter_set());
+    let voters =
+        voters.prop_map(|(index, present, before, pending)| (Voters { index, present, before }, pending));
     (number(), any::<bool>(), number(), voters, number(), any::<u32>(), number(), consensus_report())
-        .prop_map(|(number, granted, incarnation, voters, epoch, lease_ms, wall_ms, consensus)| {
+        .prop_map(|(number, granted, incarnation, (voters, pending), epoch, lease_ms, wall_ms, consensus)| {
             let (incarnation, epoch) = (Incarnation(incarnation), Epoch(epoch));
             LinkPayload::Lease(Lease {
                 number,
                 granted,
+                pending,
                 incarnation,
                 voters,
                 epoch,

@@ -203,7 +203,11 @@ pub(crate) fn link_frame(frame: &LinkFrame<'_>) -> String {
             line.plain("leadership", consensus.leadership as u8);
             line.plain("last_entry", format_args!("{}/{}/{}", last.term, last.leader.0, last.index));
             line.plain("write_ms", consensus.write_ms);
-            for (name, set) in [("present", &lease.voters.present), ("before", &lease.voters.before)] {
+            for (name, set) in [
+                ("present", &lease.voters.present),
+                ("before", &lease.voters.before),
+                ("pending", &lease.pending),
+            ] {
                 for disk in set.disks() {
                     line.plain(name, format_args!("{:016x}", disk.0));
                 }

@@ -33,7 +33,7 @@ pub(super) enum HandshakeError {
     Rejected(RefusedPeer),
     /// The cluster knows the node, and it has not answered with these ids at its address.
     #[error(
-        "claims to be node {:016x}, which does not answer like that at its known address; if the node has moved, \
+        "claims to be node {:016x}, but the node at its known address has another identity or does not answer; if the node has moved, \
          list its new address in join on this node, or use TLS for links",
         .0.0
     )]

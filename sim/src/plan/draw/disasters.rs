@@ -76,8 +76,8 @@ impl Plan {
         let (at_ms, keep_disks) = (QUIET_MS + random.range(2_500..=4_000), random.chance(40));
         // The operator has to make sure that the lost voters stay away until the recovery, and that the survivor was not
         // cut off before.
-        let recovered_ms = 5_000 + self.cluster.slack_ms();
-        self.heal_at_ms += self.cluster.slack_ms();
+        let recovered_ms = 7_000 + self.cluster.slack_ms();
+        self.heal_at_ms += 2_000 + self.cluster.slack_ms();
         let for_ms = if keep_disks { recovered_ms } else { random.pick(&[30, 2_000, 5_000]) };
         self.clear_between(at_ms, at_ms + recovered_ms);
         self.add(at_ms - random.range(0..=100), Disaster::Revoke { node });

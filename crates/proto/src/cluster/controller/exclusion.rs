@@ -103,7 +103,9 @@ impl Exclusion {
         now: Time,
     ) -> Vec<NodeId> {
         let links = self.broken_links(input, is_leaving);
+        // A controller that is cut off would take all others for the faulty ones, and fence them once it is back.
         if links.is_empty()
+            || !input.facts.voters.majority(|voter| input.is_alive(voter, now))
             || resignation.is_under_way(input, now)
             || mutations::on(Mutation::BrokenLinksIgnored)
         {
@@ -145,7 +147,9 @@ impl Exclusion {
             if node == own && metadata.is_excluded(own) {
                 return true;
             }
-            metadata.members().contains_key(&node) && !is_leaving(node)
+            // After a restart of the controller, reports about its node concern the earlier process.
+            let is_meant = |member: &Member| node != own || member.incarnation == input.own.incarnation;
+            metadata.members().get(&node).is_some_and(is_meant) && !is_leaving(node)
         };
         let reports = || {
             let current =
@@ -171,7 +175,13 @@ impl Exclusion {
             && let Some(worst) =
                 BTreeSet::from_iter(unstable().flat_map(<[NodeId; 2]>::from)).into_iter().max_by_key(degree)
         {
-            links.extend(unstable().filter(|link| link.0 == worst || link.1 == worst));
+            // A node that keeps standing still reports nothing. So if only one end reports a link, the other end is at fault.
+            let is_mutual = |(from, to): (NodeId, NodeId)| unstable().any(|link| link == (to, from));
+            let of_worst: Vec<_> = unstable().filter(|link| link.0 == worst || link.1 == worst).collect();
+            match of_worst[..] {
+                [link @ (_, to)] if !is_mutual(link) => links.extend([(to, to)]),
+                _ => links.extend(of_worst),
+            }
         }
         links
     }

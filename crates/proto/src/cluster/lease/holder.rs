@@ -4,8 +4,9 @@
 //! grant in force names; grants of voters that know only an older set count as well.
 //!
 //! Of two sets, the one with the higher log index is the newer. Leaders of two terms may write different sets
-//! at one index, but only one of them is committed, and a voter grants only once it has applied its newest
-//! set. So all grants that name an index name the same voters.
+//! at one index, but only one of them is committed, and a grant names only a set that its voter has applied.
+//! So all grants that name an index name the same voters. A later set in the voter's log is *pending*: the grant
+//! lasts only as long as a majority of that set grants too.
 
 use crate::cluster::with_clock_drift;
 use crate::mutations::{self, Mutation};
@@ -26,6 +27,7 @@ struct Grant {
     /// The grant counts only once this node has metadata of this epoch.
     epoch: Epoch,
     voters: Voters,
+    pending: VoterSet,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -85,6 +87,7 @@ impl LeaseHolder {
                 until: from + self.lease.min(granted),
                 epoch: lease.epoch,
                 voters: lease.voters,
+                pending: lease.pending,
             });
         }
         Some(now.since(requested_at))
@@ -100,11 +103,17 @@ impl LeaseHolder {
         });
         let newest = self.voters.values().filter_map(|voter| voter.grants.back());
         let voters = newest.map(|grant| grant.voters).max_by_key(|voters| voters.index)?;
-        let present = self.majority_until(&voters.present, epoch)?;
+        let counts_until = |grant: &Grant| {
+            if grant.pending.is_empty() {
+                return Some(grant.until);
+            }
+            Some(grant.until.min(self.majority_until(&grant.pending, epoch, |grant| Some(grant.until))?))
+        };
+        let present = self.majority_until(&voters.present, epoch, counts_until)?;
         let until = if voters.before.is_empty() {
             present
         } else {
-            present.min(self.majority_until(&voters.before, epoch)?)
+            present.min(self.majority_until(&voters.before, epoch, counts_until)?)
         };
         assert!(until > now, "an expired grant was counted");
         assert!(until.since(now) <= with_clock_drift(self.lease), "the lease ends too late");
@@ -112,11 +121,16 @@ impl LeaseHolder {
     }
 
     /// When the grants of a majority of `set` end.
-    fn majority_until(&self, set: &VoterSet, epoch: Epoch) -> Option<Time> {
+    fn majority_until(
+        &self,
+        set: &VoterSet,
+        epoch: Epoch,
+        until: impl Fn(&Grant) -> Option<Time>,
+    ) -> Option<Time> {
         let is_valid = |grant: &&Grant| grant.epoch <= epoch || mutations::on(Mutation::GrantWithOldMetadata);
         let last = |disk: &DiskId| {
             let grants = &self.voters.get(disk)?.grants;
-            grants.iter().filter(is_valid).map(|grant| grant.until).max()
+            grants.iter().filter(is_valid).filter_map(&until).max()
         };
         let mut untils: Vec<Time> = set.disks().iter().filter_map(last).collect();
         untils.sort_unstable_by(|a, b| b.cmp(a));
@@ -154,6 +168,7 @@ mod tests {
         holder.record_request(DiskId(voter), sent, ms(sent));
         let (incarnation, lease_ms) = (Incarnation(1), 400);
         let lease = Lease {
+            pending: VoterSet::default(),
             number: sent,
             granted: true,
             incarnation,
@@ -183,6 +198,19 @@ mod tests {
         assert_eq!(holder.lease_until(EPOCH, ms(560)), None);
     }
 
+    /// The pending set may be committed already, and fence the node.
+    #[test]
+    fn grant_with_a_pending_set_counts_only_with_a_majority_of_that_set() {
+        let mut holder = LeaseHolder::new(LEASE);
+        let three = voters(1, &[1, 2, 3], &[]);
+        grant(&mut holder, 1, three, 100, EPOCH);
+        grant(&mut holder, 2, three, 130, EPOCH);
+        for (pending, until) in [(&[1, 2, 4], Some(ms(500))), (&[2, 4, 5], None)] {
+            holder.voters.get_mut(&DiskId(2)).unwrap().grants[0].pending = voters(0, pending, &[]).present;
+            assert_eq!(holder.lease_until(EPOCH, ms(135)), until, "{pending:?}");
+        }
+    }
+
     #[test]
     fn shorter_lease_counts_if_settings_differ() {
         for (lease_ms, expected) in [(150, 250), (400, 500), (2000, 500)] {
@@ -190,6 +218,7 @@ mod tests {
             holder.record_request(DiskId(1), 1, ms(100));
             let (incarnation, voters) = (Incarnation(1), voters(1, &[1], &[]));
             let lease = Lease {
+                pending: VoterSet::default(),
                 number: 1,
                 granted: true,
                 incarnation,
@@ -253,6 +282,7 @@ mod tests {
         let answer = |holder: &mut LeaseHolder, number, granted| {
             let (incarnation, lease_ms) = (Incarnation(1), 400);
             let lease = Lease {
+                pending: VoterSet::default(),
                 number,
                 granted,
                 incarnation,

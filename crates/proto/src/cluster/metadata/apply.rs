@@ -48,7 +48,7 @@ pub enum Op {
     },
     /// An operator declares a former member lost: its disk and its replicas will not return, and that
     /// incarnation may not join again.
-    DeclareLost { node: NodeId },
+    DeclareLost { node: NodeId, incarnation: Incarnation },
     /// Replaces the topic classes. Records of partitions that do not exist any more are deleted.
     SetClasses { classes: Vec<Class> },
     Create {
@@ -138,7 +138,7 @@ pub enum Refusal {
     StaleIncarnation(NodeId, Incarnation),
     #[error("node {:016x} is not a member in that incarnation", .0.0)]
     NoSuchMember(NodeId),
-    #[error("node {:016x} is not a former member", .0.0)]
+    #[error("node {:016x} is not a former member in that incarnation", .0.0)]
     NotFormerMember(NodeId),
     #[error("the disk belongs to node {:016x}", .0.0)]
     DiskTaken(NodeId),
@@ -230,8 +230,9 @@ impl ClusterMetadata {
             }
             Op::Drain { node, incarnation, for_good } => self.drain(*node, *incarnation, *for_good),
             Op::Remove { node, incarnation, reason } => self.remove(*node, *incarnation, *reason),
-            Op::DeclareLost { node } => {
-                let gone = self.departed.get_mut(node).ok_or(Refusal::NotFormerMember(*node))?;
+            Op::DeclareLost { node, incarnation } => {
+                let gone = self.departed.get_mut(node).filter(|gone| gone.incarnation == *incarnation);
+                let gone = gone.ok_or(Refusal::NotFormerMember(*node))?;
                 let (before, disk) = (std::mem::replace(&mut gone.reason, Departure::Lost), gone.disk);
                 Ok(self.declare_lost(disk) || before != Departure::Lost)
             }

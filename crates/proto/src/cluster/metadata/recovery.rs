@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A replica may have accepted a leader from metadata that did not reach its node. Each record skips more changes than that.
+/// A recovery raises each partition epoch by this amount, so that it exceeds any epoch that a replica has seen from the lost
+/// majority.
 const PARTITION_EPOCHS_SKIPPED: u64 = 1 << 20;
 
 /// Format of a [`Backup`].
@@ -40,13 +41,13 @@ pub struct Recovery {
     pub time_ms: u64,
 }
 
-/// What outlasts a cluster. It has no members or partitions, since messages end with their nodes, and no ticket keys, so
-/// it is no secret.
+/// A backup of the metadata: classes, revocations and epoch. It contains no keys. It has no members or partitions either, since
+/// messages end with their nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Backup {
     pub format: u32,
-    /// Id of the cluster, 32 hexadecimal digits. Only for people.
+    /// Id of the cluster, 32 hexadecimal digits. A restore ignores it.
     pub cluster: String,
     /// No generation was higher (R13).
     pub epoch: u64,
@@ -114,11 +115,10 @@ impl ClusterMetadata {
             .collect();
         self.apply(&Batch { if_epoch: None, ops });
         let departed = self.departed.iter().filter(|(_, gone)| is_lost(&gone.disk));
-        let lost: BTreeSet<NodeId> = departed.map(|(node, _)| *node).collect();
-        self.apply(&Batch {
-            if_epoch: None,
-            ops: lost.iter().map(|node| Op::DeclareLost { node: *node }).collect(),
-        });
+        let (lost, ops): (BTreeSet<NodeId>, _) = departed
+            .map(|(&node, gone)| (node, Op::DeclareLost { node, incarnation: gone.incarnation }))
+            .unzip();
+        self.apply(&Batch { if_epoch: None, ops });
         for record in self.records.values_mut() {
             record.partition_epoch += PARTITION_EPOCHS_SKIPPED;
             (record.leader, record.leader_epoch) = (None, record.partition_epoch);

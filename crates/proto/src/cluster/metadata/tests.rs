@@ -194,11 +194,13 @@ fn disk_is_lost_when_node_joins_with_another_or_operator_declares_it() {
     assert_eq!(apply(&mut metadata, join(1, 2, 21)), None);
     assert!(metadata.is_lost(DiskId(11)) && !metadata.is_lost(DiskId(21)));
     assert_eq!(
-        apply(&mut metadata, Op::DeclareLost { node: node(2) }),
+        apply(&mut metadata, Op::DeclareLost { node: node(2), incarnation: Incarnation(1) }),
         Some(Refusal::NotFormerMember(node(2)))
     );
     assert_eq!(apply(&mut metadata, remove(2, 1)), None);
-    assert_eq!(apply(&mut metadata, Op::DeclareLost { node: node(2) }), None);
+    let of_another_process = Op::DeclareLost { node: node(2), incarnation: Incarnation(0) };
+    assert_eq!(apply(&mut metadata, of_another_process), Some(Refusal::NotFormerMember(node(2))));
+    assert_eq!(apply(&mut metadata, Op::DeclareLost { node: node(2), incarnation: Incarnation(1) }), None);
     assert!(metadata.is_lost(DiskId(12)));
     // The disk has returned.
     assert_eq!(apply(&mut metadata, join(2, 2, 12)), None);
@@ -335,7 +337,7 @@ impl Model {
                 *holders = in_sync.iter().filter(holds).copied().collect();
             }
             // Its process may still run, and never joins again.
-            Op::DeclareLost { node } => {
+            Op::DeclareLost { node, .. } => {
                 self.holders.values_mut().for_each(|holders| holders.retain(|holder| holder.node != *node));
             }
             Op::Drain { .. } | Op::Remove { .. } | Op::Elect { .. } | Op::SetClasses { .. } => {}
@@ -437,7 +439,10 @@ impl Draw {
                 for_good: false,
             },
             6 => Op::Create { partition, leader: some_leader, in_sync },
-            7 => Op::DeclareLost { node: id },
+            7 => Op::DeclareLost {
+                node: id,
+                incarnation: Incarnation(last.map_or(1, |(incarnation, _)| incarnation)),
+            },
             8 | 9 => {
                 let replica = record.and_then(|record| record.in_sync.get(usize::from(self.new_disk)));
                 Op::Elect { partition, if_epoch, leader: replica.map_or(id, |replica| replica.node) }

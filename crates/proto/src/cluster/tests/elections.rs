@@ -41,6 +41,7 @@ fn voter_does_not_stand_if_it_could_not_win_or_would_depose_a_leader() {
     for reports in [
         &[][..],
         &[(2, longer)],
+        &[(2, ConsensusReport { write_ms: 60_000, ..report(Leadership::None) })],
         &[(2, report(Leadership::Follows))],
         &[(2, report(Leadership::None)), (3, report(Leadership::Leads))],
     ] {
@@ -53,4 +54,29 @@ fn voter_does_not_stand_if_it_could_not_win_or_would_depose_a_leader() {
 fn election_is_repeated_only_after_the_slowest_disk_could_have_finished_it() {
     let times = elections(&[(2, ConsensusReport { write_ms: 600, ..report(Leadership::None) })]);
     assert!(times.len() > 1 && times.windows(2).all(|pair| pair[1] - pair[0] >= 3 * 600 + 300), "{times:?}");
+}
+
+/// As when a leader has appended another entry after it resigned.
+#[test]
+fn voter_does_not_wait_for_the_election_of_one_that_cannot_win() {
+    for (own_index, is_awaited) in [(0, true), (1, false)] {
+        let mut agent = controller_of(3, &[1, 2, 3], &[]);
+        let last_entry = EntryId { index: own_index, ..EntryId::default() };
+        let facts = ConsensusFacts {
+            leads: false,
+            is_controller: false,
+            term: 2,
+            last_entry,
+            ..agent.facts().clone()
+        };
+        let slow = ConsensusReport { write_ms: 600, ..report(Leadership::None) };
+        answer(&mut agent, 2, slow, ms(0));
+        agent.handle_consensus_facts(facts, ms(0));
+        let stands = (0..1000).step_by(50).any(|now| {
+            answer(&mut agent, 2, slow, ms(now));
+            agent.tick(ms(now));
+            std::iter::from_fn(|| agent.poll_output()).any(|output| output == Output::Stand)
+        });
+        assert_eq!(stands, !is_awaited, "with a log of {own_index} entries");
+    }
 }

@@ -62,6 +62,27 @@ fn controller_that_should_be_excluded_resigns_and_stays_if_no_other_takes_over()
 
 /// It could not store its own fencing vote, and its Raft notices nothing while the log does not grow (seed 142).
 #[test]
+fn controller_that_is_cut_off_excludes_no_node() {
+    let mut agent = controller_of(5, &[1, 2, 3], &[]);
+    let mut outputs = Vec::new();
+    // Its own report names all others. They are back before its Raft has noticed.
+    for now in (0..6000).step_by(100) {
+        agent.handle_link_report(process(1), broken(&[2, 3, 4, 5]), ms(now + 1000));
+        agent.tick(ms(now + 1000));
+        outputs.extend(std::iter::from_fn(|| agent.poll_output()).map(|output| (now, output)));
+    }
+    assert_eq!(fenced(&outputs), [].into());
+}
+
+#[test]
+fn node_that_does_not_report_its_unstable_link_is_the_one_to_exclude() {
+    for (from, to) in [(4, 5), (5, 4)] {
+        let mut agent = controller_of(5, &[1, 2, 3], &[]);
+        assert_eq!(fenced(&run(&mut agent, &[(from, unstable(&[to]))], 0..3000)), [to].into());
+    }
+}
+
+#[test]
 fn controller_whose_disk_hangs_resigns() {
     let mut agent = controller_of(5, &[1, 2, 3], &[]);
     for (write_ms, leader) in [(500, Some(DiskId(101))), (60_000, None)] {

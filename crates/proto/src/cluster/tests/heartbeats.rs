@@ -72,6 +72,7 @@ fn voter_sends_members_no_heartbeats() {
     agent.handle_consensus_facts(facts, ms(0));
     assert_eq!(heartbeats(&mut agent, ms(0)), [2, 3], "the voter does not know the lease of node 2");
     let lease = Lease {
+        pending: VoterSet::default(),
         wall_ms: 0,
         number: 1,
         granted: false,
@@ -113,6 +114,7 @@ fn member_defers_input_only_while_it_is_idle_and_its_lease_is_long() {
         deferred.extend(is_deferred.then_some(number));
         if number <= 60 {
             let lease = Lease {
+                pending: VoterSet::default(),
                 number,
                 granted: true,
                 incarnation: Incarnation(1),

@@ -90,7 +90,10 @@ fn feature_level_waits_for_a_node_that_is_away_until_it_is_declared_lost() {
     agent.handle_metadata(metadata(&[&members, &failed]), ms(0));
     agent.handle_consensus_facts(as_controller(set(&[1]), set(&[])), ms(0));
     assert_eq!(operations(&mut agent), []);
-    agent.handle_metadata(metadata(&[&members, &failed, &[Op::DeclareLost { node: NodeId(2) }]]), ms(20));
+    agent.handle_metadata(
+        metadata(&[&members, &failed, &[Op::DeclareLost { node: NodeId(2), incarnation: Incarnation(1) }]]),
+        ms(20),
+    );
     let raise = vec![Op::RaiseFeatureLevel { to }];
     assert_eq!(operations(&mut agent), [Action::Propose(Batch { if_epoch: None, ops: raise })]);
 }

@@ -33,6 +33,26 @@ fn voter_grants_only_once_it_has_applied_its_newest_voters() {
     assert_eq!(agent.lease_requests(), LeaseRequests { granted: 2, refused: 1 });
 }
 
+/// On slow disks, it takes longer than a lease until a new set is applied.
+#[test]
+fn voter_goes_on_granting_while_the_next_set_of_voters_is_pending() {
+    let mut agent = agent();
+    agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)]]), ms(0));
+    link(&mut agent, 2, ms(0));
+    let facts = ConsensusFacts { is_controller: false, ..as_controller(set(&[1]), set(&[])) };
+    agent.handle_consensus_facts(facts.clone(), ms(0));
+    let (one, two) = (set(&[1]), set(&[1, 2]));
+    for (index, before, is_granted) in
+        [(10, one, true), (13, set(&[]), true), (14, one, false), (12, set(&[2]), false)]
+    {
+        let voters = Voters { index, present: two, before };
+        agent.handle_consensus_facts(ConsensusFacts { voters, ..facts.clone() }, ms(0));
+        let lease = heartbeat(&mut agent, index, ms(1000));
+        assert_eq!(lease.granted, is_granted, "{voters:?}");
+        assert!(!is_granted || (lease.voters, lease.pending) == (facts.voters, two));
+    }
+}
+
 #[test]
 fn node_without_a_vote_grants_nothing() {
     let mut agent = agent();

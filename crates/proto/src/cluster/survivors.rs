@@ -1,0 +1,75 @@
+//! Decides whether a node may recover its cluster from a lost quorum, and which other nodes survive with it.
+
+use super::metadata::ClusterMetadata;
+use super::{Agent, CLOCK_DIFFERENCE_MAX_MS, Contact, PeerStatus};
+use crate::time::Time;
+use multibeam_wire::link::{ClusterId, DiskId};
+use std::time::Duration;
+
+/// A node that recovers the cluster closes its links, and accepts them again within this time. So a node that was heard
+/// more recently is not given up yet.
+const SILENT_MIN: Duration = Duration::from_secs(4);
+
+/// Why a node may not recover its cluster.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotRecoverable {
+    #[error(
+        "this node has no cluster metadata to recover from: use a node that has, or 'multibeam cluster restore' with a backup"
+    )]
+    NoMetadata,
+    #[error(
+        "the quorum is not lost: this node reaches a majority of the voters, or heard a missing node a moment ago; see \
+         'multibeam cluster status', and use 'multibeam cluster remove' for single nodes"
+    )]
+    QuorumReachable,
+    #[error(
+        "the node at {0} has survived too, and only one node may recover the cluster: run the command there"
+    )]
+    BetterSurvivor(String),
+    #[error(
+        "the clock of this node is {0} s ahead of the clocks of the voters, and would become the time of the cluster: \
+         correct it, or add --trust-clock if it is right"
+    )]
+    ClockAhead(u64),
+}
+
+impl Agent {
+    /// Returns the disks of the other nodes that survive if this node recovers the cluster from `metadata`.
+    ///
+    /// Of the nodes that are linked with each other, only one may recover: that with the newest metadata. At equal epochs a
+    /// voter is preferred, because its log may hold entries that are not applied yet, and then the highest disk id.
+    ///
+    /// # Errors
+    /// See [`NotRecoverable`]. With `trusts_clock`, never [`NotRecoverable::ClockAhead`].
+    pub fn survivors(
+        &self,
+        metadata: &ClusterMetadata,
+        trusts_clock: bool,
+        now: Time,
+    ) -> Result<Vec<DiskId>, NotRecoverable> {
+        let (own, clocks) = (self.node_identity(), self.clocks());
+        if own.cluster == ClusterId::default() || metadata.epoch() == 0 {
+            return Err(NotRecoverable::NoMetadata);
+        }
+        let is_known = |disk: DiskId| metadata.address_of(disk).is_some() && !metadata.is_lost(disk);
+        let known = self.peers(now).filter(|it| it.peer.cluster == own.cluster && is_known(it.disk));
+        let (survivors, missing): (Vec<PeerStatus>, Vec<PeerStatus>) =
+            known.partition(|status| status.peer.is_linked() && status.contact != Contact::Silent);
+        let was_just_heard = |status: &PeerStatus| !status.silence.is_zero() && status.silence < SILENT_MIN;
+        if !self.has_lost_quorum(now) || missing.iter().any(was_just_heard) {
+            return Err(NotRecoverable::QuorumReachable);
+        }
+        let rank = |epoch: u64, disk: DiskId| (epoch, clocks.voters().contains(disk), is_known(disk), disk);
+        let rank_of = |status: &&PeerStatus| rank(status.peer.epoch.0, status.disk);
+        let best = survivors.iter().max_by_key(rank_of);
+        if let Some(better) = best.filter(|best| rank_of(best) > rank(metadata.epoch(), own.disk)) {
+            return Err(NotRecoverable::BetterSurvivor(better.peer.address.to_string()));
+        }
+        let times = clocks.wall_ms(own.disk, now).zip(clocks.agreed_ms(metadata.epoch(), now));
+        let ahead_ms = times.map_or(0, |(own_ms, agreed_ms)| own_ms.saturating_sub(agreed_ms));
+        if ahead_ms > CLOCK_DIFFERENCE_MAX_MS && !trusts_clock {
+            return Err(NotRecoverable::ClockAhead(ahead_ms / 1000));
+        }
+        Ok(survivors.iter().map(|status| status.disk).collect())
+    }
+}
