@@ -158,7 +158,10 @@ impl ClientDeadlines {
                 self.world.waits_since_us(index).map(|(since_us, publish)| (since_us / 1000, publish));
             // With buffers of two bytes and a slow shard, a client's own queue may take longer than that to drain.
             let advanced_ms = self.world.advanced_us.borrow().get(&index).map_or(0, |at_us| at_us / 1000);
-            if let Some((since_ms, publish)) = waits.filter(|(since_ms, _)| long(advanced_ms.max(*since_ms)))
+            // A change of the leader waits for a change of the metadata. Meanwhile each publish before this one may fail.
+            let within_ms = ANSWERED_WITHIN_MS + self.world.plan.cluster.slack_ms();
+            if let Some((since_ms, publish)) =
+                waits.filter(|(since_ms, _)| now_ms - advanced_ms.max(*since_ms) >= within_ms)
             {
                 let waited_ms = now_ms - since_ms;
                 let detail =

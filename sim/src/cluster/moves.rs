@@ -26,9 +26,14 @@ impl Oracles {
                 continue;
             }
             let left = before.records().values().filter(|record| uses(record, node)).count();
+            // Once a fault has made a voter fence the node, no cluster can let it keep its partitions until they have moved.
+            let is_fenced = self.fenced.get(&(node, before.members()[&node].joined)) == Some(&true);
             if left == 0 {
                 self.count("cluster_drained");
-            } else if schedule.is_stop_undisturbed(node, incarnation) && self.has_spare_nodes(before) {
+            } else if !is_fenced
+                && schedule.is_stop_undisturbed(node, incarnation)
+                && self.has_spare_nodes(before)
+            {
                 let detail = format!(
                     "node {:016x} stopped at {now_ms} ms, and {left} partitions had not left it",
                     node.0

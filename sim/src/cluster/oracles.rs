@@ -53,7 +53,7 @@ pub struct Oracles {
     /// cluster apart.
     metadata: BTreeMap<(bool, u64), (u64, usize)>,
     /// Members that a voter has fenced, by node and epoch of joining, and whether a fault explains it.
-    fenced: BTreeMap<(NodeId, u64), bool>,
+    pub(super) fenced: BTreeMap<(NodeId, u64), bool>,
     /// Leaderships that ended with a hand-over. Such a leader commits nothing more, although its metadata may still name
     /// it.
     handed_over: BTreeSet<(PartitionId, u64)>,

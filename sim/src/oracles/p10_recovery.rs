@@ -17,6 +17,9 @@ pub const FRESH_MAX_MS: u64 = 30_000;
 /// Until every publish has a result: the longest deadline of a client and a second.
 pub const DRAIN_MAX_MS: u64 = 5_000;
 
+/// A client may have 20 publishes to send one after the other. Each needs a round trip to the leader and one to its replicas.
+const BACKLOG_ROUND_TRIPS: u64 = 40;
+
 /// Until every subscriber has the last message: a full history through the smallest window.
 pub const SETTLE_MAX_MS: u64 = 60_000;
 
@@ -69,7 +72,11 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
 pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
     let (next, missing, most) = match world.phase.get() {
         Phase::Healing => (Phase::Draining, not_fresh(world), FRESH_MAX_MS),
-        Phase::Draining => (Phase::Settling, not_ended(world), DRAIN_MAX_MS),
+        Phase::Draining => (
+            Phase::Settling,
+            not_ended(world),
+            DRAIN_MAX_MS + BACKLOG_ROUND_TRIPS * world.plan.cluster.round_trip_ms,
+        ),
         Phase::Settling => (Phase::Over, not_settled(world), SETTLE_MAX_MS),
         Phase::Faults | Phase::Availability | Phase::Over => return None,
     };

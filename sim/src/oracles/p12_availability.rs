@@ -148,7 +148,10 @@ async fn deliver(client: &Client, topic: &str) -> Result<(), String> {
     let mut last = "the subscription has not begun".to_owned();
     let attempts = async {
         let mut subscription = client.subscribe(topic, Start::New).map_err(|error| error.to_string())?;
-        subscription.next().await;
+        // The client may first be told that the partition is unreachable for a moment.
+        let is_before_start =
+            |event: Event| !matches!(event, Event::Subscribed { parts } if !parts.is_empty());
+        while subscription.next().await.is_some_and(is_before_start) {}
         last = "the publish has no result".to_owned();
         while let Err(error) = client.publish(topic, "").await {
             last = error.to_string();

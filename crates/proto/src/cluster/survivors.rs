@@ -3,7 +3,7 @@
 use super::metadata::ClusterMetadata;
 use super::{Agent, CLOCK_DIFFERENCE_MAX_MS, Contact, PeerStatus};
 use crate::time::Time;
-use multibeam_wire::link::{ClusterId, DiskId};
+use multibeam_wire::link::{ClusterId, DiskId, EntryId};
 use std::time::Duration;
 
 /// A node that recovers the cluster closes its links, and accepts them again within this time. So a node that was heard
@@ -36,8 +36,9 @@ pub enum NotRecoverable {
 impl Agent {
     /// Returns the disks of the other nodes that survive if this node recovers the cluster from `metadata`.
     ///
-    /// Of the nodes that are linked with each other, only one may recover: that with the newest metadata. At equal epochs a
-    /// voter is preferred, because its log may hold entries that are not applied yet, and then the highest disk id.
+    /// Of the nodes that are linked with each other, only one may recover: that with the newest metadata. At equal epochs the
+    /// voter with the most recent log is preferred, because it may hold entries that are not applied yet, and then the highest
+    /// disk id.
     ///
     /// # Errors
     /// See [`NotRecoverable`]. With `trusts_clock`, never [`NotRecoverable::ClockAhead`].
@@ -59,10 +60,16 @@ impl Agent {
         if !self.has_lost_quorum(now) || missing.iter().any(was_just_heard) {
             return Err(NotRecoverable::QuorumReachable);
         }
-        let rank = |epoch: u64, disk: DiskId| (epoch, clocks.voters().contains(disk), is_known(disk), disk);
-        let rank_of = |status: &&PeerStatus| rank(status.peer.epoch.0, status.disk);
+        // All survivors have to compare the same values, so this node uses those that it reports to the others.
+        let rank = |epoch: u64, disk: DiskId, last_entry: EntryId| {
+            (epoch, clocks.voters().contains(disk).then_some(last_entry), is_known(disk), disk)
+        };
+        let rank_of = |status: &&PeerStatus| {
+            rank(status.peer.epoch.0, status.disk, status.peer.consensus.unwrap_or_default().last_entry)
+        };
+        let own_rank = rank(self.metadata().epoch(), own.disk, self.facts().last_entry);
         let best = survivors.iter().max_by_key(rank_of);
-        if let Some(better) = best.filter(|best| rank_of(best) > rank(metadata.epoch(), own.disk)) {
+        if let Some(better) = best.filter(|best| rank_of(best) > own_rank) {
             return Err(NotRecoverable::BetterSurvivor(better.peer.address.to_string()));
         }
         let times = clocks.wall_ms(own.disk, now).zip(clocks.agreed_ms(metadata.epoch(), now));

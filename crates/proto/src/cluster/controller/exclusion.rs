@@ -179,7 +179,11 @@ impl Exclusion {
             let is_mutual = |(from, to): (NodeId, NodeId)| unstable().any(|link| link == (to, from));
             let of_worst: Vec<_> = unstable().filter(|link| link.0 == worst || link.1 == worst).collect();
             match of_worst[..] {
-                [link @ (_, to)] if !is_mutual(link) => links.extend([(to, to)]),
+                [link @ (_, to)]
+                    if !is_mutual(link) && (to != own || input.facts.voters.all().count() > 1) =>
+                {
+                    links.extend([(to, to)])
+                }
                 _ => links.extend(of_worst),
             }
         }

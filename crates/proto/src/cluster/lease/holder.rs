@@ -1,7 +1,7 @@
 //! Lease holder: counts grants of a majority and tells until when this node may lead (R7).
 //!
-//! Each grant lasts from when it was requested. The majority is counted in the newest set of voters that any
-//! grant in force names; grants of voters that know only an older set count as well.
+//! Each grant lasts from when it was requested. The majority is counted in the newest set of voters that a
+//! counted grant names; grants of voters that know only an older set count as well.
 //!
 //! Of two sets, the one with the higher log index is the newer. Leaders of two terms may write different sets
 //! at one index, but only one of them is committed, and a grant names only a set that its voter has applied.
@@ -28,6 +28,12 @@ struct Grant {
     epoch: Epoch,
     voters: Voters,
     pending: VoterSet,
+}
+
+impl Grant {
+    fn counts_in(&self, epoch: Epoch) -> bool {
+        self.epoch <= epoch || mutations::on(Mutation::GrantWithOldMetadata)
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -101,13 +107,19 @@ impl LeaseHolder {
         self.voters.retain(|_, voter| {
             !voter.grants.is_empty() || !voter.requests.is_empty() || voter.named.index > 0
         });
-        let newest = self.voters.values().filter_map(|voter| voter.grants.back());
-        let voters = newest.map(|grant| grant.voters).max_by_key(|voters| voters.index)?;
+        // Only a grant that counts may choose the set: with its epoch, this node knows all removals before that set.
+        let grants =
+            self.voters.values().flat_map(|voter| &voter.grants).filter(|grant| grant.counts_in(epoch));
+        let voters = grants.map(|grant| grant.voters).max_by_key(|voters| voters.index)?;
         let counts_until = |grant: &Grant| {
             if grant.pending.is_empty() {
                 return Some(grant.until);
             }
-            Some(grant.until.min(self.majority_until(&grant.pending, epoch, |grant| Some(grant.until))?))
+            // A voter with another pending set may be a change further, whose voters can fence this node.
+            let confirms = |other: &Grant| {
+                (other.pending.is_empty() || other.pending == grant.pending).then_some(other.until)
+            };
+            Some(grant.until.min(self.majority_until(&grant.pending, epoch, confirms)?))
         };
         let present = self.majority_until(&voters.present, epoch, counts_until)?;
         let until = if voters.before.is_empty() {
@@ -127,10 +139,9 @@ impl LeaseHolder {
         epoch: Epoch,
         until: impl Fn(&Grant) -> Option<Time>,
     ) -> Option<Time> {
-        let is_valid = |grant: &&Grant| grant.epoch <= epoch || mutations::on(Mutation::GrantWithOldMetadata);
         let last = |disk: &DiskId| {
             let grants = &self.voters.get(disk)?.grants;
-            grants.iter().filter(is_valid).filter_map(&until).max()
+            grants.iter().filter(|grant| grant.counts_in(epoch)).filter_map(&until).max()
         };
         let mut untils: Vec<Time> = set.disks().iter().filter_map(last).collect();
         untils.sort_unstable_by(|a, b| b.cmp(a));
@@ -209,6 +220,29 @@ mod tests {
             holder.voters.get_mut(&DiskId(2)).unwrap().grants[0].pending = voters(0, pending, &[]).present;
             assert_eq!(holder.lease_until(EPOCH, ms(135)), until, "{pending:?}");
         }
+    }
+
+    /// The voters went from {1, 2, 3} to {1, 2, 4}, and on to {2, 4, 5}, of which 4 and 5 may have fenced the node.
+    #[test]
+    fn grant_with_another_pending_set_confirms_no_pending_set() {
+        let mut holder = LeaseHolder::new(LEASE);
+        for (voter, pending) in [(1, &[1, 2, 4][..]), (2, &[2, 4, 5]), (3, &[])] {
+            grant(&mut holder, voter, voters(1, &[1, 2, 3], &[]), 100, EPOCH);
+            holder.voters.get_mut(&DiskId(voter)).unwrap().grants[0].pending =
+                voters(0, pending, &[]).present;
+        }
+        assert_eq!(holder.lease_until(EPOCH, ms(105)), None);
+    }
+
+    /// Voters 1, 2 and 3 have fenced the node, which does not know yet that it was removed and has joined again.
+    #[test]
+    fn grant_of_a_later_epoch_does_not_choose_the_set() {
+        let mut holder = LeaseHolder::new(LEASE);
+        grant(&mut holder, 3, voters(9, &[3, 4, 5], &[]), 100, Epoch(EPOCH.0 + 1));
+        for voter in [4, 5] {
+            grant(&mut holder, voter, voters(1, &[1, 2, 3, 4, 5], &[]), 100, EPOCH);
+        }
+        assert_eq!(holder.lease_until(EPOCH, ms(105)), None);
     }
 
     #[test]

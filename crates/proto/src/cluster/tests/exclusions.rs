@@ -60,7 +60,6 @@ fn controller_that_should_be_excluded_resigns_and_stays_if_no_other_takes_over()
     assert_eq!(agent.leader(ms(5900)), Some(DiskId(101)));
 }
 
-/// It could not store its own fencing vote, and its Raft notices nothing while the log does not grow (seed 142).
 #[test]
 fn controller_that_is_cut_off_excludes_no_node() {
     let mut agent = controller_of(5, &[1, 2, 3], &[]);
@@ -82,6 +81,7 @@ fn node_that_does_not_report_its_unstable_link_is_the_one_to_exclude() {
     }
 }
 
+/// It could not store its own fencing vote, and its Raft notices nothing while the log does not grow (seed 142).
 #[test]
 fn controller_whose_disk_hangs_resigns() {
     let mut agent = controller_of(5, &[1, 2, 3], &[]);
