@@ -33,9 +33,14 @@ fn drained_node_leaves_the_cluster_and_ends() {
 fn draining_node_keeps_running_while_no_other_can_take_over() {
     let mut nodes = three("[limits]\nhello_timeout_ms = 60000");
     // A client that ignores the redirect keeps the drain from ending at once.
-    let client = std::net::TcpStream::connect(nodes[0].clients()).unwrap();
+    let mut client = std::net::TcpStream::connect(nodes[0].clients()).unwrap();
+    client.write_all(b"M").unwrap();
+    wait_until("it is accepted", || nodes[0].metric("multibeam_connections{", "") > 0);
     let id = status(&nodes[0])["node"].as_str().unwrap().to_owned();
-    cluster(&nodes[1], &["drain", &id, "--within", "1s"]);
+    wait_until("it drains", || {
+        cluster(&nodes[1], &["drain", &id, "--within", "1s"]);
+        status(&nodes[0])["members"].as_array().unwrap().iter().any(|member| member["state"] == "draining")
+    });
     nodes[1..].iter().for_each(|node| node.signal(Signal::STOP));
     wait_until("it is isolated", || status(&nodes[0])["isolated"] == true);
     nodes[1..].iter().for_each(|node| node.signal(Signal::CONT));

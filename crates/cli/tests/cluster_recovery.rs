@@ -97,7 +97,7 @@ fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_
     assert!(voters.iter().all(|voter| declined.stderr.contains(&voter.to_string())), "{declined:?}");
     let body = r#"{"survivors": []}"#;
     let request = format!(
-        "POST /cluster/recover HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+        "POST /cluster/recover HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     );
     assert_eq!(http(nodes[0].admin(), &request).0, 409, "other survivors were confirmed");
