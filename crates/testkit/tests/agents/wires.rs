@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "about half of all messages are of the largest kind")]
 pub(crate) enum Message {
     Heartbeat(LinkHeartbeat),
     Lease(Lease),

@@ -63,14 +63,12 @@ fn controller_that_should_be_excluded_resigns_and_stays_if_no_other_takes_over()
 #[test]
 fn controller_that_is_cut_off_excludes_no_node() {
     let mut agent = controller_of(5, &[1, 2, 3], &[]);
-    let mut outputs = Vec::new();
     // Its own report names all others. They are back before its Raft has noticed.
     for now in (0..6000).step_by(100) {
-        agent.handle_link_report(process(1), broken(&[2, 3, 4, 5]), ms(now + 1000));
-        agent.tick(ms(now + 1000));
-        outputs.extend(std::iter::from_fn(|| agent.poll_output()).map(|output| (now, output)));
+        agent.handle_link_report(process(1), broken(&[2, 3, 4, 5]), ms(now));
+        agent.tick(ms(now));
     }
-    assert_eq!(fenced(&outputs), [].into());
+    assert_eq!(fenced(&run(&mut agent, &[], 6000..6300)), [].into());
 }
 
 #[test]
