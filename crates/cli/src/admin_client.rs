@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Bytes of a response: the status of a cluster with the most partitions has about 4 MB.
+/// Maximum size of a response. The status of a cluster with the maximum number of partitions has about 4 MB.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// Options of all commands that use an admin server.
@@ -27,7 +27,7 @@ pub(super) struct AdminArgs {
     /// Admin address of the node.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7480", value_parser = values::address)]
     admin: SocketAddr,
-    /// Use HTTPS, and trust the certificates in this file. That of the node must name its IP address.
+    /// Use HTTPS, and trust the certificates in this file. The node's certificate must name its IP address.
     #[arg(long, value_name = "FILE", value_parser = values::tls_roots)]
     tls_ca: Option<TlsConnector<TcpConnector>>,
     /// Fail after this time, such as 0.5, 30s or 5m.
@@ -46,7 +46,7 @@ impl AdminArgs {
     }
 }
 
-/// A request.
+/// A request to the admin server.
 #[derive(Clone, Debug)]
 pub enum Question {
     /// GET this path.
@@ -83,13 +83,13 @@ impl Answer {
         })
     }
 
-    /// The body of a successful response, else the reason that the node gives.
+    /// Returns the body of a successful response, or else the reason that the node gives.
     pub fn good(self, node: SocketAddr) -> Result<String, String> {
         if self.is_good() {
             return Ok(self.body);
         }
         let advice = if self.status == StatusCode::UNAUTHORIZED {
-            "; put a valid one into MULTIBEAM_TOKEN"
+            "; set MULTIBEAM_TOKEN to a valid token"
         } else {
             ""
         };
@@ -108,11 +108,11 @@ pub(super) fn ask(args: &AdminArgs, question: &Question) -> Result<String, Failu
     Ok(answer.good(args.admin)?)
 }
 
-/// Prints a JSON answer as it is, or in words.
+/// Prints a response as JSON or as text.
 pub(super) fn print_answer(answer: &str, is_json: bool, in_words: impl FnOnce(&Value) -> String) {
     let text =
         if is_json { answer.to_owned() } else { in_words(&serde_json::from_str(answer).unwrap_or_default()) };
-    // A closed output is no failure.
+    // Ignore the error if standard output is closed.
     let _ = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
 }
 
@@ -221,7 +221,7 @@ impl Question {
         *request.uri_mut() = path.parse().unwrap_or_default();
         let headers = request.headers_mut();
         headers.insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static("application/json"));
-        // An address is made of digits and punctuation.
+        // This cannot fail: an address has only digits and punctuation, which are valid in a header.
         if let Ok(host) = node.to_string().parse() {
             headers.insert(HOST, host);
         }

@@ -15,18 +15,18 @@ use std::time::Duration;
 /// How long a server may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Messages in flight without `--rate`: to all subscribers, and to single ones.
+/// Messages in flight without `--rate`, for fan-out and for unicast.
 const FANOUT_OUTSTANDING: usize = 16;
 const UNICAST_OUTSTANDING: usize = 500;
 
-/// Messages of a run that ends neither by `--messages` nor by `--duration`.
+/// Number of messages if neither `--messages` nor `--duration` is given.
 const MESSAGES_DEFAULT: u64 = 10_000;
 
 const EXAMPLES: &str = "Examples:
   multibeam bench fanout --subscribers 1000 --messages 10000 --size 128 --rate 5000
   multibeam bench unicast --subscribers 5000 --duration 30s --json
 
-Ends with 0 only if each subscriber got each of its messages once, in order and unchanged.";
+The exit code is 0 only if each subscriber got each of its messages once, in order and unchanged.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -47,22 +47,22 @@ enum Bench {
 
 #[derive(Debug, Args)]
 struct LoadArgs {
-    /// Where nodes listen for clients; several, separated by commas, get the same number of clients each.
+    /// Client address of a node, or several separated by commas; the clients are spread evenly over them.
     #[arg(long, value_name = "HOST:PORT,…", default_value = "127.0.0.1:7400", value_delimiter = ',', value_parser = values::server)]
     server: Vec<String>,
-    /// Clients that subscribe, each with a connection of its own.
+    /// Number of subscribers, each with its own connection.
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     subscribers: u32,
     /// Messages to publish [default: 10000, or as many as --duration allows].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     messages: Option<u64>,
-    /// Stops publishing after this time, such as 30s or 5m.
+    /// Stop publishing after this time, such as 30s or 5m.
     #[arg(long, value_name = "TIME", value_parser = values::span)]
     duration: Option<Duration>,
-    /// Bytes of a message.
+    /// Size of a message in bytes.
     #[arg(long, value_name = "BYTES", default_value_t = 128, value_parser = clap::value_parser!(u32).range(BODY_BYTES_MIN as i64..=BODY_BYTES_MAX as i64))]
     size: u32,
-    /// Messages published a second [default: as fast as they are delivered].
+    /// Messages published per second [default: as fast as they are delivered].
     #[arg(long, value_name = "R", value_parser = values::rate)]
     rate: Option<f64>,
     /// Print one JSON object.
@@ -83,7 +83,7 @@ pub(super) fn bench(args: &BenchArgs) -> Result<(), Failure> {
     };
     let report = run(name, args, pattern)?;
     let text = if args.json { report.json()? } else { report.text() };
-    // A closed output is no fault of the servers.
+    // Ignore a closed output: it does not mean that the servers failed.
     let _ = std::io::stdout().write_all(text.as_bytes());
     Ok(report.check()?)
 }

@@ -31,14 +31,14 @@ pub(super) struct ClassesArgs {
     /// Configuration file (TOML) [default: none, which leaves the built-in classes].
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Print JSON, one object a line.
+    /// Print JSON, one object per line.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum ClassesCommand {
-    /// Replace the topic classes of a running cluster, on all nodes, by those of a configuration file.
+    /// Replace the topic classes of a running cluster with those in a configuration file.
     Apply(apply::ApplyArgs),
 }
 
@@ -58,7 +58,7 @@ pub(super) fn classes(args: &ClassesArgs) -> Result<(), Failure> {
         (false, false) => place_table(classes, &args.topics),
         (false, true) => lines(args.topics.iter().map(|topic| Place::of(classes, topic))),
     };
-    // A closed output is no failure.
+    // Ignore the error if standard output is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
     Ok(())
 }
@@ -98,7 +98,7 @@ fn class_table(classes: &ClassSet) -> String {
     table(&rows)
 }
 
-/// Fields in the order of the output.
+/// A class as a line of JSON. The fields are printed in this order.
 #[derive(Serialize)]
 struct ClassLine<'a> {
     pattern: &'a str,
@@ -140,7 +140,7 @@ struct Place<'a> {
     key: &'a str,
     /// Class and number, as in receipts and cursors.
     partition: String,
-    /// Partitions of the class.
+    /// Number of partitions of the class.
     of: u16,
 }
 
@@ -172,7 +172,7 @@ fn lines<T: Serialize>(values: impl Iterator<Item = T>) -> String {
     values.map(|value| serde_json::to_string(&value).unwrap_or_default() + "\n").collect()
 }
 
-/// In the largest unit without a remainder.
+/// Formats an age in the largest unit that leaves no remainder.
 fn age(age: Duration) -> String {
     let seconds = age.as_secs();
     let units = [(86_400, "d"), (3_600, "h"), (60, "min")];

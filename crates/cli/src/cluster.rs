@@ -27,13 +27,13 @@ enum ClusterCommand {
     Bootstrap(bootstrap::BootstrapArgs),
     /// Print members, voters, partitions and links as one node knows them.
     Status(status::StatusArgs),
-    /// Let a node give its partitions and clients to others, and stop.
+    /// Move the partitions and clients of a node to other nodes, and stop it.
     Drain(drain::DrainArgs),
     /// Remove a node whose disk is lost, so that another node gets its vote.
     Remove(remove::RemoveArgs),
-    /// Give up the messages of partitions whose replicas are all away, so that they can be used again at once.
+    /// Discard the messages of partitions without a reachable replica, so that they can be used again at once.
     Abandon(abandon::AbandonArgs),
-    /// Let a surviving node go on after a majority of the voters has lost its disks.
+    /// Recover the cluster from a surviving node after a majority of the voters has lost its disks.
     Recover(recover::RecoverArgs),
     /// Save the topic classes and revocations of the cluster to a file.
     Backup(backup::BackupArgs),

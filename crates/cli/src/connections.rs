@@ -17,22 +17,23 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct ConnectionsArgs {
-    /// A state of TCP such as established or close_wait; or half_closed, unanswered, zero_window or leaked.
+    /// Only connections in this TCP state, such as established or close_wait, or with this trouble: half_closed,
+    /// unanswered, zero_window or leaked.
     #[arg(long)]
     state: Option<String>,
-    /// The subject of its token, its IP address, or its id.
+    /// Only this client: the subject of its token, its IP address, or its id.
     #[arg(long)]
     client: Option<String>,
-    /// The address of the peer, which may be a load balancer.
+    /// Only connections from this peer address, which may be that of a load balancer.
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
-    /// Subscribers of this topic, by its name or a filter.
+    /// Only subscribers of this topic, whether they subscribed by name or by filter.
     #[arg(long, value_parser = topic)]
     topic: Option<String>,
-    /// At least so many bytes wait in the kernel, in one of the directions.
+    /// Only connections with at least this many bytes queued in the kernel, in either direction.
     #[arg(long, value_name = "BYTES")]
     unread: Option<u32>,
-    /// The round trip takes at least this long, such as 0.2 or 1s.
+    /// Only connections with at least this round-trip time, such as 0.2 or 1s.
     #[arg(long, value_name = "TIME", value_parser = span)]
     round_trip: Option<Duration>,
     /// Connections to list, at most 1000; those in trouble come first.

@@ -91,7 +91,7 @@ async fn watch(stopper: &mut Stopper, nodes: &mut Nodes<'_>) -> Result<(), Failu
 }
 
 fn tell(text: &str) {
-    // A closed output is no failure.
+    // Ignore the error if standard output is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 

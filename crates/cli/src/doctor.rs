@@ -23,7 +23,7 @@ const EXAMPLES: &str = "Examples:
   multibeam doctor --config /etc/multibeam/multibeam.toml --json
 
 Run it as the node will run: limits depend on the user, the unit and the container.
-Ends with 1 if the node would not work here; warnings do not change the exit code.";
+The exit code is 1 if the node would not work here; warnings do not change it.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -37,9 +37,9 @@ pub(super) struct DoctorArgs {
 
 #[derive(Debug, Serialize)]
 struct Report {
-    /// Idle client connections that fit.
+    /// Number of idle client connections that the machine can hold.
     connections: usize,
-    /// The finding with the lowest limit.
+    /// Name of the check with the lowest limit.
     limited_by: &'static str,
     findings: Vec<Finding>,
 }
@@ -49,9 +49,9 @@ struct Finding {
     name: &'static str,
     level: Level,
     fact: String,
-    /// Connections that it has room for, if it limits them.
+    /// Number of connections that this resource allows, if it limits them.
     connections: Option<usize>,
-    /// Command or setting that changes it.
+    /// Command or setting that fixes the problem.
     remedy: Option<String>,
 }
 
@@ -59,7 +59,7 @@ struct Finding {
 #[serde(rename_all = "lowercase")]
 enum Level {
     Ok,
-    /// The value is not visible to this process, as some are not in a container.
+    /// This process cannot read the value, which is common in a container.
     Unknown,
     Warning,
     /// The node would not work.
@@ -85,7 +85,7 @@ pub(super) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
     } else {
         report.text()
     };
-    // A closed output is no failure.
+    // Ignore the error if standard output is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
     match report.findings.iter().find(|finding| finding.level == Level::Error) {
         Some(Finding { name, fact, remedy, .. }) => {
@@ -98,7 +98,7 @@ pub(super) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
 fn judge(machine: &Machine, config: &NodeConfig) -> Report {
     let mut limits = limits::limits(machine, config);
     limits.sort_by_key(|limit| limit.connections);
-    // The node's own setting is always among them.
+    // There is always a limit, because the node's own setting is one.
     let Limit { connections, name: limited_by, .. } = limits[0];
     let mut findings: Vec<Finding> = limits.into_iter().map(Limit::finding).collect();
     findings.extend(checks::checks(machine, config, connections));

@@ -16,13 +16,13 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct FlameArgs {
-    /// All turns of the event loops, instead of the slowest percent.
+    /// Include all turns of the event loops, instead of only the slowest 1 %.
     #[arg(long)]
     all: bool,
-    /// Length of the window.
+    /// Number of seconds of samples to include.
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=60))]
     seconds: u64,
-    /// Also sample waits for locks, disks and the processor. The window then begins now.
+    /// Also sample waits for locks, disks and the processor. Sampling then starts now, instead of using past samples.
     #[arg(long)]
     off_cpu: bool,
     /// File for the SVG.

@@ -1,6 +1,7 @@
-//! How subscriptions, messages and gaps look on a terminal and in JSON.
+//! Formats subscriptions, messages and gaps as text and as JSON.
 
 use multibeam_client::{GapReason, Message, Offset, Part, PartitionId, Position};
+use multibeam_wire::GapReason as Reported;
 use serde::Serialize;
 use std::fmt::Write;
 
@@ -30,7 +31,7 @@ impl<'a> From<&'a Message> for Printed<'a> {
 }
 
 impl Printed<'_> {
-    /// One line, without its end.
+    /// Formats the message as one line, without a newline.
     pub(super) fn line(&self, json: bool) -> String {
         let Self { topic, position, body, .. } = *self;
         if !json {
@@ -51,7 +52,7 @@ impl Printed<'_> {
     }
 }
 
-/// In the order in which people read it, as all of these.
+/// A message as a line of JSON. Like all `Line` types, it lists its fields in the order in which they are printed.
 #[derive(Serialize)]
 struct MessageLine<'a> {
     topic: &'a str,
@@ -72,17 +73,36 @@ const fn is_false(word: &bool) -> bool {
     !*word
 }
 
-/// Messages that will not come, of a topic or filter.
+/// Messages of a topic or filter that will not be delivered.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Gap<'a> {
-    /// What is followed.
+    /// The topic or filter.
     pub(super) name: &'a str,
     pub(super) partition: PartitionId,
-    /// The last position before it.
+    /// The last position before the gap.
     pub(super) from: Position,
-    /// The last position inside it.
+    /// The last position inside the gap.
     pub(super) to: Position,
+    /// The name of the reason, as in JSON.
     pub(super) reason: &'a str,
+    /// The reason in words.
+    pub(super) cause: &'a str,
+}
+
+/// The cause of a gap whose messages were evicted.
+pub(super) const NOT_RETAINED: &str = "no longer retained";
+
+const fn cause(reason: GapReason) -> &'static str {
+    match reason {
+        GapReason::Reported(Reported::Overflow) => NOT_RETAINED,
+        GapReason::Reported(Reported::Generation) => {
+            "the partition lost its history, for example in a restart"
+        }
+        GapReason::Reported(Reported::Uncertain) => "the topic was evicted, and may have had messages",
+        GapReason::Reported(Reported::Conflated) => "a newer message replaced them",
+        GapReason::Reported(Reported::Expired) => "their time to live ended",
+        GapReason::Silent => "the node did not report this gap, which is a bug",
+    }
 }
 
 impl<'a> Gap<'a> {
@@ -91,14 +111,16 @@ impl<'a> Gap<'a> {
         (partition, from, to): (PartitionId, Position, Position),
         reason: GapReason,
     ) -> Self {
-        Self { name, partition, from, to, reason: reason.label() }
+        Self { name, partition, from, to, reason: reason.label(), cause: cause(reason) }
     }
 
-    /// One line, without its end.
+    /// Formats the gap as one line, without a newline.
     pub(super) fn line(&self, json: bool) -> String {
-        let Self { name, partition, from, to, reason } = *self;
+        let Self { name, partition, from, to, reason, cause } = *self;
         if !json {
-            return format!("--- GAP in {name}: nothing behind {from} up to {to} will come ({reason}) ---");
+            return format!(
+                "--- GAP in {name}: messages after {from} up to {to} are missing ({reason}: {cause}) ---"
+            );
         }
         let (from, to, partition) = (from.into(), to.into(), partition.to_string());
         one_line(&GapLine { gap: GapFields { topic: name, partition, from, to, reason } })
@@ -138,7 +160,7 @@ pub(super) fn assigned(name: &str, group: &str, parts: &[Part]) -> String {
     format!("subscribed to {name} in group {group}; partitions of this member: {list}")
 }
 
-/// The beginning of a subscription, one line without its end.
+/// Formats the start of a subscription as one line, without a newline.
 pub(super) fn subscribed(json: bool, name: &str, parts: &[Part]) -> String {
     let count = parts.iter().map(|part| part.replay_count).sum();
     let gap = parts.iter().any(|part| part.gap);
@@ -155,18 +177,18 @@ pub(super) fn subscribed(json: bool, name: &str, parts: &[Part]) -> String {
         });
     }
     let place = match parts {
-        [part] if part.from == part.head => format!(", behind {}", part.from),
-        [part] => format!(", behind {} up to {}", part.from, part.head),
+        [part] if part.from == part.head => format!(", starting after {}", part.from),
+        [part] => format!(", starting after {}, newest message at {}", part.from, part.head),
         parts => format!(", in {} partitions", parts.len()),
     };
     let kept = match count {
         // The node does not know yet how many.
-        0 if parts.iter().any(|part| part.head > part.from) => "; kept messages come first".to_owned(),
+        0 if parts.iter().any(|part| part.head > part.from) => "; replaying retained messages".to_owned(),
         0 => String::new(),
-        1 => "; 1 kept message comes first".to_owned(),
-        count => format!("; {count} kept messages come first"),
+        1 => "; replaying 1 retained message".to_owned(),
+        count => format!("; replaying {count} retained messages"),
     };
-    let gone = if gap { "; messages before them are gone" } else { "" };
+    let gone = if gap { "; earlier messages are no longer retained" } else { "" };
     format!("subscribed to {name}{place}{kept}{gone}")
 }
 
@@ -174,14 +196,14 @@ pub(super) fn count_partitions(count: usize) -> String {
     if count == 1 { "a partition".to_owned() } else { format!("{count} partitions") }
 }
 
-/// Partitions of a subscription without a node that has them, one line without its end.
+/// Formats the unreachable partitions of a subscription as one line, without a newline.
 pub(super) fn unreachable(json: bool, name: &str, partitions: &[PartitionId]) -> String {
     if json {
         let partitions = partitions.iter().map(PartitionId::to_string).collect();
         return one_line(&UnreachableLine { unreachable: UnreachableFields { topic: name, partitions } });
     }
     let what = count_partitions(partitions.len());
-    format!("no node with {what} of {name} can be reached; the messages come once one is back")
+    format!("can't reach any node with {what} of {name}; delivery continues when one is back")
 }
 
 #[derive(Serialize)]
@@ -203,9 +225,9 @@ struct SubscribedLine<'a> {
 #[derive(Serialize)]
 struct SubscribedFields<'a> {
     topic: &'a str,
-    /// Messages that come first, as far as the node knew.
+    /// Number of retained messages that are replayed first, as far as the node knew.
     count: u64,
-    /// Messages behind the cursor are gone.
+    /// Some messages after the cursor are no longer retained.
     gap: bool,
     parts: Vec<PartFields>,
 }
@@ -231,7 +253,7 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// Without what could steer a terminal or break the line.
+/// Escapes the characters that could control a terminal or break the line.
 fn printable(body: &[u8]) -> String {
     let visible = |c: char| if c.is_control() && c != '\t' { char::REPLACEMENT_CHARACTER } else { c };
     String::from_utf8_lossy(body).chars().map(visible).collect()
@@ -277,16 +299,22 @@ mod tests {
             gap,
         };
         for (parts, expected) in [
-            (vec![part(4, 0, false)], "subscribed to x, behind 1:4"),
-            (vec![part(9, 0, false)], "subscribed to x, behind 1:4 up to 1:9; kept messages come first"),
-            (vec![part(5, 1, false)], "subscribed to x, behind 1:4 up to 1:5; 1 kept message comes first"),
+            (vec![part(4, 0, false)], "subscribed to x, starting after 1:4"),
+            (
+                vec![part(9, 0, false)],
+                "subscribed to x, starting after 1:4, newest message at 1:9; replaying retained messages",
+            ),
+            (
+                vec![part(5, 1, false)],
+                "subscribed to x, starting after 1:4, newest message at 1:5; replaying 1 retained message",
+            ),
             (
                 vec![part(9, 3, true)],
-                "subscribed to x, behind 1:4 up to 1:9; 3 kept messages come first; messages before them are gone",
+                "subscribed to x, starting after 1:4, newest message at 1:9; replaying 3 retained messages; earlier messages are no longer retained",
             ),
             (
                 vec![part(9, 3, false), part(4, 0, false)],
-                "subscribed to x, in 2 partitions; 3 kept messages come first",
+                "subscribed to x, in 2 partitions; replaying 3 retained messages",
             ),
         ] {
             assert_eq!(subscribed(false, "x", &parts), expected);

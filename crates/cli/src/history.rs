@@ -1,7 +1,7 @@
 //! `multibeam history`: prints retained messages and gaps, and exits.
 
 use super::follow::{self, Followed, Stream};
-use super::format::{Gap, Printed, count_partitions};
+use super::format::{Gap, NOT_RETAINED, Printed, count_partitions};
 use super::stop::Stopper;
 use super::{ClientArgs, Failure, client, connected, run_client, values};
 use clap::Args;
@@ -9,7 +9,7 @@ use multibeam_client::{Client, Event, Offset, Part, PartitionId, Position, Start
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// A node with more messages sends them sooner than this.
+/// If nothing arrives for this long, the node has no more messages to send.
 const QUIET: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "Examples:
@@ -66,7 +66,7 @@ async fn read(args: &HistoryArgs, client: &Client, followed: &mut [Followed]) ->
                 page.end()?;
                 return Err(Failure::Failed(history.unfinished()));
             }
-            // The client goes on where it stood.
+            // The client reconnects and resumes by itself.
             Err(_) => continue,
         };
         match event {
@@ -87,7 +87,12 @@ async fn read(args: &HistoryArgs, client: &Client, followed: &mut [Followed]) ->
                 return Err(Failure::Failed(format!("can't read {}: {refusal}", args.topic)));
             }
             Some(_) => {}
-            None => return Err(Failure::Failed(format!("the history of {} broke off", args.topic))),
+            None => {
+                return Err(Failure::Failed(format!(
+                    "the subscription to {} ended before its history was complete",
+                    args.topic
+                )));
+            }
         }
     }
     page.end()?;
@@ -95,7 +100,7 @@ async fn read(args: &HistoryArgs, client: &Client, followed: &mut [Followed]) ->
         return Err(Failure::Failed(history.unfinished()));
     }
     if history.messages == 0 {
-        eprintln!("nothing is kept of {}", args.topic);
+        eprintln!("{} has no retained messages", args.topic);
     }
     Ok(())
 }
@@ -112,19 +117,19 @@ enum Line {
 struct History<'a> {
     name: &'a str,
     json: bool,
-    /// `None` before the node has told.
+    /// `None` until the node has confirmed the subscription.
     parts: Option<BTreeMap<PartitionId, Replay>>,
     messages: u64,
-    /// Partitions without a node that has them.
+    /// Partitions for which no replica can be reached.
     unreachable: usize,
 }
 
 #[derive(Debug)]
 struct Replay {
     at: Position,
-    /// The last message when it began: what is newer is no history.
+    /// Position of the last message when the subscription began. Newer messages are not part of the history.
     head: Position,
-    /// Nothing of it has come yet.
+    /// No message or gap of this partition has arrived yet.
     is_fresh: bool,
     /// The node has announced a gap, which has not come yet.
     owes_gap: bool,
@@ -151,7 +156,8 @@ impl<'a> History<'a> {
         self.parts.as_ref().is_some_and(|parts| parts.values().all(Replay::is_complete))
     }
 
-    /// A topic has one partition. Of a filter, the others follow.
+    /// Records unreachable partitions. For a topic that is its only partition; for a filter, the others are still
+    /// replayed.
     fn unreachable(&mut self, partitions: usize) {
         self.unreachable = partitions;
         if !self.name.contains(['*', '>']) {
@@ -159,19 +165,19 @@ impl<'a> History<'a> {
         }
     }
 
-    /// What to say if nothing comes any more.
+    /// The error to report if nothing more arrives.
     fn unfinished(&self) -> String {
         if self.unreachable > 0 {
             let what = count_partitions(self.unreachable);
-            return format!("no node with {what} of {} can be reached; try again later", self.name);
+            return format!("can't reach any node with {what} of {}; try again later", self.name);
         }
         let mut open = self.parts.iter().flatten().filter(|(_, replay)| !replay.is_complete());
         let upto =
             open.next().map_or_else(String::new, |(_, replay)| format!(", which goes up to {}", replay.head));
-        format!("nothing came for {} s of the history of {}{upto}", QUIET.as_secs(), self.name)
+        format!("nothing arrived for {} s while reading the history of {}{upto}", QUIET.as_secs(), self.name)
     }
 
-    /// The lines of a message, none if it is newer than the history.
+    /// The lines to print for a message; none if it is newer than the history.
     fn message(&mut self, message: &Printed<'_>) -> Vec<Line> {
         let Some(replay) = self.parts.as_mut().and_then(|parts| parts.get_mut(&message.partition)) else {
             return Vec::new();
@@ -182,11 +188,18 @@ impl<'a> History<'a> {
             return Vec::new();
         }
         let mut lines = Vec::new();
-        // It had a message before it that is not kept, unless that was told already.
+        // Report that the previous message is no longer retained, unless a gap has already said so.
         if replay.is_fresh && message.prev > Offset(0) {
             let from = Position { offset: Offset(0), ..position };
             let to = Position { offset: message.prev, ..position };
-            let gap = Gap { name: self.name, partition: message.partition, from, to, reason: "evicted" };
+            let gap = Gap {
+                name: self.name,
+                partition: message.partition,
+                from,
+                to,
+                reason: "evicted",
+                cause: NOT_RETAINED,
+            };
             lines.push(Line::Gap(gap.line(self.json)));
         }
         lines.push(Line::Message(message.line(self.json)));
@@ -197,7 +210,7 @@ impl<'a> History<'a> {
         lines
     }
 
-    /// False: it is newer than the history.
+    /// Records a gap. Returns false if it is newer than the history.
     fn gap(&mut self, partition: PartitionId, to: Position) -> bool {
         let Some(replay) = self.parts.as_mut().and_then(|parts| parts.get_mut(&partition)) else {
             return false;
@@ -210,7 +223,7 @@ impl<'a> History<'a> {
     }
 }
 
-/// The output: all lines at once, or the last of them at the end.
+/// Prints each line at once, or with `--last` keeps the last lines and prints them at the end.
 #[derive(Debug)]
 struct Page {
     last: Option<u64>,
@@ -318,7 +331,7 @@ mod tests {
         assert!(history.unfinished().contains("a.*, which goes up to 1:5"));
         assert!(history.gap(PARTITION, Position::new(1, 5)));
         assert!(history.is_complete());
-        // A later one is none of its business.
+        // A later gap is not part of the history.
         assert!(!history.gap(PARTITION, Position::new(1, 8)));
     }
 

@@ -1,4 +1,4 @@
-//! The binary `multibeam`: a subcommand a module.
+//! The binary `multibeam`, with one module per subcommand.
 //!
 //! A failed command prints one line on stderr and exits with 2 for wrong arguments, else with 1.
 
@@ -82,17 +82,17 @@ enum Command {
     Dev(dev::DevArgs),
     /// Put load on running nodes and check every delivery.
     Bench(bench::BenchArgs),
-    /// Tell what became of the last messages of a topic for one client, or the way of one message.
+    /// Show whether the last messages of a topic reached a client, or trace one message.
     Why(why::WhyArgs),
-    /// List the subscribers of a topic, at all nodes.
+    /// List the subscribers of a topic on all nodes.
     Presence(why::PresenceArgs),
     /// List and filter the connections of a node, as its kernel sees them.
     Connections(connections::ConnectionsArgs),
-    /// Write a flame graph of where the slowest percent of a node's work spends its time.
+    /// Write a flame graph of the slowest 1 % of a node's work.
     Flame(flame::FlameArgs),
-    /// Print the settings that a node would start with, where each comes from, and what will hurt.
+    /// Print the settings that a node would start with and where each comes from, and warn of risky ones.
     CheckConfig(settings::CheckConfigArgs),
-    /// Let a running node read its settings again, and print what has changed.
+    /// Make a running node reload its settings, and print what has changed.
     Reload(settings::ReloadArgs),
     /// Check this machine: how many connections fit, and what to change.
     Doctor(doctor::DoctorArgs),
@@ -105,7 +105,7 @@ enum Command {
 /// Options of all client commands.
 #[derive(Debug, Args)]
 struct ClientArgs {
-    /// Where a node listens for clients; several nodes of a cluster, separated by commas, are tried in turn.
+    /// Client address of a node, or several separated by commas, which are tried in order.
     #[arg(long, value_name = "HOST:PORT,…", default_value = "127.0.0.1:7400", value_delimiter = ',', value_parser = values::server)]
     server: Vec<String>,
     /// Use TLS, and trust the certificates in this file, such as /etc/ssl/certs/ca-certificates.crt.
@@ -114,7 +114,7 @@ struct ClientArgs {
     /// Fail after this time, such as 0.5, 30s or 5m.
     #[arg(long, value_name = "TIME", value_parser = values::span)]
     timeout: Option<Duration>,
-    /// Print JSON, one object a line.
+    /// Print JSON, one object per line.
     #[arg(long)]
     json: bool,
 }
@@ -174,7 +174,7 @@ pub fn run() -> ExitCode {
             ExitCode::from(EXIT_FAILED)
         }
         Err(Failure::Usage(sentence)) => {
-            eprintln!("multibeam: {sentence}; 'multibeam --help' lists what there is");
+            eprintln!("multibeam: {sentence}; 'multibeam --help' lists the commands and options");
             ExitCode::from(EXIT_USAGE)
         }
     }
@@ -190,7 +190,7 @@ fn usage(error: &clap::Error) -> ExitCode {
     let first: Vec<&str> = text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
     let sentence = first.join(" ");
     let sentence = sentence.strip_prefix("error: ").unwrap_or(&sentence);
-    eprintln!("multibeam: {sentence}; 'multibeam --help' lists what there is");
+    eprintln!("multibeam: {sentence}; 'multibeam --help' lists the commands and options");
     ExitCode::from(EXIT_USAGE)
 }
 
@@ -219,7 +219,7 @@ fn connect(args: &ClientArgs, config: Config) -> Client {
 
 fn config(args: &ClientArgs) -> Config {
     let mut seed = [0; 8];
-    // On failure only the jitter of reconnects is the same as in other processes.
+    // If this fails, the only effect is that the jitter of reconnects is the same as in other processes.
     let _ = rustix::rand::getrandom(&mut seed[..], rustix::rand::GetRandomFlags::empty());
     let mut config = Config::new("", u64::from_le_bytes(seed));
     config.servers.clone_from(&args.server);
@@ -245,7 +245,7 @@ const fn advice(error: &ConnectionError) -> &'static str {
     {
         "--tls-ca FILE connects with TLS"
     } else if error.is_token_refusal() {
-        "put a valid token into the variable MULTIBEAM_TOKEN"
+        "set MULTIBEAM_TOKEN to a valid token"
     } else {
         "is a node running there? (--server HOST:PORT chooses another)"
     }

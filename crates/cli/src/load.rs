@@ -33,22 +33,22 @@ use std::time::{Duration, Instant};
 use timers::{Due, Timers};
 use traffic::Traffic;
 
-/// Clients from one source address to one server: above 14,000 the kernel searches long for a free port.
+/// Clients per source address and server. Above 14,000 the kernel takes long to find a free port.
 const CLIENTS_PER_SOURCE_MAX: usize = 14_000;
 
-/// Source addresses on loopback, at least, so that no measurement depends on there being only one.
+/// Minimum number of source addresses on loopback, so that no measurement depends on there being only one.
 const SOURCES_MIN: usize = 2;
 
 /// Connections that are opened at a time; many more would overflow the server's backlog.
 pub const OPENING_MAX: usize = 256;
 
-/// Descriptors that the process needs beside one for each client.
+/// Descriptors that the process needs in addition to one per client.
 const DESCRIPTORS_RESERVED: usize = 100;
 
-/// Edges that one wait fetches.
+/// Maximum number of events per wait.
 const EVENTS_MAX: usize = 1024;
 
-/// Bytes that one read takes.
+/// Size of the read buffer.
 const SCRATCH_BYTES: usize = 64 * 1024;
 
 /// Time for a server to process the acknowledgements at the end of a run.
@@ -70,30 +70,30 @@ const SUBSCRIBER_AGENT: &str = concat!("multibeam-bench/", env!("CARGO_PKG_VERSI
 /// What clients do, and where.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Plan {
-    /// Clients are spread over them in turn; publishers come first.
+    /// Clients are spread over these servers round-robin, publishers first.
     pub servers: Vec<SocketAddr>,
-    /// Publishers connect here instead.
+    /// If set, publishers connect to this server instead.
     pub publish_at: Option<SocketAddr>,
     pub pattern: Pattern,
-    /// The topic. With a topic for each client, a template whose `*` stands for the client's number.
+    /// The topic. If each client has its own topic, this is a template whose `*` stands for the client's index.
     pub topic: String,
     /// Added to the number in the name of each topic, so that several generators have different ones.
     pub first_topic: u64,
     /// Subscribers also get the messages of `sys.>`, as those of the SDK do; see [`LoadGenerator::await_notice`].
     pub has_notices: bool,
-    /// Bytes of a message, from [`BODY_BYTES_MIN`].
+    /// Size of a message in bytes, at least [`BODY_BYTES_MIN`].
     pub body_bytes: usize,
-    /// Chooses the users that messages go to, and the ids of producers.
+    /// Seed for the recipients of messages and for producer ids.
     pub seed: u64,
 }
 
-/// A server that is no node but forwards bytes: the floor of `crates/bench`, or another broker.
+/// A server other than a node that forwards bytes: the baseline of `crates/bench`, or another broker.
 #[derive(Clone, Copy, Debug)]
 pub struct Forwarder {
-    /// Appends what a publisher sends in place of a PUBLISH to the topic with that name.
+    /// Appends what a publisher sends instead of a PUBLISH to the topic with that name.
     pub encode: fn(&Message<'_>, &str, &mut Vec<u8>),
     pub takes_acks: bool,
-    /// `None` if it sends the frames of a node.
+    /// `None` if the server sends the same frames as a node.
     pub dialect: Option<Dialect>,
 }
 
@@ -137,7 +137,7 @@ impl Stopwatch {
     }
 }
 
-/// Raises the limit of file descriptors as far as this process may, and checks that so many clients fit.
+/// Raises the limit of file descriptors as far as this process may, and checks that it allows this many clients.
 ///
 /// # Errors
 /// The limit is too low.
@@ -163,7 +163,7 @@ pub struct LoadGenerator {
 }
 
 impl LoadGenerator {
-    /// Connects no client yet. `forwarder` is given if the servers are no nodes.
+    /// Creates a generator without connecting any client. `forwarder` is given if the servers are not nodes.
     ///
     /// # Errors
     /// The system has no epoll instance left.
@@ -187,8 +187,7 @@ impl LoadGenerator {
         Ok(Self { plan, epoll, clients: Vec::new(), context, scratch, events })
     }
 
-    /// Connects clients until there are so many subscribers, all subscribed. `progress` gets the number of clients
-    /// that are ready.
+    /// Connects clients until this many are subscribed. `progress` is called with the number of clients that are ready.
     ///
     /// # Errors
     /// A client can't connect, or a server refuses it.
@@ -237,7 +236,7 @@ impl LoadGenerator {
         }
     }
 
-    /// When a run counts as stalled if nothing happens from now on.
+    /// The time at which a run counts as stalled if nothing happens from now on.
     fn stalled_ns(&self) -> u64 {
         self.context.watch.now_ns() + STALLED_NS
     }
@@ -265,8 +264,8 @@ impl LoadGenerator {
         Ok(())
     }
 
-    /// Publishes, and waits until everything is delivered and acknowledged, or nothing comes any more. `progress` gets
-    /// the number of messages that are published, once a second.
+    /// Publishes, and waits until everything is delivered and acknowledged, or until the run stalls. `progress` is called
+    /// once per second with the number of published messages.
     ///
     /// # Errors
     /// A server closes a connection, refuses a request or breaks the protocol. Deliveries that are missing, repeated
@@ -308,7 +307,7 @@ impl LoadGenerator {
         })
     }
 
-    /// Acknowledges all deliveries, and reads for a moment what else comes.
+    /// Acknowledges all deliveries, and continues to read for a moment.
     fn settle(&mut self) -> Result<(), String> {
         for index in 0..self.clients.len() {
             let done = self.clients[index].acknowledge(&mut self.context);
@@ -321,7 +320,7 @@ impl LoadGenerator {
         Ok(())
     }
 
-    /// Stops the time of the clients during `wait`. So short runs have as many acknowledgements as one long run.
+    /// Stops the clock of the clients during `wait`, so that short runs cause as many acknowledgements as one long run.
     pub fn pause<T>(&mut self, wait: impl FnOnce() -> T) -> T {
         let (pause, result) = (Stopwatch::start(), wait());
         self.context.watch.0 += pause.elapsed();
@@ -351,7 +350,7 @@ impl LoadGenerator {
         self.context.forwarder.is_some() || publishers.iter().all(Client::is_answered)
     }
 
-    /// Sends the publishes that are due; `true`: the run is over.
+    /// Sends the publishes that are due. Returns true if the run is over.
     fn publish(&mut self) -> Result<bool, String> {
         let is_answered = self.is_answered();
         let Self { clients, context, plan, .. } = self;
@@ -390,7 +389,7 @@ impl LoadGenerator {
     /// Closes all connections, with `resets` by RST.
     pub fn disconnect(&mut self, resets: bool) {
         for client in self.clients.iter().filter(|_| resets) {
-            // Fails only for a descriptor that is no socket.
+            // This fails only for a descriptor that is not a socket.
             let _ = rustix::net::sockopt::set_socket_linger(client.socket(), Some(Duration::ZERO));
         }
         self.clients.clear();
@@ -417,7 +416,7 @@ impl LoadGenerator {
         }
     }
 
-    /// Until the next timer, or `end_ns` if that is earlier.
+    /// Time until the next timer, or until `end_ns` if that is earlier.
     fn timeout(&self, end_ns: Option<u64>) -> Option<Timespec> {
         let timer_ns = self.context.timers.next_ms().map(|at_ms| at_ms * 1_000_000);
         let next_ns = timer_ns.into_iter().chain(end_ns).min()?;
@@ -425,7 +424,7 @@ impl LoadGenerator {
         Some(Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() })
     }
 
-    /// Waits for sockets and timers, at most until `end_ns`, and handles what came.
+    /// Waits for sockets and timers, at most until `end_ns`, and handles their events.
     fn turn(&mut self, end_ns: Option<u64>) -> Result<(), String> {
         let timeout = self.timeout(end_ns);
         self.events.clear();
@@ -470,8 +469,8 @@ impl LoadGenerator {
     }
 }
 
-/// Source address of a client; `None`: the system chooses. On loopback each process has addresses of its own: the
-/// ports of an earlier run are blocked for a minute, and the fewer are free, the longer the kernel searches.
+/// Source address of a client; `None` lets the system choose. On loopback each process uses its own addresses, because the
+/// ports of an earlier run are blocked for a minute, and the kernel searches longer when few ports are free.
 fn source(server: SocketAddr, index: usize) -> Option<IpAddr> {
     let loopback = server.is_ipv4() && server.ip().is_loopback();
     // Address 1 and all of 127.0 are used by other programs.

@@ -1,5 +1,4 @@
-//! A cluster of several nodes on this machine, each a process of this program: what `multibeam dev` shows to people
-//! and benchmarks measure.
+//! A cluster of several nodes on this machine, each a process of this program. `multibeam dev` and the benchmarks use it.
 //!
 //! ```text
 //!  Layout   ports, configurations, folders       Nodes   processes: started, watched, killed, stopped
@@ -21,13 +20,13 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use std::time::Duration;
 
-/// How often it is looked whether something has happened.
+/// Interval at which the nodes are polled.
 pub(super) const LOOK_EACH: Duration = Duration::from_millis(100);
 
-/// Asks again and again until there is a cluster and all nodes are ready; its id.
+/// Polls until the cluster is bootstrapped and all nodes are ready, and returns the id of the cluster.
 ///
 /// # Errors
-/// How a node ended; or they take longer than `timeout`; then the folder stays, for its logs.
+/// A node has exited, or the nodes take longer than `timeout`. The folder is then kept for its logs.
 pub async fn begin(layout: &Layout, nodes: &mut Nodes<'_>, timeout: Duration) -> Result<String, Failure> {
     let mut last = String::new();
     let begun = tokio::time::timeout(timeout, async {
@@ -51,14 +50,14 @@ pub async fn begin(layout: &Layout, nodes: &mut Nodes<'_>, timeout: Duration) ->
     Ok(begun.unwrap_or_else(|_| late())?)
 }
 
-/// What is needed of `GET /cluster`.
+/// The fields of `GET /cluster` that are needed here.
 #[derive(Deserialize)]
 struct Joined {
     cluster: String,
     members: Vec<IgnoredAny>,
 }
 
-/// The cluster, if all nodes have joined it and are ready; else what is missing.
+/// Returns the id of the cluster if all nodes have joined it and are ready, or else what is missing.
 async fn attempt(layout: &Layout) -> Result<String, String> {
     let (place, first) = (&layout.places[0], layout.places[0].admin);
     let begin = Question::Change("/cluster/bootstrap", json!({}));

@@ -40,7 +40,7 @@ impl Progress {
         }
     }
 
-    /// A line that stays, above the moving one.
+    /// Prints a permanent line above the progress bar.
     pub(super) fn above(&self, line: &str) {
         match &self.bar {
             Some(bar) => bar.suspend(|| eprintln!("{line}")),

@@ -57,7 +57,7 @@ pub(super) struct PublishArgs {
     /// Publish BODY N times.
     #[arg(long, value_name = "N", conflicts_with_all = ["stdin", "file"], value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Publish at most R messages a second.
+    /// Publish at most R messages per second.
     #[arg(long, value_name = "R", value_parser = values::rate)]
     rate: Option<f64>,
     /// Publish to one topic for each key, which replaces the `*`.
@@ -88,13 +88,13 @@ impl Target {
     fn new(args: &PublishArgs) -> Result<Self, Failure> {
         let PublishArgs { topic, keys, ttl, .. } = args;
         if keys.is_empty() {
-            let advice = if topic.contains('*') { "; --keys says what to put in place of a '*'" } else { "" };
+            let advice = if topic.contains('*') { "; use --keys to fill in a '*'" } else { "" };
             values::topic(topic)
                 .map_err(|error| Failure::Usage(format!("invalid topic {topic:?}: {error}{advice}")))?;
         }
         if keys.len() > KEYS_MAX {
             return Err(Failure::Usage(format!(
-                "--keys has at most {KEYS_MAX} keys, these are {}",
+                "--keys allows at most {KEYS_MAX} keys, but {} were given",
                 keys.len()
             )));
         }
@@ -121,7 +121,7 @@ impl Target {
         }
     }
 
-    /// Each topic, with its key if there are some, in the order of receipts.
+    /// Each topic, with its key if it has one, in the order of the receipts.
     fn topics(&self) -> impl Iterator<Item = (String, Option<&str>)> {
         let plain = self.keys.is_empty().then(|| (self.topic.clone(), None));
         let filled = |key: &String| {
@@ -155,7 +155,7 @@ fn source(args: &PublishArgs) -> Result<Source, Failure> {
         (_, Some(file)) => Source::file(file),
         (Some(body), None) if body != "-" => Ok(Source::repeated(body, args.count.unwrap_or(1))),
         (Some(_) | None, None) if args.count.is_some() => {
-            Err(Failure::Usage("--count goes with one BODY, not with the lines of standard input".to_owned()))
+            Err(Failure::Usage("--count needs a BODY; it can't be used with standard input".to_owned()))
         }
         (Some(_) | None, None) => Ok(Source::stdin()),
     }
@@ -168,9 +168,9 @@ struct Sender<'a> {
     report: Report<'a>,
     /// In flight, oldest first; the client has accepted each of them.
     under_way: VecDeque<(u64, UnderWay)>,
-    /// Waits for the client to accept it; nothing more is read before.
+    /// The newest message, until the client accepts it. No further message is read before that.
     newest: Option<(u64, Publishing)>,
-    /// Messages so far.
+    /// Number of messages read so far.
     number: u64,
 }
 

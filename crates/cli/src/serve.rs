@@ -30,7 +30,7 @@ pub(super) struct ServeArgs {
     /// tokens [default: 127.0.0.1:7480].
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     pub(super) admin: Option<SocketAddr>,
-    /// Event loops [default: one a core and 256 MiB of memory, at least 2].
+    /// Number of event loops [default: one per core and per 256 MiB of memory, at least 2].
     #[arg(long, value_name = "N", value_parser = shards)]
     pub(super) shards: Option<usize>,
     /// Directory of durable files [default: $XDG_DATA_HOME/multibeam, else
@@ -106,7 +106,7 @@ pub(super) fn serve(args: ServeArgs) -> Result<(), String> {
     args.log.install()?;
     if args.with_parent {
         set_parent_process_death_signal(Some(Signal::TERM))
-            .map_err(|error| format!("can't be told of the end of the parent: {error}"))?;
+            .map_err(|error| format!("can't watch the parent process: {error}"))?;
     }
     for warning in unknown_variables(std::env::vars_os().map(|(name, _)| name)) {
         tracing::warn!("{warning}");
@@ -116,7 +116,7 @@ pub(super) fn serve(args: ServeArgs) -> Result<(), String> {
     end_on_panic();
     let announced = config.clone();
     let announce = move |ready: &Ready| {
-        // A closed output is no failure.
+        // Ignore the error if standard output is closed.
         let _ = std::io::stdout().write_all(announcement(ready, &announced).as_bytes());
     };
     os::serve(config, Box::new(announce))

@@ -91,11 +91,11 @@ fn warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
         ),
         (
             cluster.initial_voters.len() == 2,
-            "two voters stop when either of them fails; name three in cluster.initial_voters",
+            "a cluster with two voters stops when either of them fails; name three in cluster.initial_voters",
         ),
         (
             config.shards > cores.max(2),
-            "shards wait for each other, since there are more than processors; lower shards",
+            "there are more shards than processors, so they wait for each other; lower shards",
         ),
         (
             shard.publish_deadline < Duration::from_secs(3),

@@ -1,4 +1,4 @@
-//! `multibeam sub`.
+//! `multibeam sub`: subscribes to topics and filters, and prints their messages.
 
 use super::follow::{self, Followed, Stream};
 use super::format::{self, Gap, Printed};
@@ -19,28 +19,27 @@ const EXAMPLES: &str = "Examples:
   multibeam sub 'alarm.*' --cursor-file alarms.cursor
   multibeam sub 'device.*.telem' --group archive
 
-What did not come is told where it would have been: '--- GAP in …', or {\"gap\":…} with --json.
-An interruption (Ctrl-C) is a good end unless --count is not reached.";
+Missing messages are reported where they would have appeared: '--- GAP in …', or {\"gap\":…} with --json.
+After Ctrl-C the exit code is 0, unless fewer messages than --count have arrived.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct SubscribeArgs {
-    /// What to follow: topics such as alarm.fire, filters such as 'alarm.*' or 'chat.7.>'.
+    /// Topics such as alarm.fire, or filters such as 'alarm.*' or 'chat.7.>'.
     #[arg(required = true, value_name = "TOPIC|FILTER", value_parser = values::filter)]
     topics: Vec<String>,
-    /// Ends after so many messages.
+    /// Exit after this many messages.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Where to begin: with the next message, the last one, the oldest one kept, or behind a position
-    /// (GENERATION:OFFSET; of a filter CLASS/PARTITION=GENERATION:OFFSET,…).
+    /// Where to start: with the next message, the last one, the oldest retained one, or after a position
+    /// (GENERATION:OFFSET; for a filter CLASS/PARTITION=GENERATION:OFFSET,…).
     #[arg(long, value_name = "new|last|first|CURSOR", default_value = "new", value_parser = start)]
     from: Start,
-    /// Goes on where the last run with this file stood, and keeps it up to date; --from counts as long as
-    /// there is no such file.
+    /// Resume from the cursor in this file, and keep the file up to date; --from applies only if the file does not exist.
     #[arg(long, value_name = "FILE", value_parser = cursor_file)]
     cursor_file: Option<CursorFile>,
-    /// Joins this consumer group: its members divide the partitions among themselves, and the cluster keeps
-    /// their progress.
+    /// Join this consumer group: its members divide the partitions among themselves, and the cluster stores their
+    /// progress.
     #[arg(long, value_name = "NAME", value_parser = group, conflicts_with_all = ["from", "cursor_file"])]
     group: Option<String>,
     #[command(flatten)]
@@ -67,14 +66,14 @@ pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
     run_client(async {
         let stopper = Stopper::new(args.client.timeout)?;
         let client = client(&args.client);
-        // Before there is a connection, so that they go out together with HELLO.
+        // Subscribe before the connection is open, so that the requests are sent together with HELLO.
         let mut followed = Vec::new();
         for topic in &args.topics {
             followed.push(follow(args, &client, topic).await?);
         }
         let mut reader = Reader { args, received: 0 };
         let read = reader.run(&client, &mut followed, stopper).await;
-        // Also after a failure: what was printed is not to come again.
+        // Close the subscriptions even after a failure, so that printed messages are not delivered again.
         for followed in followed {
             let saved = followed.close().await;
             if read.is_ok() {
@@ -86,11 +85,11 @@ pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
     })
 }
 
-/// What the arguments have to do with each other.
+/// Checks that the arguments are consistent with each other.
 fn check(args: &SubscribeArgs) -> Result<(), Failure> {
     let usage = |sentence: &str| Err(Failure::Usage(sentence.to_owned()));
     if args.topics.len() > 1 && args.cursor_file.is_some() {
-        return usage("--cursor-file goes with one topic or filter");
+        return usage("--cursor-file needs exactly one topic or filter");
     }
     let Start::After(cursor) = &args.from else { return Ok(()) };
     match &args.topics[..] {
@@ -101,12 +100,12 @@ fn check(args: &SubscribeArgs) -> Result<(), Failure> {
             usage("--from: the cursor of a topic is one position, such as 3:17")
         }
         [_] => Ok(()),
-        _ => usage("--from with a cursor goes with one topic or filter"),
+        _ => usage("--from with a cursor needs exactly one topic or filter"),
     }
 }
 
 async fn follow(args: &SubscribeArgs, client: &Client, topic: &str) -> Result<Followed, Failure> {
-    let failed = |error: &dyn Display| Failure::Failed(format!("can't follow {topic}: {error}"));
+    let failed = |error: &dyn Display| Failure::Failed(format!("can't subscribe to {topic}: {error}"));
     let start = args.from.clone();
     let stream = match (&args.group, &args.cursor_file) {
         // With manual acks, so that the group gets a message again if it could not be printed.
@@ -123,7 +122,7 @@ async fn follow(args: &SubscribeArgs, client: &Client, topic: &str) -> Result<Fo
     Ok(Followed { name: topic.to_owned(), stream })
 }
 
-/// Prints what comes.
+/// Prints the events of the subscriptions.
 struct Reader<'a> {
     args: &'a SubscribeArgs,
     received: u64,
@@ -153,7 +152,7 @@ impl Reader<'_> {
             let name = &followed[at].name;
             let goes_on = match event? {
                 Some(event) => self.event(name, event)?,
-                None => return Err(Failure::Failed(format!("the subscription of {name} ended"))),
+                None => return Err(Failure::Failed(format!("the subscription to {name} ended"))),
             };
             if !goes_on || self.args.count.is_some_and(|count| self.received >= count) {
                 return Ok(());
@@ -194,7 +193,7 @@ impl Reader<'_> {
             Event::Gap { partition, from, to, reason } => {
                 follow::print(&Gap::told(name, (partition, from, to), reason).line(json))
             }
-            Event::Ended(refusal) => Err(Failure::Failed(format!("can't follow {name}: {refusal}"))),
+            Event::Ended(refusal) => Err(Failure::Failed(format!("can't subscribe to {name}: {refusal}"))),
             _ => Ok(true),
         }
     }

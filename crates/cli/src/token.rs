@@ -49,7 +49,7 @@ pub(super) struct TokenArgs {
     audience: Option<String>,
 }
 
-/// The token that commands send. It is no option, since other users can read the arguments of a process.
+/// The token that commands send. It is not an option, since other users can read the arguments of a process.
 #[must_use]
 pub fn from_environment() -> Option<String> {
     std::env::var("MULTIBEAM_TOKEN")

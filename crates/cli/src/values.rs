@@ -14,7 +14,7 @@ pub(super) fn topic(text: &str) -> Result<String, String> {
     TopicName::check(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
 }
 
-/// A topic is a filter as well.
+/// Parses a filter. A topic name is a valid filter too.
 pub(super) fn filter(text: &str) -> Result<String, String> {
     TopicFilter::check(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
 }
@@ -49,10 +49,10 @@ pub(super) fn span(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "expected a time from 1ms to 49d, such as 0.5, 200ms, 30s, 5m or 2h".to_owned())
 }
 
-/// Messages a second.
+/// Parses a number of messages per second.
 pub(super) fn rate(text: &str) -> Result<f64, String> {
     let rate = text.parse().ok().filter(|&rate: &f64| rate > 0.0 && rate <= RATE_MAX);
-    rate.ok_or_else(|| format!("expected messages a second, above 0 and up to {RATE_MAX}"))
+    rate.ok_or_else(|| format!("expected messages per second, above 0 and up to {RATE_MAX}"))
 }
 
 /// A connector that trusts the certificates in a file.

@@ -1,4 +1,4 @@
-//! `multibeam why` and `multibeam presence`: ask all nodes about their clients, through the admin server of one.
+//! `multibeam why` and `multibeam presence`: query all nodes about their clients, through the admin server of one node.
 
 use super::Failure;
 use super::admin_client::{AdminArgs, Question, ask, print_answer};
@@ -16,16 +16,16 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct WhyArgs {
-    /// The subject of its token, its IP address, or its id as 'multibeam presence' prints it.
+    /// The client: the subject of its token, its IP address, or its id as 'multibeam presence' prints it.
     #[arg(required_unless_present_any = ["message", "slowest"], requires = "topic")]
     client: Option<String>,
     /// A topic name.
     #[arg(value_parser = topic)]
     topic: Option<String>,
-    /// Tell each station of one message instead.
+    /// Trace one message instead: when it was accepted, replicated and delivered.
     #[arg(long, num_args = 2, value_names = ["PARTITION", "POSITION"], conflicts_with_all = ["client", "slowest"])]
     message: Option<Vec<String>>,
-    /// List the slowest messages of the last minute at this node instead, at most one of each second and stage.
+    /// List the slowest messages of the last minute at this node instead, at most one per second and stage.
     #[arg(long, conflicts_with = "client")]
     slowest: bool,
     /// Number of messages, at most 100.
@@ -88,7 +88,7 @@ pub(super) fn why(args: &WhyArgs) -> Result<(), Failure> {
 }
 
 fn stations(answer: &Value) -> String {
-    let mut rows = vec![["after", "node", "station"].map(str::to_owned)];
+    let mut rows = vec![["after", "node", "event"].map(str::to_owned)];
     rows.extend(
         items(&answer["stations"])
             .iter()
@@ -110,7 +110,7 @@ fn stations(answer: &Value) -> String {
     }
     for node in items(&answer["incomplete_nodes"]) {
         out += &format!(
-            "the record of node {} does not reach back so far; stations may be missing\n",
+            "the delivery history of node {} does not go back that far; events may be missing\n",
             text(node)
         );
     }
@@ -140,7 +140,8 @@ fn slowest(answer: &Value, last: usize) -> String {
     if messages.is_empty() {
         return "this node had no messages in the last minute\n".to_owned();
     }
-    table(&rows) + "'multibeam why --message PARTITION POSITION' and 'multibeam why CLIENT TOPIC' tell more\n"
+    table(&rows)
+        + "'multibeam why --message PARTITION POSITION' and 'multibeam why CLIENT TOPIC' show details\n"
 }
 
 pub(super) fn millis(us: &Value) -> String {

@@ -224,7 +224,10 @@ fn cursor_from_before_a_restart_gets_a_gap() {
         assert_eq!((&found["from"], &found["reason"]), (&gap, &json!("generation")), "{json:?}");
         assert_eq!(json.bodies(), ["new"; 5]);
         let text = output(client("sub", node.clients(), &[&["a.b"][..], &args].concat())).good().stdout;
-        let gap = format!("--- GAP in a.b: nothing behind {from} up to {now}:0 will come (generation) ---\n");
+        let gap = format!(
+            "--- GAP in a.b: messages after {from} up to {now}:0 are missing \
+             (generation: the partition lost its history, for example in a restart) ---\n"
+        );
         assert!(text.starts_with(&format!("{gap}a.b {now}:1 new\n")), "{text}");
     }
 }

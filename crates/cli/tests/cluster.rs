@@ -126,7 +126,7 @@ fn init_ca_never_overwrites_files() {
     let again = init_ca(&out, &["--node", "node-2", "--node", "node-1"]);
     assert_eq!(again.code, Some(1), "{again:?}");
     let named = out.join("node-1.key");
-    assert!(again.stderr.contains(&format!("{} is there already", named.display())), "{again:?}");
+    assert!(again.stderr.contains(&format!("{} already exists", named.display())), "{again:?}");
     assert!(before == files(&out));
     std::fs::remove_dir_all(&out).unwrap();
 }
@@ -144,14 +144,14 @@ fn init_ca_refuses_mismatched_ca_and_key() {
         assert!(before == files(&out), "{part}");
     };
     copy("ca.pem");
-    refused("ca.pem is there without ca.key");
+    refused("ca.pem exists, but ca.key is missing");
     std::fs::copy(other.join("node-1.key"), out.join("ca.key")).unwrap();
     refused("are not a pair");
     std::fs::write(out.join("ca.key"), "no key").unwrap();
     refused("must be an Ed25519 key");
     copy("ca.key");
     std::fs::remove_file(out.join("ca.pem")).unwrap();
-    refused("ca.key is there without ca.pem");
+    refused("ca.key exists, but ca.pem is missing");
     copy("ca.pem");
     init_ca(&out, &["--node", "node-9"]).good();
     for dir in [out, other] {

@@ -143,7 +143,7 @@ fn operator_abandons_partitions_whose_replicas_are_away() {
         printed = abandoned();
         printed.is_some()
     });
-    assert!(printed.unwrap().starts_with(&format!("{count} partitions began anew")));
+    assert!(printed.unwrap().starts_with(&format!("{count} partitions started a new generation")));
     assert_eq!(offline(), 0);
     topics.iter().for_each(|topic| drop(publish(&nodes[0], &[topic, "new"])));
 }
@@ -168,7 +168,7 @@ fn classes_are_changed_on_all_nodes_while_they_serve() {
     let refused = output(multibeam(&apply));
     assert!(refused.stderr.contains("--yes"), "{refused:?}");
     let printed = output(multibeam(&[&apply[..], &["--yes"]].concat())).good().stdout;
-    assert!(printed.contains("+ many.*\nTopics of many.* begin anew"), "{printed}");
+    assert!(printed.contains("+ many.*\nTopics of many.* start a new generation"), "{printed}");
     let again = output(multibeam(&apply)).good().stdout;
     assert_eq!(again, "the cluster has these classes already\n");
 

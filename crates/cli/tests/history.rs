@@ -32,7 +32,7 @@ fn history_of_empty_topic_says_so() {
     let node = node();
     for args in [&["a.b"][..], &["a.b", "--json"], &["a.b", "--last", "3"]] {
         let ended = history(&node, args);
-        assert_eq!((ended.stdout.as_str(), ended.stderr.as_str()), ("", "nothing is kept of a.b\n"));
+        assert_eq!((ended.stdout.as_str(), ended.stderr.as_str()), ("", "a.b has no retained messages\n"));
     }
 }
 
@@ -44,7 +44,9 @@ fn history_reports_evicted_messages() {
     publish(&node, &["a.b", "x", "--count", "300"]);
     let ended = history(&node, &["a.b"]);
     let mut lines = ended.stdout.lines();
-    let gap = format!("nothing behind {generation}:0 up to {generation}:44 will come (evicted)");
+    let gap = format!(
+        "messages after {generation}:0 up to {generation}:44 are missing (evicted: no longer retained)"
+    );
     assert_eq!(lines.next(), Some(&*format!("--- GAP in a.b: {gap} ---")));
     assert_eq!(lines.next(), Some(&*format!("a.b {generation}:45 x")));
     assert_eq!(lines.count(), 255);
@@ -77,7 +79,7 @@ fn history_of_a_filter_covers_all_its_topics() {
     bodies.sort();
     assert_eq!(bodies, ["alarm.fire", "alarm.fire.north", "alarm.water"]);
     let ended = history(&node, &["news.*"]);
-    assert_eq!(ended.stderr, "nothing is kept of news.*\n");
+    assert_eq!(ended.stderr, "news.* has no retained messages\n");
 }
 
 #[test]
@@ -88,7 +90,7 @@ fn retention_of_a_class_applies() {
     let ended = history(&node, &["price.oil"]);
     let generation = node.generation();
     let expected = format!(
-        "--- GAP in price.oil: nothing behind {generation}:0 up to {generation}:3 will come (evicted) ---\n\
+        "--- GAP in price.oil: messages after {generation}:0 up to {generation}:3 are missing (evicted: no longer retained) ---\n\
          price.oil {generation}:4 x\nprice.oil {generation}:5 x\n"
     );
     assert_eq!(ended.stdout, expected);

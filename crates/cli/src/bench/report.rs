@@ -11,14 +11,14 @@ pub(super) struct Report {
     subscribers: u32,
     size: u32,
     rate: Option<f64>,
-    /// From the first publish to the last delivery.
+    /// Time from the first publish to the last delivery.
     seconds: f64,
     published: u64,
     published_per_second: f64,
     delivered: u64,
     delivered_per_second: f64,
     lost: u64,
-    /// Those of them without a GAP.
+    /// Lost deliveries that no GAP reported.
     lost_silently: u64,
     repeated: u64,
     damaged: u64,
@@ -28,7 +28,7 @@ pub(super) struct Report {
     tally: Tally,
 }
 
-/// From when a message was due until a subscriber had it.
+/// Time from when a message was due to be published until a subscriber received it.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Latency {
     p50_ms: f64,

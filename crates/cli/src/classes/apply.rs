@@ -16,9 +16,9 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct ApplyArgs {
-    /// Configuration file (TOML) with [[class]] tables; built-in classes complete them.
+    /// Configuration file (TOML) with [[class]] tables; the built-in classes are added to them.
     file: PathBuf,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -68,7 +68,7 @@ fn classes_of_cluster(admin: &AdminArgs) -> Result<Vec<Class>, Failure> {
 }
 
 fn print(text: &str) {
-    // A closed output is no failure.
+    // Ignore the error if standard output is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 
@@ -87,7 +87,7 @@ fn is_confirmed() -> Result<bool, Failure> {
 struct Difference {
     /// One line for each class that differs.
     changes: Vec<String>,
-    /// Patterns whose topics begin anew, without their messages.
+    /// Patterns of the classes whose topics lose their messages.
     restarted: Vec<String>,
 }
 
@@ -126,7 +126,7 @@ impl Difference {
         let mut text = self.changes.join("\n") + "\n";
         if !self.restarted.is_empty() {
             text += &format!(
-                "Topics of {} begin anew: their messages are discarded, and subscribers reconnect and get a GAP.\n",
+                "Topics of {} start a new generation: their messages are discarded, and subscribers reconnect and get a GAP.\n",
                 self.restarted.join(", ")
             );
         }
@@ -166,7 +166,7 @@ mod tests {
             "- device.{sn}.telem",
         ];
         assert_eq!(difference.changes, changes);
-        // The topics of the class that is gone come to the last one.
+        // The topics of the removed class move to the last class.
         assert_eq!(difference.restarted, ["chat.>", "user.{id}.msg", ">"]);
     }
 }

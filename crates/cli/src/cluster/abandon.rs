@@ -1,4 +1,4 @@
-//! `multibeam cluster abandon`: gives up the messages of partitions whose replicas are all away.
+//! `multibeam cluster abandon`: discards the messages of partitions without a reachable replica.
 
 use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask};
@@ -23,7 +23,7 @@ pub(super) struct AbandonArgs {
 pub(super) fn abandon(args: &AbandonArgs) -> Result<(), Failure> {
     let answer = ask(&args.admin, &Question::Change("/cluster/abandon", json!({})))?;
     let text = if args.json { answer } else { text_of(&answer) };
-    // A closed output is no failure.
+    // Ignore the error if standard output is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
     Ok(())
 }
@@ -33,7 +33,9 @@ fn text_of(answer: &str) -> String {
     match answer["abandoned"].as_u64() {
         Some(0) | None => "no partition was offline\n".to_owned(),
         Some(count) => {
-            format!("{count} partitions began anew without their messages; subscribers get a GAP\n")
+            format!(
+                "{count} partitions started a new generation without their messages; subscribers get a GAP\n"
+            )
         }
     }
 }

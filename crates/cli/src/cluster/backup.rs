@@ -18,15 +18,15 @@ const RESTORE_EXAMPLES: &str = "Examples:
   multibeam cluster restore cluster.json
   multibeam cluster restore cluster.json --json --admin 127.0.0.1:7490";
 
-/// In place of a file: the standard output or input.
+/// File name that stands for standard output or standard input.
 const STANDARD: &str = "-";
 
 #[derive(Debug, Args)]
 #[command(after_help = BACKUP_EXAMPLES)]
 pub(super) struct BackupArgs {
-    /// Where to write the backup; - prints it. It has no messages and no keys.
+    /// Where to write the backup; - prints it. A backup contains no messages and no keys.
     file: PathBuf,
-    /// Also replace a backup that is newer, or of another cluster.
+    /// Overwrite the file even if it holds a newer backup, or one of another cluster.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -41,7 +41,7 @@ pub(super) struct BackupArgs {
 pub(super) struct RestoreArgs {
     /// A file that 'cluster backup' has written; - reads the standard input.
     file: PathBuf,
-    /// Do not ask if the classes of the backup make a running cluster discard messages.
+    /// Do not ask for confirmation if the restored classes make a running cluster discard messages.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -71,7 +71,7 @@ pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Replaces an earlier backup only by a complete one. Only the owner may read it.
+/// Writes the backup so that an earlier one is only ever replaced by a complete file. Only the owner may read it.
 fn save(path: &Path, text: &str) -> io::Result<()> {
     let mut options = std::fs::OpenOptions::new();
     if path.metadata().is_ok_and(|present| !present.is_file()) {

@@ -32,7 +32,7 @@ pub(super) fn bootstrap(args: &BootstrapArgs) -> Result<(), Failure> {
             if answer["created"] == true { "created" } else { "exists already, and nothing was changed" };
         format!("cluster {cluster} {state}; `multibeam cluster status` lists its members\n")
     };
-    // A closed output is no failure.
+    // Ignore the error if standard output is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `multibeam cluster drain`: lets a node give its partitions, its clients and its vote to others, and stop for good.
+//! `multibeam cluster drain`: moves the partitions, clients and vote of a node to other nodes, and stops it for good.
 
 use super::super::admin_client::{AdminArgs, Question};
 use super::super::stop::Stopper;
@@ -12,10 +12,11 @@ const EXAMPLES: &str = "Examples:
   multibeam cluster drain 10.0.0.3:7401
   multibeam cluster drain 1d2bb0ec65c1e6a4 --admin 127.0.0.1:7490";
 
-/// How often the cluster is asked how far the node is.
+/// Interval at which the progress of the node is polled.
 const LOOK_EACH: Duration = Duration::from_millis(500);
 
-/// A node that joins again in the same process is up for a moment, and then drains again.
+/// Polls in a row at which the node may be up instead of draining. A node that rejoins in the same process is up for a
+/// moment, and then drains again.
 const LOOKS_UP_MAX: u32 = 10;
 
 #[derive(Debug, Args)]
@@ -25,7 +26,7 @@ pub(super) struct DrainArgs {
     node: String,
     #[command(flatten)]
     admin: AdminArgs,
-    /// Fail if the node has not left the cluster after this time, such as 30s or 5m. It goes on draining.
+    /// Fail if the node has not left the cluster after this time, such as 30s or 5m. The node continues to drain.
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = values::span)]
     within: Duration,
     /// Print JSON.
@@ -39,7 +40,7 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), Failure> {
         tokio::select! {
             biased;
             stop = stopper.stopped() => {
-                Err(Failure::Failed(format!("{stop}, but the node goes on draining: see 'multibeam cluster status'")))
+                Err(Failure::Failed(format!("{stop}, but the node continues to drain: see 'multibeam cluster status'")))
             }
             drained = run(args) => drained,
         }
@@ -56,7 +57,7 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
     loop {
         let status: ClusterStatus = match args.admin.request(&Question::Look("/cluster")).await {
             Ok(answer) => answer.json(admin)?,
-            // The node that was asked has stopped itself.
+            // The request went to the drained node itself, which has now stopped.
             Err(_) if is_asked => {
                 if has_vote {
                     eprintln!(
@@ -83,7 +84,9 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
             .into());
         }
         if last.is_empty() && status.members.iter().filter(|member| member.state == "up").count() == 1 {
-            eprintln!("warning: only one node stays, and it will acknowledge messages without a second copy");
+            eprintln!(
+                "warning: only one node remains, and it will acknowledge messages without a second copy"
+            );
         }
         let line = progress(member);
         if line != last && !args.json {

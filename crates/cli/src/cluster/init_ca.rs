@@ -21,7 +21,7 @@ use time::OffsetDateTime;
 
 const EXAMPLES: &str = "Examples:
   multibeam cluster init-ca --out certs --node node-1,10.0.0.1 --node node-2,10.0.0.2
-  multibeam cluster init-ca --out certs --node node-3,10.0.0.3  the CA in certs makes one more
+  multibeam cluster init-ca --out certs --node node-3,10.0.0.3  adds a node, with the CA in certs
   multibeam cluster init-ca --out certs --node localhost,127.0.0.1,::1 --days 7";
 
 /// Default validity of a node's certificate in days: the former limit of browsers.
@@ -52,7 +52,7 @@ pub(super) struct InitCaArgs {
     /// Validity of the nodes' certificates in days, 1 to 3650.
     #[arg(long, value_name = "N", default_value_t = DAYS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=i64::from(DAYS_MAX)))]
     days: u32,
-    /// Print JSON, one object a line.
+    /// Print JSON, one object per line.
     #[arg(long)]
     json: bool,
 }
@@ -91,7 +91,7 @@ pub(super) fn init_ca(args: &InitCaArgs) -> Result<(), Failure> {
     let made = make(args)?;
     let out = write(&args.out, &made)?;
     let text = if args.json { made.lines(&out) } else { made.text(&out) };
-    // A closed output is no failure.
+    // Ignore the error if standard output is closed.
     let _ = io::stdout().write_all(text.as_bytes());
     eprintln!(
         "for tests only: {} can issue a certificate for any node; do not copy it to nodes, or delete it",
@@ -165,7 +165,7 @@ fn authority(out: &Path) -> Result<(Authority, Option<String>), Failure> {
             let (there, missing) = if there { (certificate, "ca.key") } else { (key, "ca.pem") };
             let there = there.display();
             Err(format!(
-                "{there} is there without {missing}; put that beside it to make more certificates of this CA, or choose \
+                "{there} exists, but {missing} is missing; add it to issue more certificates with this CA, or choose \
                  another --out for a new one"
             )
             .into())
@@ -185,7 +185,7 @@ fn present(path: &Path) -> Result<bool, String> {
 fn absent(path: &Path) -> Result<(), String> {
     if present(path)? {
         return Err(format!(
-            "{} is there already, and nothing was written; delete it to make it anew, or choose another --out",
+            "{} already exists, and nothing was written; delete it to create it again, or choose another --out",
             path.display()
         ));
     }
@@ -198,8 +198,8 @@ fn loads(out: &Path, ca: &str, issued: &Issued) -> Result<(), String> {
     let loaded = LinkTls::from_pem(ca, certificate, key, Arc::new(DefaultTimeProvider));
     loaded.map(drop).map_err(|error: LinkTlsError| {
         format!(
-            "ca.pem and ca.key in {} are not a pair that this command made ({error}); choose another --out, or make \
-             the certificates with what made that CA",
+            "ca.pem and ca.key in {} are not a pair that this command created ({error}); choose another --out, or issue \
+             the certificates with the tool that created that CA",
             out.display()
         )
     })
@@ -239,7 +239,10 @@ fn write(out: &Path, made: &Made) -> Result<PathBuf, String> {
             for path in written {
                 let _ = std::fs::remove_file(path);
             }
-            return Err(format!("can't write {}: {error}; nothing is left of what was made", path.display()));
+            return Err(format!(
+                "can't write {}: {error}; the files written so far were removed",
+                path.display()
+            ));
         }
     }
     Ok(out)
@@ -298,7 +301,7 @@ fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
-/// Fields in the order of the output.
+/// The CA as a line of JSON. The fields are printed in this order.
 #[derive(Serialize)]
 struct CaLine<'a> {
     ca: String,

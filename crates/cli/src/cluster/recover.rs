@@ -1,4 +1,4 @@
-//! `multibeam cluster recover`: lets a surviving node go on after the quorum is lost.
+//! `multibeam cluster recover`: recovers the cluster from a surviving node after the quorum is lost.
 
 use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask};
@@ -15,13 +15,13 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct RecoverArgs {
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long, conflicts_with = "dry_run")]
     yes: bool,
     /// Only print what would happen.
     #[arg(long)]
     dry_run: bool,
-    /// Begin all partitions anew. Use it if the lost nodes went on serving after this one was cut off.
+    /// Discard the messages of all partitions. Use this if the lost nodes continued to serve after this one was cut off.
     #[arg(long)]
     discard_messages: bool,
     /// Recover although the clock of this node is ahead of those of the lost voters.
@@ -48,7 +48,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
             .map_err(|error| format!("the response is not readable ({error}); is it another version?"))?;
         Ok((answer, report))
     };
-    // A closed output is no failure.
+    // Ignore the error if standard output is closed.
     let print = |text: &str| drop(std::io::stdout().write_all(text.as_bytes()));
     let (answer, plan) = request(None)?;
     if args.dry_run {
@@ -80,7 +80,7 @@ fn explanation(plan: &RecoveryReport) -> String {
     let RecoveryReport { cluster, node, partitions_kept, partitions_lost, classes, revocations, .. } = plan;
     let (survivors, lost) = (plan.survivors.join(", "), plan.lost.join(", "));
     let stale = if *partitions_kept > 0 {
-        "If the lost nodes went on serving after this one was cut off, use --discard-messages. Otherwise\n\
+        "If the lost nodes continued to serve after this one was cut off, use --discard-messages. Otherwise\n\
          subscribers could miss messages without a GAP.\n"
     } else {
         ""
@@ -88,11 +88,11 @@ fn explanation(plan: &RecoveryReport) -> String {
     format!(
         "Node {node} reaches no majority of the voters of cluster {cluster}.\n\
          A recovery makes it the only voter, and gives the cluster a new id.\n\n  \
-         nodes that go on    {survivors}\n  \
-         nodes given up      {lost}\n  \
-         partitions          {partitions_kept} keep their messages, {partitions_lost} begin anew with a GAP\n  \
+         surviving nodes     {survivors}\n  \
+         lost nodes          {lost}\n  \
+         partitions          {partitions_kept} keep their messages, {partitions_lost} lose them and report a GAP\n  \
          also kept           {classes} topic classes, {revocations} revocations\n\n\
-         Make sure that the nodes that are given up do not run with their old disks. If they are only cut off,\n\
+         Make sure that the lost nodes do not run with their old disks. If they are only cut off,\n\
          there will be two clusters. Changes that did not reach this node are lost, also revocations.\n\
          {stale}\n"
     )

@@ -1,4 +1,4 @@
-//! `multibeam cluster remove`: gives up a node that is gone for good.
+//! `multibeam cluster remove`: removes a node that is gone for good.
 
 use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask};
@@ -24,8 +24,8 @@ pub(super) struct RemoveArgs {
 
 pub(super) fn remove(args: &RemoveArgs) -> Result<(), Failure> {
     let answer = ask(&args.admin, &Question::Change("/cluster/remove", json!({ "node": args.node })))?;
-    let text = if args.json { answer } else { format!("gave up node {}\n", args.node) };
-    // A closed output is no failure.
+    let text = if args.json { answer } else { format!("removed node {}\n", args.node) };
+    // Ignore the error if standard output is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
     Ok(())
 }

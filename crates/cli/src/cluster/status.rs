@@ -31,12 +31,12 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
             .map_err(|error| format!("the response is not readable ({error}); is the node another version? --json prints it as it is"))?;
         text(&status)
     };
-    // A closed output is no failure.
+    // Ignore the error if standard output is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
     Ok(())
 }
 
-/// Most partitions that a problem names; `--json` has them all.
+/// Maximum number of partitions that are listed for one problem; `--json` has them all.
 const NAMED_MAX: usize = 5;
 
 fn text(status: &ClusterStatus) -> String {
@@ -65,7 +65,7 @@ fn is_healthy(link: &LinkStatus) -> bool {
     link.dialled && link.accepted && link.contact == "alive"
 }
 
-/// What is wrong, the worst first, with what can be done about it.
+/// The problems of the cluster with their remedies, the worst first.
 fn problems(status: &ClusterStatus) -> Vec<String> {
     let mut problems = Vec::new();
     if status.cluster.is_empty() {
@@ -81,7 +81,7 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     for (state, sentence) in [
         (
             "offline",
-            "offline: start the nodes that have their replicas, or give up the messages with 'multibeam cluster abandon'",
+            "offline: start the nodes that have their replicas, or discard the messages with 'multibeam cluster abandon'",
         ),
         (
             "below_min_in_sync",
@@ -160,7 +160,7 @@ fn summary(status: &ClusterStatus) -> String {
             "can lose".to_owned(),
             match status.failures_tolerated {
                 None => "nothing: there is no majority".to_owned(),
-                Some(0) => "no voter without stopping".to_owned(),
+                Some(0) => "no voter; the next failure stops the cluster".to_owned(),
                 Some(1) => "1 more voter".to_owned(),
                 Some(voters) => format!("{voters} more voters"),
             },
@@ -369,7 +369,7 @@ mod tests {
         assert_eq!(
             text(&status()),
             "A certificate expires soon. Replace it.\n\
-             1 partition is offline: start the nodes that have their replicas, or give up the messages with \
+             1 partition is offline: start the nodes that have their replicas, or discard the messages with \
              'multibeam cluster abandon' (0/7)\n\
              127.0.0.1:7421: refused\n\
              \n\
@@ -377,7 +377,7 @@ mod tests {
              metadata    epoch 4, digest d1, feature level 1\n\
              this node   n1, incarnation 9, lease 380 ms left\n\
              consensus   leader n1, term 2; this node: role leader, lag 0 entries\n\
-             can lose    no voter without stopping\n\
+             can lose    no voter; the next failure stops the cluster\n\
              partitions  210 recorded, 209 led, 1 offline, 0 moving\n\
              links       0 of 1 work\n\
              \n\

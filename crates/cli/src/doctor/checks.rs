@@ -1,4 +1,4 @@
-//! Checks of what does not limit the number of connections: ports, TCP, clock, disk, kernel and CPU.
+//! Checks other than limits on the number of connections: ports, TCP, clock, disk, kernel and CPU.
 
 use super::machine::{Machine, Port};
 use super::{Finding, Level};
@@ -104,12 +104,12 @@ fn backlog(machine: &Machine) -> Option<Verdict> {
 /// An idle socket has no buffer, and one with a message takes at least a page.
 fn tcp_memory(machine: &Machine, connections: usize) -> Option<Verdict> {
     let pages = machine.tcp_pressure_pages?;
-    // In the proportions of the kernel's defaults.
+    // The three values keep the proportions of the kernel's defaults.
     let (low, high) = (connections / 4 * 3, connections / 2 * 3);
     Some(Verdict::ok(format!("the kernel limits socket buffers beyond {pages} pages")).unless(
         pages < connections,
         Level::Warning,
-        "a message to all clients takes a page for each",
+        "a message to all clients takes one page per client",
         &format!("sysctl -w net.ipv4.tcp_mem='{low} {connections} {high}'"),
     ))
 }

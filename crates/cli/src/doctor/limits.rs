@@ -11,7 +11,7 @@ pub(super) struct Limit {
     pub(super) connections: usize,
     fact: String,
     remedy: String,
-    /// The level if no connection fits.
+    /// Severity to report if this limit allows no connection at all.
     exhausted: Level,
 }
 
@@ -89,7 +89,7 @@ fn memory(machine: &Machine, config: &NodeConfig) -> Option<Limit> {
         name: "memory",
         connections: bytes.saturating_sub(reserved) / each,
         fact: format!(
-            "the {owner} has {} MiB, {} MiB are reserved for messages, topics and buffers, a connection takes {each} bytes",
+            "the {owner} has {} MiB, {} MiB are reserved for messages, topics and buffers, each connection takes {each} bytes",
             bytes >> 20,
             reserved >> 20
         ),

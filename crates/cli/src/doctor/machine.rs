@@ -1,4 +1,4 @@
-//! Facts about this machine, as this process sees them. `None` is a value that it can't read.
+//! State of this machine, as this process sees it. `None` is a value that it can't read.
 
 use crate::load::Stopwatch;
 use multibeam_node::config::NodeConfig;
@@ -12,11 +12,11 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// Durable writes that are timed, and the time after which no further one begins.
+/// Number of durable writes to time, and the time after which no further write is started.
 const SYNCS_MAX: usize = 50;
 const SYNCING_MAX: Duration = Duration::from_secs(2);
 
-/// Size of each: a page of the consensus file.
+/// Size of each timed write: one page of the consensus file.
 const SYNC_BYTES: usize = 4096;
 
 #[derive(Debug)]
@@ -56,7 +56,7 @@ pub(super) struct Table {
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) name: &'static str,
-    /// Its setting.
+    /// Name of the setting that has this address.
     pub(super) key: &'static str,
     pub(super) address: SocketAddr,
     /// Why it can't be bound.
@@ -152,7 +152,7 @@ fn disk(data_dir: &Path) -> io::Result<Disk> {
     let (watch, mut times) = (Stopwatch::start(), Vec::new());
     while times.is_empty() || (times.len() < SYNCS_MAX && watch.elapsed() < SYNCING_MAX) {
         let begun = watch.elapsed();
-        // As the consensus commits: first the data, then the header.
+        // Sync the data and then the header, as the consensus store does.
         for page in [times.len() + 1, 0] {
             file.write_all_at(&[1; SYNC_BYTES], (page * SYNC_BYTES) as u64)?;
             file.sync_data()?;

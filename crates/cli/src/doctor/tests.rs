@@ -1,4 +1,4 @@
-//! The judgement of made-up machines.
+//! Tests of the checks, on made-up machines.
 
 use super::machine::{Disk, Machine, Port, Table, port_ranges};
 use super::{Level, Report, judge};
@@ -24,7 +24,7 @@ fn disk(median_ms: u64, max_ms: u64) -> Disk {
     Disk { sync_median, sync_max, is_memory: false }
 }
 
-/// Judges a machine that has room for more than the settings allow, after a change.
+/// Applies a change to a machine that could hold more connections than the settings allow, and checks it.
 fn judged(config: &NodeConfig, change: Change) -> Report {
     let roomy = Some(Table { used: 1000, max: 10_000_000 });
     let mut machine = Machine {
@@ -50,7 +50,7 @@ fn judged(config: &NodeConfig, change: Change) -> Report {
     judge(&machine, config)
 }
 
-/// Name, level and remedy of the findings that are not good.
+/// Name, level and remedy of each check that did not pass.
 fn complaints(report: &Report) -> Vec<(&str, Level, &str)> {
     let bad = report.findings.iter().filter(|finding| finding.level != Level::Ok);
     bad.map(|finding| (finding.name, finding.level, finding.remedy.as_deref().unwrap_or(""))).collect()

@@ -31,7 +31,7 @@ const ACK_DELAY_MS_MAX: u64 = 500;
 /// Heartbeat intervals without a frame after which a server counts as dead.
 const SILENT_INTERVALS_MAX: u64 = 3;
 
-/// The one subscription of each client that has one.
+/// Id of the subscription; a client has at most one.
 const SUBSCRIPTION: SubscriptionId = SubscriptionId(1);
 
 /// What all clients of a load share.
@@ -41,7 +41,7 @@ pub(super) struct Context {
     pub(super) now_ms: u64,
     /// When the last socket was read.
     pub(super) read_ns: u64,
-    /// The batch held all events, so nothing has come that was not read.
+    /// The last batch of events was not full, so no input is left unread.
     pub(super) is_drained: bool,
     pub(super) tally: Tally,
     pub(super) latencies: Latencies,
@@ -49,7 +49,7 @@ pub(super) struct Context {
     pub(super) timers: Timers,
     pub(super) forwarder: Option<Forwarder>,
     pub(super) has_notices: bool,
-    /// Of the messages of `sys.>`.
+    /// Latencies of the messages of `sys.>`.
     pub(super) notices: Latencies,
 }
 
@@ -76,16 +76,16 @@ pub(super) struct Client {
     phase: Phase,
     encoder: Encoder,
     decoder: Decoder,
-    /// The beginning of a frame that has not come completely.
+    /// The received part of an incomplete frame.
     rest: Vec<u8>,
-    /// Bytes that the socket has not taken.
+    /// Bytes that the socket has not accepted yet.
     unsent: Vec<u8>,
-    /// The topic that it follows.
+    /// Index of the topic that the client subscribes to.
     topic: Option<u64>,
     chain: Option<Chain>,
     /// The channel of `sys.>`.
     notices: Option<ChannelId>,
-    /// The time in its last message.
+    /// The time in the last message of `sys.>`.
     noticed_ns: u64,
     /// Sequenced frames of the server: the last one, and the last one acknowledged.
     received: Seq,
@@ -95,9 +95,9 @@ pub(super) struct Client {
     /// Sequenced frames of this client: the last one, and the last one that the server has acknowledged.
     sent: Seq,
     answered: Seq,
-    /// Messages published in all, which numbers them for the server.
+    /// Number of messages published so far, which is also the last producer sequence number.
     published: u64,
-    /// Payload bytes of publishes that the server accepts in flight, and how many frames.
+    /// Limits of the server for publishes in flight: the window with its unit, and the number of requests.
     window_unit: WindowUnit,
     window_bytes: u32,
     requests_max: u32,
@@ -107,7 +107,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Begins to connect. `topic` is what it will follow.
+    /// Starts to connect. `topic` is the topic to subscribe to.
     ///
     /// # Errors
     /// There is no descriptor, or no port of `source`.
@@ -162,7 +162,7 @@ impl Client {
         self.socket.as_fd()
     }
 
-    /// Whether the handshake is done and the subscription stands.
+    /// Whether the handshake is done and the subscription is confirmed.
     pub(super) fn is_ready(&self, context: &Context) -> bool {
         let is_subscribed = self.chain.is_some() && self.notices.is_some() == context.has_notices;
         self.phase == Phase::Open && is_subscribed == self.topic.is_some()
@@ -182,7 +182,7 @@ impl Client {
             || (in_flight < self.requests_max && flow::fits_window(self.window_bytes.into(), bytes, each))
     }
 
-    /// The socket is open, or takes bytes again.
+    /// Called when the socket has opened, or accepts bytes again.
     pub(super) fn writable(&mut self, agent: &str, context: &mut Context) -> Result<(), String> {
         if self.phase == Phase::Connecting {
             rustix::net::sockopt::socket_error(&self.socket)
@@ -194,7 +194,7 @@ impl Client {
         self.flush()
     }
 
-    /// HELLO and SUBSCRIBE in one segment.
+    /// Sends HELLO and SUBSCRIBE in one segment.
     fn begin_handshake(&mut self, agent: &str, context: &mut Context) {
         if let Some(dialect) = context.dialect() {
             let topic = self.topic.map(|topic| context.traffic.topic_name(topic));
@@ -248,13 +248,13 @@ impl Client {
         context.tally.acks += 1;
         self.flush()?;
         if context.traffic.has_quick_acks() {
-            // Fails only for a descriptor that is no TCP socket.
+            // This fails only for a descriptor that is not a TCP socket.
             let _ = rustix::net::sockopt::set_tcp_quickack(&self.socket, true);
         }
         Ok(())
     }
 
-    /// A timer is due, which may have been moved since it was set.
+    /// Handles the acknowledgement timer, whose deadline may have moved since it was set.
     pub(super) fn ack_timer(&mut self, context: &mut Context) -> Result<(), String> {
         if self.ack_due_ms.is_some_and(|due| due <= context.now_ms) {
             self.acknowledge(context)
@@ -263,7 +263,7 @@ impl Client {
         }
     }
 
-    /// As [`Self::ack_timer`]. Sets the next one.
+    /// Handles the heartbeat timer like [`Self::ack_timer`], and sets the next one.
     pub(super) fn heartbeat_timer(&mut self, context: &mut Context) -> Result<(), String> {
         let now_ms = context.now_ms;
         if self.heartbeat_at_ms <= now_ms {
@@ -289,14 +289,14 @@ impl Client {
         }
     }
 
-    /// Everything received is acknowledged.
+    /// Records that everything received is acknowledged.
     const fn acknowledged(&mut self) {
         self.acknowledged = self.received;
         self.unacked_bytes = 0;
         self.ack_due_ms = None;
     }
 
-    /// Sends as much as the socket takes; an edge tells when it takes more.
+    /// Sends as much as the socket accepts; epoll reports when it accepts more.
     pub(super) fn flush(&mut self) -> Result<(), String> {
         let mut sent = 0;
         while sent < self.unsent.len() {
@@ -315,7 +315,7 @@ impl Client {
         Ok(())
     }
 
-    /// Reads what there is. `ended`: the server has closed the connection, so read on to the end.
+    /// Reads the available input. If `ended` is set, the server has closed the connection, so this reads to the end.
     pub(super) fn readable(
         &mut self,
         ended: bool,
@@ -355,7 +355,7 @@ impl Client {
         if self.unacked_bytes >= ACK_BYTES { self.acknowledge(context) } else { Ok(()) }
     }
 
-    /// Handles the complete frames and returns how many bytes they are.
+    /// Handles the complete frames and returns their total length.
     fn frames(&mut self, bytes: &[u8], context: &mut Context) -> Result<usize, String> {
         self.heard_ms = context.now_ms;
         if let Some(dialect) = context.dialect() {
@@ -375,7 +375,7 @@ impl Client {
         Ok(used)
     }
 
-    /// As [`Self::frames`]. The messages have no positions, so they are counted in their place.
+    /// Like [`Self::frames`], for another broker. Its messages have no positions, so a count is used instead.
     fn foreign_frames(
         &mut self,
         dialect: Dialect,
@@ -415,7 +415,7 @@ impl Client {
                 Ok(())
             }
             Payload::Heartbeat | Payload::Ack | Payload::WindowUpdate => Ok(()),
-            // The load is meant for this server, which keeps clients beyond its share.
+            // Ignore a redirect for balance: the load is meant for this server, and it does not close the connection.
             Payload::GoAway(goaway) if goaway.reason == GoAwayReason::Balance as u16 => Ok(()),
             Payload::GoAway(_) => Err("the server redirects its clients to other nodes".to_owned()),
             Payload::Bye(bye) => {
@@ -490,7 +490,7 @@ impl Client {
         Ok(())
     }
 
-    /// Counts deliveries that have not come until the end of a run.
+    /// Counts the deliveries that are still missing at the end of a run.
     pub(super) fn count_missing(&self, traffic: &Traffic, tally: &mut Tally) {
         let Some((chain, topic)) = self.chain.zip(self.topic) else { return };
         let (missing, is_reported) = chain.missing(traffic.number_next(topic));
@@ -531,7 +531,7 @@ impl Client {
 }
 
 impl Tally {
-    /// Counts a delivery and returns for how many of the awaited ones it stands.
+    /// Counts a delivery, and returns how many of the awaited deliveries it accounts for.
     fn count(&mut self, fault: Option<Fault>) -> u64 {
         if let Some(fault) = fault {
             self.first_fault.get_or_insert_with(|| fault.to_string());
@@ -595,7 +595,7 @@ mod tests {
         for has_quick_acks in [false, true] {
             let (LoadGenerator { mut clients, mut context, .. }, _server) = connected();
             context.traffic.begin(Amount { has_quick_acks, ..Amount::default() }, 0);
-            // As for a client that has answered quickly before.
+            // Delay TCP acknowledgements, as the kernel does for a client that has answered quickly before.
             set_tcp_quickack(&clients[0].socket, false).unwrap();
             clients[0].received = Seq(1);
             clients[0].acknowledge(&mut context).unwrap();

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// Significant digits of a recorded time.
 const DIGITS: u8 = 3;
 
-/// Longest time that is told from longer ones: an hour.
+/// Longest latency that is recorded exactly: one hour.
 const LATENCY_NS_MAX: u64 = 3_600_000_000_000;
 
 /// Frames and deliveries of all clients.
@@ -16,7 +16,7 @@ pub struct Tally {
     pub deliveries: u64,
     /// Deliveries that are missing.
     pub lost: u64,
-    /// Those of them that the server did not report by a GAP.
+    /// Lost deliveries that the server did not report with a GAP.
     pub lost_silently: u64,
     /// Deliveries that came again, or after a later one.
     pub repeated: u64,
@@ -24,9 +24,9 @@ pub struct Tally {
     pub damaged: u64,
     /// GAP frames.
     pub gaps: u64,
-    /// The first wrong delivery, in a sentence.
+    /// Description of the first wrong delivery.
     pub first_fault: Option<String>,
-    /// Reads from sockets that brought a delivery: what the server sent in one piece.
+    /// Socket reads that returned a delivery. Each corresponds to one send of the server.
     pub receives: u64,
     /// ACK frames sent.
     pub acks: u64,
@@ -37,7 +37,7 @@ impl Tally {
     /// Checks that each delivery came once, in order and unchanged.
     ///
     /// # Errors
-    /// What did not, in a sentence.
+    /// A description of the wrong deliveries.
     pub fn check(&self) -> Result<(), String> {
         let Self { lost, lost_silently, repeated, damaged, .. } = self;
         if lost + repeated + damaged == 0 {
@@ -50,19 +50,19 @@ impl Tally {
     }
 }
 
-/// What one run brought.
+/// Results of one run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RunReport {
     pub tally: Tally,
     /// Messages published.
     pub publishes: u64,
-    /// From the first publish to the last delivery.
+    /// Time from the first publish to the last delivery.
     pub wall_ns: u64,
     pub latencies: Latencies,
 }
 
 impl RunReport {
-    /// Adds what is measured of another run that had no faults.
+    /// Adds the measurements of another run that had no faults.
     pub fn add(&mut self, other: &Self) {
         self.tally.deliveries += other.tally.deliveries;
         self.tally.receives += other.tally.receives;
@@ -109,7 +109,7 @@ impl Latencies {
         self.0.len()
     }
 
-    /// `None`: there are no times.
+    /// Returns `None` if no latency was recorded.
     #[must_use]
     pub fn percentiles(&self) -> Option<Percentiles> {
         let at = |quantile| self.0.value_at_quantile(quantile);

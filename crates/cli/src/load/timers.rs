@@ -9,13 +9,13 @@ use std::collections::{BinaryHeap, VecDeque};
 
 /// Timers of all clients.
 pub(super) struct Timers {
-    /// All have the same delay, so they come in order.
+    /// Acknowledgement timers. All have the same delay, so a queue keeps them in order.
     acks: VecDeque<(u64, u32)>,
-    /// One a client.
+    /// Heartbeat timers, one per client.
     heartbeats: BinaryHeap<Reverse<(u64, u32)>>,
     random: Random,
-    /// Heartbeats are most of the load. They begin at any time within the interval; otherwise two servers that accept
-    /// clients at different speeds would get them in different bursts.
+    /// Set if heartbeats are most of the load. The first heartbeat is then due at any time within the interval; otherwise
+    /// two servers that accept clients at different speeds would get different bursts of heartbeats.
     idle: bool,
 }
 
@@ -40,12 +40,12 @@ impl Timers {
         self.heartbeats.push(Reverse((at_ms, client)));
     }
 
-    /// The interval less up to a quarter, as the SDK draws it.
+    /// The interval minus a random part of up to a quarter, as in the SDK.
     pub(super) fn jittered(&mut self, interval_ms: u64) -> u64 {
         interval_ms - self.random.below(interval_ms / 4 + 1)
     }
 
-    /// Until a client's first heartbeat.
+    /// Delay before a client's first heartbeat.
     pub(super) fn first(&mut self, interval_ms: u64) -> u64 {
         if self.idle { self.random.below(interval_ms + 1) } else { self.jittered(interval_ms) }
     }

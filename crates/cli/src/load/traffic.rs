@@ -15,24 +15,24 @@ use multibeam_wire::limits::REQUESTS_IN_FLIGHT_MAX;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Payload bytes of a publish beside topic and body, and digits of a topic's number.
+/// Upper bound for the payload bytes of a publish other than topic and body, plus the digits of a topic's index.
 const PUBLISH_HEAD_BYTES_MAX: usize = 32;
 
-/// Which client follows which topic, and how many messages a round has.
+/// Which client subscribes to which topic, and how many messages a round has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Pattern {
-    /// All subscribers follow one topic.
+    /// All subscribers subscribe to one topic.
     Fanout { subscribers: usize, outstanding: usize },
-    /// Each subscriber follows its own topic, and each message goes to one that is drawn.
+    /// Each subscriber has its own topic, and each message goes to a random one.
     Unicast { users: usize, outstanding: usize },
-    /// One client follows the topic that it publishes to.
+    /// One client subscribes to the topic that it publishes to.
     PingPong,
-    /// Each client follows its own topic, and there are no messages.
+    /// Each client subscribes to its own topic, and there are no messages.
     Idle,
 }
 
 impl Pattern {
-    /// Clients that publish; they are connected before those that subscribe. A ping-pong's does both.
+    /// Number of publishers, which connect before the subscribers. In a ping-pong, one client is both.
     #[must_use]
     pub fn publishers(self) -> usize {
         match self {
@@ -42,13 +42,13 @@ impl Pattern {
         }
     }
 
-    /// Clients in all.
+    /// Total number of clients.
     #[must_use]
     pub fn clients(self, subscribers: usize) -> usize {
         if self == Self::PingPong { 1 } else { self.publishers() + subscribers }
     }
 
-    /// Messages of a round.
+    /// Messages per round.
     #[must_use]
     pub const fn outstanding(self) -> usize {
         match self {
@@ -58,7 +58,7 @@ impl Pattern {
         }
     }
 
-    /// Deliveries of one message.
+    /// Deliveries per message.
     const fn copies(self) -> u64 {
         match self {
             Self::Fanout { subscribers, .. } => subscribers as u64,
@@ -67,7 +67,7 @@ impl Pattern {
         }
     }
 
-    /// Number of the topic that a client follows.
+    /// Index of the topic that a client subscribes to.
     pub(super) fn topic_of(self, client: usize) -> Option<u64> {
         match self {
             Self::PingPong => Some(0),
@@ -82,15 +82,15 @@ impl Pattern {
 /// How much is published in a run.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Amount {
-    /// Messages, at most.
+    /// Maximum number of messages.
     pub messages: u64,
     /// No message is published after this time.
     pub duration: Option<Duration>,
-    /// Messages a second. Without it a round follows as soon as the last one is delivered.
+    /// Messages per second. Without a rate, a round starts as soon as the previous one is delivered.
     pub rate: Option<f64>,
     /// Another run follows after a [pause](super::LoadGenerator::pause), so acknowledgements wait until they are due.
     pub is_continued: bool,
-    /// Bodies are longer than planned by 0 to so many bytes, in turn.
+    /// Bodies are longer than planned by 0 to this many bytes, cycling through the values.
     pub spread_bytes: u16,
     /// After an ACK frame, the client's TCP acknowledges when the client reads, like that of a client that never sends. Otherwise
     /// it acknowledges when segments arrive, which on loopback takes the CPU time of the server.
@@ -120,12 +120,12 @@ pub(super) struct Traffic {
     ended_ns: u64,
     /// When the present round began.
     round_ns: u64,
-    /// Messages of this run that may be published by now, and that are.
+    /// Messages of this run that may be published by now; the next field counts those that were.
     released: u64,
     published: u64,
-    /// No more is published in this run.
+    /// No more messages are published in this run.
     is_over: bool,
-    /// Deliveries of published messages that have not come.
+    /// Deliveries of published messages that have not arrived.
     awaited: u64,
 }
 
@@ -168,8 +168,8 @@ impl Traffic {
         (self.released, self.published, self.awaited) = (0, 0, 0);
     }
 
-    /// Lets more messages be published if it is time; `true`: the run is over. `is_answered`: the servers have
-    /// acknowledged all publishes.
+    /// Allows more messages to be published if they are due. Returns true if the run is over. `is_answered` says whether
+    /// the servers have acknowledged all publishes.
     pub(super) fn release(&mut self, now_ns: u64, is_answered: bool) -> bool {
         let Amount { messages, duration, rate, .. } = self.amount;
         let elapsed = Duration::from_nanos(now_ns - self.begun_ns);
@@ -191,7 +191,7 @@ impl Traffic {
         false
     }
 
-    /// When [`Self::release`] has to be called, whatever comes from the sockets.
+    /// When [`Self::release`] has to be called at the latest, even without input from the sockets.
     pub(super) fn next_ns(&self) -> Option<u64> {
         let Amount { duration, rate, .. } = self.amount;
         let rate = rate.filter(|_| !self.is_over && self.released == self.published)?;
@@ -232,7 +232,7 @@ impl Traffic {
         Message { topic, number, body }
     }
 
-    /// So many deliveries came, or are known to be lost. Wrong ones may make it more than are awaited.
+    /// Records deliveries that arrived or are known to be lost. With wrong deliveries, the count may exceed those awaited.
     pub(super) const fn settled(&mut self, deliveries: u64, now_ns: u64) {
         self.awaited = self.awaited.saturating_sub(deliveries);
         self.ended_ns = now_ns;
@@ -252,17 +252,17 @@ impl Traffic {
         (PUBLISH_HEAD_BYTES_MAX + self.topic.len() + self.body_bytes) as u64 + self.amount.spread_bytes as u64
     }
 
-    /// Messages of this run.
+    /// Number of messages published in this run.
     pub(super) const fn published(&self) -> u64 {
         self.published
     }
 
-    /// Deliveries that have not come.
+    /// Number of deliveries that have not arrived.
     pub(super) const fn awaited(&self) -> u64 {
         self.awaited
     }
 
-    /// From the first publish to the last delivery.
+    /// Time from the first publish to the last delivery.
     pub(super) const fn wall_ns(&self) -> u64 {
         self.ended_ns - self.begun_ns
     }

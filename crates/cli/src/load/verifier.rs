@@ -4,16 +4,16 @@
 //! far. The two numberings are independent: the generator's inside the body, and the server's in the frame.
 //!
 //! ```text
-//!   body   │ number u64 │ stamp u64 │ topic u64 │ filler: made of these three │
+//!   body   │ number u64 │ time u64  │ topic u64 │ filler: made of these three │
 //! ```
 
 use multibeam_wire::{ChannelId, Delivery, Gap, Position};
 
 const WORD_BYTES: usize = 8;
-/// Number, stamp, topic.
+/// Words at the start of a body: number, timestamp and topic.
 const NAMED_WORDS: usize = 3;
 
-/// The shortest body: its words and one of filler, which shows a change of any bit.
+/// The shortest body has those words and one word of filler, which reveals a change of any bit.
 pub const BODY_BYTES_MIN: usize = (NAMED_WORDS + 1) * WORD_BYTES;
 
 /// Content of a message.
@@ -27,7 +27,7 @@ pub(super) struct Body {
 }
 
 impl Body {
-    /// Replaces `out` by a message of so many bytes, at least [`BODY_BYTES_MIN`].
+    /// Replaces the content of `out` with a message of this many bytes, at least [`BODY_BYTES_MIN`].
     pub(super) fn write(self, bytes: usize, out: &mut Vec<u8>) {
         out.clear();
         for word in [self.number, self.stamp_ns, self.topic].into_iter().chain(self.filler()) {
@@ -40,7 +40,8 @@ impl Body {
         }
     }
 
-    /// Reads a message; `None`: it was changed. `written` returns the length of the message with a number.
+    /// Reads a message, or returns `None` if it was changed. `written` returns the length that the message with a given
+    /// number was published with.
     pub(super) fn read(bytes: &[u8], written: impl Fn(u64) -> usize) -> Option<Self> {
         let (named, filler) = bytes.split_at_checked(NAMED_WORDS * WORD_BYTES)?;
         let (words, _) = named.as_chunks::<WORD_BYTES>();
@@ -75,7 +76,7 @@ pub(super) enum Fault {
     Position { number: u64, at: Position, prev: u64, last: Position },
 }
 
-/// One subscriber's place in its topic.
+/// One subscriber's position in its topic.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Chain {
     channel: ChannelId,

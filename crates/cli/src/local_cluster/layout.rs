@@ -4,7 +4,7 @@
 //!  DIR/node-1.toml   clients P, links P + 1, admin P + 80
 //!  DIR/node-1.log    what it prints
 //!  DIR/node-1/       its data
-//!  DIR/node-2…       each port 10 higher; after eight nodes they continue behind the admin ports
+//!  DIR/node-2…       each port 10 higher; after eight nodes they continue after the admin ports
 //! ```
 //!
 //! With a [`Network`], each node has a host of its own and all have the same ports. Then a node can be cut off.
@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Numbers of nodes: all vote, and an even number is no safer than one fewer.
+/// Allowed numbers of nodes. All nodes vote, and an even number tolerates no more failures than one fewer.
 pub const NODES: [u16; 3] = [1, 3, 5];
 
 /// Distance between the ports of two nodes.
@@ -30,7 +30,7 @@ const PORTS_APART: u16 = 10;
 const LINKS: u16 = 1;
 const ADMIN: u16 = 80;
 
-/// Client port of the first node: above the privileged ports, with room for five nodes.
+/// Range for the client port of the first node: above the privileged ports, and low enough for five nodes.
 pub const BASE_PORTS: RangeInclusive<i64> = 1024..=65_000;
 
 const _: () =
@@ -42,13 +42,13 @@ const fn offset(index: u16) -> u16 {
     packed + packed / ADMIN * ADMIN
 }
 
-/// Event loops of a node, unless it matters: more than one, but few threads in total.
+/// Number of shards where it does not matter: more than one, but few threads in total.
 pub const FEW_SHARDS: usize = 2;
 
 /// The host of clients, if nodes have hosts of their own.
 const CLIENTS_HOST: &str = "user";
 
-/// Networks between hosts, and the bridges that make them.
+/// Names of the bridges, each of which forms a network between the hosts.
 pub const LINKS_BRIDGE: &str = "links";
 const CLIENTS_BRIDGE: &str = "clients";
 const LINKS_NET: u8 = 0;
@@ -58,7 +58,7 @@ const CLIENTS_NET: u8 = 1;
 const CLIENTS_PORT: u16 = 7400;
 const LINKS_PORT: u16 = 7401;
 
-/// An address of the range for benchmarks.
+/// An address in the range that is reserved for benchmarks.
 const fn address(network: u8, host: u8) -> Ipv4Addr {
     Ipv4Addr::new(198, 18, network, host)
 }
@@ -69,7 +69,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(15);
 /// First line of a configuration that may be overwritten.
 const FIRST_LINE: &str = "# Written by 'multibeam dev' whenever it starts; changes are lost.";
 
-/// One node.
+/// Ports and files of one node.
 #[derive(Clone, Debug)]
 pub struct Place {
     pub name: String,
@@ -79,22 +79,22 @@ pub struct Place {
     pub config: PathBuf,
     pub log: PathBuf,
     pub data_dir: PathBuf,
-    /// The program that runs it.
+    /// The executable of the node.
     pub program: PathBuf,
 }
 
-/// All nodes.
+/// Ports and files of all nodes.
 #[derive(Debug)]
 pub struct Layout {
     pub folder: PathBuf,
     pub places: Vec<Place>,
-    /// Number of nodes that begin the cluster, if others join later.
+    /// Number of nodes that bootstrap the cluster, if others join later.
     initial: Option<usize>,
     /// Event loops of each node.
     shards: usize,
     /// Further lines of each configuration, for the section `[cluster]` and later ones.
     more: String,
-    /// Each node is a host of it, and clients are on another one.
+    /// If set, each node runs on its own host in this network, and the clients on another one.
     pub network: Option<Network>,
     /// The folder is temporary.
     is_temporary: AtomicBool,
@@ -126,7 +126,7 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Lets only the first nodes begin the cluster, which has the default number of voters. The others join when they are
+    /// Bootstraps the cluster with only the first nodes, and the default number of voters. The others join when they are
     /// started.
     ///
     /// # Errors
@@ -137,7 +137,7 @@ impl Layout {
         Ok(self)
     }
 
-    /// The nodes that begin the cluster.
+    /// The nodes that bootstrap the cluster.
     #[must_use]
     pub fn initial(&self) -> &[Place] {
         &self.places[..self.initial.unwrap_or(self.places.len())]
@@ -162,7 +162,7 @@ impl Layout {
             place.clients = SocketAddr::from((clients, CLIENTS_PORT));
             certificates.push(vec![place.name.clone(), links.to_string()]);
         }
-        // Links that leave a host need them.
+        // Links between hosts need certificates.
         issue_certificates(&self.folder.join("certificates"), certificates)?;
         self.network = Some(network);
         self.with_settings(more)
@@ -182,7 +182,7 @@ impl Layout {
         self.places.iter().try_for_each(|place| self.write(place))
     }
 
-    /// Does something where the clients are.
+    /// Runs a function on the host of the clients.
     pub fn on_clients<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         match &self.network {
             Some(network) => network.on(CLIENTS_HOST, work),
@@ -190,7 +190,7 @@ impl Layout {
         }
     }
 
-    /// Asks the admin server of a node.
+    /// Sends a request to the admin server of a node.
     ///
     /// # Errors
     /// It does not answer.
@@ -209,7 +209,7 @@ impl Layout {
         let path = &place.config;
         if fs::read_to_string(path).is_ok_and(|text| !text.starts_with(FIRST_LINE)) {
             return Err(format!(
-                "{} is there and was not written by 'multibeam dev': choose another folder with --data-dir",
+                "{} exists and was not written by 'multibeam dev': choose another folder with --data-dir",
                 path.display()
             ));
         }
@@ -217,16 +217,16 @@ impl Layout {
         fs::write(path, self.config(place)?).map_err(failed)
     }
 
-    /// The file of a node.
+    /// The configuration file of a node.
     fn config(&self, place: &Place) -> Result<String, String> {
         let Place { name, clients, links, admin, data_dir, .. } = place;
         let path = data_dir.to_str().ok_or_else(|| {
             format!(
-                "{} is no text that a configuration can hold: choose another --data-dir",
+                "{} is not valid UTF-8, which a configuration needs: choose another --data-dir",
                 data_dir.display()
             )
         })?;
-        // A string of JSON is one of TOML.
+        // A JSON string is also a valid TOML string.
         let path = serde_json::Value::from(path);
         let voters: Vec<String> = self.initial().iter().map(|place| format!("\"{}\"", place.links)).collect();
         let is_initial = self.initial().iter().any(|initial| initial.name == *name);

@@ -1,6 +1,6 @@
-//! Hosts with networks between them, on one machine: network namespaces, each cable a pair of `veth`, and a namespace
-//! of bridges that cables are plugged into. Nothing of it is seen by other processes, and all of it goes when the
-//! [`Network`] is dropped.
+//! Hosts and networks on one machine. Each host is a network namespace, each cable is a `veth` pair, and one more
+//! namespace has the bridges that cables are plugged into. Other processes are not affected, and everything is removed
+//! when the [`Network`] is dropped.
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::os::fd::AsFd;
@@ -9,7 +9,7 @@ use std::process::Command;
 /// The namespace that has the bridges.
 const SWITCH: &str = "switch";
 
-/// See the module's documentation. It takes root, the command `ip`, and a kernel with veth and bridge.
+/// See the module's documentation. It needs root, the command `ip`, and a kernel with veth and bridge.
 #[derive(Debug)]
 pub struct Network {
     hosts: Vec<String>,
@@ -66,7 +66,7 @@ impl Network {
         up(other, one, addresses[1])
     }
 
-    /// The bridge passes on nothing from or to the host any more.
+    /// Disconnects the host from the bridge, so that no packets pass in either direction.
     ///
     /// # Errors
     /// There is no such cable.
@@ -82,12 +82,12 @@ impl Network {
         ip(&format!("-n {} link set {} master {bridge}", space(SWITCH), port(host, bridge)))
     }
 
-    /// Does something on a host. Threads and processes that it starts stay there.
+    /// Runs a function on a host. Threads and processes that it starts stay on that host.
     ///
     /// # Panics
     /// If the host is unknown.
     pub fn on<T: Send>(&self, host: &str, work: impl FnOnce() -> T + Send) -> T {
-        assert!(self.hosts.iter().any(|known| known == host), "{host} is no host");
+        assert!(self.hosts.iter().any(|known| known == host), "{host} is not a host");
         let path = path(host);
         let there = move || {
             let moved = std::fs::File::open(path).and_then(|file| {
@@ -114,7 +114,7 @@ pub(super) fn path(host: &str) -> String {
     format!("/run/netns/{}", space(host))
 }
 
-/// Namespaces have names that the whole machine sees.
+/// Name of a host's namespace, which has to be unique on the machine.
 fn space(host: &str) -> String {
     format!("multibeam-{}-{host}", std::process::id())
 }

@@ -19,7 +19,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(3);
 /// Nodes end within their drain_ms, stop_deadline_ms and a grace of 5 s; one that does not is killed.
 const STOP_MAX: Duration = Duration::from_secs(30);
 
-/// Polls in a time span.
+/// Number of polls in a time span.
 const fn looks(span: Duration) -> u128 {
     span.as_millis() / LOOK_EACH.as_millis()
 }
@@ -40,10 +40,10 @@ struct Node<'a> {
 }
 
 impl<'a> Nodes<'a> {
-    /// Starts the nodes that begin the cluster; [`Nodes::start_again`] starts the others.
+    /// Starts the nodes that bootstrap the cluster; [`Nodes::start_again`] starts the others.
     ///
     /// # Errors
-    /// The first that can't be started; those before it are killed.
+    /// A node can't be started. Those that were started before it are killed.
     pub fn start(layout: &'a Layout, restarts: bool) -> Result<Self, String> {
         let mut nodes = Self { layout, all: Vec::new(), restarts };
         for (index, place) in layout.places.iter().enumerate() {
@@ -55,27 +55,27 @@ impl<'a> Nodes<'a> {
         Ok(nodes)
     }
 
-    /// The process of each place, if it runs.
+    /// The process id of each node, if it is running.
     pub fn processes(&self) -> impl Iterator<Item = (&Place, Option<u32>)> {
         self.all.iter().map(|node| (node.place, node.child.as_ref().map(Child::id)))
     }
 
-    /// Whether none runs, and none will.
+    /// Whether all nodes have exited and none will be restarted.
     pub fn all_ended(&self) -> bool {
         !self.restarts && self.all.iter().all(|node| node.child.is_none())
     }
 
-    /// Looks once: what happened since the last time, a sentence each.
+    /// Polls the nodes, and returns one sentence for each exit or restart since the last poll.
     pub fn look(&mut self) -> Vec<String> {
         self.all.iter_mut().filter_map(|node| node.look(self.layout, self.restarts)).collect()
     }
 
-    /// Looks once: how one ended since the last time.
+    /// Polls the nodes, and describes the exit of one that has exited since the last poll.
     pub fn ended(&mut self) -> Option<String> {
         self.all.iter_mut().find_map(Node::ended)
     }
 
-    /// SIGKILL to the node of that place, which is gone when this returns.
+    /// Kills the node with that index, and waits until it has exited.
     pub fn kill(&mut self, index: usize) {
         let Some(node) = self.all.get_mut(index) else { return };
         if let Some(mut child) = node.child.take() {
@@ -83,7 +83,7 @@ impl<'a> Nodes<'a> {
         }
     }
 
-    /// Starts the node of that place once more.
+    /// Starts the node with that index again.
     ///
     /// # Errors
     /// It can't be started.
@@ -94,27 +94,27 @@ impl<'a> Nodes<'a> {
         Ok(())
     }
 
-    /// The node of that place runs this program when it is started again.
+    /// Sets the executable that the node with that index runs at its next start.
     pub fn set_program(&mut self, index: usize, program: PathBuf) {
         if let Some(node) = self.all.get_mut(index) {
             node.program = program;
         }
     }
 
-    /// Whether the node of that place does not run.
+    /// Whether the node with that index has exited.
     pub fn has_ended(&mut self, index: usize) -> bool {
         self.all.get_mut(index).is_none_or(Node::has_ended)
     }
 
-    /// Sends a signal to the node of that place.
+    /// Sends a signal to the node with that index.
     pub fn send(&self, index: usize, signal: Signal) {
         if let Some(child) = self.all.get(index).and_then(|node| node.child.as_ref()) {
             let _ = kill_process(Pid::from_child(child), signal);
         }
     }
 
-    /// Asks all to stop and waits until they have; each further signal is passed on, and a second one ends a node
-    /// at once.
+    /// Asks all nodes to stop and waits until they have. Further signals are forwarded; a second signal ends a node at
+    /// once.
     pub async fn stop(&mut self, stopper: &mut Stopper) {
         self.signal(Signal::TERM);
         for _ in 0..looks(STOP_MAX) {
@@ -132,7 +132,8 @@ impl<'a> Nodes<'a> {
 
     fn signal(&self, signal: Signal) {
         for child in self.all.iter().filter_map(|node| node.child.as_ref()) {
-            // One that has ended meanwhile is still ours until it is waited for.
+            // The id of a process that has exited is not reused until we wait for it, so the signal can't hit another
+            // process.
             let _ = kill_process(Pid::from_child(child), signal);
         }
     }
@@ -144,7 +145,7 @@ impl Drop for Nodes<'_> {
     }
 }
 
-/// One that has ended already only has to be waited for.
+/// Kills the process unless it has already exited, and waits for it.
 fn kill(child: &mut Child) {
     let _ = child.kill();
     let _ = child.wait();
@@ -193,7 +194,7 @@ impl Node<'_> {
     }
 }
 
-/// How it ended; what it said, if it failed by itself.
+/// Describes how the process exited, with its error message if it failed by itself.
 fn why(place: &Place, status: ExitStatus) -> String {
     let log = std::fs::read_to_string(&place.log).unwrap_or_default();
     match log.lines().last() {
@@ -207,22 +208,23 @@ fn start(layout: &Layout, place: &Place, program: &Path) -> Result<Child, String
     let log = log(place).map_err(|error| format!("can't write {}: {error}", place.log.display()))?;
     let mut command = match &layout.network {
         None => Command::new(program),
-        // It becomes the program.
+        // `nsenter` replaces itself with the program, so the child has the process id of the node.
         Some(_) => {
             let mut command = Command::new("nsenter");
             command.arg(format!("--net={}", network::path(&place.name))).arg(program);
-            // Its clients are on another host, and have no tokens.
+            // The clients are on another host and have no tokens.
             command.env("MULTIBEAM_AUTH_ANONYMOUS", "all");
             command
         }
     };
-    // Addresses, directories and the cluster are those of the file, whatever the environment has.
+    // Addresses, directories and cluster settings must come from the file, so remove variables that would override them.
     for key in multibeam_node::config::keys().iter().filter(|key| key.restart.is_some()) {
         command.env_remove(key.variable());
     }
     command.args(["serve", "--with-parent", "--config"]).arg(&place.config);
     command.stdin(Stdio::null()).stdout(log.try_clone().map_err(failed)?).stderr(log);
-    // Ctrl-C in a terminal goes to a whole group, and the nodes are to hear it once, from here.
+    // Ctrl-C in a terminal goes to the whole process group. In their own group, the nodes get the signal only once, from
+    // here.
     command.process_group(0);
     command.spawn().map_err(failed)
 }

@@ -1,16 +1,16 @@
-//! How fast messages are published: a token bucket that knows no clock.
+//! Rate limit for publishes: a token bucket that gets the time as an argument.
 
 use std::time::Duration;
 
-/// What a bucket holds: after a hold-up so much is caught up with at once. Longer than a sleep overshoots
-/// on a busy machine, which so costs nothing of the rate; short enough to be no flood.
+/// Size of the bucket: after a delay, the messages of this much time are sent at once. It is longer than a sleep
+/// overshoots on a busy machine, so that the rate is kept, and short enough to avoid a flood.
 const BUCKET: Duration = Duration::from_millis(200);
 
-/// Gives out times, the n-th of them n / rate behind the start, so that no error adds up.
+/// Schedules the n-th message n / rate after the start, so that rounding errors do not add up.
 #[derive(Debug)]
 pub(super) struct Pace {
     per_second: f64,
-    /// When the bucket began to be emptied, since the start.
+    /// The time from which messages are counted, relative to the start.
     since: Duration,
     taken: u64,
 }
@@ -20,19 +20,19 @@ impl Pace {
         Self { per_second, since: Duration::ZERO, taken: 0 }
     }
 
-    /// When the next message may go, seen from `now`; both since the start.
+    /// When the next message may be sent. `now` and the result are relative to the start.
     pub(super) fn due(&mut self, now: Duration) -> Duration {
         let due = self.nth(self.taken);
         if due + BUCKET >= now {
             return due;
         }
-        // What did not fit into the bucket is lost.
+        // Tokens that did not fit into the bucket are dropped.
         self.since = now - BUCKET;
         self.taken = 0;
         self.since
     }
 
-    /// The next message goes.
+    /// Counts a message as sent.
     pub(super) const fn take(&mut self) {
         self.taken += 1;
     }
@@ -46,7 +46,7 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// Takes as many as may go until `end`, looking every `step`.
+    /// Takes as many messages as are allowed until `end`, polling every `step`.
     fn taken(pace: &mut Pace, begin: Duration, end: Duration, step: Duration) -> u64 {
         let mut count = 0;
         let mut now = begin;
@@ -77,7 +77,7 @@ mod tests {
         let mut pace = Pace::new(100.0);
         let now = Duration::from_secs(60);
         let at_once = taken(&mut pace, now, now + Duration::from_nanos(1), Duration::from_secs(1));
-        assert_eq!(at_once, 21, "0.2 s of 100 a second, and the one that is due");
+        assert_eq!(at_once, 21, "0.2 s of 100 per second, and the one that is due");
         let later = taken(
             &mut pace,
             now + Duration::from_millis(1),

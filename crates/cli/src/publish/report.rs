@@ -1,4 +1,4 @@
-//! What became of the messages of `pub`: counted, and told as asked.
+//! Counts and prints the results of the messages of `pub`.
 
 use super::Target;
 use crate::Failure;
@@ -8,25 +8,25 @@ use multibeam_client::{PartitionId, PublishError, Published, Receipt};
 use serde::Serialize;
 use std::io::Write;
 
-/// Errors that are told one by one; the others are only counted.
+/// Errors that are printed individually; further ones are only counted.
 const ERRORS_TOLD_MAX: u64 = 10;
 
-/// How the results are told.
+/// How the results are printed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Style {
     pub(super) json: bool,
     pub(super) quiet: bool,
 }
 
-/// How many messages ended how.
+/// Number of messages with each outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Tally {
     stored: u64,
     /// Certainly not stored.
     refused: u64,
-    /// They may be stored or not.
+    /// May or may not be stored.
     unknown: u64,
-    /// Read or to be repeated, and not sent.
+    /// Read from the input, or still to be repeated, but never sent.
     unsent: u64,
 }
 
@@ -52,7 +52,7 @@ fn messages(count: u64) -> String {
     if count == 1 { "1 message".to_owned() } else { format!("{count} messages") }
 }
 
-/// Counts and tells.
+/// Counts results and prints them.
 #[derive(Debug)]
 pub(super) struct Report<'a> {
     target: &'a Target,
@@ -60,14 +60,14 @@ pub(super) struct Report<'a> {
     progress: Progress,
     tally: Tally,
     last: Published,
-    /// There is one message only: its error is the last word.
+    /// Set if there is only one message. Its error is then the error of the command.
     single: bool,
     last_error: String,
     /// The reader has closed the output; nothing more is printed.
     deaf: bool,
 }
 
-/// A result in JSON, in the order in which people read it.
+/// A result as a line of JSON. The fields are printed in this order.
 #[derive(Serialize)]
 struct Line<'a> {
     message: u64,
@@ -97,7 +97,7 @@ struct ReceiptLine<'a> {
 }
 
 impl<'a> Report<'a> {
-    /// For so many messages, if that is known.
+    /// Creates a report. The number of messages, if known, is used for the progress bar.
     pub(super) fn new(target: &'a Target, style: Style, len: Option<u64>) -> Self {
         Self {
             target,
@@ -111,7 +111,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// The message `number`, from 1, has ended.
+    /// Records the result of message `number`, counted from 1.
     pub(super) fn ended(&mut self, number: u64, result: Result<Published, PublishError>) {
         match result {
             Ok(published) => {
@@ -132,13 +132,13 @@ impl<'a> Report<'a> {
         self.progress.at(self.tally.ended());
     }
 
-    /// The message `number` is certainly not stored.
+    /// Records that message `number` is certainly not stored.
     pub(super) fn refused(&mut self, number: u64, error: String) {
         self.tally.refused += 1;
         self.failed(number, "refused", Vec::new(), error);
     }
 
-    /// Messages that were not sent before the end.
+    /// Records messages that were not sent before the command ended.
     pub(super) const fn unsent(&mut self, count: u64) {
         self.tally.unsent += count;
     }
@@ -185,7 +185,7 @@ impl<'a> Report<'a> {
         receipts.zip(self.target.topics()).filter_map(line).collect()
     }
 
-    /// The last word; an error unless everything there was is stored.
+    /// Prints the summary. Returns an error unless all messages are stored.
     pub(super) fn end(self, stop: Option<Stop>, unread: Option<String>) -> Result<(), Failure> {
         self.progress.end();
         if self.style.json && self.style.quiet {

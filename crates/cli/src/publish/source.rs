@@ -1,7 +1,7 @@
 //! Where the messages of `pub` come from: the command line, a file, or the standard input.
 //!
-//! Lines are read by a thread of its own, for neither a file nor the standard input can be polled. It is
-//! a few lines ahead at the most, and no line is held that is longer than a message may be.
+//! A separate thread reads the lines, because neither a file nor standard input can be polled. It reads
+//! at most a few lines ahead, and never holds a line that is longer than a message may be.
 
 use super::pace::Pace;
 use crate::Failure;
@@ -12,19 +12,19 @@ use std::path::Path;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Lines read ahead of what was asked for. Times the longest message: 4 MiB.
+/// Lines that are read ahead. With messages of maximum length they take 4 MiB.
 const LINES_AHEAD: usize = 64;
 
-/// What becomes of one line.
+/// Result of reading one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Line {
-    /// A message.
+    /// The body of a message.
     Body(Vec<u8>),
-    /// It is longer than a message may be.
+    /// The line is longer than a message may be.
     TooLong,
 }
 
-/// Messages, paced if asked.
+/// The messages to publish, with an optional rate limit.
 #[derive(Debug)]
 pub(super) struct Source {
     from: From,
@@ -39,7 +39,7 @@ enum From {
 }
 
 impl Source {
-    /// `body`, `count` times.
+    /// Repeats `body` `count` times.
     pub(super) fn repeated(body: &str, count: u64) -> Self {
         Self::new(From::Repeated { body: body.as_bytes().to_vec(), left: count })
     }
@@ -68,12 +68,12 @@ impl Source {
         Self { from, pace: None, start: Instant::now() }
     }
 
-    /// At most so many a second.
+    /// Limits the messages per second.
     pub(super) fn paced(self, per_second: Option<f64>) -> Self {
         Self { pace: per_second.map(Pace::new), ..self }
     }
 
-    /// How many messages there are, where that is known.
+    /// The number of messages, if it is known.
     pub(super) const fn len(&self) -> Option<u64> {
         match self.from {
             From::Repeated { left, .. } => Some(left),
@@ -81,7 +81,7 @@ impl Source {
         }
     }
 
-    /// The next message, when it may go; `None` behind the last one. Dropping the future loses nothing.
+    /// Waits until the next message may be sent and returns it; `None` after the last one. Cancel-safe.
     pub(super) async fn next(&mut self) -> Option<io::Result<Line>> {
         if let Some(pace) = &mut self.pace {
             let now = self.start.elapsed();
@@ -105,7 +105,7 @@ impl Source {
     }
 }
 
-/// Why a line is no message.
+/// The error for a line that is too long.
 pub(super) fn too_long() -> String {
     format!("the line is too long: a message has at most {BODY_BYTES_MAX} bytes")
 }
@@ -124,7 +124,7 @@ fn send_lines(mut reader: impl BufRead, sender: &mpsc::Sender<io::Result<Line>>)
     }
 }
 
-/// A line without its end; `None` at the end of all.
+/// Reads a line without its newline; `None` at the end of the input.
 fn next_line(reader: &mut impl BufRead) -> io::Result<Option<Line>> {
     let mut line = Vec::new();
     let most = BODY_BYTES_MAX as u64 + 1;

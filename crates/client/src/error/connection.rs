@@ -67,7 +67,7 @@ pub enum ConnectionError {
         detail: String,
     },
     /// The node does not admit the client now. The client connects again at its slot, or at once to nodes that this one named.
-    #[error("{server} does not admit the client now: {detail} ({}); its slot is in {retry_after_ms} ms", label(*.number))]
+    #[error("{server} does not admit the client now: {detail} ({}); retry in {retry_after_ms} ms", label(*.number))]
     Rejected {
         /// The server.
         server: String,
