@@ -87,7 +87,7 @@ export class ConnectionError extends MultibeamError<
   }
 }
 
-/** The cause is a limit, a deadline, or the number of the message; another publish takes a new number. */
+/** The cause is a limit, a deadline, or the producer sequence number; another publish takes a new one. */
 const RETRYABLE: number[] = [
   ErrorCode.DEDUP_EXPIRED,
   ErrorCode.TOPICS_MAX,

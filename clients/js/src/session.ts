@@ -195,7 +195,7 @@ export class Session {
     const servers = [...new Set([...this.context.config.servers, ...this.context.others])];
     const { server, lastError } = this.status;
     let index = this.#nextServerIndex % servers.length;
-    // A redirect may have led to the server whose turn it is.
+    // Skip the next server if it has just been silent; a redirect may have led the client to it.
     if (lastError?.code === "silent" && servers[index] === server) index = (index + 1) % servers.length;
     this.#nextServerIndex = index + 1;
     return servers[index]!;
@@ -222,7 +222,7 @@ export class Session {
     } else if ((isLate || isSilent) && !this.#redirect) {
       const { config, others: addresses } = this.context;
       const cause = current.error("unanswered", `answered no request for ${config.answerTimeoutMs} ms`);
-      // Many clients may wait for the same node. Their PINGs were spread already.
+      // Spread the attempts of many clients. For a silent node, the PINGs were spread already.
       const slotMs = isLate ? this.context.between(0, config.answerTimeoutMs / 3) : 0;
       this.#startRedirect({ cause, slotMs, deadlineMs: Infinity, addresses }, current, nowMs);
     }

@@ -59,7 +59,7 @@ impl Client {
     /// resolves when the cluster has stored it. Messages are sent, and stored within a topic, in the order of
     /// the calls.
     ///
-    /// While the queue of the client is full, the message waits for room. Use [`Publishing::accepted`] for
+    /// While the queue of the client is full, the message waits for capacity. Use [`Publishing::accepted`] for
     /// back-pressure when sending many messages without waiting for each result.
     ///
     /// # Errors
@@ -71,7 +71,7 @@ impl Client {
         shared.with(|locked, now_ms| enqueue(shared, locked, publish, now_ms))
     }
 
-    /// Publishes a message if the queue of the client has room for it.
+    /// Publishes a message if the queue of the client has capacity for it.
     ///
     /// # Errors
     /// [`QueueFull`], which returns the message. Nothing was sent.
@@ -182,7 +182,7 @@ impl Client {
     /// # Errors
     /// The last error, once an attempt with each configured server has failed since the last connection, or
     /// if the client is closed. Unless closed, the client continues to connect. A node that [rejects](ConnectionError::Rejected)
-    /// the client is no failure: this method waits for the slot too.
+    /// the client is no failure: this method waits until the client may retry.
     pub async fn wait_connected(&self) -> Result<(), ConnectionError> {
         let servers = self.handle.shared.with(|locked, _| locked.session.servers().max(1));
         let servers = u32::try_from(servers).unwrap_or(u32::MAX);

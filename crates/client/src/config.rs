@@ -38,8 +38,8 @@ pub struct Config {
     /// Time limit for the node's answer to HELLO.
     pub handshake_timeout: Duration,
     /// If a node answers no request for this time while some are open, the client looks for another node, with a random
-    /// delay of up to a third of it. A healthy node may take 2 s, while a partition gets another leader.
-    /// It is also the time limit for the answer to a PING, unless the heartbeat interval is shorter. Default 3 s.
+    /// delay of up to a third of it. A healthy node may take 2 s while a partition gets another leader. It is also the
+    /// time limit for the answer to a PING, unless the heartbeat interval is shorter. Default 3 s.
     pub answer_timeout: Duration,
     /// Whether to ask for the position of each stored message; see [`Published`](crate::Published).
     pub receipts: bool,
@@ -53,8 +53,8 @@ pub struct Config {
     /// counts. At most 256, the size of the deduplication window. A single publish with more keys than this
     /// limit is sent alone.
     pub publish_in_flight_max: usize,
-    /// Maximum number of messages in the publish queue, sent or not. Further publishes wait until there is
-    /// room. Default 4,096, which is 16 times the deduplication window: enough for a reconnect of one or two
+    /// Maximum number of messages in the publish queue, sent or not. Further publishes wait until there
+    /// is capacity. Default 4,096, which is 16 times the deduplication window: enough for a reconnect of one or two
     /// seconds at usual rates.
     pub publish_queue_messages_max: usize,
     /// Maximum size of the publish queue: bodies, topics and keys. Default 4 MiB; at least 64 KiB, the size

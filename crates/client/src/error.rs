@@ -36,8 +36,8 @@ impl RefusalError {
         matches!(self.outcome, Outcome::Definite)
     }
 
-    /// Whether the same request may succeed later: a limit or a deadline was the cause, or the number of the
-    /// message, and another attempt takes a new number.
+    /// Whether the same request may succeed later. That is the case if a limit or a deadline was the cause, or the
+    /// producer sequence number of the message, since another attempt takes a new one.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         match self.code {

@@ -23,7 +23,7 @@
 //! or dropped. When a node redirects its clients, the client connects to another node first and then closes
 //! the old connection. A node that is cut off from the majority of its cluster can't serve its clients; the
 //! client reports [`State::Stale`] and stays connected until it finds a better node. A node that is overloaded
-//! [rejects](ConnectionError::Rejected) the client and gives it a slot, at which the client returns. If a node vanishes
+//! [rejects](ConnectionError::Rejected) the client and gives it a retry-after time, at which the client returns. If a node vanishes
 //! without closing the connection, the client finds it [silent](ConnectionError::Silent) and moves to another one: within 10 s
 //! if it was receiving a steady stream or publishing, otherwise within the heartbeat interval and 5 s.
 //!
@@ -82,7 +82,7 @@
 //!     Session                              state machine without I/O, clock or tokio
 //!        ▲
 //!        │ bytes in, bytes out, deadlines
-//!     driver                               one task a client: connects, reads, writes, sleeps
+//!     driver                               one task per client: connects, reads, writes, sleeps
 //! ```
 
 #![forbid(unsafe_code)]

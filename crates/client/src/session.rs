@@ -152,7 +152,7 @@ impl Session {
         let others = self.state.others.iter().filter(|server| !configured.contains(server));
         let servers: Vec<&String> = configured.iter().chain(others).collect();
         let mut index = self.dials.checked_rem(servers.len())?;
-        // A redirect may have led to the server whose turn it is.
+        // Skip the next server in the rotation if it has just been silent; a redirect may have led the client to it.
         if matches!(&self.status.last_error, Some(ConnectionError::Silent { server, .. }) if server == servers[index])
         {
             index = (index + 1) % servers.len();

@@ -5,7 +5,7 @@ use redb::StorageBackend;
 use std::sync::Arc;
 use std::{fmt, io};
 
-/// Something that waits for a disk.
+/// A job that may block on the disk.
 pub type DiskJob = Box<dyn FnOnce() + Send>;
 
 /// A file with random access. Synced data survives a power loss.
@@ -52,8 +52,8 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// Those of the file system; the file may be marked or not.
     fn keep(&self) -> io::Result<()>;
 
-    /// Runs jobs in the order of the calls, where they may wait for the disk. Whoever calls it must not wait, so it
-    /// returns before a job that takes long is done. The default is for disks that never wait.
+    /// Runs jobs in the order of the calls, on a thread where they may block on the disk. The caller must not block, so
+    /// this returns before a slow job is done. The default implementation is for disks that never block.
     fn run(&self, job: DiskJob) {
         job();
     }
@@ -65,7 +65,7 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()>;
 }
 
-/// What a disk writes completely or not at all. The header of a database, at offset 0, is smaller.
+/// Size of the unit that a disk writes atomically. The header of a database, at offset 0, is smaller.
 const SECTOR_BYTES: usize = 512;
 
 /// Checksum at the end of the first sector.

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// Entries per RPC. With the largest batches that is 1 MiB.
 pub const PAYLOAD_ENTRIES_MAX: u64 = 16;
 
-/// Should be the same on all nodes of a cluster.
+/// Settings of the consensus. They should be the same on all nodes of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Time in which another node must receive, store and acknowledge a vote, entries or a snapshot. The links notice a dead
@@ -48,7 +48,8 @@ impl Settings {
         Config {
             cluster_name: "multibeam".into(),
             // The node decides when to stand for election, and `crate::runtime` stretches ticks and the time-outs of RPCs.
-            // What is left of these times is the lease in which a voter refuses all candidates, and that is not wanted.
+            // These times then only set the period in which a voter refuses all candidates, which should be as short as
+            // possible.
             enable_elect: false,
             heartbeat_interval: 1,
             election_timeout_min: 2,

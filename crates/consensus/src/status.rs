@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Role of a node in the consensus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// It is followed only while [`Status::quorum_acked`] is recent.
+    /// A majority follows this leader only while [`Status::quorum_acked`] is recent.
     Leader,
     Follower,
     Candidate,

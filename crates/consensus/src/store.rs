@@ -247,8 +247,8 @@ impl Store {
         Ok(())
     }
 
-    /// Runs `work` where it may wait for the disk, and waits for its result without blocking the thread. It runs even
-    /// if the caller stops waiting. Works run one after the other, in the order of the calls.
+    /// Runs `work` where it may wait for the disk, and waits for its result without blocking the thread. It runs even if
+    /// the caller stops waiting. Jobs run one after the other, in the order of the calls.
     ///
     /// # Errors
     /// Those of `work`.

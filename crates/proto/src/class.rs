@@ -123,8 +123,8 @@ pub const RETAIN_MESSAGES_MAX: u32 = 65_536;
 /// MiB.
 pub const RETAIN_BYTES_MAX: u32 = 64 << 20;
 
-/// Messages that the log of a filter refers to at least in a unicast class. A topic of such a class may retain a single
-/// message, and the filter has those of many topics.
+/// Minimum number of messages that the log of a filter retains in a unicast class. A topic of such a class may retain a
+/// single message, while the filter covers many topics.
 pub(crate) const UNICAST_FILTER_MESSAGES: u32 = 4096;
 
 /// Pattern of the class for the topics through which nodes run groups and probes.
@@ -230,8 +230,8 @@ impl ClassSet {
         Ok(set)
     }
 
-    /// The id of a class of this set that has the same partitions as `class`, and all its topics if those `before` it
-    /// have precedence.
+    /// The id of the class in this set that `class` continues, if any. It must have the same partitions, and must have had
+    /// all topics that `class` gets when the classes `before` it take precedence.
     fn kept_id(&self, class: &Class, before: &[Class]) -> Option<ClassId> {
         let is_same = |known: &Class| known.pattern == class.pattern && known.partitions == class.partitions;
         let at = self.classes.iter().position(is_same)?;
@@ -391,7 +391,7 @@ fn add_missing(classes: &mut Vec<Class>) {
 
 const OWN_FILTER: &str = "$.*.>";
 
-/// It comes before all classes that would take its topics.
+/// Inserts the internal class before all classes that would take its topics.
 fn insert_own(classes: &mut Vec<Class>, own: Class) {
     let at = classes.iter().position(|class| class.pattern.overlaps(OWN_FILTER));
     classes.insert(at.unwrap_or(classes.len()), own);
@@ -492,11 +492,11 @@ mod tests {
         let class = |pattern| Class { pattern: Pattern::new(pattern).unwrap(), ..everything.clone() };
         let first = ClassSet::complete(vec![class("a.>"), class("b.*"), class(">")]).unwrap();
         assert_eq!(ids(&first), [("a.>", 0), ("b.*", 1), (">", 2)]);
-        // Topics leave it, and its settings change.
+        // The class loses topics, and its settings change.
         let longer = Class { replicas: 5, ..class("a.>") };
         let second = first.replaced_by(vec![class("a.x"), longer, class("b.*"), class(">")]).unwrap();
         assert_eq!(ids(&second), [("a.x", 3), ("a.>", 0), ("b.*", 1), (">", 2)]);
-        // `a.x` comes to `a.>`, and not to `>`.
+        // `a.x` moves to `a.>`, and not to `>`.
         let third = second.replaced_by(vec![class("b.*"), class("a.>"), class(">")]).unwrap();
         assert_eq!(ids(&third), [("b.*", 1), ("a.>", 4), (">", 2)]);
         let fewer = Class { partitions: 2, ..class("b.*") };

@@ -255,7 +255,7 @@ impl<T, W: Wake> Endpoint<T, W> {
 #[derive(Debug)]
 struct Outbox<T, W> {
     producer: Producer<T>,
-    /// Of the destination.
+    /// Wakes the destination.
     alarm: Arc<Alarm<W>>,
     items: Vec<(Lane, T)>,
     /// How many of `items` are commands.

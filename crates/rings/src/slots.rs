@@ -165,7 +165,7 @@ pub(crate) unsafe fn publish_range<T>(
     let first = at(slots, start);
     // SAFETY: guaranteed by the caller.
     unsafe { first.write(item) };
-    // Up to the end of the slots, then from their beginning.
+    // Write up to the end of the slots, then wrap around to their beginning.
     let behind = (start & (slots.len() - 1)) + 1;
     let end = behind + usize::from(range.items) - 1;
     let here = &slots[behind..end.min(slots.len())];

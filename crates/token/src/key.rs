@@ -46,7 +46,7 @@ pub struct Key {
     pub(crate) id: KeyId,
     /// The secret, the point, or the modulus of RSA.
     bytes: Vec<u8>,
-    /// Of RSA.
+    /// The public exponent, for RSA only.
     exponent: Vec<u8>,
 }
 
@@ -180,7 +180,7 @@ impl Key {
     }
 }
 
-/// Without the secret.
+/// Leaves out the secret.
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Key")

@@ -49,7 +49,7 @@ impl Default for Policy {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Authorization {
     pub subject: SmolStr,
-    /// They include the right to subscribe to `topics`.
+    /// The rights of the token, including the right to subscribe to `topics`.
     pub rights: Rights,
     pub topics: Filters,
     /// Milliseconds since 1970.
@@ -181,7 +181,7 @@ impl Policy {
         let (issued_s, latest_s) = (claims.iat.unwrap_or(earliest_s), now_s + CLOCK_SKEW_MAX_S);
         if issued_s < earliest_s || (claims.iat.is_none() && issued_s > latest_s) {
             return Err(invalid(format_args!(
-                "it lasts longer than {lifetime_max_s} s, the lifetime_max_ms in [auth]"
+                "it is valid for longer than {lifetime_max_s} s, the lifetime_max_ms in [auth]"
             )));
         }
         if issued_s.max(claims.nbf.unwrap_or(0)) > latest_s {

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Subjects that are revoked at one time. They take 15 bytes each in the encoded metadata, 480 KiB in all.
+/// Maximum number of subjects that are revoked at the same time. Each takes 15 bytes in the encoded metadata, 480 KiB in
+/// all.
 pub const REVOCATIONS_MAX: usize = 32 * 1024;
 
 /// Revokes the tokens that were issued to one subject so far.
@@ -57,14 +58,14 @@ impl Revocations {
             || self.0.values().any(|at_s| *at_s < revocation.forget_before_s)
     }
 
-    /// Adds a revocation that [has room](Self::has_room_for), and forgets those whose tokens have all expired.
+    /// Adds a revocation that [fits](Self::has_room_for), and removes those whose tokens have all expired.
     pub fn add(&mut self, revocation: &Revocation) {
         self.0.retain(|_, at_s| *at_s >= revocation.forget_before_s);
         let at_s = self.0.entry(revocation.subject_id).or_default();
         *at_s = revocation.at_s.max(*at_s);
     }
 
-    /// Each revocation, to add it to another table. Adding it makes that table forget nothing.
+    /// Returns each revocation, to be added to another table. Adding it removes nothing from that table.
     pub fn iter(&self) -> impl Iterator<Item = Revocation> + '_ {
         self.0.iter().map(|(subject_id, at_s)| Revocation {
             subject_id: *subject_id,
@@ -73,7 +74,7 @@ impl Revocations {
         })
     }
 
-    /// Adds the revocations of another table, as far as there is room.
+    /// Adds the revocations of another table, as far as they fit.
     pub fn merge(&mut self, other: &Self) {
         for (subject_id, at_s) in &other.0 {
             if self.len() < REVOCATIONS_MAX || self.0.contains_key(subject_id) {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::str::FromStr;
 
-/// Filters of one right. Each request is compared with all of them.
+/// Maximum number of filters of one right. Each request is compared with all of them.
 const FILTERS_MAX: usize = 64;
 
 /// Stands for the subject in the filters of a token.

@@ -42,7 +42,7 @@ pub enum Kind {
     Tls,
 }
 
-/// Tells the kinds apart by the first bytes of a stream; `None` if it needs more of them.
+/// Detects the kind of a stream from its first bytes; `None` if more bytes are needed.
 #[must_use]
 pub fn sniff(first: &[u8]) -> Option<Kind> {
     // A handshake record, and the major version of all of TLS.

@@ -25,9 +25,9 @@ const SESSIONS_MAX: usize = 256 * 1024;
 /// How clients resume sessions. rustls allows early data only with sessions that the server remembers.
 #[derive(Clone, Debug)]
 pub enum Resumption {
-    /// At any node that has the keys.
+    /// Sessions can be resumed at any node that has the ticket keys.
     Tickets(Arc<Tickets>),
-    /// Once, at the same node, with early data.
+    /// A session can be resumed once, at the same node, with early data.
     EarlyData,
 }
 

@@ -15,7 +15,7 @@ use rustls::AlertDescription::{BadCertificate, CertificateExpired, CertificateUn
 use rustls::{Error, HandshakeKind};
 use std::sync::Arc;
 
-/// Most input that a transport can't decode yet.
+/// Maximum bytes of input that a transport holds because it can't decode them yet.
 pub const HELD_BYTES_MAX: usize = REQUEST_BYTES_MAX + tls::HELD_BYTES_MAX;
 
 const _: () = assert!(EARLY_BYTES_MAX <= REQUEST_BYTES_MAX && REQUEST_BYTES_MAX <= u16::MAX as usize);
@@ -39,13 +39,13 @@ pub struct Transport {
     end: Option<CloseCode>,
 }
 
-// There may be a million of these in a shard.
+// Keep it small: a shard may have a million of these.
 const _: () = assert!(size_of::<Option<Transport>>() <= 48);
 
 /// What the plain text consists of.
 #[derive(Clone, Copy, Debug)]
 enum Framing {
-    /// Its first bytes have not arrived.
+    /// Not known yet, because no plain text has arrived.
     Unknown,
     Frames,
     /// The request for WebSocket is incomplete.
@@ -71,7 +71,8 @@ pub struct Output<'a> {
 pub struct Decoded {
     /// Bytes of the protocol at the start of the input.
     pub frames: usize,
-    /// Bytes behind them that have to begin the next input; at most [`HELD_BYTES_MAX`].
+    /// Bytes after the frames that could not be decoded yet, at most [`HELD_BYTES_MAX`]. The next input has to begin with
+    /// them.
     pub held: usize,
     /// TLS records and WebSocket frames that were handled.
     pub pieces: u32,
@@ -79,7 +80,7 @@ pub struct Decoded {
     pub handshake: Option<HandshakeKind>,
     /// WebSocket was accepted.
     pub is_upgraded: bool,
-    /// The input ends behind the frames.
+    /// Set if the stream ends after the frames.
     pub end: Option<End>,
 }
 
@@ -271,8 +272,8 @@ impl Transport {
         self.send_scratch(out);
     }
 
-    /// Encodes `first` so that the socket can take `following` more bytes of frames behind it as they are. Returns false, and
-    /// does nothing, if the transport has to see all bytes.
+    /// Encodes `first` so that `following` more bytes of frames can be sent after it without being encoded. Returns false,
+    /// and does nothing, if the transport has to see all bytes.
     pub fn encode_start(&self, first: &[u8], following: usize, out: &mut Vec<u8>) -> bool {
         let is_plain = self.tls.is_none() && matches!(self.framing, Framing::WebSocket(_));
         if is_plain {

@@ -44,7 +44,7 @@ pub mod status {
     pub const INVALID_DATA: u16 = 1007;
     pub const POLICY_VIOLATION: u16 = 1008;
     pub const TRY_AGAIN_LATER: u16 = 1013;
-    /// The first one that applications may define.
+    /// The first status code that applications may define.
     pub const PRIVATE: u16 = 4000;
 }
 
@@ -52,9 +52,9 @@ pub mod status {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
     pub opcode: Opcode,
-    /// Its unmasked payload in the input. The next piece begins behind it.
+    /// Range of its unmasked payload in the input. The next piece begins where it ends.
     pub payload: Range<usize>,
-    /// It completes its message.
+    /// Whether this piece completes its message.
     pub is_last: bool,
 }
 
@@ -62,7 +62,7 @@ pub struct Piece {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
 pub struct Violation {
-    /// For the close frame.
+    /// Status code for the close frame.
     pub status: u16,
     pub detail: &'static str,
 }
@@ -76,11 +76,11 @@ const fn violation(detail: &'static str) -> Violation {
 pub struct Decoder {
     /// Bytes of the current frame that have not arrived.
     remaining: u64,
-    /// Begins with the byte for the next one of them.
+    /// The mask, rotated so that its first byte applies to the next byte of the payload.
     mask: [u8; 4],
-    /// The message that has begun.
+    /// Type of the message that has begun, if any.
     message: Option<Opcode>,
-    /// The current frame is its last one.
+    /// Whether the current frame is the last one of its message.
     is_final: bool,
 }
 

@@ -86,7 +86,7 @@ frame_types! {
     Reject = 12 "REJECT" false false,
     /// Last frame of a side, with the reason for closing.
     Bye = 13 "BYE" false false,
-    /// What became of each message of a publish with keys.
+    /// The result for each message of a publish with keys.
     Results = 14 "RESULTS" false true,
     /// Where publishes were stored.
     Receipts = 15 "RECEIPTS" false true,

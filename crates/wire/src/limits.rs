@@ -13,7 +13,7 @@ pub const TOPIC_BYTES_MAX: usize = 255;
 /// Segments of a topic name (`a.b.c` has three). Bounds the cost of matching a filter.
 pub const TOPIC_SEGMENTS_MAX: usize = 16;
 
-/// Keys of one publish. Each takes a producer number, so four such publishes fill the deduplication window.
+/// Keys of one publish. Each takes a producer sequence number, so four such publishes fill the deduplication window.
 pub const KEYS_MAX: usize = 64;
 
 /// Key in bytes. The maximum number of longest keys leaves four fifths of a payload for the body.
@@ -50,10 +50,10 @@ pub const EARLY_CREDIT_BYTES: usize = 4096;
 
 /// Unanswered requests of one session. Equals [`DEDUP_WINDOW`], so that every publish that a client may have
 /// to retry is still recognised. A client that publishes with keys has to limit the sum of its producer
-/// numbers.
+/// sequence numbers.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 256;
 
-/// Producer numbers that a partition remembers per producer. See [`REQUESTS_IN_FLIGHT_MAX`].
+/// Sequence numbers that a partition remembers per producer. See [`REQUESTS_IN_FLIGHT_MAX`].
 pub const DEDUP_WINDOW: usize = 256;
 
 /// Receipts in one RECEIPTS frame; each covers at least one unanswered request.

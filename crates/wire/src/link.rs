@@ -68,13 +68,13 @@ link_frame_types! {
     Heartbeat = 66 "LINK_HEARTBEAT" false,
     /// Answer to a heartbeat: the lease is granted or refused.
     Lease = 67 "LEASE" false,
-    /// Part of a request: a Raft message, or a question to the other node.
+    /// Part of a request: a Raft message, or a query to the other node.
     Request = 68 "REQUEST" false,
     /// Part of the answer to a request.
     Response = 69 "RESPONSE" false,
     /// Part of the cluster metadata, for a node with an older epoch.
     State = 70 "STATE" true,
-    /// Number of writes that the sender has promised to remember.
+    /// Number of durable writes of the sender.
     DiskWrites = 71 "DISK_WRITES" false,
 }
 

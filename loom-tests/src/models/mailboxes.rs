@@ -48,8 +48,8 @@ pub(crate) fn wake_of_consumer() {
     drop(sending.join().expect("sender"));
 }
 
-/// One item from each of two senders. One may publish behind an unwritten claim of the other, and ring
-/// without effect. Then the other rings.
+/// One item from each of two senders. One may publish in a slot after one that the other has claimed but not written, and
+/// ring without effect. Then the other rings.
 pub(crate) fn wake_by_two() {
     let [a, b, mut receiver] = participants(1);
     let send = |mut sender: Mailbox| {

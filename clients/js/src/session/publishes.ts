@@ -3,7 +3,7 @@
 //   unsent ──first sent──► sent ──acknowledged, refused, deadline──► result
 //                          (numbered; sent again, in order, on each new connection)
 //
-// A publish gets its producer numbers, one for each key, when it is first sent. So numbers have no holes.
+// A publish gets its producer sequence numbers, one for each key, when it is first sent. So numbers have no holes.
 
 import { PublishError, refused } from "../errors.js";
 import { utf8 } from "../wire/bytes.js";
@@ -29,7 +29,7 @@ export interface Publish {
   readonly request: PublishRequest;
   /** Size in the queue. */
   readonly bytes: number;
-  /** How many producer numbers it uses. */
+  /** How many producer sequence numbers it uses. */
   readonly numbers: number;
   readonly deadlineAtMs: number;
   readonly expiresAtMs: number;
@@ -67,7 +67,7 @@ export class Publishes {
     return this.#open.size < publishQueueMessagesMax && this.#bytes + bytes <= publishQueueBytesMax;
   }
 
-  /** Queues a publish and returns its id. Throws a {@link PublishError} if it is invalid or there is no room. */
+  /** Queues a publish and returns its id. Throws a {@link PublishError} if it is invalid or the queue is full. */
   add(request: PublishRequest, nowMs: number): number {
     const { topic, keys = [], body, ttlMs = Infinity } = request;
     const fault = faultOf(request);

@@ -117,7 +117,7 @@ export class Subscriptions {
     }
   }
 
-  /** The next frame to send. UNSUBSCRIBE is first, because it makes room on the node. */
+  /** The next frame to send. UNSUBSCRIBE is first, because it frees capacity on the node. */
   front(): Request | undefined {
     const [[subscription], [stream]] = [this.#toUnsubscribe, this.#toSubscribe];
     if (subscription) return { type: FrameType.UNSUBSCRIBE, subscription };

@@ -20,7 +20,7 @@ export const TOKEN_TOPIC_BYTES_MAX = 128;
 /** Requests that a client sends before WELCOME, with their headers. */
 export const EARLY_CREDIT_BYTES = 4096;
 
-/** Producer numbers that a partition remembers for each producer. */
+/** Sequence numbers that a partition remembers for each producer. */
 export const DEDUP_WINDOW = 256;
 
 /** Unanswered requests of a connection. Equal to the above, so that a node recognises every retry. */

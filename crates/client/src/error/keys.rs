@@ -1,4 +1,4 @@
-//! Error of a publish with keys that is stored for some of them at most.
+//! Error of a publish with keys that is not stored for all of them.
 
 use super::RefusalError;
 use crate::receipt::Receipt;
@@ -7,7 +7,7 @@ use std::fmt;
 /// The message of a publish with keys is not stored for every key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeysError {
-    /// What became of the message of each key, in the order of the keys.
+    /// The result for each key, in the order of the keys.
     pub results: Vec<Result<Receipt, RefusalError>>,
 }
 

@@ -27,7 +27,7 @@ impl Session {
         Ok(id)
     }
 
-    /// Returns `publish` if the queue has room for it now.
+    /// Returns `publish` if the queue has capacity for it now.
     ///
     /// # Errors
     /// [`QueueFull`], which contains the message.

@@ -1,12 +1,12 @@
 //! Publishes from the call to their result, over all connections.
 //!
 //! ```text
-//!   waiting ──room──► queue ──first sent──► sent ──acked, refused, deadline──► result
+//!   waiting ──fits──► queue ──first sent──► sent ──acked, refused, deadline──► result
 //!   (not accepted)    (accepted)            (numbered; sent again, in order,
 //!                                            on each new connection)
 //! ```
 //!
-//! A publish gets its producer numbers, one for each key, when it is first sent. So numbers have no holes and
+//! A publish gets its producer sequence numbers, one for each key, when it is first sent. So numbers have no holes and
 //! grow in the order of ids. The queue is limited by messages and bytes, `sent` by numbers.
 
 use super::outputs::Notice;

@@ -143,7 +143,8 @@ impl Session {
             let timeout_ms = millis(self.config.answer_timeout);
             let cause = ConnectionError::Unanswered { server: connection.server().to_owned(), timeout_ms };
             let addresses = self.state.others.clone();
-            // Many clients may wait for the same node. Their PINGs were spread already.
+            // Spread the attempts, since many clients may be waiting for the same node. For a silent node, the PINGs were
+            // spread already.
             let slot_ms = if is_late { self.state.random.between(0, timeout_ms / 3) } else { 0 };
             self.start_redirect(RedirectRequest { cause, slot_ms, deadline_ms: None, addresses }, now_ms);
         }

@@ -173,7 +173,7 @@ impl Subscription {
 
     /// Processes the SUBSCRIBED of a group, which lists all partitions that the member has now.
     fn handle_assignment(&mut self, parts: &Parts<'_>) {
-        // Bounds the queue: an unread assignment without messages behind it is replaced.
+        // To bound the queue, replace an unread assignment if no message follows it.
         let is_assignment = |queued: &QueuedEvent| {
             matches!(queued.event, Event::Subscribed { .. } | Event::Unreachable { .. })
         };
@@ -255,7 +255,8 @@ impl Subscription {
         }
         stats.gaps_reported += 1;
         let from = cursor.map_or(gap.from, |cursor| cursor.max(gap.from));
-        // Another connection has reported the new generation, and the node has not said why the rest is missing.
+        // Another connection has already reported the new generation, and this node has not said why the remaining
+        // messages are missing.
         let is_rest =
             gap.reason == multibeam_wire::GapReason::Generation && from.generation == gap.to.generation;
         let reason = if is_rest { multibeam_wire::GapReason::Uncertain } else { gap.reason };

@@ -15,8 +15,8 @@ use crate::event::{Event, Message};
 use crate::ids::{AckId, PartitionId};
 use std::collections::{BTreeSet, VecDeque};
 
-/// Number of entries from which acked ones are compacted. The receive window does not limit them: after a
-/// reconnect, messages behind one that is never acked are acknowledged to the node and leave the window.
+/// Number of entries from which acked ones are compacted. The receive window does not limit them: after a reconnect, the
+/// messages that follow one that is never acked are acknowledged to the node and leave the window.
 const COMPACT_AT_ENTRIES_MIN: usize = 1024;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
     use multibeam_wire::{Offset, Position, TopicName};
 
-    /// A message of a filter with three partitions, which take turns.
+    /// A message of a filter with three partitions, which are used round-robin.
     fn message(offset: u64) -> QueuedEvent {
         let (partition, position) = (PartitionId((offset % 3) as u32), Position::new(1, offset));
         let message = Message {
@@ -269,7 +269,7 @@ mod tests {
         let start = Cursor::of_filter((0..3).map(|it| (PartitionId(it), Position::default()))).unwrap();
         let mut unacked = Unacked::new(Some(start));
         unacked.set_manual_acks(true);
-        // Each with the cursor before it.
+        // The unacked messages, each with the cursor before it.
         let mut held = Vec::new();
         for offset in 1..=10_000 {
             let before = unacked.returned().cloned();

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Interval of the checks for a task that hangs; its exit is noticed at once.
 const PING: Duration = Duration::from_secs(1);
 
-/// The same on a node without a vote, which hardly uses its store, and whose wake-ups count in a large cluster.
+/// The interval on a node without a vote. Such a node hardly uses its store, and its wake-ups add up in a large cluster.
 const PING_WITHOUT_VOTE: Duration = Duration::from_secs(10);
 
 impl Consensus {

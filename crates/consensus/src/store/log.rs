@@ -121,8 +121,8 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let (stored, vote) = (self.read_vote().await?, *vote);
-        // That the candidate of the stored vote has won need not be durable. It is with the leader's first entry, which
-        // follows at once, and an election takes two synced writes less.
+        // That the candidate of the stored vote has won need not be synced now. It becomes durable with the leader's first
+        // entry, which follows at once. This saves two synced writes per election.
         let saved = if stored.is_some_and(|stored| stored.leader_id == vote.leader_id) {
             self.0.queue(move |store| store.put_state("vote", Durability::None, &vote)).await
         } else {

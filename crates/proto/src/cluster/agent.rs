@@ -27,7 +27,7 @@ use std::sync::Arc;
 /// Heartbeats without activity after which a member without a vote is idle.
 const IDLE_HEARTBEATS: u64 = 20;
 
-/// The answers to one of so many heartbeats are handled at once, to measure the round trip.
+/// One heartbeat in this many has its answers handled at once, to measure the round trip.
 const MEASURED_EACH: u64 = 32;
 
 /// The [`ControllerInput`] of an agent. Unlike a method, it leaves the other fields free to be changed.
@@ -191,7 +191,7 @@ impl Agent {
         &self.assignment
     }
 
-    /// What the agent last heard of this node's Raft.
+    /// The last reported state of this node's Raft.
     #[must_use]
     pub const fn facts(&self) -> &ConsensusFacts {
         &self.facts
@@ -219,7 +219,7 @@ impl Agent {
         check_peer(&self.handshake_identity(), peer, invited, &self.metadata)
     }
 
-    /// This node belongs to `cluster` from now on; that is durable.
+    /// Records that this node belongs to `cluster`. The driver has made that durable.
     pub fn set_cluster(&mut self, cluster: ClusterId) {
         let before = self.own.cluster;
         assert!(before == ClusterId::default() || before == cluster || cluster.succeeds(before));
@@ -250,7 +250,7 @@ impl Agent {
         }
     }
 
-    /// Whether the table of peers has room for this one. Without room its connection is refused.
+    /// Whether the table of peers has capacity for this one. Otherwise its connection is refused.
     #[must_use]
     pub fn has_room(&self, disk: DiskId) -> bool {
         self.peers.has_room(disk)
@@ -554,8 +554,8 @@ impl Agent {
         self.active_at = self.heartbeats;
     }
 
-    /// Until when an idle member without a vote may leave the input of its links unread: its next heartbeat. A grant counts
-    /// from when its request was sent, so a later look at it does not shorten the lease.
+    /// Until when an idle member without a vote may leave the input of its links unread: its next heartbeat. A grant
+    /// counts from when its request was sent, so reading it later does not shorten the lease.
     pub fn defer_input(&mut self, now: Time) -> Option<Time> {
         let is_idle = self.heartbeats - self.active_at > IDLE_HEARTBEATS
             && !self.voters().contains(self.own.disk)
@@ -567,8 +567,8 @@ impl Agent {
         })
     }
 
-    /// For `silent_after`, this voter grants no lease unless it has dialled all other voters. One of them may know that its
-    /// disk has gone back, and has forgotten fencing votes ([`super::Standing`]).
+    /// For `silent_after`, this voter grants no lease unless it has dialled all other voters. One of them may know that
+    /// this node's disk was rolled back and has lost fencing votes ([`super::Standing`]).
     pub fn await_witnesses(&mut self, now: Time) {
         self.unconfirmed_until = now + self.config.silent_after;
     }

@@ -6,8 +6,8 @@
 //!  placed, 3 replicas:     A                 C
 //! ```
 //!
-//! A node that is away keeps its place for `replace_after`, so that a restart moves no messages; the same applies to one
-//! that stops. Others take its place at once if it will not return, or if fewer than `min_in_sync` replicas would be left.
+//! A node that is away keeps its replicas for `replace_after`, so that a restart moves no messages; the same applies to one
+//! that stops. Others replace it at once if it will not return, or if fewer than `min_in_sync` replicas would be left.
 //!
 //! The order goes through all zones before it names a second node of any, so replicas are spread as evenly as the zones allow.
 //!
@@ -40,7 +40,7 @@ struct Place {
     away_since: Option<Time>,
 }
 
-/// What the placement was made from.
+/// The inputs from which the placement was computed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Basis {
     nodes: Vec<(NodeId, u8)>,
@@ -53,7 +53,7 @@ struct Basis {
 pub struct Assignment {
     places: BTreeMap<NodeId, Place>,
     basis: Basis,
-    /// The metadata of this epoch was taken in, and no node was away then.
+    /// The epoch of the metadata that was last processed, if no node was away then.
     settled: Option<u64>,
     placement: Option<Placement>,
     leaders: BTreeMap<PartitionId, NodeId>,
@@ -154,7 +154,7 @@ impl Assignment {
         placed
     }
 
-    /// The one of some replicas that should lead: not a node that drains, if there is another.
+    /// The replica among these that should lead: not one on a draining node, if there is another.
     #[must_use]
     pub fn leader(
         &self,

@@ -1,7 +1,7 @@
 //! Balance of clients: which node has more than its share, and where clients should go.
 //!
 //! ```text
-//!  each member, once a second ─► number of clients ─► controller ─► how many should leave now, and to which nodes
+//!  each member, every second ─► number of clients ─► controller ─► how many should leave now, and to which nodes
 //! ```
 //!
 //! Without it a node that was restarted would stay empty, since its clients have found others.
@@ -24,7 +24,7 @@ const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
 /// A node with more than 6/5 of the mean gives the surplus to others.
 const CLIENTS_MAX: (u64, u64) = (6, 5);
 
-/// One client more than the mean is no surplus: it would move to and fro.
+/// Smallest surplus that is moved. A single client would only move back and forth.
 const SURPLUS_MIN: u64 = 2;
 
 /// Clients that a node should ask to use other nodes.
@@ -40,9 +40,9 @@ pub struct Surplus {
 struct Report {
     clients: u64,
     at: Time,
-    /// Clients that were sent to it since.
+    /// Clients that were redirected to the member since its report.
     promised: u64,
-    /// Further clients that it could admit in a second.
+    /// Further clients per second that the member could admit.
     room: u32,
 }
 
@@ -70,7 +70,7 @@ impl Balance {
             self.reports.iter().map(|(node, report)| (*node, *report)).collect();
         let known: Vec<_> =
             known.into_iter().filter(|(node, report)| is_up(node) && is_known(report)).collect();
-        // One that has not reported may have room, or none.
+        // Wait until all members have reported: it is unknown whether the others have spare capacity.
         if known.len() < members.keys().filter(|node| is_up(node)).count() || !is_up(&node) {
             return Surplus::default();
         }
@@ -84,7 +84,7 @@ impl Balance {
         };
         let mut others: Vec<(u64, NodeId)> = known.iter().map(room).filter(|(room, _)| *room > 0).collect();
         others.sort_unstable_by_key(|(room, node)| (std::cmp::Reverse(*room), *node));
-        // All of them try the first node.
+        // All redirected clients try the first node of the list first.
         let Some((room, first)) = others.first().copied() else { return Surplus::default() };
         let leaving = surplus.min(rate.into()).min(room);
         if let Some(report) = self.reports.get_mut(&first) {
@@ -96,8 +96,9 @@ impl Balance {
         Surplus { clients: u32::try_from(leaving).unwrap_or(u32::MAX), to_nodes }
     }
 
-    /// Adds the room of a member to its report. Returns the addresses of others with room, each with the clients per second
-    /// that the member may send there. All members together get half of the room, since they learn late that it is used up.
+    /// Adds the spare capacity of a member to its report. Returns the addresses of other members with spare capacity, each
+    /// with the clients per second that the member may send there. All members together get only half of that capacity,
+    /// because they learn late that it is used up.
     pub fn report_room(
         &mut self,
         metadata: &ClusterMetadata,
@@ -113,7 +114,7 @@ impl Balance {
                 && (1..=ADDRESS_BYTES_MAX).contains(&member.clients.len());
             (is_usable && report.room >= senders).then(|| (member.clients.clone(), report.room / senders))
         };
-        // Each member begins with another one.
+        // Each member starts the list with a different node.
         let others = self.reports.range(node..).skip(1).chain(self.reports.range(..node));
         others.take(ADDRESSES_MAX).filter_map(with_room).collect()
     }
@@ -135,7 +136,7 @@ mod tests {
     fn surplus(balance: &mut Balance, metadata: &ClusterMetadata, clients: &[u64], now: Time) -> Vec<u32> {
         let mut report =
             |(node, clients): (u64, &u64)| balance.report(metadata, NodeId(node), *clients, 100, now).clients;
-        // Only the second time all reports are known.
+        // All reports are known only in the second round.
         let _: Vec<u32> = (1..).zip(clients).map(&mut report).collect();
         (1..).zip(clients).map(report).collect()
     }

@@ -10,7 +10,7 @@ use crate::time::Time;
 use multibeam_wire::link::{DiskId, Lease, Voters};
 use std::collections::BTreeMap;
 
-/// Clocks that differ by more do not agree. That is far more than NTP and the delay of an answer explain.
+/// Clocks that differ by more than this disagree. It is far more than NTP and the delay of an answer explain.
 pub const CLOCK_DIFFERENCE_MAX_MS: u64 = 5_000;
 
 /// A clock that shows this much less than the epoch of the metadata is certainly wrong, since the epoch was the agreed
@@ -28,7 +28,7 @@ struct Median {
 #[derive(Clone, Debug)]
 pub struct Clocks {
     own: DiskId,
-    /// The wall clock of each node minus the monotonic clock of this one. That of a node that is down stays.
+    /// The wall clock of each node minus the monotonic clock of this one. The entry of a node that is down is kept.
     offsets_ms: BTreeMap<DiskId, i64>,
     voters: Voters,
 }

@@ -39,7 +39,7 @@ pub use voters::PROMOTE_LAG_MAX;
 use voters::VoterChange;
 pub(super) use voters::may_stop;
 
-/// Operations of one batch: with records of the longest kind, they fill half of what a batch may have.
+/// Maximum number of operations in a batch. With the longest records they fill half of the size limit of a batch.
 const OPS_MAX: usize = 256;
 
 /// Interval of fence requests while there is nothing to fence: the answers list open fencing votes.
@@ -75,7 +75,7 @@ pub struct ConsensusFacts {
     pub matched: BTreeMap<DiskId, Option<u64>>,
 }
 
-/// What the controller decides from.
+/// The inputs of the controller's decisions.
 #[derive(Clone, Copy, Debug)]
 pub struct ControllerInput<'a> {
     pub own: &'a NodeIdentity,
@@ -127,7 +127,7 @@ struct Observed {
     /// Silence of others counts from here.
     listening_since: Time,
     voters: Voters,
-    /// Since when those are committed and no change is under way.
+    /// Since when these voters have been committed with no change under way.
     voters_since: Option<Time>,
 }
 
@@ -139,7 +139,7 @@ struct Term {
     fencing: Fencing,
     /// An operation of the Raft group is under way.
     busy: bool,
-    /// Nothing is proposed before.
+    /// Nothing is proposed before this time.
     pause_until: Option<Time>,
     /// Joins that would be refused, with the time of the next attempt. They are left out of batches, so that
     /// they hold up nothing else.
@@ -231,8 +231,7 @@ impl Controller {
     pub fn handle_action_done(&mut self, outcome: Option<&Outcome>, now: Time) {
         if let Some(leadership) = &mut self.leadership {
             leadership.busy = false;
-            // Also if nothing was refused: with metadata that does not match the log, the same batch would
-            // follow.
+            // Pause even if nothing was refused: with metadata that does not match the log, the same batch would follow.
             let pause = match outcome {
                 None => Some(UNKNOWN_PAUSE),
                 Some(outcome) if !outcome.changed => Some(REFUSED_PAUSE),
@@ -295,19 +294,19 @@ impl Controller {
 }
 
 impl Observed {
-    /// Returns whether this process stood still.
+    /// Updates the observations. Returns whether this process stood still.
     fn update(&mut self, input: &ControllerInput<'_>, now: Time) -> bool {
         let ControllerInput { own, facts, config, .. } = input;
         let stood_still = now.since(std::mem::replace(&mut self.updated_at, now)) >= config.heartbeat * 2;
-        // After that, frames of its peers are still unread. If this node was cut off, the others may not be back yet. Without a
-        // vote, it does not hear all members.
+        // After a standstill, frames of the peers are still unread. If this node was cut off, the others may not be back
+        // yet. And without a vote, it does not hear all members.
         let hears_all = !stood_still
             && facts.voters.contains(own.disk)
             && facts.voters.majority(|voter| input.is_alive(voter, now));
         if !hears_all {
             self.listening_since = now;
         }
-        // The index as well: other sets may have been in force between two equal ones.
+        // Compare the index as well: other sets may have been in force between two equal ones.
         if facts.voters != self.voters {
             (self.voters, self.voters_since) = (facts.voters, None);
         }
@@ -342,8 +341,8 @@ impl Term {
         if self.fences_requested_at.is_some_and(|at| now.since(at) < pause) {
             return Vec::new();
         }
-        // Without a majority in reach no fence can be decided. This node's own votes would still have to be
-        // once it is back, and would remove members that were alive all the time.
+        // Without a majority in reach, no fence can be decided. This node's own fencing votes would still have to be
+        // decided once it is back, and would remove members that were alive all the time.
         let in_reach = |voter: DiskId| input.is_dialled(voter) && input.is_alive(voter, now);
         if !input.facts.voters.majority(in_reach) {
             return Vec::new();

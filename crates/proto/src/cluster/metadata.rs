@@ -117,7 +117,7 @@ pub struct Member {
 /// does. After the first release, a change needs the next level, and is only used once the cluster has that level.
 pub const FEATURE_LEVEL: u16 = 1;
 
-/// The agreed facts of one partition.
+/// The agreed state of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct PartitionRecord {
     /// The epoch in which the history began. It grows when the history could not be kept.
@@ -131,8 +131,8 @@ pub struct PartitionRecord {
     /// Replicas that are complete, sorted by node. Never empty (R3). Only the leader drops one that may be alive,
     /// so those of removed nodes stay until then.
     pub in_sync: Vec<Replica>,
-    /// With a smaller set no publish is acknowledged. It becomes that of the class with the first set so large in a
-    /// cluster of three.
+    /// With fewer in-sync replicas than this, no publish is acknowledged. It is raised to the value of the class when the
+    /// in-sync set first reaches that size in a cluster of at least three nodes.
     pub min_in_sync: u8,
 }
 
@@ -141,7 +141,7 @@ pub struct PartitionRecord {
 pub struct Departed {
     pub incarnation: Incarnation,
     pub disk: DiskId,
-    /// It may still be a voter that others have to reach.
+    /// Its address is kept because it may still be a voter that others have to reach.
     pub address: SmolStr,
     pub zone: SmolStr,
     /// Highest [feature level](FEATURE_LEVEL) that it supports.

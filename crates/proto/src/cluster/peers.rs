@@ -14,8 +14,8 @@ use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Peers that are remembered. More than there can be members: former members and nodes that may join count as
-/// well.
+/// Maximum number of peers that are remembered. It exceeds the limit of members, because former members and nodes that may
+/// join count as well.
 const PEERS_MAX: usize = 4 * crate::cluster::placement::MEMBERS_MAX;
 
 /// Pause before the same metadata is sent to a peer again.
@@ -59,7 +59,7 @@ impl Contact {
 pub struct PeerState {
     pub node: NodeId,
     pub incarnation: Incarnation,
-    /// What shows that the ids are its own.
+    /// How the peer has proven its ids.
     pub proof: Proof,
     /// 0 while it belongs to no cluster.
     pub cluster: ClusterId,
@@ -236,7 +236,7 @@ impl Peers {
         self.index();
     }
 
-    /// If the table is full, forgets the unconnected peer that was heard longest ago.
+    /// If the table is full, evicts the unconnected peer that was heard longest ago.
     fn make_room(&mut self, now: Time) {
         if self.by_disk.len() < PEERS_MAX {
             return;

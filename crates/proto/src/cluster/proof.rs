@@ -24,7 +24,7 @@ pub struct PeerLink<'a> {
 /// What shows that a peer is the node that it says it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Proof {
-    /// Nothing but its word.
+    /// The peer has only stated its ids.
     None,
     /// It answered at its address in the metadata. A node that is new to the cluster may choose the address.
     Address,
@@ -43,7 +43,7 @@ pub enum LinkCheck {
     Obsolete,
 }
 
-/// `known`: the state of the peer's disk.
+/// Checks a connection. `existing` is what this node has recorded for the peer's disk.
 pub(super) fn check_link(
     link: &PeerLink<'_>,
     known: Option<&PeerState>,
@@ -75,8 +75,8 @@ fn proof_of(link: &PeerLink<'_>, known: Option<&PeerState>, metadata: &ClusterMe
     }
 }
 
-/// Whether the known state is of a later incarnation, and as good as `proof`. Without proof it counts only as
-/// long as its connection is open.
+/// Whether the recorded state is of a later incarnation, and proven at least as well as `proof`. Without proof it counts
+/// only as long as its connection is open.
 fn outranks(known: &PeerState, incarnation: Incarnation, proof: Proof) -> bool {
     let counts = known.proof > Proof::None || (proof == Proof::None && known.is_linked());
     incarnation < known.incarnation && counts

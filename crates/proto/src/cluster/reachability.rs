@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Heartbeats from one look at the links to the next, and so between two reports.
+/// Heartbeats between two checks of the links, and so between two reports.
 pub(super) const REPORT_HEARTBEATS: u32 = 3;
 
 /// What a node tells the voters about its links. A member without any such problem sends no reports.
@@ -50,7 +50,7 @@ struct Outage {
 pub(super) struct Reachability {
     /// Open data connections. One that replaces another is listed beside it for a moment.
     data_links: Vec<Replica>,
-    /// By member, and the epoch in which it joined.
+    /// Outages by member and the epoch in which it joined.
     outages: BTreeMap<(NodeId, u64), Outage>,
     lacks_majority_since: Option<Time>,
     updated_at: Time,
@@ -64,7 +64,7 @@ impl Reachability {
         outages.for_each(|(_, outage)| outage.down_since = None);
     }
 
-    /// `member`: the peer, if it is a member in that incarnation.
+    /// A data connection has closed. `member` is the peer, if it is a member in that incarnation.
     pub(super) fn handle_closed(&mut self, peer: Replica, member: Option<&Member>, now: Time) {
         if let Some(at) = self.data_links.iter().position(|known| *known == peer) {
             self.data_links.swap_remove(at);
@@ -85,7 +85,8 @@ impl Reachability {
         &self.report
     }
 
-    /// Looks at all links. Returns whether the voters need the report. `reaches_majority`: of the voters.
+    /// Checks all links, and returns whether the voters need the report. `reaches_majority` says whether this node reaches
+    /// a majority of the voters.
     pub(super) fn update(&mut self, input: &ControllerInput<'_>, reaches_majority: bool, now: Time) -> bool {
         let ControllerInput { own, metadata, config, .. } = input;
         let is_excluded = metadata.is_excluded(own.node);

@@ -10,15 +10,15 @@ use multibeam_wire::link::{ClusterId, DiskId, Identity, Incarnation, KnownPeer, 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Disks whose writes are remembered: all that can be members, and as many that are gone.
+/// Maximum number of disks whose writes are remembered: one for each possible member, and as many for former ones.
 const DISKS_MAX: usize = 2 * MEMBERS_MAX;
 
-/// The most writes that each other node has reported for its disk.
+/// The highest count of writes that each other node has reported for its disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Witness(BTreeMap<DiskId, u64>);
 
 impl Witness {
-    /// When the table is full, disks that `metadata` does not know or has given up make room.
+    /// Records a count. When the table is full, disks that `metadata` does not know or has given up are evicted.
     pub fn record(&mut self, disk: DiskId, writes: u64, metadata: &ClusterMetadata) {
         if writes <= self.writes(disk) || mutations::on(Mutation::RollbackUnnoticed) {
             return;
@@ -55,7 +55,7 @@ pub struct OwnState<'a> {
     pub identity: &'a Identity,
     pub metadata: &'a ClusterMetadata,
     pub disk_writes: u64,
-    /// By its own log.
+    /// Whether the node is a voter according to its own log.
     pub is_voter: bool,
     pub has_lease: bool,
 }

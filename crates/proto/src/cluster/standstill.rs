@@ -13,7 +13,7 @@ pub(super) struct Standstill {
     /// A tick may be this late without a standstill.
     tolerance: Duration,
     tick_due: Option<Time>,
-    /// Begin and end.
+    /// Start and end of the last standstill.
     last: (Time, Time),
 }
 

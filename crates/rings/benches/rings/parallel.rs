@@ -76,7 +76,7 @@ fn verdicts(
         (2, 0, false) => " (wanted 6 x: NOT met; article: 2.7 x)",
         _ => "",
     };
-    report.verdict(format!("{load}: batch 16 / single = {gain:.1} x in messages a second{wanted}"));
+    report.verdict(format!("{load}: batch 16 / single = {gain:.1} x in messages per second{wanted}"));
     if let (Some(single), Some(batch)) = (single.1, batch.1) {
         report.verdict(format!(
             "{load}: failed CAS by message, single -> batch 16: {single:.1} % -> {batch:.1} % \

@@ -17,7 +17,7 @@ const LIFETIME_MAX: Duration = Duration::from_secs(7 * 86_400);
 #[derive(Debug)]
 pub struct Tickets {
     lifetime: Duration,
-    /// By number, the newest last.
+    /// The keys with their numbers, the newest last.
     keys: RwLock<Vec<(u64, LessSafeKey)>>,
 }
 
@@ -49,7 +49,7 @@ impl ProducesTickets for Tickets {
     fn encrypt(&self, session: &[u8]) -> Option<Vec<u8>> {
         let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
         let (number, key) = keys.last()?;
-        // Random nonces are safe for 2^32 tickets of a key, which is 200,000 a second for six hours.
+        // Random nonces are safe for 2^32 tickets of a key, which is 200,000 per second for six hours.
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).ok()?;
         let (number, mut sealed) = (number.to_be_bytes(), session.to_vec());

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-/// Each request is compared with all of them.
+/// Maximum number of origins. Each request is compared with all of them.
 const ORIGINS_MAX: usize = 64;
 
 /// Characters of an origin in answers and logs.
@@ -49,7 +49,7 @@ impl Origins {
         self.0.iter().any(|allowed| allowed == "*")
     }
 
-    /// What a page of an origin that is not allowed is told.
+    /// The error message for a page whose origin is not allowed.
     #[must_use]
     pub fn refusal(origin: &[u8]) -> String {
         let origin = origin[..origin.len().min(SHOWN_MAX)].escape_ascii();

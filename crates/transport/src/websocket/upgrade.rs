@@ -8,7 +8,7 @@ use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 /// Longest request. Browsers send all cookies of the host; common web servers allow 8 to 32 KiB.
 pub const REQUEST_BYTES_MAX: usize = 16 * 1024;
 
-/// Browsers send about 15, and each proxy adds a few.
+/// Maximum number of headers. Browsers send about 15, and each proxy adds a few.
 const HEADERS_MAX: usize = 96;
 
 /// Appended to the key of a request before it is hashed.
@@ -99,7 +99,7 @@ pub fn refuse(code: CloseCode, detail: &str, out: &mut Vec<u8>) {
         _ if code == CloseCode::HelloTimeout => "408 Request Timeout",
         CloseClass::Normal | CloseClass::Malformed | CloseClass::Misbehaved => "400 Bad Request",
         CloseClass::Incompatible => "403 Forbidden",
-        // A client that gets as far as HELLO is told its slot.
+        // A fixed value. Only a client that gets as far as HELLO is assigned its own retry-after time.
         CloseClass::Overloaded => "503 Service Unavailable\r\nRetry-After: 5",
         CloseClass::Node => "503 Service Unavailable",
         CloseClass::Token => "401 Unauthorized",

@@ -122,7 +122,7 @@ impl<'a> Receipts<'a> {
     }
 }
 
-/// What became of the message for one key.
+/// The result of a publish for one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyResult {
     Stored {
@@ -176,7 +176,7 @@ impl Item<'_> for KeyResult {
     }
 }
 
-/// RESULTS: what became of each message of a publish with keys, in the order of the keys.
+/// RESULTS: the result for each message of a publish with keys, in the order of the keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Results<'a> {
     /// Sequence number of the publish.

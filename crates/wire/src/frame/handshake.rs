@@ -15,7 +15,7 @@ const WELCOME_HAS_LEASE: u64 = 1;
 /// Whether a client gets the messages of the system class, and from where on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SystemStart {
-    /// It does not.
+    /// The client gets no system messages.
     None,
     /// From the next message stored.
     New,

@@ -16,8 +16,8 @@ const DELIVERY_TOPIC: u64 = 2;
 /// DATA from a client: a message for a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Publish<'a> {
-    /// Number of this message, assigned by the producer; grows by 1 per message over all topics. A publish
-    /// with keys takes one number per key, starting here; the last one fits 64 bits, too.
+    /// Producer sequence number of this message; it grows by 1 per message over all topics. A publish with keys takes one
+    /// number per key, starting here; the last one fits 64 bits, too.
     pub number: u64,
     /// Topic name; with keys, a template: a name in which one segment is `*`. Not validated.
     pub topic: &'a str,
@@ -37,7 +37,7 @@ impl<'a> Publish<'a> {
         Self { number, topic, keys: Keys::NONE, retry_of: None, ttl_ms: None, body }
     }
 
-    /// How many producer numbers it takes.
+    /// How many producer sequence numbers the publish uses.
     #[must_use]
     pub fn numbers(&self) -> u64 {
         self.keys.len().max(1) as u64

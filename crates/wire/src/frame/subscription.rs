@@ -233,7 +233,7 @@ pub enum GapReason {
     Overflow,
     /// The partition lost its history and started a new generation.
     Generation,
-    /// The topic's history was forgotten; there may have been messages.
+    /// The topic was evicted with its history, so it is unknown whether there were messages.
     Uncertain,
     /// A later message replaced the missing ones.
     Conflated,

@@ -69,7 +69,7 @@ pub struct Identity {
     pub node: NodeId,
     pub disk: DiskId,
     pub incarnation: Incarnation,
-    /// Of the newest metadata that the node has.
+    /// Epoch of the newest metadata that the node has.
     pub epoch: Epoch,
 }
 

@@ -13,7 +13,7 @@ const LEASE_GRANTED: u64 = 1;
 pub struct LinkHeartbeat {
     /// Number of this heartbeat on this connection; the answer repeats it.
     pub number: u64,
-    /// Of the newest metadata that the sender has.
+    /// Epoch of the newest metadata that the sender has.
     pub epoch: Epoch,
 }
 

@@ -74,7 +74,7 @@ impl RedirectSignal {
         if reason == Some(GoAwayReason::Withdrawn) {
             return Self::Withdrawn;
         }
-        // The node closes no connection then.
+        // After an isolation or for balance, the node does not close the connection at the deadline.
         let stays = matches!(reason, Some(GoAwayReason::Isolated | GoAwayReason::Balance));
         Self::Redirect(RedirectRequest {
             cause: ConnectionError::Redirected { server: server.to_owned(), number: go_away.reason },

@@ -23,8 +23,8 @@ use multibeam_wire::{
 /// Size of the unwritten output above which no more requests are added.
 const OUTPUT_BYTES_MAX: usize = 64 * 1024;
 
-/// Longest accepted pause in a REJECT. In an hour a node can take back ten million clients at three thousand
-/// a second; a longer pause is probably an error that would keep clients away for weeks.
+/// Longest accepted pause in a REJECT. At 3,000 clients per second, a node can admit ten million in an hour; a longer
+/// pause is probably an error that would keep clients away for weeks.
 const RETRY_AFTER_MS_MAX: u32 = 3_600_000;
 
 #[derive(Debug)]
@@ -45,7 +45,7 @@ pub(super) struct Exchange {
     active: bool,
     /// Whether the node said that it is cut off from its cluster.
     node_is_isolated: bool,
-    /// The newest one not yet taken by the session.
+    /// The newest redirect signal that the session has not taken yet.
     redirect_signal: Option<RedirectSignal>,
     established: Option<Established>,
     requests: Requests,
@@ -413,8 +413,8 @@ impl Exchange {
         self.put_due(now_ms, out, &mut state.random);
     }
 
-    /// Sends UNSUBSCRIBE and SUBSCRIBE frames. UNSUBSCRIBE first: there are never more than subscriptions
-    /// requested before.
+    /// Sends UNSUBSCRIBE and SUBSCRIBE frames. UNSUBSCRIBE goes first; their number is bounded by the subscriptions that
+    /// were requested before.
     fn put_subscriptions(&mut self, now_ms: u64, out: &mut Vec<u8>, state: &mut SessionState) {
         let SessionState { subscriptions, random, .. } = state;
         while out.len() < OUTPUT_BYTES_MAX && self.requests.has_room_for_request() {

@@ -13,7 +13,7 @@ use multibeam_random::Random;
 /// Input within this time counts as one burst.
 const BURST_MS: u64 = 500;
 
-/// So many bursts in a row are a steady stream.
+/// This many bursts in a row count as a steady stream.
 const STEADY_BURSTS: u8 = 3;
 
 /// Longest time between two bursts of a steady stream: 5 s, and some jitter.

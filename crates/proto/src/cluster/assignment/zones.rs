@@ -1,4 +1,4 @@
-//! Zones: reorders nodes so that each zone has its turn before any zone has another one.
+//! Zones: reorders nodes round-robin by zone, so that each zone is used once before any zone is used twice.
 
 use multibeam_wire::link::NodeId;
 use smallvec::{SmallVec, smallvec};

@@ -19,17 +19,18 @@ use multibeam_wire::link::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Intervals between reports after which one is out of date.
+/// Number of report intervals after which a report is out of date.
 const REPORT_LIFETIME: u32 = 3;
 
-/// Intervals between reports for which the controller waits after the first broken link. One fault usually breaks several.
+/// Number of report intervals for which the controller waits after the first broken link. One fault usually breaks
+/// several.
 const REPORTS_AWAITED: u32 = 2;
 
 /// Time for which an excluded node has to reach all members before it returns. It doubles with each further exclusion.
 const PROBATION_MIN: Duration = Duration::from_secs(1);
 const PROBATION_MAX: Duration = Duration::from_secs(64);
 
-/// Exclusions of a node are forgotten once it has had none for this long.
+/// Exclusions of a node are no longer counted once it has had none for this long.
 const EXCLUSIONS_REMEMBERED: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug)]
@@ -44,7 +45,7 @@ struct Received {
 #[derive(Clone, Copy, Debug)]
 struct Exclusions {
     count: u32,
-    /// The epoch of the last one.
+    /// The epoch of the last exclusion.
     epoch: u64,
     /// When the node was last seen excluded.
     seen_at: Time,
@@ -119,7 +120,7 @@ impl Exclusion {
         self.broken_since = None;
         let (own, graph) = (input.own.node, Graph::new(&links));
         let cost = |excluded: &[NodeId]| cost(input, excluded);
-        // A controller that is excluded already costs nothing more.
+        // If the controller is excluded already, choosing it has no further cost.
         let forced = if input.metadata.is_excluded(own) { vec![own] } else { Vec::new() };
         let excluded = graph.cover(&forced, cost);
         if !excluded.contains(&own) {
@@ -191,8 +192,9 @@ impl Exclusion {
     }
 }
 
-/// Of equally many nodes, those with the lower cost are excluded: the number of partitions that lose all in-sync replicas, then
-/// of those that keep too few, whether the controller has to change, and the number of partitions that need another leader.
+/// Cost of excluding these nodes, which decides between sets of equal size. It compares, in this order: the number of
+/// partitions that lose all in-sync replicas, the number that keep too few, whether the controller has to change, and the
+/// number of partitions that need another leader.
 fn cost(input: &ControllerInput<'_>, excluded: &[NodeId]) -> (usize, usize, bool, usize) {
     let records = || input.metadata.records().values();
     let left = |record: &PartitionRecord| {

@@ -19,7 +19,8 @@ struct Fence {
     joined: u64,
     /// [`Departure::Stopped`] if it has given up its lease itself.
     reason: Departure,
-    /// Voters are to fence it although they hear it: it is excluded, or some already have, and that must be decided.
+    /// Voters must fence the member even if they hear it: it is excluded, or some voters have already fenced it and their
+    /// votes must be decided.
     forced: bool,
     /// A voter has refused because it hears the member.
     is_disputed: bool,
@@ -99,9 +100,8 @@ impl Fencing {
         }
     }
 
-    /// Requests to one voter. This node's own vote, that of the disk `own`, is the last one that is asked
-    /// for: where it is cut off, its vote alone would decide nothing, and would have the member removed once
-    /// it is back.
+    /// The requests to send to one voter. This node's own vote, that of the disk `own`, is requested last. If this node is
+    /// cut off, its vote alone would decide nothing, but would get the member removed once this node is back.
     pub(super) fn requests(&self, voters: &Voters, own: DiskId, voter: DiskId) -> Vec<FenceRequest> {
         let others_voted =
             |fence: &Fence| voters.majority(|voter| voter == own || fence.effective_at.contains_key(&voter));
@@ -128,7 +128,7 @@ impl Fencing {
             let same = |fence: &&mut Fence| (fence.incarnation, fence.joined) == (*incarnation, *joined);
             let Some(fence) = self.by_node.get_mut(node).filter(same) else { continue };
             match vote {
-                // Measured by the voter's clock; this one may be faster.
+                // The delay was measured by the voter's clock, and this node's clock may be faster.
                 FenceVote::Cast { effective_in_us } => {
                     let effective_at = now + with_clock_drift(Duration::from_micros(*effective_in_us));
                     is_new |= !fence.effective_at.contains_key(&voter);

@@ -18,7 +18,7 @@ pub(super) struct Partitions {
     /// Partitions that may still have a replica, and since when this controller has found none of them among the
     /// members.
     offline: BTreeMap<PartitionId, Time>,
-    /// Those of them that an operator has given up: they do not wait any longer.
+    /// The offline partitions that an operator has abandoned, so that they do not wait any longer.
     abandoned: BTreeSet<PartitionId>,
 }
 
@@ -27,7 +27,7 @@ impl Partitions {
         self.settled = None;
     }
 
-    /// Lets the time for which partitions are offline count from now: this node has not seen who was a member.
+    /// Restarts the timers of offline partitions, because this node has not seen which nodes were members meanwhile.
     pub(super) fn restart_offline(&mut self) {
         self.offline.clear();
         self.abandoned.clear();

@@ -115,7 +115,7 @@ impl VoterChange {
         (wanted.len() == voters.len() || (gone.is_some() && !wanted.is_empty())).then_some(wanted)
     }
 
-    /// Voters of which a majority stays. There are fewer than now if too few members can take a vote.
+    /// A set of voters of which a majority stays. It is smaller than the present one if too few members can take a vote.
     fn with_majority(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
         let voters = input.facts.voters.present.disks();
         let (staying, away): (Vec<_>, Vec<_>) = voters.iter().partition(|disk| stays(input, **disk, now));
@@ -147,7 +147,7 @@ impl VoterChange {
             .then(|| others.chain([candidate]).collect())
     }
 
-    /// `wanted` and the best candidates, up to `count` in all.
+    /// Fills up `wanted` with the best candidates, to at most `count` voters.
     fn filled(
         &self,
         input: &ControllerInput<'_>,

@@ -115,7 +115,8 @@ impl LeaseHolder {
             if grant.pending.is_empty() {
                 return Some(grant.until);
             }
-            // A voter with another pending set may be a change further, whose voters can fence this node.
+            // A voter with another pending set may be one change ahead, and the voters of that later set can fence this
+            // node.
             let confirms = |other: &Grant| {
                 (other.pending.is_empty() || other.pending == grant.pending).then_some(other.until)
             };

@@ -185,7 +185,7 @@ pub enum Refusal {
     #[error("node {:016x} cannot leave for good, because all other members are leaving", .0.0)]
     LastMember(NodeId),
     #[error(
-        "{REVOCATIONS_MAX} subjects are revoked already; remove the key of the tokens instead, or use tokens that last less long"
+        "{REVOCATIONS_MAX} subjects are revoked already; remove the key of the tokens instead, or use tokens with a shorter lifetime"
     )]
     RevocationsFull,
 }
@@ -318,7 +318,7 @@ impl ClusterMetadata {
             return Err(Refusal::TooManyMembers);
         }
         let before = self.departed.get(&node).map(|gone| gone.disk);
-        // Unless another member uses that disk now.
+        // The old disk counts as lost, unless another member uses it now.
         let is_used = |before: &DiskId| self.members.values().any(|member| member.disk == *before);
         if let Some(before) = before.filter(|before| *before != disk && !is_used(before)) {
             self.declare_lost(before);
@@ -416,13 +416,13 @@ impl ClusterMetadata {
         record.min_in_sync < self.min_in_sync(partition).min(record.in_sync.len() as u8)
     }
 
-    /// How many in-sync replicas a partition should have at least. A cluster of two nodes has to go on with one.
+    /// Minimum number of in-sync replicas of a partition. A cluster of two nodes has to continue with one.
     pub(in crate::cluster) fn min_in_sync(&self, partition: PartitionId) -> u8 {
         let of_class = self.classes.as_ref().map_or(2, |classes| classes.class(partition.class).min_in_sync);
         if self.members.len() >= 3 { of_class } else { 1 }
     }
 
-    /// Returns whether that was not known.
+    /// Records a disk as lost. Returns whether that is new.
     fn declare_lost(&mut self, disk: DiskId) -> bool {
         if self.lost.contains(&disk) {
             return false;
@@ -434,7 +434,7 @@ impl ClusterMetadata {
         true
     }
 
-    /// Partitions that the node leads are without a leader then.
+    /// Ends the leadership of a node. The partitions that it led have no leader afterwards.
     fn end_leadership(&mut self, node: NodeId) {
         for record in self.records.values_mut().filter(|record| record.leader == Some(node)) {
             record.partition_epoch += 1;
@@ -568,7 +568,8 @@ fn next_epoch(before: u64, batch: &Batch) -> u64 {
     advanced(before, batch.ops.iter().filter_map(least).max().filter(|_| !is_ignored).unwrap_or(0))
 }
 
-/// The epoch after `before` that is at least `least`. Even an absurd value leaves room to count on.
+/// The first epoch after `before` that is at least `least`. The result is capped, so that even an absurd value leaves
+/// space for later epochs.
 pub(super) fn advanced(before: u64, least: u64) -> u64 {
     least.min(EPOCH_MAX / 2).max(before + 1)
 }
@@ -582,7 +583,7 @@ impl PartitionRecord {
         }
     }
 
-    /// `min_in_sync` applies once there have been so many.
+    /// Sets the in-sync set. `min_in_sync` applies once the set has had that many replicas.
     fn set_in_sync(&mut self, in_sync: Vec<Replica>, min_in_sync: u8) {
         self.min_in_sync = self.min_in_sync.max(min_in_sync.min(in_sync.len() as u8));
         self.in_sync = in_sync;

@@ -1,4 +1,4 @@
-//! Recent changes of the metadata: what a node that is a few epochs behind gets in place of all of it.
+//! Recent changes of the metadata: what a node that is a few epochs behind gets instead of a full snapshot.
 
 use super::codec::{decode, encode};
 use super::{Batch, ClusterMetadata, Undecodable};

@@ -16,7 +16,7 @@ const VERSION: u8 = 6;
 pub const BATCH_BYTES_MAX: usize = 64 * 1024;
 
 /// Highest epoch or generation that is accepted: far below what 64 bits hold, so that counting on cannot
-/// overflow, and enough for a thousand changes a second during 285,000 years.
+/// overflow, and enough for a thousand changes per second during 285,000 years.
 pub(super) const EPOCH_MAX: u64 = 1 << 53;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

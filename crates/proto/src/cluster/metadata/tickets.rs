@@ -16,7 +16,7 @@ pub struct TicketKey {
     pub secret: [u8; 32],
 }
 
-/// Without the secret.
+/// Leaves out the secret.
 impl fmt::Debug for TicketKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TicketKey").field("number", &self.number).finish_non_exhaustive()

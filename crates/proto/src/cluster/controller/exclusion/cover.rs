@@ -7,17 +7,17 @@ use crate::cluster::placement::MEMBERS_MAX;
 use multibeam_wire::link::NodeId;
 use std::collections::BTreeSet;
 
-/// Covers that are compared at most. The problem is NP-hard, but the first cover is the greedy one, and the graphs of real
-/// faults have few others that are as small.
+/// Maximum number of covers that are compared. The problem is NP-hard, but the first cover is the greedy one, and the
+/// graphs of real faults have few others that are as small.
 const COVERS_MAX: u32 = 64;
 
-/// Steps of the search at most, each of which looks at all nodes.
+/// Maximum number of search steps, each of which visits all nodes.
 const STEPS_MAX: u32 = 10_000;
 
 /// A set of nodes, with a bit for each index in [`Graph::nodes`].
 type Set = u128;
 
-// All members, and a controller that is not one.
+// A set must have a bit for each member, and one for a controller that is not a member.
 const _: () = assert!(MEMBERS_MAX < Set::BITS as usize);
 
 /// An undirected graph. A node may be linked with itself, and is in every cover then.
