@@ -31,7 +31,7 @@ class Client:
         self.cursors = [{} for _ in topics]  # of each topic, by partition: the last position handled
         self.producer, self.number = os.urandom(16), 0  # new at each start: no file keeps the last message's number
         self.unanswered = {}  # by number: seq of the frame, body, and generation in which it was first sent
-        self.named, self.slot_at, self.delay, self.refused = [], 0, 0, 0
+        self.named, self.retry_at, self.delay, self.refused = [], 0, 0, 0
 
     def run(self):
         while True:
@@ -40,8 +40,8 @@ class Client:
                 return self.serve() or self.refused > 0
             except OSError as error:  # connect again, after a delay that grows until a node sends WELCOME
                 print("disconnected:", error, file=sys.stderr, flush=True)
-                slot = 0 if self.named else self.slot_at - time.monotonic()
-                time.sleep(max(slot, random.uniform(0, self.delay)))
+                wait = 0 if self.named else self.retry_at - time.monotonic()
+                time.sleep(max(wait, random.uniform(0, self.delay)))
                 self.delay = min(2 * self.delay + 0.1, 15)
 
     def connect(self, server):
@@ -109,7 +109,7 @@ class Client:
     def handle(self, kind, payload):
         if kind == WELCOME:
             _, _, interval, self.generation, _, self.requests_max, _ = read_varints(payload, 7)
-            self.interval, self.delay, self.slot_at = interval / 1000, 0, 0
+            self.interval, self.delay, self.retry_at = interval / 1000, 0, 0
             for number, (_, body, generation) in self.unanswered.items():
                 self.publish(number, body, generation, retry=1)
         elif kind == SUBSCRIBED:
@@ -136,7 +136,7 @@ class Client:
             self.refused += 1
             print("refused:", read_varints(payload, 3)[1], read_string(payload), file=sys.stderr, flush=True)
         elif kind in (GOAWAY, REJECT):  # the node closes the connection then or later
-            self.slot_at = time.monotonic() + read_varints(payload, 3 if kind == GOAWAY else 2)[-1] / 1000
+            self.retry_at = time.monotonic() + read_varints(payload, 3 if kind == GOAWAY else 2)[-1] / 1000
             self.named = [read_string(payload) for _ in range(*read_varints(payload, 1))]
         elif kind == BYE:
             raise ConnectionError("BYE {}: {}".format(*read_varints(payload, 1), read_string(payload)))

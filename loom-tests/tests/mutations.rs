@@ -131,7 +131,7 @@ fn child_with_mutation() {
         "Release" => Release,
         other => panic!("{other}"),
     };
-    let model = MODELS.iter().find(|known| known.name == model).expect("a known model");
+    let model = MODELS.iter().find(|candidate| candidate.name == model).expect("a known model");
     mutate(Mutation { site: site.to_owned().leak(), ordering });
     let _executions = model.check();
 }

@@ -73,7 +73,7 @@ export class Client extends EventTarget {
   readonly #publishes = new Map<number, (result: Receipt[] | PublishError) => void>();
   /** Resumes the iteration of a subscription that waits for an event. */
   readonly #readers = new Map<number, () => void>();
-  /** Checks the conditions of the pending calls of `waitConnected`, `waitForRoom` and `tokenSubscriptions`. */
+  /** Checks the conditions of the pending calls of `waitConnected`, `waitForCapacity` and `tokenSubscriptions`. */
   readonly #waiters = new Set<() => void>();
 
   /** Applications call `connect`. */
@@ -152,7 +152,7 @@ export class Client extends EventTarget {
   /**
    * Resolves when the client is connected, even if its state is stale. Rejects with the last error once an attempt
    * for each server has failed; the client continues to connect, unless a refused token has closed it. A node
-   * that gives the client a slot is no failure: the call waits for the slot too.
+   * that tells the client to retry later is no failure: the call keeps waiting.
    */
   async waitConnected({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
     const isConnected = ({ state }: Status) => state === "connected" || state === "stale";
@@ -165,9 +165,9 @@ export class Client extends EventTarget {
     if (!isConnected(status)) throw status.lastError;
   }
 
-  /** Back-pressure: resolves when the publish queue has room for one more message of any size. */
-  async waitForRoom({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
-    await this.#until(() => this.#session.hasRoom, signal);
+  /** Back-pressure: resolves when the publish queue has capacity for one more message of any size. */
+  async waitForCapacity({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
+    await this.#until(() => this.#session.hasCapacity, signal);
   }
 
   /**

@@ -69,7 +69,7 @@ export interface Status {
   readonly state: "connecting" | "connected" | "stale" | "waiting" | "closed";
   /** Server of the current connection or attempt. */
   readonly server?: string;
-  /** Consecutive attempts that failed before the handshake was complete, since the slot of the last rejection. */
+  /** Consecutive attempts that failed before the handshake was complete, since the last retry-after time. */
   readonly failuresInRow: number;
   /** Why the last attempt failed or the last connection ended. Kept after a reconnect. */
   readonly lastError?: ConnectionError;

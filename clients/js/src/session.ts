@@ -12,7 +12,7 @@ import { Context, type Output, OutputKind } from "./session/context.js";
 import { Credentials } from "./session/credentials.js";
 import { Publishes, type PublishRequest } from "./session/publishes.js";
 import { Redirect, type RedirectRequest } from "./session/redirect.js";
-import { Slot } from "./session/slot.js";
+import { RetryAfter } from "./session/retry-after.js";
 import type { Stream } from "./session/stream.js";
 import { Subscriptions } from "./session/subscriptions.js";
 import { TokenTopics } from "./session/token-topics.js";
@@ -36,7 +36,7 @@ export class Session {
   /** When to dial, if there is no current connection. */
   #dialAtMs = 0;
   #nextServerIndex = 0;
-  readonly #slot = new Slot();
+  readonly #retryAfter = new RetryAfter();
 
   /** `producer`: 16 random bytes that no other client has. `random`: like `Math.random`, for jitter. */
   constructor(config: Config, producer: Uint8Array, random: () => number) {
@@ -58,8 +58,8 @@ export class Session {
   }
 
   /** Whether the publish queue accepts a message of any size. */
-  get hasRoom(): boolean {
-    return this.publishes.hasRoom();
+  get hasCapacity(): boolean {
+    return this.publishes.hasCapacity();
   }
 
   /** The latest time for the next `poll`; `Infinity` after `close`. */
@@ -141,7 +141,7 @@ export class Session {
     this.credentials.poll(nowMs);
     if (this.#current) this.#pollCurrent(this.#current, nowMs);
     if (!this.#current && nowMs >= this.#dialAtMs && this.credentials.isUsable) {
-      this.#current = this.#dial(this.#slot.named.shift() ?? this.#nextServer(), nowMs);
+      this.#current = this.#dial(this.#retryAfter.named.shift() ?? this.#nextServer(), nowMs);
       this.#setStatus({ state: "connecting", server: this.#current.server });
     }
     return this.context.outputs.splice(0);
@@ -161,7 +161,7 @@ export class Session {
 
   #handleWelcome(connection: Connection): void {
     this.stats.connects++;
-    this.#slot.handleWelcome();
+    this.#retryAfter.handleWelcome();
     this.#setStatus({ state: "connected", server: connection.server, failuresInRow: 0 });
   }
 
@@ -174,8 +174,8 @@ export class Session {
     this.#current = undefined;
     if (wasStable) this.#backoff.reset();
     const pauseMs = this.#backoff.nextMs();
-    this.#dialAtMs = this.#slot.schedule(hint, hint && wasStable ? 0 : pauseMs, nowMs);
-    const hasFailed = !current.welcome && nowMs >= this.#slot.othersAtMs;
+    this.#dialAtMs = this.#retryAfter.schedule(hint, hint && wasStable ? 0 : pauseMs, nowMs);
+    const hasFailed = !current.welcome && nowMs >= this.#retryAfter.othersAtMs;
     const failuresInRow = ending.error.code === "rejected" ? 0 : this.status.failuresInRow + +hasFailed;
     const change = { failuresInRow, lastError: ending.error };
     if (this.credentials.isRenewable || !isTokenRefusal(ending.error.number)) {
@@ -211,23 +211,23 @@ export class Session {
     const hasAnswered = cause === "silent" || (cause === "unanswered" && !isLate);
     if (goAway || (hasAnswered && !isSilent)) this.#cancelRedirect(nowMs);
     if (goAway && goAway.reason !== GoAwayReason.WITHDRAWN) {
-      const { reason, addresses, retryAfterMs: slotMs } = goAway;
+      const { reason, addresses, retryAfterMs: delayMs } = goAway;
       const cause = current.error(
         "redirected",
         `redirected the client (${GOAWAY_REASONS[reason - 1] ?? reason})`,
       );
       const stays = reason === GoAwayReason.ISOLATED || reason === GoAwayReason.BALANCE;
       const deadlineMs = stays ? Infinity : goAway.deadlineMs;
-      this.#startRedirect({ cause, slotMs, deadlineMs, addresses }, current, nowMs);
+      this.#startRedirect({ cause, delayMs, deadlineMs, addresses }, current, nowMs);
     } else if ((isLate || isSilent) && !this.#redirect) {
       const { config, others: addresses } = this.context;
       const cause = current.error("unanswered", `answered no request for ${config.answerTimeoutMs} ms`);
       // Spread the attempts of many clients. For a silent node, the PINGs were spread already.
-      const slotMs = isLate ? this.context.between(0, config.answerTimeoutMs / 3) : 0;
-      this.#startRedirect({ cause, slotMs, deadlineMs: Infinity, addresses }, current, nowMs);
+      const delayMs = isLate ? this.context.between(0, config.answerTimeoutMs / 3) : 0;
+      this.#startRedirect({ cause, delayMs, deadlineMs: Infinity, addresses }, current, nowMs);
     }
     if (isSilent && !this.#redirect!.hasSeenSilence) {
-      const earliestMs = this.#slot.schedule(undefined, 0, nowMs);
+      const earliestMs = this.#retryAfter.schedule(undefined, 0, nowMs);
       this.#redirect!.handleSilence(current, this.context.config.servers, earliestMs, nowMs);
     }
     const state = current.isIsolated ? "stale" : "connected";
@@ -239,7 +239,7 @@ export class Session {
     if (isStable) this.#redirectBackoff.reset();
     const pauseMs = isStable ? 0 : this.#redirectBackoff.nextMs();
     // The empty hint replaces the servers of an earlier GOAWAY.
-    const earliestMs = this.#slot.schedule({ addresses: [] }, pauseMs, nowMs);
+    const earliestMs = this.#retryAfter.schedule({ addresses: [] }, pauseMs, nowMs);
     this.#redirect = new Redirect(request, current, this.context.config.servers, earliestMs, nowMs);
   }
 
@@ -250,7 +250,7 @@ export class Session {
       const { error, hint } = attempt.ending;
       attempt.close(nowMs);
       redirect.attempt = undefined;
-      redirect.attemptAtMs = this.#slot.schedule(hint, this.#redirectBackoff.nextMs(), nowMs);
+      redirect.attemptAtMs = this.#retryAfter.schedule(hint, this.#redirectBackoff.nextMs(), nowMs);
       this.#setStatus({ lastError: error });
     }
     if (
@@ -259,7 +259,7 @@ export class Session {
       nowMs >= redirect.attemptAtMs &&
       this.credentials.isUsable
     ) {
-      redirect.attempt = this.#dial(this.#slot.named.shift() ?? redirect.nextServer(), nowMs);
+      redirect.attempt = this.#dial(this.#retryAfter.named.shift() ?? redirect.nextServer(), nowMs);
     }
     redirect.attempt?.poll(nowMs);
   }
@@ -293,8 +293,8 @@ export class Session {
   }
 
   #dial(server: string, nowMs: number): Connection {
-    const { isRejected } = this.#slot;
-    this.#slot.isRejected = false;
+    const { isRejected } = this.#retryAfter;
+    this.#retryAfter.isRejected = false;
     return new Connection(++this.#lastConnectionId, server, this, isRejected, nowMs);
   }
 

@@ -151,7 +151,7 @@ test("single node", OPTIONS, async (t) => {
     const bulk = await subscribed(client, "bulk.topic");
     const results = [];
     for (let n = 0; n < 100; n++) {
-      await client.waitForRoom();
+      await client.waitForCapacity();
       results.push(client.publish("bulk.topic", String(n).padEnd(300)));
     }
     await Promise.all(results);

@@ -93,8 +93,8 @@ impl Answer {
         } else {
             ""
         };
-        let said = self.word("error").map(|said| said + advice);
-        Err(said.unwrap_or_else(|| {
+        let message = self.word("error").map(|message| message + advice);
+        Err(message.unwrap_or_else(|| {
             format!("{node} answered {}; is that the admin server of a node of this version?", self.status)
         }))
     }

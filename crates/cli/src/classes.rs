@@ -55,8 +55,8 @@ pub(super) fn classes(args: &ClassesArgs) -> Result<(), Failure> {
     let text = match (args.topics.is_empty(), args.json) {
         (true, false) => class_table(classes),
         (true, true) => lines(classes.iter().map(|(_, class)| ClassLine::from(class))),
-        (false, false) => place_table(classes, &args.topics),
-        (false, true) => lines(args.topics.iter().map(|topic| Place::of(classes, topic))),
+        (false, false) => topic_table(classes, &args.topics),
+        (false, true) => lines(args.topics.iter().map(|topic| TopicLine::of(classes, topic))),
     };
     // Ignore the error if standard output is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
@@ -134,7 +134,7 @@ impl<'a> From<&'a Class> for ClassLine<'a> {
 
 /// Class and partition of a topic.
 #[derive(Serialize)]
-struct Place<'a> {
+struct TopicLine<'a> {
     topic: &'a str,
     class: &'a str,
     key: &'a str,
@@ -144,7 +144,7 @@ struct Place<'a> {
     of: u16,
 }
 
-impl<'a> Place<'a> {
+impl<'a> TopicLine<'a> {
     fn of(classes: &'a ClassSet, topic: &'a str) -> Self {
         let (class, key) = classes.class_of(topic);
         let (class, partition) = (classes.class(class), classes.partition_of(topic));
@@ -158,10 +158,10 @@ impl<'a> Place<'a> {
     }
 }
 
-fn place_table(classes: &ClassSet, topics: &[String]) -> String {
+fn topic_table(classes: &ClassSet, topics: &[String]) -> String {
     let mut rows = vec![["topic", "class", "key", "partition", "of"].map(str::to_owned)];
     rows.extend(topics.iter().map(|topic| {
-        let Place { topic, class, key, partition, of } = Place::of(classes, topic);
+        let TopicLine { topic, class, key, partition, of } = TopicLine::of(classes, topic);
         [topic.into(), class.into(), key.into(), partition, of.to_string()]
     }));
     table(&rows)

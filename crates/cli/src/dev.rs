@@ -3,7 +3,7 @@
 //! Writes a configuration for each node, starts one process each, bootstraps the cluster, prints the addresses and
 //! reports nodes that exit. Ctrl-C stops the processes it started.
 
-use super::local_cluster::{BASE_PORTS, FEW_SHARDS, LOOK_EACH, Layout, NODES, Nodes, begin};
+use super::local_cluster::{BASE_PORTS, FEW_SHARDS, Layout, NODES, Nodes, POLL_INTERVAL, begin};
 use super::serve::command_name;
 use super::stop::{Stop, Stopper};
 use super::table::table;
@@ -60,7 +60,7 @@ async fn run(args: &DevArgs, layout: &Layout) -> Result<(), Failure> {
     };
     let result = match begun {
         Ok(cluster) => {
-            tell(&announcement(layout, &nodes, &cluster));
+            print(&announcement(layout, &nodes, &cluster));
             watch(&mut stopper, &mut nodes).await
         }
         Err(failure) => Err(failure),
@@ -79,10 +79,10 @@ async fn watch(stopper: &mut Stopper, nodes: &mut Nodes<'_>) -> Result<(), Failu
         tokio::select! {
             biased;
             _ = stopper.stopped() => return Ok(()),
-            () = tokio::time::sleep(LOOK_EACH) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         for line in nodes.look() {
-            tell(&format!("{line}\n"));
+            print(&format!("{line}\n"));
         }
         if nodes.all_ended() {
             return Err(Failure::Failed("all nodes have exited".to_owned()));
@@ -90,7 +90,7 @@ async fn watch(stopper: &mut Stopper, nodes: &mut Nodes<'_>) -> Result<(), Failu
     }
 }
 
-fn tell(text: &str) {
+fn print(text: &str) {
     // Ignore the error if standard output is closed.
     let _ = std::io::stdout().write_all(text.as_bytes());
 }

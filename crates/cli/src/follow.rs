@@ -71,7 +71,7 @@ pub(super) fn print(line: &str) -> Result<bool, Failure> {
 }
 
 /// Reports lost connections and rejections; the client reconnects by itself.
-pub(super) async fn tell_status(client: &Client) -> Infallible {
+pub(super) async fn report_status(client: &Client) -> Infallible {
     let mut status = client.status();
     let (mut was_connected, mut lost) = (false, false);
     loop {

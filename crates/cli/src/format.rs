@@ -106,7 +106,7 @@ const fn cause(reason: GapReason) -> &'static str {
 }
 
 impl<'a> Gap<'a> {
-    pub(super) fn told(
+    pub(super) fn reported(
         name: &'a str,
         (partition, from, to): (PartitionId, Position, Position),
         reason: GapReason,
@@ -176,12 +176,12 @@ pub(super) fn subscribed(json: bool, name: &str, parts: &[Part]) -> String {
             subscribed: SubscribedFields { topic: name, count, gap, parts: parts.collect() },
         });
     }
-    let place = match parts {
+    let start = match parts {
         [part] if part.from == part.head => format!(", starting after {}", part.from),
         [part] => format!(", starting after {}, newest message at {}", part.from, part.head),
         parts => format!(", in {} partitions", parts.len()),
     };
-    let kept = match count {
+    let replay = match count {
         // The node does not know yet how many.
         0 if parts.iter().any(|part| part.head > part.from) => "; replaying retained messages".to_owned(),
         0 => String::new(),
@@ -189,7 +189,7 @@ pub(super) fn subscribed(json: bool, name: &str, parts: &[Part]) -> String {
         count => format!("; replaying {count} retained messages"),
     };
     let gone = if gap { "; earlier messages are no longer retained" } else { "" };
-    format!("subscribed to {name}{place}{kept}{gone}")
+    format!("subscribed to {name}{start}{replay}{gone}")
 }
 
 pub(super) fn count_partitions(count: usize) -> String {

@@ -46,7 +46,7 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
             biased;
             stop = stopper.stopped() => Err(Failure::Failed(format!("{stop} before the history had ended"))),
             result = read => result,
-            never = follow::tell_status(&client) => match never {},
+            never = follow::report_status(&client) => match never {},
         };
         drop(followed);
         client.close().await;
@@ -79,7 +79,8 @@ async fn read(args: &HistoryArgs, client: &Client, followed: &mut [Followed]) ->
             }
             Some(Event::Gap { partition, from, to, reason }) => {
                 if history.gap(partition, to) {
-                    let line = Gap::told(&args.topic, (partition, from, to), reason).line(args.client.json);
+                    let line =
+                        Gap::reported(&args.topic, (partition, from, to), reason).line(args.client.json);
                     page.put(Line::Gap(line))?;
                 }
             }
@@ -229,12 +230,12 @@ struct Page {
     last: Option<u64>,
     held: VecDeque<Line>,
     messages_held: u64,
-    deaf: bool,
+    is_output_closed: bool,
 }
 
 impl Page {
     const fn new(last: Option<u64>) -> Self {
-        Self { last, held: VecDeque::new(), messages_held: 0, deaf: false }
+        Self { last, held: VecDeque::new(), messages_held: 0, is_output_closed: false }
     }
 
     fn put(&mut self, line: Line) -> Result<(), Failure> {
@@ -257,8 +258,8 @@ impl Page {
 
     fn print(&mut self, line: &Line) -> Result<(), Failure> {
         let (Line::Message(text) | Line::Gap(text)) = line;
-        if !self.deaf {
-            self.deaf = !follow::print(text)?;
+        if !self.is_output_closed {
+            self.is_output_closed = !follow::print(text)?;
         }
         Ok(())
     }

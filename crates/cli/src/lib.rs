@@ -232,7 +232,7 @@ fn config(args: &ClientArgs) -> Config {
 async fn connected(client: &Client) -> Result<(), String> {
     tokio::select! {
         biased;
-        never = follow::tell_status(client) => match never {},
+        never = follow::report_status(client) => match never {},
         connected = client.wait_connected() => connected.map_err(|error| format!("{error}; {}", advice(&error))),
     }
 }

@@ -358,7 +358,7 @@ impl LoadGenerator {
             return Ok(true);
         }
         while let Some(publisher) = context.traffic.next_publisher() {
-            if !clients[publisher].has_room(context) {
+            if !clients[publisher].has_capacity(context) {
                 break;
             }
             clients[publisher].put_message(context);

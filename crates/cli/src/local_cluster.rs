@@ -21,7 +21,7 @@ use serde_json::json;
 use std::time::Duration;
 
 /// Interval at which the nodes are polled.
-pub(super) const LOOK_EACH: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Polls until the cluster is bootstrapped and all nodes are ready, and returns the id of the cluster.
 ///
@@ -38,7 +38,7 @@ pub async fn begin(layout: &Layout, nodes: &mut Nodes<'_>, timeout: Duration) ->
                 Ok(cluster) => return Ok(cluster),
                 Err(why) => last = why,
             }
-            tokio::time::sleep(LOOK_EACH).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
     let begun = begun.await;

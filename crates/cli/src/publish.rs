@@ -202,7 +202,7 @@ impl Sender<'_> {
             connected = connected(&self.client) => connected?,
         }
         let losses = self.client.clone();
-        let mut losses = pin!(follow::tell_status(&losses));
+        let mut losses = pin!(follow::report_status(&losses));
         let mut unread = None;
         let mut exhausted = false;
         let stop = loop {

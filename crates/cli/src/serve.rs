@@ -199,9 +199,12 @@ mod tests {
         let name = name.split_once("::").unwrap().1;
         again.args([name, "--exact", "--nocapture"]).env(PANICS, "1").stdout(Stdio::null());
         let ended = again.output().unwrap();
-        let said = String::from_utf8(ended.stderr).unwrap();
-        assert_eq!(ended.status.signal(), Some(Signal::ABORT.as_raw()), "{said}");
-        assert!(said.contains("injected in a shard") && said.contains("injected in a task"), "{said}");
+        let message = String::from_utf8(ended.stderr).unwrap();
+        assert_eq!(ended.status.signal(), Some(Signal::ABORT.as_raw()), "{message}");
+        assert!(
+            message.contains("injected in a shard") && message.contains("injected in a task"),
+            "{message}"
+        );
     }
 
     fn panic_in_a_shard_and_in_a_task() {

@@ -140,7 +140,7 @@ impl Reader<'_> {
             stop = stopper.stopped() => return self.stopped(stop),
             connected = connected(client) => connected?,
         }
-        let mut losses = pin!(follow::tell_status(client));
+        let mut losses = pin!(follow::report_status(client));
         let mut turn = 0;
         loop {
             let (at, event) = tokio::select! {
@@ -191,7 +191,7 @@ impl Reader<'_> {
                 Ok(is_printed)
             }
             Event::Gap { partition, from, to, reason } => {
-                follow::print(&Gap::told(name, (partition, from, to), reason).line(json))
+                follow::print(&Gap::reported(name, (partition, from, to), reason).line(json))
             }
             Event::Ended(refusal) => Err(Failure::Failed(format!("can't subscribe to {name}: {refusal}"))),
             _ => Ok(true),

@@ -56,7 +56,7 @@ pub(super) struct PresenceArgs {
 pub(super) fn why(args: &WhyArgs) -> Result<(), Failure> {
     if let Some([partition, position, ..]) = args.message.as_deref() {
         let query = vec![("partition", partition.clone()), ("position", position.clone())];
-        print_answer(&ask(&args.admin, &Question::Query("/why/message", query))?, args.json, stations);
+        print_answer(&ask(&args.admin, &Question::Query("/why/message", query))?, args.json, trace);
         return Ok(());
     }
     let (Some(client), Some(topic)) = (&args.client, &args.topic) else {
@@ -87,7 +87,7 @@ pub(super) fn why(args: &WhyArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn stations(answer: &Value) -> String {
+fn trace(answer: &Value) -> String {
     let mut rows = vec![["after", "node", "event"].map(str::to_owned)];
     rows.extend(
         items(&answer["stations"])

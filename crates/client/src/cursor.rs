@@ -140,12 +140,12 @@ impl Cursor {
 
     /// Moves forward in one partition.
     pub(crate) fn advance(&mut self, partition: PartitionId, to: Position) {
-        let place = match &mut self.0 {
+        let position = match &mut self.0 {
             Positions::Topic(position) => position,
             Positions::Filter(positions) => positions.entry(partition).or_insert(to),
         };
-        assert!(*place <= to, "cursor moved backwards from {place} to {to}");
-        *place = to;
+        assert!(*position <= to, "cursor moved backwards from {position} to {to}");
+        *position = to;
     }
 
     /// Removes the partitions of a filter for which `keep` returns false. If none would remain, it removes nothing and

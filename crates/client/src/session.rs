@@ -25,8 +25,8 @@ mod queued_event;
 mod redirect;
 mod replacement;
 mod requests;
+mod retry_after;
 mod selector;
-mod slot;
 mod state;
 mod subscription;
 mod subscriptions;
@@ -47,7 +47,7 @@ use multibeam_random::Random;
 use multibeam_wire::ProducerId;
 use publishes::Publishes;
 use redirect::{ClosingConnection, Redirect};
-use slot::Slot;
+use retry_after::RetryAfter;
 use state::SessionState;
 use std::collections::VecDeque;
 use subscriptions::Subscriptions;
@@ -77,7 +77,7 @@ pub struct Session {
     /// Number of connections opened so far; also the number of the newest one.
     connections: u64,
     dials: usize,
-    slot: Slot,
+    retry_after: RetryAfter,
     redirect: Option<Redirect>,
     redirect_backoff: Backoff,
     /// An old connection whose last output the driver has not yet fetched.
@@ -111,7 +111,7 @@ impl Session {
             closed: false,
             connections: 0,
             dials: 0,
-            slot: Slot::default(),
+            retry_after: RetryAfter::default(),
             redirect: None,
             redirect_backoff: Backoff::new(millis(config.backoff_min), millis(config.backoff_max)),
             closing: None,
@@ -145,7 +145,7 @@ impl Session {
     }
 
     fn next_server(&mut self) -> Option<String> {
-        if let Some(named) = self.slot.begin_attempt() {
+        if let Some(named) = self.retry_after.begin_attempt() {
             return Some(named);
         }
         let configured = &self.config.servers;
@@ -177,7 +177,7 @@ impl Session {
             self.connections,
             now_ms,
             held_bytes,
-            self.slot.is_returning(),
+            self.retry_after.is_returning(),
             &self.config,
         );
         connection.activate(&mut self.state);
@@ -226,7 +226,7 @@ impl Session {
             self.state.stats.connects += 1;
             self.status.failures_in_row = 0;
             self.status.session = Some(established.session);
-            self.slot.handle_welcome();
+            self.retry_after.handle_welcome();
         }
         self.check_node_state(now_ms);
         // AUTHORIZED may have removed a subscription with queued events.
@@ -322,7 +322,8 @@ impl Session {
         }
         if matches!(error, ConnectionError::Rejected { .. }) {
             self.status.failures_in_row = 0;
-        } else if !matches!(self.status.state, State::Connected | State::Stale) && !self.slot.is_ahead(now_ms)
+        } else if !matches!(self.status.state, State::Connected | State::Stale)
+            && !self.retry_after.is_ahead(now_ms)
         {
             self.status.failures_in_row += 1;
         }
@@ -331,7 +332,7 @@ impl Session {
         }
         self.status.last_error = Some(error);
         let pause_ms = self.backoff.next_ms(&mut self.state.random);
-        self.link = Link::Waiting { retry_at_ms: self.slot.schedule(hint, pause_ms, now_ms) };
+        self.link = Link::Waiting { retry_at_ms: self.retry_after.schedule(hint, pause_ms, now_ms) };
         self.set_state(State::Waiting);
     }
 

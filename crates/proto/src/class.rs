@@ -233,11 +233,11 @@ impl ClassSet {
     /// The id of the class in this set that `class` continues, if any. It must have the same partitions, and must have had
     /// all topics that `class` gets when the classes `before` it take precedence.
     fn kept_id(&self, class: &Class, before: &[Class]) -> Option<ClassId> {
-        let is_same = |known: &Class| known.pattern == class.pattern && known.partitions == class.partitions;
+        let is_same = |other: &Class| other.pattern == class.pattern && other.partitions == class.partitions;
         let at = self.classes.iter().position(is_same)?;
         let takes_topics = |other: &&Class| other.pattern.overlaps(class.pattern.as_filter());
         let is_covered =
-            |other: &Class| before.iter().any(|known| known.pattern.covers(other.pattern.as_filter()));
+            |other: &Class| before.iter().any(|earlier| earlier.pattern.covers(other.pattern.as_filter()));
         let has_all = self.classes[..at].iter().filter(takes_topics).all(is_covered);
         (has_all || mutations::on(Mutation::ClassIdKept)).then(|| self.ids[at])
     }
@@ -290,7 +290,7 @@ impl ClassSet {
     /// The class with that id. For one that is not in the set, the class of all other topics.
     #[must_use]
     pub fn class(&self, id: ClassId) -> &Class {
-        let at = self.ids.iter().position(|known| *known == id);
+        let at = self.ids.iter().position(|other| *other == id);
         &self.classes[at.unwrap_or(self.classes.len() - 1)]
     }
 
@@ -378,12 +378,12 @@ impl ClassSet {
 
 fn add_missing(classes: &mut Vec<Class>) {
     for class in built_in() {
-        let known = classes.iter().any(|other| other.pattern == class.pattern);
+        let is_configured = classes.iter().any(|other| other.pattern == class.pattern);
         // Only one class may have `on_connect`.
         let second = class.on_connect && classes.iter().any(|other| other.on_connect);
-        if !known && class.pattern.as_str() == OWN_PATTERN {
+        if !is_configured && class.pattern.as_str() == OWN_PATTERN {
             insert_own(classes, class);
-        } else if !(known || second) {
+        } else if !(is_configured || second) {
             classes.push(class);
         }
     }
@@ -461,9 +461,9 @@ mod tests {
     #[test]
     fn partition_is_stable() {
         let classes = ClassSet::default();
-        let places = ["chat.room", "user.42.msg", "device.a7.telem", "news", "alarm.fire", "größe.x"]
+        let indexes = ["chat.room", "user.42.msg", "device.a7.telem", "news", "alarm.fire", "größe.x"]
             .map(|topic| classes.partition_of(topic).index);
-        assert_eq!(places, [0, 108, 47, 15, 0, 0]);
+        assert_eq!(indexes, [0, 108, 47, 15, 0, 0]);
         assert_eq!(stable_hash(b""), 0xefd0_1f60_ba99_2926);
         assert_eq!(stable_hash(b"42"), 0x810b_196a_56ee_3cec);
     }

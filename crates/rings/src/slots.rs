@@ -102,10 +102,10 @@ impl<T> Slot<T> {
     /// The caller has claimed a position of this slot, and writes to it once.
     #[inline]
     pub(crate) unsafe fn write(&self, item: T) {
-        self.item.with_mut(|place| {
+        self.item.with_mut(|cell| {
             // SAFETY: only the caller has claimed this position, and the item of the previous lap was moved
             // out before (see `mpsc`), so access is exclusive and no value is overwritten.
-            unsafe { (*place).write(item) };
+            unsafe { (*cell).write(item) };
         });
     }
 
@@ -117,7 +117,7 @@ impl<T> Slot<T> {
     #[inline]
     pub(crate) unsafe fn read(&self) -> T {
         // SAFETY: the item is written, and no producer accesses the slot before its pop is released.
-        self.item.with(|place| unsafe { (*place).assume_init_read() })
+        self.item.with(|cell| unsafe { (*cell).assume_init_read() })
     }
 
     /// Marks this slot as part of the range that starts at `start`, an earlier position.
@@ -166,10 +166,10 @@ pub(crate) unsafe fn publish_range<T>(
     // SAFETY: guaranteed by the caller.
     unsafe { first.write(item) };
     // Write up to the end of the slots, then wrap around to their beginning.
-    let behind = (start & (slots.len() - 1)) + 1;
-    let end = behind + usize::from(range.items) - 1;
-    let here = &slots[behind..end.min(slots.len())];
-    for part in [here, &slots[..end - behind - here.len()]] {
+    let second = (start & (slots.len() - 1)) + 1;
+    let end = second + usize::from(range.items) - 1;
+    let here = &slots[second..end.min(slots.len())];
+    for part in [here, &slots[..end - second - here.len()]] {
         for (slot, item) in part.iter().zip(&mut *items) {
             // SAFETY: guaranteed by the caller.
             unsafe { slot.write(item) };

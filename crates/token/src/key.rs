@@ -159,9 +159,9 @@ impl Key {
             ("oct", _) => (Algorithm::Hs256, decode(&key.k)?),
             _ => return None,
         };
-        let is_meant = key.r#use.as_ref().is_none_or(|purpose| purpose == "sig")
+        let is_for_signatures = key.r#use.as_ref().is_none_or(|purpose| purpose == "sig")
             && key.alg.as_ref().is_none_or(|named| Algorithm::deserialize(named).ok() == Some(algorithm));
-        Self::new(&key.kid, algorithm, bytes, decode(&key.e)?).filter(|_| is_meant)
+        Self::new(&key.kid, algorithm, bytes, decode(&key.e)?).filter(|_| is_for_signatures)
     }
 
     pub(crate) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {

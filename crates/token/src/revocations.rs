@@ -52,13 +52,13 @@ impl Revocations {
     }
 
     #[must_use]
-    pub fn has_room_for(&self, revocation: &Revocation) -> bool {
+    pub fn has_capacity_for(&self, revocation: &Revocation) -> bool {
         self.len() < REVOCATIONS_MAX
             || self.0.contains_key(&revocation.subject_id)
             || self.0.values().any(|at_s| *at_s < revocation.forget_before_s)
     }
 
-    /// Adds a revocation that [fits](Self::has_room_for), and removes those whose tokens have all expired.
+    /// Adds a revocation that [fits](Self::has_capacity_for), and removes those whose tokens have all expired.
     pub fn add(&mut self, revocation: &Revocation) {
         self.0.retain(|_, at_s| *at_s >= revocation.forget_before_s);
         let at_s = self.0.entry(revocation.subject_id).or_default();
@@ -94,13 +94,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_table_has_room_again_when_its_tokens_have_expired() {
+    fn full_table_has_capacity_again_when_its_tokens_have_expired() {
         let at =
             |subject: &str, seconds: u64| Revocation::new(subject, seconds * 1000, Duration::from_secs(100));
         let mut revoked = Revocations((1..REVOCATIONS_MAX as u64).map(|id| (id, 1000)).collect());
         revoked.add(&at("a", 1050));
-        assert!(!revoked.has_room_for(&at("b", 1160)) && revoked.has_room_for(&at("a", 1160)));
-        assert!(revoked.has_room_for(&at("b", 1161)));
+        assert!(!revoked.has_capacity_for(&at("b", 1160)) && revoked.has_capacity_for(&at("a", 1160)));
+        assert!(revoked.has_capacity_for(&at("b", 1161)));
         revoked.add(&at("b", 1161));
         assert!(revoked.len() == 2 && revoked.has(&at("a", 1050)) && !revoked.has(&at("a", 1051)));
     }

@@ -19,7 +19,7 @@ mod report;
 #[path = "codec/turns.rs"]
 mod turns;
 
-use load::{Kind, Load, Place};
+use load::{Kind, Load, WorkingSet};
 use report::{Report, Row};
 use turns::Candidate;
 
@@ -41,10 +41,10 @@ fn main() {
     let is_given = |flag: &str| std::env::args().any(|arg| arg == flag);
     let effort = if is_given("--quick") { QUICK } else { FULL };
     let mut report = Report::default();
-    for place in [Place::Hot, Place::Stream] {
+    for working_set in [WorkingSet::Hot, WorkingSet::Stream] {
         for kind in Kind::ALL {
-            let load = Load::new(*kind, place);
-            report.add(kind, place, measure(&load, effort));
+            let load = Load::new(*kind, working_set);
+            report.add(kind, working_set, measure(&load, effort));
         }
     }
     if is_given("--json") {

@@ -127,12 +127,12 @@ impl<'a> Reader<'a> {
     /// Reads flags. Unknown ones are rejected: they could announce fields that this version would take for
     /// others.
     #[inline]
-    pub(crate) fn flags(&mut self, known: u64) -> Result<u64, Unreadable> {
+    pub(crate) fn flags(&mut self, allowed: u64) -> Result<u64, Unreadable> {
         let flags = self.varint("flags")?;
-        if flags & !known == 0 {
+        if flags & !allowed == 0 {
             Ok(flags)
         } else {
-            Err(self.reject_value("flags", flags, Fault::Unknown(flags & !known)))
+            Err(self.reject_value("flags", flags, Fault::Unknown(flags & !allowed)))
         }
     }
 

@@ -153,9 +153,9 @@ pub(crate) fn parse(
     }
     if lead & WINDOW != 0 {
         let at = 1 + reader.offset();
-        let told = number_other_than(window.into(), frame_type, "window", &mut reader)?;
-        let Some(told) = told else { return Ok(Parsed::Partial) };
-        window = u16::try_from(told).map_err(|_| invalid(frame_type, "window", at, TOO_LARGE))?;
+        let value = number_other_than(window.into(), frame_type, "window", &mut reader)?;
+        let Some(value) = value else { return Ok(Parsed::Partial) };
+        window = u16::try_from(value).map_err(|_| invalid(frame_type, "window", at, TOO_LARGE))?;
     }
     let Some(len) = number(frame_type, "len", &mut reader)? else { return Ok(Parsed::Partial) };
     let (frame, len_max) = (frame_type.label(), PAYLOAD_BYTES_MAX);
@@ -182,7 +182,7 @@ fn number_other_than(
     let at = 1 + reader.offset();
     match number(frame_type, field, reader)?.map(u32::try_from) {
         None => Ok(None),
-        Some(Ok(told)) if told != implied => Ok(Some(told)),
+        Some(Ok(value)) if value != implied => Ok(Some(value)),
         Some(Ok(_)) => Err(invalid(frame_type, field, at, "repeats the implied value")),
         Some(Err(_)) => Err(invalid(frame_type, field, at, TOO_LARGE)),
     }

@@ -68,7 +68,7 @@ impl Features {
     pub const NODES: Self = Self(4);
     /// HELLO contains a token. In WELCOME: the node has verified it.
     pub const TOKEN: Self = Self(8);
-    /// Only in HELLO: the client follows a REJECT, at its slot or to an address that it named.
+    /// Only in HELLO: the client follows a REJECT, at its retry-after time or to an address that it named.
     pub const RETURNING: Self = Self(16);
 
     /// All known features, with their names in documents and logs.

@@ -72,7 +72,7 @@ fn passes(site: &str, model: &str) -> bool {
 fn child_with_mutation() {
     let Ok(task) = std::env::var(CHILD) else { return };
     let (site, model) = task.split_once('=').expect("a site and a model");
-    let model = MODELS.iter().find(|known| known.name == model).expect("a known model");
+    let model = MODELS.iter().find(|candidate| candidate.name == model).expect("a known model");
     mutate(site.to_owned());
     let _executions = model.check();
 }

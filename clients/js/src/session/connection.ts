@@ -33,7 +33,7 @@ const HEARTBEAT_INTERVAL_MS_MIN = 20;
 /** Upper limit for the time after which a connection counts as stable and resets the backoff. */
 const STABLE_MS_MAX = 10_000;
 
-/** Longest accepted slot in a REJECT. A longer one is probably an error that would keep clients away. */
+/** Longest accepted retry-after time in a REJECT. A longer one is probably an error that would keep clients away. */
 const RETRY_AFTER_MS_MAX = 3_600_000;
 
 /** When and where to connect next, as a node has asked. It takes precedence over the backoff. */
@@ -343,12 +343,12 @@ export class Connection {
   }
 
   #handleReject(reject: Reject): void {
-    const slotMs = Math.min(reject.retryAfterMs, RETRY_AFTER_MS_MAX);
-    const hint: Hint = { addresses: reject.addresses, othersAfterMs: slotMs };
-    if (hint.addresses.length === 0 && slotMs > 0) {
-      // The slot is a reservation at this node.
+    const delayMs = Math.min(reject.retryAfterMs, RETRY_AFTER_MS_MAX);
+    const hint: Hint = { addresses: reject.addresses, othersAfterMs: delayMs };
+    if (hint.addresses.length === 0 && delayMs > 0) {
+      // The retry-after time is a reservation at this node.
       hint.addresses = [this.server];
-      hint.retryAfterMs = slotMs;
+      hint.retryAfterMs = delayMs;
     }
     this.end(this.#closedByNode("rejected", reject), undefined, hint);
   }
@@ -374,7 +374,7 @@ export class Connection {
   }
 
   #putSubscriptions(nowMs: number): void {
-    for (let frame; this.#requests.hasRoom && (frame = this.#session.subscriptions.front());) {
+    for (let frame; this.#requests.hasCapacity && (frame = this.#session.subscriptions.front());) {
       const payload = encodePayload(frame);
       if (!this.welcome) {
         if (this.#earlyBytes > 0 && this.#earlyBytes + creditOf(payload) > EARLY_CREDIT_BYTES) return;
@@ -387,7 +387,7 @@ export class Connection {
   }
 
   #putPublishes(generation: bigint, nowMs: number): void {
-    for (let publish; this.#requests.hasRoom && (publish = this.#session.publishes.front());) {
+    for (let publish; this.#requests.hasCapacity && (publish = this.#session.publishes.front());) {
       if (this.#blocked?.publish === publish && !this.#requests.fits(this.#blocked.credit)) return;
       const payload = encodePayload(this.#session.publishes.frameOf(publish, nowMs));
       const credit = creditOf(payload);

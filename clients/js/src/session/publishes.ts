@@ -62,7 +62,7 @@ export class Publishes {
     this.#context = context;
   }
 
-  hasRoom(bytes = PAYLOAD_BYTES_MAX): boolean {
+  hasCapacity(bytes = PAYLOAD_BYTES_MAX): boolean {
     const { publishQueueMessagesMax, publishQueueBytesMax } = this.#context.config;
     return this.#open.size < publishQueueMessagesMax && this.#bytes + bytes <= publishQueueBytesMax;
   }
@@ -73,9 +73,9 @@ export class Publishes {
     const fault = faultOf(request);
     if (fault) throw new PublishError("invalid", `publish to "${topic}" is invalid: ${fault}`);
     const bytes = utf8(topic + keys.join("")).length + body.length;
-    if (!this.hasRoom(bytes)) {
+    if (!this.hasCapacity(bytes)) {
       const fact = `publish queue is full with ${this.#open.size} messages of ${this.#bytes} bytes`;
-      throw new PublishError("queue_full", `${fact}; await waitForRoom() first`, { retryable: true });
+      throw new PublishError("queue_full", `${fact}; await waitForCapacity() first`, { retryable: true });
     }
     const publish = {
       id: ++this.#lastId,

@@ -1,6 +1,6 @@
 // State of a redirect: the node sent GOAWAY, answers no request or is silent, and the client looks for another node.
 //
-//   GOAWAY ──slot──► dialling ──open──► handshake ──WELCOME with a lease──► switch
+//   GOAWAY ──wait──► dialling ──open──► handshake ──WELCOME with a lease──► switch
 //                    ▲   └────────────────┴── failed, no lease ──┐
 //                    └───────────────── backoff ◄────────────────┘
 //
@@ -14,7 +14,7 @@ import type { Connection, Hint } from "./connection.js";
 export interface RedirectRequest {
   cause: ConnectionError;
   /** When this client may connect elsewhere. */
-  slotMs: number;
+  delayMs: number;
   /** When the node closes the connection; `Infinity` if it does not. */
   deadlineMs: number;
   addresses: string[];
@@ -30,7 +30,7 @@ export class Redirect {
   attempt: Connection | undefined;
   /** When to begin the next attempt, if there is none. */
   attemptAtMs: number;
-  readonly #slotAtMs: number;
+  readonly #retryAtMs: number;
   /** Named and configured servers. Empty if there is no other node. */
   readonly #servers: string[];
   /** Servers that were not tried in this round. */
@@ -43,7 +43,7 @@ export class Redirect {
     earliestMs: number,
     nowMs: number,
   ) {
-    const { cause, slotMs, deadlineMs, addresses } = request;
+    const { cause, delayMs, deadlineMs, addresses } = request;
     // The current server name may lead to another node (DNS, load balancer). It is tried last, and only if the
     // node is isolated: a draining node would redirect the client again, and a slow one welcome it.
     const last = current.isIsolated && configured.includes(current.server) ? [current.server] : [];
@@ -51,11 +51,11 @@ export class Redirect {
     this.#servers = [...new Set([...addresses, ...others, ...last])];
     this.cause = cause;
     this.addresses = addresses;
-    this.#slotAtMs = nowMs + slotMs;
-    // Without another server there is nothing to connect to before leaving; only the slot matters.
+    this.#retryAtMs = nowMs + delayMs;
+    // Without another server there is nothing to connect to before leaving; only the retry-after time matters.
     this.leaveAtMs =
-      nowMs + (!this.hasServers && deadlineMs < Infinity ? Math.min(deadlineMs, slotMs) : deadlineMs);
-    this.attemptAtMs = Math.max(nowMs + slotMs, earliestMs);
+      nowMs + (!this.hasServers && deadlineMs < Infinity ? Math.min(deadlineMs, delayMs) : deadlineMs);
+    this.attemptAtMs = Math.max(nowMs + delayMs, earliestMs);
   }
 
   /** Without `mayDial`, the next attempt waits for a token. */
@@ -73,7 +73,7 @@ export class Redirect {
 
   /**
    * The current node is silent. If the client reached it by a configured name, that is tried last: it may lead to
-   * another node (DNS, load balancer), or only this connection may be broken. The slot of a GOAWAY no longer counts,
+   * another node (DNS, load balancer), or only this connection may be broken. The retry-after time of a GOAWAY no longer counts,
    * because it assumed that the node serves the client until then.
    */
   handleSilence(current: Connection, configured: string[], earliestMs: number, nowMs: number): void {
@@ -95,7 +95,7 @@ export class Redirect {
   /** What remains of the redirect if the current connection ends first. */
   hint(nowMs: number): Hint | undefined {
     if (!this.isRequested) return;
-    return { addresses: this.addresses, retryAfterMs: Math.max(this.#slotAtMs - nowMs, 0) || undefined };
+    return { addresses: this.addresses, retryAfterMs: Math.max(this.#retryAtMs - nowMs, 0) || undefined };
   }
 
   nextServer(): string {

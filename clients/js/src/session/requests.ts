@@ -20,7 +20,7 @@ export class Requests {
   readonly #inFlight: { publish?: Publish; credit: number }[] = [];
   #inFlightBytes = 0;
 
-  get hasRoom(): boolean {
+  get hasCapacity(): boolean {
     return this.#inFlight.length < this.countMax;
   }
 

@@ -97,17 +97,17 @@ impl Difference {
         let after = present.replaced_by(wanted.to_vec()).map_err(|error| error.to_string())?;
         let mut changes = Vec::new();
         for class in wanted {
-            match present.iter().find(|(_, known)| known.pattern == class.pattern) {
+            match present.iter().find(|(_, existing)| existing.pattern == class.pattern) {
                 None => changes.push(format!("+ {}", class.pattern)),
-                Some((_, known)) if known != class => {
-                    changes.push(format!("~ {}: {}", class.pattern, settings(known, class)));
+                Some((_, existing)) if existing != class => {
+                    changes.push(format!("~ {}: {}", class.pattern, settings(existing, class)));
                 }
                 Some(_) => {}
             }
         }
-        let is_gone = |known: &Class| wanted.iter().all(|class| class.pattern != known.pattern);
-        let gone = present.iter().filter(|(_, known)| is_gone(known));
-        changes.extend(gone.map(|(_, known)| format!("- {}", known.pattern)));
+        let is_gone = |existing: &Class| wanted.iter().all(|class| class.pattern != existing.pattern);
+        let gone = present.iter().filter(|(_, existing)| is_gone(existing));
+        changes.extend(gone.map(|(_, existing)| format!("- {}", existing.pattern)));
         let patterns = |set: &ClassSet| -> Vec<String> {
             set.iter().map(|(_, class)| class.pattern.to_string()).collect()
         };
@@ -148,7 +148,7 @@ mod tests {
     use multibeam_proto::{Pattern, built_in};
 
     #[test]
-    fn difference_names_changes_and_topics_that_begin_anew() {
+    fn difference_names_changes_and_topics_that_lose_their_messages() {
         let present = built_in();
         let none = Difference::between(present.clone(), &present).unwrap();
         assert_eq!(none, Difference { changes: vec![], restarted: vec![] });

@@ -13,11 +13,11 @@ const EXAMPLES: &str = "Examples:
   multibeam cluster drain 1d2bb0ec65c1e6a4 --admin 127.0.0.1:7490";
 
 /// Interval at which the progress of the node is polled.
-const LOOK_EACH: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Polls in a row at which the node may be up instead of draining. A node that rejoins in the same process is up for a
 /// moment, and then drains again.
-const LOOKS_UP_MAX: u32 = 10;
+const POLLS_UP_MAX: u32 = 10;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -53,7 +53,7 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
     let answer = args.admin.request(&ask).await?.good(admin)?;
     let answer: serde_json::Value = serde_json::from_str(&answer).unwrap_or_default();
     let node = answer["draining"].as_str().unwrap_or_default().to_owned();
-    let (mut last, mut is_asked, mut has_vote, mut looks_up) = (String::new(), false, false, 0);
+    let (mut last, mut is_asked, mut has_vote, mut polls_up) = (String::new(), false, false, 0);
     loop {
         let status: ClusterStatus = match args.admin.request(&Question::Look("/cluster")).await {
             Ok(answer) => answer.json(admin)?,
@@ -76,8 +76,8 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
             return Err(format!("node {node} is {state}, and was not drained: stop it, and run 'multibeam cluster remove {node}'").into());
         }
         let Some(member) = status.members.iter().find(|member| member.node == node) else { break };
-        looks_up = if member.state == "up" { looks_up + 1 } else { 0 };
-        if looks_up > LOOKS_UP_MAX {
+        polls_up = if member.state == "up" { polls_up + 1 } else { 0 };
+        if polls_up > POLLS_UP_MAX {
             return Err(format!(
                 "node {node} has restarted, and does not drain any more: repeat the command"
             )
@@ -93,7 +93,7 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
             eprintln!("{line}");
         }
         last = line;
-        tokio::time::sleep(LOOK_EACH).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     if args.json {
         println!("{}", json!({ "drained": node }));

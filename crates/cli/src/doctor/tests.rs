@@ -26,13 +26,13 @@ fn disk(median_ms: u64, max_ms: u64) -> Disk {
 
 /// Applies a change to a machine that could hold more connections than the settings allow, and checks it.
 fn judged(config: &NodeConfig, change: Change) -> Report {
-    let roomy = Some(Table { used: 1000, max: 10_000_000 });
+    let large = Some(Table { used: 1000, max: 10_000_000 });
     let mut machine = Machine {
         open_files_max: 8_000_000,
         open_files_ceiling: Some(16_000_000),
-        files: roomy,
-        epoll_watches: roomy,
-        conntrack: roomy,
+        files: large,
+        epoll_watches: large,
+        conntrack: large,
         memory_bytes: Some(64 * GIB),
         cgroup: Cgroup { memory_bytes: Some(128 * GIB), cpu_quota: Some(4.0) },
         cores: 8,

@@ -174,7 +174,7 @@ impl Client {
     }
 
     /// Whether the server accepts another publish now.
-    pub(super) fn has_room(&self, context: &Context) -> bool {
+    pub(super) fn has_capacity(&self, context: &Context) -> bool {
         let in_flight = self.answered.distance(self.sent).unsigned_abs();
         let each = u64::from(flow::credit(context.traffic.publish_bytes_max() as u32));
         let bytes = u64::from(in_flight) * each;

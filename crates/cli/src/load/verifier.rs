@@ -47,8 +47,8 @@ impl Body {
         let (words, _) = named.as_chunks::<WORD_BYTES>();
         let word = |at: usize| u64::from_be_bytes(words[at]);
         let body = Self { number: word(0), stamp_ns: word(1), topic: word(2) };
-        let mut places = filler.chunks(WORD_BYTES).zip(body.filler());
-        let is_same = places.all(|(found, word)| *found == word.to_be_bytes()[..found.len()]);
+        let mut words = filler.chunks(WORD_BYTES).zip(body.filler());
+        let is_same = words.all(|(found, word)| *found == word.to_be_bytes()[..found.len()]);
         (is_same && bytes.len() == written(body.number)).then_some(body)
     }
 

@@ -87,7 +87,7 @@ impl Network {
     /// # Panics
     /// If the host is unknown.
     pub fn on<T: Send>(&self, host: &str, work: impl FnOnce() -> T + Send) -> T {
-        assert!(self.hosts.iter().any(|known| known == host), "{host} is not a host");
+        assert!(self.hosts.iter().any(|other| other == host), "{host} is not a host");
         let path = path(host);
         let there = move || {
             let moved = std::fs::File::open(path).and_then(|file| {

@@ -2,7 +2,7 @@
 
 use super::super::serve::command_name;
 use super::super::stop::Stopper;
-use super::LOOK_EACH;
+use super::POLL_INTERVAL;
 use super::layout::{Layout, Place};
 use super::network;
 use rustix::process::{Pid, Signal, kill_process};
@@ -20,8 +20,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(3);
 const STOP_MAX: Duration = Duration::from_secs(30);
 
 /// Number of polls in a time span.
-const fn looks(span: Duration) -> u128 {
-    span.as_millis() / LOOK_EACH.as_millis()
+const fn polls_in(span: Duration) -> u128 {
+    span.as_millis() / POLL_INTERVAL.as_millis()
 }
 
 /// The processes; dropping this kills those that still run.
@@ -117,14 +117,14 @@ impl<'a> Nodes<'a> {
     /// once.
     pub async fn stop(&mut self, stopper: &mut Stopper) {
         self.signal(Signal::TERM);
-        for _ in 0..looks(STOP_MAX) {
+        for _ in 0..polls_in(STOP_MAX) {
             if self.all.iter_mut().all(Node::has_ended) {
                 return;
             }
             tokio::select! {
                 biased;
                 _ = stopper.stopped() => self.signal(Signal::TERM),
-                () = tokio::time::sleep(LOOK_EACH) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
         eprintln!("not all nodes stopped within {} s; they are killed", STOP_MAX.as_secs());
@@ -155,7 +155,7 @@ impl Node<'_> {
     fn look(&mut self, layout: &Layout, restarts: bool) -> Option<String> {
         if self.child.is_none() {
             self.polls_down += 1;
-            return (restarts && self.polls_down == looks(RESTART_DELAY)).then(|| self.again(layout));
+            return (restarts && self.polls_down == polls_in(RESTART_DELAY)).then(|| self.again(layout));
         }
         let ended = self.ended()?;
         let again = if restarts {

@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hold_up_is_followed_by_one_bucket_and_no_flood() {
+    fn delay_is_followed_by_one_bucket_and_no_flood() {
         let mut pace = Pace::new(100.0);
         let now = Duration::from_secs(60);
         let at_once = taken(&mut pace, now, now + Duration::from_nanos(1), Duration::from_secs(1));

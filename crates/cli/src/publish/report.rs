@@ -9,7 +9,7 @@ use serde::Serialize;
 use std::io::Write;
 
 /// Errors that are printed individually; further ones are only counted.
-const ERRORS_TOLD_MAX: u64 = 10;
+const ERRORS_PRINTED_MAX: u64 = 10;
 
 /// How the results are printed.
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +64,7 @@ pub(super) struct Report<'a> {
     single: bool,
     last_error: String,
     /// The reader has closed the output; nothing more is printed.
-    deaf: bool,
+    is_output_closed: bool,
 }
 
 /// A result as a line of JSON. The fields are printed in this order.
@@ -107,7 +107,7 @@ impl<'a> Report<'a> {
             last: Published::default(),
             single: len == Some(1),
             last_error: String::new(),
-            deaf: false,
+            is_output_closed: false,
         }
     }
 
@@ -145,9 +145,9 @@ impl<'a> Report<'a> {
 
     /// `receipts` are those of the keys for which the message is stored.
     fn failed(&mut self, number: u64, outcome: &'static str, receipts: Vec<ReceiptLine<'a>>, error: String) {
-        let told = self.tally.refused + self.tally.unknown;
+        let errors = self.tally.refused + self.tally.unknown;
         let has_line = self.style.json && !self.style.quiet;
-        if !self.single && !has_line && told <= ERRORS_TOLD_MAX {
+        if !self.single && !has_line && errors <= ERRORS_PRINTED_MAX {
             self.progress.above(&format!("multibeam: message {number}: {error}"));
         }
         self.last_error.clone_from(&error);
@@ -161,13 +161,13 @@ impl<'a> Report<'a> {
         receipts: Vec<ReceiptLine<'a>>,
         error: Option<String>,
     ) {
-        if !self.style.json || self.style.quiet || self.deaf {
+        if !self.style.json || self.style.quiet || self.is_output_closed {
             return;
         }
         let line = Line { message, outcome, receipts, error };
         // Strings and numbers always have a form in JSON.
         let line = serde_json::to_string(&line).unwrap_or_default();
-        self.deaf = writeln!(std::io::stdout(), "{line}").is_err();
+        self.is_output_closed = writeln!(std::io::stdout(), "{line}").is_err();
     }
 
     /// `receipts` has an entry for each topic, unless the node sent none.

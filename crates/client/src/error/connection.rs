@@ -66,7 +66,7 @@ pub enum ConnectionError {
         /// Description by the node.
         detail: String,
     },
-    /// The node does not admit the client now. The client connects again at its slot, or at once to nodes that this one named.
+    /// The node does not admit the client now. The client connects again after the retry-after time, or at once to nodes that this one named.
     #[error("{server} does not admit the client now: {detail} ({}); retry in {retry_after_ms} ms", label(*.number))]
     Rejected {
         /// The server.
@@ -75,7 +75,7 @@ pub enum ConnectionError {
         number: u16,
         /// Description by the node.
         detail: String,
-        /// Time from the rejection to the slot; 0 if the node gave none.
+        /// Time to wait after the rejection; 0 if the node gave none.
         retry_after_ms: u32,
     },
     /// The node asked the client to use another node.

@@ -32,7 +32,7 @@ impl Session {
     /// # Errors
     /// [`QueueFull`], which contains the message.
     pub fn reserve(&self, publish: Publish) -> Result<Publish, QueueFull> {
-        if self.state.publishes.has_room(publish.bytes()) {
+        if self.state.publishes.has_capacity(publish.bytes()) {
             return Ok(publish);
         }
         let (messages, bytes) = self.state.publishes.held();

@@ -145,7 +145,7 @@ impl Publishes {
     }
 
     /// Whether a publish of this size would be accepted at once.
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
+    pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         self.waiting.is_empty() && self.fits(bytes)
     }
 
@@ -349,8 +349,8 @@ impl Publishes {
     }
 
     fn forget_timer(&mut self, due_ms: Option<u64>, id: PublishId) {
-        let known = due_ms.is_none_or(|due_ms| self.timers.remove(&(due_ms, id)));
-        assert!(known, "no timer for {id:?}");
+        let had_timer = due_ms.is_none_or(|due_ms| self.timers.remove(&(due_ms, id)));
+        assert!(had_timer, "no timer for {id:?}");
     }
 
     fn admit(&mut self, notices: &mut VecDeque<Notice>) {

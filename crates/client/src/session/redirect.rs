@@ -1,7 +1,7 @@
 //! State of a redirect: the node sent GOAWAY, answers no request or is silent, and the client looks for another node.
 //!
 //! ```text
-//!   GOAWAY ──slot──► Dialing ──open──► Handshake ──WELCOME with a lease──► switch
+//!   GOAWAY ──wait──► Dialing ──open──► Handshake ──WELCOME with a lease──► switch
 //!                    ▲   └───────────────┴── failed, no lease ──┐
 //!                    └──────────────── backoff ◄────────────────┘
 //! ```
@@ -33,7 +33,7 @@ pub(super) enum Attempt {
 #[derive(Debug)]
 pub(super) struct Redirect {
     pub(super) cause: ConnectionError,
-    slot_at_ms: u64,
+    retry_at_ms: u64,
     /// When to close the current connection even without a replacement.
     pub(super) leave_at_ms: Option<u64>,
     /// Servers named in GOAWAY.
@@ -48,17 +48,17 @@ pub(super) struct Redirect {
 
 impl Redirect {
     pub(super) fn new(request: RedirectRequest, servers: Vec<String>, earliest_ms: u64, now_ms: u64) -> Self {
-        let RedirectRequest { cause, slot_ms, deadline_ms, addresses } = request;
-        // Without another server there is nothing to connect to before leaving; only the slot matters.
-        let leave_ms = deadline_ms.map(|ms| if servers.is_empty() { ms.min(slot_ms) } else { ms });
+        let RedirectRequest { cause, delay_ms, deadline_ms, addresses } = request;
+        // Without another server there is nothing to connect to before leaving; only the retry-after time matters.
+        let leave_ms = deadline_ms.map(|ms| if servers.is_empty() { ms.min(delay_ms) } else { ms });
         Self {
             cause,
-            slot_at_ms: now_ms + slot_ms,
+            retry_at_ms: now_ms + delay_ms,
             leave_at_ms: leave_ms.map(|ms| now_ms + ms),
             addresses,
             servers,
             untried: VecDeque::new(),
-            attempt: Attempt::Waiting { until_ms: earliest_ms.max(now_ms + slot_ms) },
+            attempt: Attempt::Waiting { until_ms: earliest_ms.max(now_ms + delay_ms) },
             has_seen_silence: false,
         }
     }
@@ -69,7 +69,7 @@ impl Redirect {
     }
 
     /// The current node is silent. If the client reached it by a configured `name`, that is tried last: it may lead to
-    /// another node (DNS, load balancer), or only this connection may be broken. The slot of a GOAWAY no longer counts,
+    /// another node (DNS, load balancer), or only this connection may be broken. The retry-after time of a GOAWAY no longer counts,
     /// because it assumed that the node serves the client until then.
     pub(super) fn handle_silence(&mut self, cause: ConnectionError, name: Option<&String>, earliest_ms: u64) {
         if std::mem::replace(&mut self.has_seen_silence, true) {
@@ -91,7 +91,7 @@ impl Redirect {
 
     /// What remains of the redirect if the current connection ends first.
     pub(super) fn into_hint(self, now_ms: u64) -> ReconnectHint {
-        let left_ms = self.slot_at_ms.saturating_sub(now_ms);
+        let left_ms = self.retry_at_ms.saturating_sub(now_ms);
         let retry_after_ms = Some(left_ms).filter(|ms| *ms > 0);
         ReconnectHint { retry_after_ms, addresses: self.addresses, others_after_ms: None }
     }

@@ -25,13 +25,13 @@ impl Session {
             }
             None => {}
         }
-        let Self { redirect: Some(redirect), state, config, slot, .. } = self else {
+        let Self { redirect: Some(redirect), state, config, retry_after, .. } = self else {
             return Replacement::None;
         };
         let may_dial = redirect.has_servers() && state.credentials.is_usable();
         match &mut redirect.attempt {
             Attempt::Waiting { until_ms } if *until_ms <= now_ms && may_dial => {
-                let Some(server) = slot.begin_attempt().or_else(|| redirect.next_server()) else {
+                let Some(server) = retry_after.begin_attempt().or_else(|| redirect.next_server()) else {
                     return Replacement::None;
                 };
                 let until_ms = now_ms + millis(config.connect_timeout);
@@ -59,7 +59,7 @@ impl Session {
             self.connections,
             now_ms,
             held_bytes,
-            self.slot.is_returning(),
+            self.retry_after.is_returning(),
             &self.config,
         );
         *attempt = Attempt::Handshake(Box::new(connection));
@@ -145,14 +145,14 @@ impl Session {
             let addresses = self.state.others.clone();
             // Spread the attempts, since many clients may be waiting for the same node. For a silent node, the PINGs were
             // spread already.
-            let slot_ms = if is_late { self.state.random.between(0, timeout_ms / 3) } else { 0 };
-            self.start_redirect(RedirectRequest { cause, slot_ms, deadline_ms: None, addresses }, now_ms);
+            let delay_ms = if is_late { self.state.random.between(0, timeout_ms / 3) } else { 0 };
+            self.start_redirect(RedirectRequest { cause, delay_ms, deadline_ms: None, addresses }, now_ms);
         }
         if let (Some(cause), Some(redirect), Link::Open(connection)) =
             (silence, &mut self.redirect, &self.link)
         {
             let name = self.config.servers.iter().find(|server| *server == connection.server());
-            redirect.handle_silence(cause, name, self.slot.schedule(None, 0, now_ms));
+            redirect.handle_silence(cause, name, self.retry_after.schedule(None, 0, now_ms));
         }
     }
 
@@ -184,7 +184,7 @@ impl Session {
         }
         servers.extend(last.filter(|last| !servers.contains(last)));
         // The empty hint replaces the servers of an earlier GOAWAY.
-        let earliest_ms = self.slot.schedule(Some(ReconnectHint::default()), pause_ms, now_ms);
+        let earliest_ms = self.retry_after.schedule(Some(ReconnectHint::default()), pause_ms, now_ms);
         self.redirect = Some(Redirect::new(request, servers, earliest_ms, now_ms));
     }
 
@@ -250,7 +250,7 @@ impl Session {
     fn retry_redirect(&mut self, error: ConnectionError, hint: Option<ReconnectHint>, now_ms: u64) {
         let Some(redirect) = &mut self.redirect else { return };
         let pause_ms = self.redirect_backoff.next_ms(&mut self.state.random);
-        redirect.attempt = Attempt::Waiting { until_ms: self.slot.schedule(hint, pause_ms, now_ms) };
+        redirect.attempt = Attempt::Waiting { until_ms: self.retry_after.schedule(hint, pause_ms, now_ms) };
         self.state.stats.disconnects += 1;
         self.status.last_error = Some(error);
         self.set_state(self.status.state);
@@ -275,7 +275,7 @@ impl Session {
         (stats.connects, stats.disconnects, stats.redirects) =
             (stats.connects + 1, stats.disconnects + 1, stats.redirects + 1);
         self.status.failures_in_row = 0;
-        self.slot.handle_welcome();
+        self.retry_after.handle_welcome();
         self.set_state(State::Connected);
         // Process the frames that arrived after WELCOME.
         self.handle_bytes(&[], now_ms);

@@ -76,18 +76,18 @@ impl Requests {
     }
 
     /// Whether the request limit allows another request.
-    pub(super) fn has_room_for_request(&self) -> bool {
+    pub(super) fn has_capacity_for_request(&self) -> bool {
         self.in_flight.len() < self.requests_max
     }
 
     /// Whether the send window allows DATA with this credit. If none is in flight, any size is allowed.
-    pub(super) const fn has_room_for_data(&self, credit: u32) -> bool {
+    pub(super) const fn has_capacity_for_data(&self, credit: u32) -> bool {
         flow::fits_window(self.window_bytes, self.bytes_in_flight, credit as u64)
     }
 
     /// Assigns the next number to a frame.
     pub(super) fn send(&mut self, request: Request, window_bytes: u32, now_ms: u64) -> Seq {
-        assert!(self.has_room_for_request());
+        assert!(self.has_capacity_for_request());
         if self.in_flight.is_empty() {
             self.waits_since_ms = now_ms;
         }

@@ -127,8 +127,8 @@ impl Subscription {
         let starts: Vec<_> = begun().map(|part| (PartitionId(part.partition), part.from)).collect();
         let is_new = |part: &wire::Part| {
             let partition = PartitionId(part.partition);
-            let is_known = self.received_in(partition).is_some() || self.former.contains_key(&partition);
-            !self.subscribed_queued || before.contains(&partition) || !is_known
+            let has_position = self.received_in(partition).is_some() || self.former.contains_key(&partition);
+            !self.subscribed_queued || before.contains(&partition) || !has_position
         };
         let new: Vec<_> = begun().filter(is_new).map(Part::from).collect();
         match &mut self.received {
@@ -143,10 +143,10 @@ impl Subscription {
                         received.advance(partition, former.unwrap_or(from));
                     }
                 }
-                let known: BTreeSet<_> = parts.iter().map(|part| PartitionId(part.partition)).collect();
+                let listed: BTreeSet<_> = parts.iter().map(|part| PartitionId(part.partition)).collect();
                 // The cursor of a topic has no partition, and counts in an earlier one too.
                 let keeps_all = self.selector.has_one_partition() || !is_complete;
-                let keep = |partition| keeps_all || known.contains(&partition);
+                let keep = |partition| keeps_all || listed.contains(&partition);
                 self.former.extend(received.parts().filter(|(partition, _)| !keep(*partition)));
                 while self.former.len() > PARTS_MAX {
                     self.former.pop_first();

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn acked_events_behind_an_unacked_message_take_bounded_memory() {
+    fn acked_events_after_an_unacked_message_take_bounded_memory() {
         let start = Cursor::of_filter((0..3).map(|it| (PartitionId(it), Position::default()))).unwrap();
         let mut unacked = Unacked::new(Some(start));
         unacked.set_manual_acks(true);

@@ -96,8 +96,8 @@ fn load(path: &Path) -> Result<Option<SavedCursor>, CursorStoreError> {
     let unknown = || CursorStoreError::UnknownFormat { path: path_text() };
     // A file that ends within the format line counts as truncated, not as another format.
     let format = format!("{FORMAT}\n");
-    let known = bytes.len().min(format.len());
-    if bytes[..known] != format.as_bytes()[..known] || bytes.len() as u64 > FILE_BYTES_MAX {
+    let prefix_len = bytes.len().min(format.len());
+    if bytes[..prefix_len] != format.as_bytes()[..prefix_len] || bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(unknown());
     }
     let damaged = || CursorStoreError::Damaged { path: path_text() };

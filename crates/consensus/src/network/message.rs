@@ -145,9 +145,9 @@ fn is_entry(payload: &EntryPayload<Types>) -> bool {
 /// Whether it has one or two sets of voters, and all voters are listed as nodes.
 fn is_configuration(membership: &Membership<u64, EmptyNode>) -> bool {
     let sets = membership.get_joint_config();
-    let known = |id: &u64| membership.get_node(id).is_some();
+    let is_listed = |id: &u64| membership.get_node(id).is_some();
     (1..=2).contains(&sets.len())
-        && sets.iter().all(|set| (1..=VOTERS_MAX).contains(&set.len()) && set.iter().all(known))
+        && sets.iter().all(|set| (1..=VOTERS_MAX).contains(&set.len()) && set.iter().all(is_listed))
         && membership.nodes().count() <= 2 * NODES_MAX
 }
 

@@ -236,7 +236,7 @@ impl Agent {
     #[must_use]
     pub fn known_addresses(&self, peer: &Identity) -> BTreeSet<SmolStr> {
         let listed = self.metadata.listed(peer.node, peer.disk).map(|listed| listed.address.into());
-        let linked = self.peers.get(peer.disk).map(|known| known.address.clone());
+        let linked = self.peers.get(peer.disk).map(|state| state.address.clone());
         listed.chain(linked.filter(|address| !address.is_empty())).collect()
     }
 

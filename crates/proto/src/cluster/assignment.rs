@@ -33,7 +33,7 @@ use zones::Zones;
 const LEADS_MAX: (usize, usize) = (6, 5);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Place {
+struct Candidate {
     weight: u8,
     zone: SmolStr,
     /// Since when the node is no member.
@@ -51,7 +51,7 @@ struct Basis {
 /// See the module's documentation. Each node has its own, so they may differ while a node is away.
 #[derive(Clone, Debug, Default)]
 pub struct Assignment {
-    places: BTreeMap<NodeId, Place>,
+    candidates: BTreeMap<NodeId, Candidate>,
     basis: Basis,
     /// The epoch of the metadata that was last processed, if no node was away then.
     settled: Option<u64>,
@@ -78,23 +78,28 @@ impl Assignment {
     pub fn update(&mut self, metadata: &ClusterMetadata, replace_after: Duration, now: Time) {
         let members = metadata.members();
         for (node, Member { weight, zone, .. }) in members {
-            self.places.insert(*node, Place { weight: *weight, zone: zone.clone(), away_since: None });
+            self.candidates
+                .insert(*node, Candidate { weight: *weight, zone: zone.clone(), away_since: None });
         }
-        self.places.retain(|node, place| match members.get(node) {
+        self.candidates.retain(|node, candidate| match members.get(node) {
             Some(member) => member.state != MemberState::Draining || mutations::on(Mutation::DrainingPlaced),
             None => {
                 metadata.departed().get(node).is_some_and(|gone| gone.reason.may_return())
-                    && now.since(*place.away_since.get_or_insert(now)) < replace_after
+                    && now.since(*candidate.away_since.get_or_insert(now)) < replace_after
             }
         });
-        self.settled =
-            self.places.values().all(|place| place.away_since.is_none()).then_some(metadata.epoch());
-        let mut nodes: Vec<_> = self.places.iter().map(|(node, place)| (*node, place.weight)).collect();
+        self.settled = self
+            .candidates
+            .values()
+            .all(|candidate| candidate.away_since.is_none())
+            .then_some(metadata.epoch());
+        let mut nodes: Vec<_> =
+            self.candidates.iter().map(|(node, candidate)| (*node, candidate.weight)).collect();
         if nodes.len() > MEMBERS_MAX {
             nodes.retain(|(node, _)| members.contains_key(node));
         }
         let is_same = nodes == self.basis.nodes && metadata.classes() == self.basis.classes.as_ref();
-        let zones = Zones::new(nodes.iter().map(|(node, _)| (*node, self.places[node].zone.as_str())));
+        let zones = Zones::new(nodes.iter().map(|(node, _)| (*node, self.candidates[node].zone.as_str())));
         if is_same && zones == self.basis.zones {
             return;
         }
@@ -256,7 +261,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn node_that_is_away_keeps_its_place_for_a_minute() {
+    fn node_that_is_away_keeps_its_replicas_for_a_minute() {
         let mut cluster = Cluster::of(&[1, 2, 3, 4, 5], 3);
         let (before, version) = (cluster.placed(), cluster.assignment.version());
         cluster.apply([remove(2)]);
@@ -282,7 +287,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn member_that_drains_is_no_place_and_leads_only_alone() {
+    fn draining_member_gets_no_replicas_and_leads_only_alone() {
         let mut cluster = Cluster::of(&[1, 2, 3], 3);
         cluster.apply([Op::Drain { node: NodeId(2), incarnation: Incarnation(1), for_good: false }]);
         assert!(cluster.placed().values().all(|placed| placed.len() == 2 && !placed.contains(&2)));

@@ -43,7 +43,7 @@ struct Report {
     /// Clients that were redirected to the member since its report.
     promised: u64,
     /// Further clients per second that the member could admit.
-    room: u32,
+    capacity: u32,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -61,32 +61,33 @@ impl Balance {
         rate: u32,
         now: Time,
     ) -> Surplus {
-        self.reports.insert(node, Report { clients, at: now, promised: 0, room: 0 });
+        self.reports.insert(node, Report { clients, at: now, promised: 0, capacity: 0 });
         let members = metadata.members();
         self.reports.retain(|node, _| members.contains_key(node));
         let is_up = |node: &NodeId| members.get(node).is_some_and(|member| member.state == MemberState::Up);
-        let is_known = |report: &Report| now.since(report.at) < REPORT_AGE_MAX;
-        let known: Vec<(NodeId, Report)> =
+        let is_recent = |report: &Report| now.since(report.at) < REPORT_AGE_MAX;
+        let reports: Vec<(NodeId, Report)> =
             self.reports.iter().map(|(node, report)| (*node, *report)).collect();
-        let known: Vec<_> =
-            known.into_iter().filter(|(node, report)| is_up(node) && is_known(report)).collect();
+        let reports: Vec<_> =
+            reports.into_iter().filter(|(node, report)| is_up(node) && is_recent(report)).collect();
         // Wait until all members have reported: it is unknown whether the others have spare capacity.
-        if known.len() < members.keys().filter(|node| is_up(node)).count() || !is_up(&node) {
+        if reports.len() < members.keys().filter(|node| is_up(node)).count() || !is_up(&node) {
             return Surplus::default();
         }
-        let mean = known.iter().map(|(_, report)| report.clients).sum::<u64>() / known.len() as u64;
+        let mean = reports.iter().map(|(_, report)| report.clients).sum::<u64>() / reports.len() as u64;
         let surplus = clients.saturating_sub(mean);
         if surplus < SURPLUS_MIN || clients * CLIENTS_MAX.1 <= mean * CLIENTS_MAX.0 {
             return Surplus::default();
         }
-        let room = |(node, report): &(NodeId, Report)| {
+        let capacity = |(node, report): &(NodeId, Report)| {
             (mean.saturating_sub(report.clients + report.promised), *node)
         };
-        let mut others: Vec<(u64, NodeId)> = known.iter().map(room).filter(|(room, _)| *room > 0).collect();
-        others.sort_unstable_by_key(|(room, node)| (std::cmp::Reverse(*room), *node));
+        let mut others: Vec<(u64, NodeId)> =
+            reports.iter().map(capacity).filter(|(capacity, _)| *capacity > 0).collect();
+        others.sort_unstable_by_key(|(capacity, node)| (std::cmp::Reverse(*capacity), *node));
         // All redirected clients try the first node of the list first.
-        let Some((room, first)) = others.first().copied() else { return Surplus::default() };
-        let leaving = surplus.min(rate.into()).min(room);
+        let Some((capacity, first)) = others.first().copied() else { return Surplus::default() };
+        let leaving = surplus.min(rate.into()).min(capacity);
         if let Some(report) = self.reports.get_mut(&first) {
             report.promised += leaving;
         }
@@ -103,20 +104,21 @@ impl Balance {
         &mut self,
         metadata: &ClusterMetadata,
         node: NodeId,
-        room: u32,
+        capacity: u32,
         now: Time,
     ) -> Arc<[(SmolStr, u32)]> {
-        self.reports.entry(node).and_modify(|report| report.room = room);
+        self.reports.entry(node).and_modify(|report| report.capacity = capacity);
         let senders = 2 * self.reports.len().saturating_sub(1).clamp(1, ADDRESSES_MAX) as u32;
-        let with_room = |(other, report): (&NodeId, &Report)| {
+        let with_capacity = |(other, report): (&NodeId, &Report)| {
             let member = metadata.members().get(other).filter(|member| member.state == MemberState::Up)?;
             let is_usable = now.since(report.at) < REPORT_AGE_MAX
                 && (1..=ADDRESS_BYTES_MAX).contains(&member.clients.len());
-            (is_usable && report.room >= senders).then(|| (member.clients.clone(), report.room / senders))
+            (is_usable && report.capacity >= senders)
+                .then(|| (member.clients.clone(), report.capacity / senders))
         };
         // Each member starts the list with a different node.
         let others = self.reports.range(node..).skip(1).chain(self.reports.range(..node));
-        others.take(ADDRESSES_MAX).filter_map(with_room).collect()
+        others.take(ADDRESSES_MAX).filter_map(with_capacity).collect()
     }
 }
 
@@ -155,15 +157,16 @@ mod tests {
         assert_eq!(
             surplus(&mut balance, &metadata, &[50, 10, 10, 30], now),
             [15, 0, 0, 0],
-            "no more than there is room"
+            "no more than the spare capacity"
         );
     }
 
     #[test]
-    fn members_share_half_of_the_room_of_another() {
+    fn members_share_half_of_the_spare_capacity_of_another() {
         let (metadata, mut balance, now) = (members(3), Balance::default(), Time(1_000_000));
         surplus(&mut balance, &metadata, &[0; 3], now);
-        let mut report = |node, room, now| balance.report_room(&metadata, NodeId(node), room, now).to_vec();
+        let mut report =
+            |node, capacity, now| balance.report_room(&metadata, NodeId(node), capacity, now).to_vec();
         assert_eq!([report(1, 400, now), report(2, 0, now)], [vec![], vec![("n1:2".into(), 100)]]);
         assert_eq!(report(3, 800, now), [("n1:2".into(), 100)]);
         assert_eq!(report(2, 0, now), [("n3:2".into(), 200), ("n1:2".into(), 100)]);

@@ -76,10 +76,12 @@ impl Clocks {
             return self.wall_ms(self.own, now).map(|own_ms| Median { lower_ms: own_ms, upper_ms: own_ms });
         }
         let voters = self.voters.present.disks();
-        let mut known: Vec<u64> = voters.iter().filter_map(|disk| self.wall_ms(*disk, now)).collect();
-        known.sort_unstable();
-        (known.len() * 2 > voters.len())
-            .then(|| Median { lower_ms: known[(known.len() - 1) / 2], upper_ms: known[known.len() / 2] })
+        let mut times_ms: Vec<u64> = voters.iter().filter_map(|disk| self.wall_ms(*disk, now)).collect();
+        times_ms.sort_unstable();
+        (times_ms.len() * 2 > voters.len()).then(|| Median {
+            lower_ms: times_ms[(times_ms.len() - 1) / 2],
+            upper_ms: times_ms[times_ms.len() / 2],
+        })
     }
 
     /// The agreed time. If two clocks are in the middle, the earlier one counts unless `epoch` shows that it is wrong:
@@ -124,20 +126,20 @@ mod tests {
     const NOW: Time = Time(7_000_000);
 
     /// Voter 0 of three, which knows the clocks of the first ones.
-    fn clocks(known: &[u64]) -> Clocks {
+    fn clocks(times_ms: &[u64]) -> Clocks {
         let mut clocks = Clocks::new(DiskId(0));
         let present = VoterSet::new((0..3).map(DiskId)).unwrap();
         clocks.handle_voters(Voters { index: 1, present, ..Voters::default() });
-        (0..).zip(known).for_each(|(disk, wall_ms)| clocks.set(DiskId(disk), *wall_ms, NOW));
+        (0..).zip(times_ms).for_each(|(disk, wall_ms)| clocks.set(DiskId(disk), *wall_ms, NOW));
         clocks
     }
 
     #[test]
     fn one_wrong_clock_of_three_is_outvoted_and_reported() {
         for (at, wrong_ms) in (0..3).flat_map(|at| [(at, 0), (at, TRUE_MS + YEAR_MS), (at, u64::MAX)]) {
-            let mut known = [TRUE_MS; 3];
-            known[at] = wrong_ms;
-            let clocks = clocks(&known);
+            let mut times_ms = [TRUE_MS; 3];
+            times_ms[at] = wrong_ms;
+            let clocks = clocks(&times_ms);
             assert_eq!(clocks.agreed_ms(0, NOW), Some(TRUE_MS));
             assert_eq!(clocks.revocation_ms(NOW), Some(TRUE_MS));
             let is_reported = |disk: &usize| clocks.error_ms(DiskId(*disk as u64), NOW) != Some(0);

@@ -85,7 +85,7 @@ pub fn check_peer(
     if peer.disk == own.disk {
         return HandshakeVerdict::Refused(RefusedPeer::DuplicateDiskId);
     }
-    if metadata.last_incarnation(peer.node).is_some_and(|known| peer.incarnation < known) {
+    if metadata.last_incarnation(peer.node).is_some_and(|last| peer.incarnation < last) {
         return HandshakeVerdict::Refused(RefusedPeer::StaleIncarnation(peer.node));
     }
     let adopts = own.cluster == none && peer.cluster != none;

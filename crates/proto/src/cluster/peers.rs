@@ -212,32 +212,32 @@ impl Peers {
         hello: Option<&LinkHello<'_>>,
         now: Time,
     ) {
-        if !self.by_disk.get(&peer.disk).is_some_and(|known| known.is_same_process(peer)) {
-            self.make_room(now);
+        if !self.by_disk.get(&peer.disk).is_some_and(|state| state.is_same_process(peer)) {
+            self.evict_if_full(now);
             self.by_disk.insert(peer.disk, PeerState::new(peer, proof, now));
         }
-        let Some(known) = self.by_disk.get_mut(&peer.disk) else { return };
-        known.proof = known.proof.max(proof);
-        known.cluster = peer.cluster;
-        known.heard = now;
+        let Some(state) = self.by_disk.get_mut(&peer.disk) else { return };
+        state.proof = state.proof.max(proof);
+        state.cluster = peer.cluster;
+        state.heard = now;
         match hello {
-            None => known.dialled = true,
+            None => state.dialled = true,
             Some(hello) => {
-                known.accepted = true;
-                known.address = hello.address.into();
-                known.clients = hello.clients.into();
-                known.zone = hello.zone.into();
+                state.accepted = true;
+                state.address = hello.address.into();
+                state.clients = hello.clients.into();
+                state.zone = hello.zone.into();
                 let weight = u8::try_from(hello.weight).unwrap_or(WEIGHT_MAX);
-                known.weight = weight.clamp(1, WEIGHT_MAX);
+                state.weight = weight.clamp(1, WEIGHT_MAX);
             }
         }
-        known.linked_since.get_or_insert(now);
+        state.linked_since.get_or_insert(now);
         self.has_changed = true;
         self.index();
     }
 
     /// If the table is full, evicts the unconnected peer that was heard longest ago.
-    fn make_room(&mut self, now: Time) {
+    fn evict_if_full(&mut self, now: Time) {
         if self.by_disk.len() < PEERS_MAX {
             return;
         }

@@ -46,20 +46,20 @@ pub enum LinkCheck {
 /// Checks a connection. `existing` is what this node has recorded for the peer's disk.
 pub(super) fn check_link(
     link: &PeerLink<'_>,
-    known: Option<&PeerState>,
+    existing: Option<&PeerState>,
     metadata: &ClusterMetadata,
 ) -> LinkCheck {
-    let proof = proof_of(link, known, metadata);
-    if known.is_some_and(|known| outranks(known, link.peer.incarnation, proof)) {
+    let proof = proof_of(link, existing, metadata);
+    if existing.is_some_and(|existing| outranks(existing, link.peer.incarnation, proof)) {
         LinkCheck::Obsolete
-    } else if proof > Proof::None || is_plausible(link, known, metadata) {
+    } else if proof > Proof::None || is_plausible(link, existing, metadata) {
         LinkCheck::Accepted(proof)
     } else {
         LinkCheck::Unproven
     }
 }
 
-fn proof_of(link: &PeerLink<'_>, known: Option<&PeerState>, metadata: &ClusterMetadata) -> Proof {
+fn proof_of(link: &PeerLink<'_>, existing: Option<&PeerState>, metadata: &ClusterMetadata) -> Proof {
     let Identity { node, disk, .. } = *link.peer;
     if link.certified {
         return Proof::Trusted;
@@ -67,27 +67,27 @@ fn proof_of(link: &PeerLink<'_>, known: Option<&PeerState>, metadata: &ClusterMe
     if !link.configured && !metadata.expects(node, disk, link.address) {
         return Proof::None;
     }
-    match known {
+    match existing {
         _ if link.dialled && link.configured => Proof::Trusted,
         _ if link.dialled => Proof::Address,
-        Some(known) if known.is_same_process(link.peer) => known.proof,
+        Some(existing) if existing.is_same_process(link.peer) => existing.proof,
         Some(_) | None => Proof::None,
     }
 }
 
 /// Whether the recorded state is of a later incarnation, and proven at least as well as `proof`. Without proof it counts
 /// only as long as its connection is open.
-fn outranks(known: &PeerState, incarnation: Incarnation, proof: Proof) -> bool {
-    let counts = known.proof > Proof::None || (proof == Proof::None && known.is_linked());
-    incarnation < known.incarnation && counts
+fn outranks(existing: &PeerState, incarnation: Incarnation, proof: Proof) -> bool {
+    let counts = existing.proof > Proof::None || (proof == Proof::None && existing.is_linked());
+    incarnation < existing.incarnation && counts
 }
 
 /// Whether a peer without proof contradicts nothing that this node knows.
-fn is_plausible(link: &PeerLink<'_>, known: Option<&PeerState>, metadata: &ClusterMetadata) -> bool {
+fn is_plausible(link: &PeerLink<'_>, existing: Option<&PeerState>, metadata: &ClusterMetadata) -> bool {
     let Identity { node, disk, incarnation, .. } = *link.peer;
     let mut listed = metadata.listed(node, disk).peekable();
     if listed.peek().is_none() {
-        return known.is_none_or(|known| known.proof == Proof::None);
+        return existing.is_none_or(|existing| existing.proof == Proof::None);
     }
     listed.any(|listed| listed == ListedNode { node, disk, incarnation, address: link.address })
 }

@@ -66,7 +66,7 @@ impl Reachability {
 
     /// A data connection has closed. `member` is the peer, if it is a member in that incarnation.
     pub(super) fn handle_closed(&mut self, peer: Replica, member: Option<&Member>, now: Time) {
-        if let Some(at) = self.data_links.iter().position(|known| *known == peer) {
+        if let Some(at) = self.data_links.iter().position(|link| *link == peer) {
             self.data_links.swap_remove(at);
         }
         if let Some(member) = member {

@@ -82,10 +82,10 @@ pub enum Standing {
 impl Standing {
     #[must_use]
     pub fn of(own: &OwnState<'_>, welcome: &LinkWelcome) -> Self {
-        let (Identity { cluster, disk, incarnation, .. }, known) = (*own.identity, welcome.dialler);
+        let (Identity { cluster, disk, incarnation, .. }, recorded) = (*own.identity, welcome.dialler);
         let theirs = welcome.identity.cluster;
         if theirs.succeeds(cluster) {
-            return match (known.is_survivor, own.is_voter, own.has_lease) {
+            return match (recorded.is_survivor, own.is_voter, own.has_lease) {
                 (true, _, false) => Self::Survivor(theirs),
                 (_, true, _) => Self::Superseded(theirs),
                 (_, false, false) => Self::LeftOut(theirs),
@@ -96,14 +96,14 @@ impl Standing {
         if cluster != theirs && cluster != ClusterId::default() {
             return Self::Unchanged;
         }
-        let is_same_disk = known.disk == disk;
-        if known.disk_writes > own.disk_writes || (is_same_disk && known.incarnation > incarnation) {
+        let is_same_disk = recorded.disk == disk;
+        if recorded.disk_writes > own.disk_writes || (is_same_disk && recorded.incarnation > incarnation) {
             return Self::RolledBack;
         }
         // A process that has been a member was replaced by a later one, and stays out.
         let was_member = own.metadata.address_of(disk).is_some() || own.metadata.is_lost(disk);
-        if !is_same_disk && known.incarnation >= incarnation && !was_member {
-            return Self::IncarnationTooLow(known.incarnation);
+        if !is_same_disk && recorded.incarnation >= incarnation && !was_member {
+            return Self::IncarnationTooLow(recorded.incarnation);
         }
         Self::Unchanged
     }

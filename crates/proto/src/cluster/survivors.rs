@@ -52,17 +52,17 @@ impl Agent {
         if own.cluster == ClusterId::default() || metadata.epoch() == 0 {
             return Err(NotRecoverable::NoMetadata);
         }
-        let is_known = |disk: DiskId| metadata.address_of(disk).is_some() && !metadata.is_lost(disk);
-        let known = self.peers(now).filter(|it| it.peer.cluster == own.cluster && is_known(it.disk));
+        let is_listed = |disk: DiskId| metadata.address_of(disk).is_some() && !metadata.is_lost(disk);
+        let peers = self.peers(now).filter(|it| it.peer.cluster == own.cluster && is_listed(it.disk));
         let (survivors, missing): (Vec<PeerStatus>, Vec<PeerStatus>) =
-            known.partition(|status| status.peer.is_linked() && status.contact != Contact::Silent);
+            peers.partition(|status| status.peer.is_linked() && status.contact != Contact::Silent);
         let was_just_heard = |status: &PeerStatus| !status.silence.is_zero() && status.silence < SILENT_MIN;
         if !self.has_lost_quorum(now) || missing.iter().any(was_just_heard) {
             return Err(NotRecoverable::QuorumReachable);
         }
         // All survivors have to compare the same values, so this node uses those that it reports to the others.
         let rank = |epoch: u64, disk: DiskId, last_entry: EntryId| {
-            (epoch, clocks.voters().contains(disk).then_some(last_entry), is_known(disk), disk)
+            (epoch, clocks.voters().contains(disk).then_some(last_entry), is_listed(disk), disk)
         };
         let rank_of = |status: &&PeerStatus| {
             rank(status.peer.epoch.0, status.disk, status.peer.consensus.unwrap_or_default().last_entry)

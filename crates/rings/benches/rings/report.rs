@@ -50,7 +50,7 @@ impl Table {
 
     pub(crate) fn note(&self, name: &str, note: &str) -> Option<f64> {
         let row = self.rows.iter().find(|row| row.name == name)?;
-        row.notes.iter().find(|(known, _)| *known == note).map(|(_, value)| *value)
+        row.notes.iter().find(|(candidate, _)| *candidate == note).map(|(_, value)| *value)
     }
 }
 

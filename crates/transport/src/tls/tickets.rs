@@ -62,7 +62,7 @@ impl ProducesTickets for Tickets {
         let (number, rest) = ticket.split_first_chunk()?;
         let (nonce, sealed) = rest.split_first_chunk()?;
         let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
-        let (_, key) = keys.iter().find(|(known, _)| *known == u64::from_be_bytes(*number))?;
+        let (_, key) = keys.iter().find(|(key_number, _)| *key_number == u64::from_be_bytes(*number))?;
         let mut session = sealed.to_vec();
         let length = key
             .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(number), &mut session)

@@ -59,14 +59,14 @@ impl Kind {
 
 /// Size of the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum WorkingSet {
     /// Fits the L1 cache.
     Hot,
     /// Exceeds the L2 cache of most machines.
     Stream,
 }
 
-impl Place {
+impl WorkingSet {
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Hot => "hot",
@@ -99,7 +99,7 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    pub(crate) fn new(kind: Kind, place: Place) -> Self {
+    pub(crate) fn new(kind: Kind, working_set: WorkingSet) -> Self {
         let receipt = |at: u32| Receipt {
             seq: Seq(1000 + at),
             count: 1,
@@ -109,14 +109,14 @@ impl Load {
         };
         let mut load = Self {
             kind,
-            bodies: vec![b'x'; place.bytes() + kind.body_bytes()],
+            bodies: vec![b'x'; working_set.bytes() + kind.body_bytes()],
             receipts: (0..4).map(receipt).collect(),
             fixed: Vec::new(),
             compact: Vec::new(),
             lens: Vec::new(),
         };
         let (mut fixed, mut compact) = (Encoder::new(), load.encoder(Candidate::EncodeCompact));
-        while load.fixed.len() < place.bytes() {
+        while load.fixed.len() < working_set.bytes() {
             let (index, start) = (load.lens.len(), load.fixed.len());
             let (mut fixed_out, mut compact_out) =
                 (std::mem::take(&mut load.fixed), std::mem::take(&mut load.compact));

@@ -1,6 +1,6 @@
 //! Report: medians, quartiles and ratios to copying, as text and JSON.
 
-use crate::load::{Kind, Place};
+use crate::load::{Kind, WorkingSet};
 use crate::turns::Candidate;
 use serde_json::{Value, json};
 use std::fmt::Write as _;
@@ -51,8 +51,8 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn add(&mut self, kind: &Kind, place: Place, rows: Vec<Row>) {
-        self.tables.push(Table { title: format!("{}, {}", kind.name(), place.name()), rows });
+    pub(crate) fn add(&mut self, kind: &Kind, working_set: WorkingSet, rows: Vec<Row>) {
+        self.tables.push(Table { title: format!("{}, {}", kind.name(), working_set.name()), rows });
     }
 
     pub(crate) fn text(&self) -> String {

@@ -38,7 +38,7 @@ impl<'a> Bye<'a> {
 pub struct Reject<'a> {
     /// Number of a [`CloseCode`].
     pub code: u16,
-    /// The client's slot: milliseconds until it may connect to a node that is not in `addresses`.
+    /// Milliseconds until the client may connect to a node that is not in `addresses`.
     pub retry_after_ms: u32,
     /// Nodes to try at once, in order.
     pub addresses: Addresses<'a>,
@@ -105,10 +105,10 @@ impl GoAwayReason {
 pub struct GoAway<'a> {
     /// Number of a [`GoAwayReason`]; may be unknown if the node is newer.
     pub reason: u16,
-    /// Milliseconds until the node closes the connection; from an isolated node, until the slot of its last
+    /// Milliseconds until the node closes the connection; from an isolated node, until the retry-after time of its last
     /// client.
     pub deadline_ms: u32,
-    /// The client's slot: milliseconds until it may connect to another node.
+    /// Milliseconds until the client may connect to another node.
     pub retry_after_ms: u32,
     /// Nodes to try first, in order.
     pub addresses: Addresses<'a>,

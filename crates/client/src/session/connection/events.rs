@@ -61,7 +61,7 @@ pub(in crate::session) struct RedirectRequest {
     /// Why the client leaves its node.
     pub(in crate::session) cause: ConnectionError,
     /// When this client may connect elsewhere.
-    pub(in crate::session) slot_ms: u64,
+    pub(in crate::session) delay_ms: u64,
     /// When the node closes the connection; `None` if it does not.
     pub(in crate::session) deadline_ms: Option<u64>,
     /// Servers to try first, in this order.
@@ -78,7 +78,7 @@ impl RedirectSignal {
         let stays = matches!(reason, Some(GoAwayReason::Isolated | GoAwayReason::Balance));
         Self::Redirect(RedirectRequest {
             cause: ConnectionError::Redirected { server: server.to_owned(), number: go_away.reason },
-            slot_ms: go_away.retry_after_ms.into(),
+            delay_ms: go_away.retry_after_ms.into(),
             deadline_ms: (!stays).then_some(go_away.deadline_ms.into()),
             addresses: go_away.addresses.iter().map(str::to_owned).collect(),
         })

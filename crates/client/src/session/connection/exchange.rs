@@ -202,7 +202,7 @@ impl Exchange {
                 (seq, queued.map_err(|code| self.violation(code))?)
             }
             Payload::Subscribed(subscribed) => {
-                let epoch = self.established.map(|known| known.generation).unwrap_or_default();
+                let epoch = self.established.map(|established| established.generation).unwrap_or_default();
                 return subscriptions
                     .handle_subscribed(subscribed, epoch, notices)
                     .map_err(|code| self.violation(code));
@@ -417,7 +417,7 @@ impl Exchange {
     /// were requested before.
     fn put_subscriptions(&mut self, now_ms: u64, out: &mut Vec<u8>, state: &mut SessionState) {
         let SessionState { subscriptions, random, .. } = state;
-        while out.len() < OUTPUT_BYTES_MAX && self.requests.has_room_for_request() {
+        while out.len() < OUTPUT_BYTES_MAX && self.requests.has_capacity_for_request() {
             if let Some(id) = subscriptions.next_unsubscribe() {
                 self.requests.send(Request::Unsubscribe, 0, now_ms);
                 self.put(&Payload::Unsubscribe(id), now_ms, out, random);
@@ -445,15 +445,16 @@ impl Exchange {
 
     fn put_publishes(&mut self, now_ms: u64, out: &mut Vec<u8>, state: &mut SessionState) {
         let Some(established) = self.established else { return };
-        while out.len() < OUTPUT_BYTES_MAX && self.requests.has_room_for_request() {
+        while out.len() < OUTPUT_BYTES_MAX && self.requests.has_capacity_for_request() {
             let Some(front) = state.publishes.front() else { return };
             let id = front.id;
-            if self.blocked.is_some_and(|(it, bytes)| it == id && !self.requests.has_room_for_data(bytes)) {
+            if self.blocked.is_some_and(|(it, bytes)| it == id && !self.requests.has_capacity_for_data(bytes))
+            {
                 return;
             }
             let keys = front.keys();
             let payload = Payload::Publish(front.frame(&keys, now_ms));
-            let credit = match self.try_put(&payload, out, Requests::has_room_for_data) {
+            let credit = match self.try_put(&payload, out, Requests::has_capacity_for_data) {
                 Ok(credit) => credit,
                 Err(credit) => {
                     self.blocked = Some((id, credit));
@@ -551,7 +552,7 @@ impl Exchange {
 
     fn handle_reject(&self, reject: &Reject<'_>) -> Ending {
         let retry_after_ms = reject.retry_after_ms.min(RETRY_AFTER_MS_MAX);
-        let slot_ms = u64::from(retry_after_ms);
+        let delay_ms = u64::from(retry_after_ms);
         let error = ConnectionError::Rejected {
             server: self.server.clone(),
             number: reject.code,
@@ -559,10 +560,10 @@ impl Exchange {
             retry_after_ms,
         };
         let addresses = reject.addresses.iter().map(str::to_owned).collect();
-        let mut hint = ReconnectHint { addresses, retry_after_ms: None, others_after_ms: Some(slot_ms) };
-        if hint.addresses.is_empty() && slot_ms > 0 {
-            // The slot is a reservation at this node.
-            (hint.addresses, hint.retry_after_ms) = (vec![self.server.clone()], Some(slot_ms));
+        let mut hint = ReconnectHint { addresses, retry_after_ms: None, others_after_ms: Some(delay_ms) };
+        if hint.addresses.is_empty() && delay_ms > 0 {
+            // The retry-after time is a reservation at this node.
+            (hint.addresses, hint.retry_after_ms) = (vec![self.server.clone()], Some(delay_ms));
         }
         Ending { hint: Some(hint), ..Ending::new(None, error) }
     }

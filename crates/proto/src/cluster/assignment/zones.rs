@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zones_take_turns_until_each_has_no_nodes_left() {
+    fn zones_are_used_round_robin_until_each_has_no_nodes_left() {
         let spread = |zones: [&str; 6]| {
             let nodes = || (0..6).map(NodeId);
             Zones::new(nodes().zip(zones)).spread(nodes()).map(|node| node.0).collect::<Vec<_>>()

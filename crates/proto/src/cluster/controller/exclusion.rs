@@ -71,12 +71,13 @@ impl Exclusion {
     pub(super) fn observe(&mut self, input: &ControllerInput<'_>, now: Time) {
         let lifetime = input.config.heartbeat * REPORT_HEARTBEATS * REPORT_LIFETIME;
         self.reports.retain(|_, received| now.since(received.at) < lifetime);
-        self.history.retain(|_, known| now.since(known.seen_at) < EXCLUSIONS_REMEMBERED);
+        self.history.retain(|_, history| now.since(history.seen_at) < EXCLUSIONS_REMEMBERED);
         for node in self.reports.keys().map(|from| from.node).filter(|node| input.metadata.is_excluded(*node))
         {
             let epoch = input.metadata.departed()[&node].at;
-            let known = self.history.entry(node).or_insert(Exclusions { count: 1, epoch, seen_at: now });
-            *known = Exclusions { count: known.count + u32::from(known.epoch != epoch), epoch, seen_at: now };
+            let history = self.history.entry(node).or_insert(Exclusions { count: 1, epoch, seen_at: now });
+            *history =
+                Exclusions { count: history.count + u32::from(history.epoch != epoch), epoch, seen_at: now };
         }
         if !input.facts.is_controller {
             self.broken_since = None;
@@ -88,7 +89,7 @@ impl Exclusion {
         if !metadata.is_excluded(process.node) || mutations::on(Mutation::ExcludedReturnsAtOnce) {
             return true;
         }
-        let exclusions = self.history.get(&process.node).map_or(1, |known| known.count);
+        let exclusions = self.history.get(&process.node).map_or(1, |history| history.count);
         let doublings = if is_needed(metadata, process) { 0 } else { (exclusions - 1).min(16) };
         let probation = (PROBATION_MIN * (1 << doublings)).min(PROBATION_MAX);
         let clean_since = self.reports.get(&process).and_then(|received| received.clean_since);
@@ -149,8 +150,9 @@ impl Exclusion {
                 return true;
             }
             // After a restart of the controller, reports about its node concern the earlier process.
-            let is_meant = |member: &Member| node != own || member.incarnation == input.own.incarnation;
-            metadata.members().get(&node).is_some_and(is_meant) && !is_leaving(node)
+            let is_reported_process =
+                |member: &Member| node != own || member.incarnation == input.own.incarnation;
+            metadata.members().get(&node).is_some_and(is_reported_process) && !is_leaving(node)
         };
         let reports = || {
             let current =

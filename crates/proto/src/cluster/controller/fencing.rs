@@ -139,8 +139,8 @@ impl Fencing {
             }
         }
         for FenceTarget { node, joined, .. } in pending {
-            let known = self.pending.entry(*node).or_insert(*joined);
-            *known = (*known).max(*joined);
+            let newest = self.pending.entry(*node).or_insert(*joined);
+            *newest = (*newest).max(*joined);
         }
         is_new
     }

@@ -120,8 +120,8 @@ impl VoterChange {
         let voters = input.facts.voters.present.disks();
         let (staying, away): (Vec<_>, Vec<_>) = voters.iter().partition(|disk| stays(input, **disk, now));
         let mut wanted = self.filled(input, staying, voters.len(), now);
-        let room = (wanted.len().checked_sub(1)?).min(voters.len() - wanted.len());
-        wanted.extend(away.into_iter().filter(|disk| !is_gone(input, *disk)).take(room));
+        let seats = (wanted.len().checked_sub(1)?).min(voters.len() - wanted.len());
+        wanted.extend(away.into_iter().filter(|disk| !is_gone(input, *disk)).take(seats));
         Some(wanted)
     }
 

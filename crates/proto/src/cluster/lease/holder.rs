@@ -69,27 +69,27 @@ impl LeaseHolder {
 
     /// The connection to a voter is closed, so open requests get no answer. Grants stay in force.
     pub fn forget_requests(&mut self, voter: DiskId) {
-        if let Some(known) = self.voters.get_mut(&voter) {
-            known.requests.clear();
-            known.named = Voters::default();
+        if let Some(state) = self.voters.get_mut(&voter) {
+            state.requests.clear();
+            state.named = Voters::default();
         }
     }
 
     /// A voter's answer. Returns the round-trip time; `None` if the request is unknown. If the settings of
     /// both nodes differ, the shorter lease counts: each side waits by its own setting.
     pub fn handle_lease(&mut self, voter: DiskId, lease: &Lease, now: Time) -> Option<Duration> {
-        let known = self.voters.get_mut(&voter)?;
-        let at = known.requests.iter().position(|(number, _)| *number == lease.number)?;
-        let (_, requested_at) = known.requests[at];
-        known.requests.drain(..=at);
-        known.named = lease.voters;
+        let state = self.voters.get_mut(&voter)?;
+        let at = state.requests.iter().position(|(number, _)| *number == lease.number)?;
+        let (_, requested_at) = state.requests[at];
+        state.requests.drain(..=at);
+        state.named = lease.voters;
         if lease.granted {
             let from = if mutations::on(Mutation::LeaseFromAnswer) { now } else { requested_at };
-            if known.grants.len() == GRANTS_MAX {
-                known.grants.pop_front();
+            if state.grants.len() == GRANTS_MAX {
+                state.grants.pop_front();
             }
             let granted = Duration::from_millis(lease.lease_ms.into());
-            known.grants.push_back(Grant {
+            state.grants.push_back(Grant {
                 until: from + self.lease.min(granted),
                 epoch: lease.epoch,
                 voters: lease.voters,

@@ -284,17 +284,18 @@ impl ClusterMetadata {
         if member.feature_level < self.feature_level() {
             return Err(Refusal::TooOld(node, self.feature_level()));
         }
-        let known = self.members.get(&node);
-        if known.is_some_and(|known| *known == Member { joined: known.joined, ..member.clone() }) {
+        let existing = self.members.get(&node);
+        if existing.is_some_and(|existing| *existing == Member { joined: existing.joined, ..member.clone() })
+        {
             return Ok(false);
         }
-        if let Some(known) = known
-            && incarnation <= known.incarnation
+        if let Some(existing) = existing
+            && incarnation <= existing.incarnation
         {
-            return Err(Refusal::StaleIncarnation(node, known.incarnation));
+            return Err(Refusal::StaleIncarnation(node, existing.incarnation));
         }
         // A disk has one process at a time; with another disk, the earlier process may still run.
-        if known.is_some_and(|known| known.disk != disk) {
+        if existing.is_some_and(|existing| existing.disk != disk) {
             return Err(Refusal::OtherDisk(node));
         }
         // A removed node may join again in the same incarnation: it may have the last replica of a partition.
@@ -314,7 +315,7 @@ impl ClusterMetadata {
         if let Some((other, _)) = self.members.iter().find(|(id, other)| **id != node && other.disk == disk) {
             return Err(Refusal::DiskTaken(*other));
         }
-        if known.is_none() && self.members.len() >= MEMBERS_MAX {
+        if existing.is_none() && self.members.len() >= MEMBERS_MAX {
             return Err(Refusal::TooManyMembers);
         }
         let before = self.departed.get(&node).map(|gone| gone.disk);

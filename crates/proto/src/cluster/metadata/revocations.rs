@@ -13,7 +13,7 @@ impl ClusterMetadata {
     /// # Errors
     /// Why [`super::Op::Revoke`] would be refused.
     pub fn check_revocation(&self, revocation: &Revocation) -> Result<(), Refusal> {
-        if self.revoked.has_room_for(revocation) { Ok(()) } else { Err(Refusal::RevocationsFull) }
+        if self.revoked.has_capacity_for(revocation) { Ok(()) } else { Err(Refusal::RevocationsFull) }
     }
 
     pub(super) fn revoke(&mut self, revocation: &Revocation) -> Result<bool, Refusal> {

@@ -517,7 +517,7 @@ proptest! {
             for (at, op) in batch.ops.iter().enumerate() {
                 let was = alone.clone();
                 let single = alone.apply(&Batch { if_epoch: None, ops: vec![op.clone()] });
-                let refused = outcome.refused.iter().any(|(place, _)| *place == at);
+                let refused = outcome.refused.iter().any(|(index, _)| *index == at);
                 prop_assert_eq!(refused, !single.refused.is_empty());
                 if refused {
                     prop_assert_eq!(&was, &alone);

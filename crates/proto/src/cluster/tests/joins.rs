@@ -29,21 +29,21 @@ fn late_handshake_of_an_earlier_incarnation_is_ignored() {
     let later = Identity { incarnation: Incarnation(2), ..earlier };
     let certified = |link| PeerLink { certified: true, ..link };
     agent.handle_link_opened(&certified(accepted(&later, "c:1")), Some(&hello(later, "c:1")), ms(0));
-    let known = |agent: &Agent| agent.peers(ms(10)).map(|status| status.peer).collect::<Vec<_>>();
-    let before = known(&agent);
+    let peers = |agent: &Agent| agent.peers(ms(10)).map(|status| status.peer).collect::<Vec<_>>();
+    let before = peers(&agent);
     agent.handle_link_opened(&certified(accepted(&earlier, "b:1")), Some(&hello(earlier, "b:1")), ms(10));
     agent.handle_link_opened(&certified(dialled(&earlier, "b:1")), None, ms(10));
-    assert_eq!(known(&agent), before);
+    assert_eq!(peers(&agent), before);
     let third = Identity { incarnation: Incarnation(3), ..earlier };
     let check = |peer| agent.check_link(&certified(accepted(peer, "c:1")));
     let expected =
         [LinkCheck::Obsolete, LinkCheck::Accepted(Proof::Trusted), LinkCheck::Accepted(Proof::Trusted)];
     assert_eq!([&earlier, &later, &third].map(check), expected);
     agent.handle_link_closed(DiskId(102), Incarnation(1), false, ms(20));
-    assert_eq!(known(&agent), before);
+    assert_eq!(peers(&agent), before);
     // A later incarnation replaces all that was known.
     agent.handle_link_opened(&certified(dialled(&third, "c:1")), None, ms(30));
-    assert_eq!(known(&agent)[0].address, "");
+    assert_eq!(peers(&agent)[0].address, "");
 }
 
 /// Node 3 has a copied data directory: its disk id belongs to node 2.

@@ -1,9 +1,9 @@
-// Slot: when and where the client connects next, as nodes have asked in REJECT or GOAWAY. A REJECT binds both
+// Retry-after state: when and where the client connects next, as nodes have asked in REJECT or GOAWAY. A REJECT binds both
 // reconnects and the replacement connections of redirects.
 
 import type { Hint } from "./connection.js";
 
-export class Slot {
+export class RetryAfter {
   /** When other servers than the named ones may be tried, after a REJECT. */
   othersAtMs = 0;
   /** Servers to try before any other. */

@@ -1,11 +1,11 @@
-//! Slot: when and where the client connects next, as nodes have asked in REJECT or GOAWAY. A REJECT binds both
+//! Retry-after state: when and where the client connects next, as nodes have asked in REJECT or GOAWAY. A REJECT binds both
 //! reconnects and the replacement connections of redirects.
 
 use super::connection::ReconnectHint;
 use std::collections::VecDeque;
 
 #[derive(Debug, Default)]
-pub(super) struct Slot {
+pub(super) struct RetryAfter {
     /// Servers to try before any other.
     named: VecDeque<String>,
     /// When the named servers may be tried, after a REJECT.
@@ -20,7 +20,7 @@ pub(super) struct Slot {
     is_returning: bool,
 }
 
-impl Slot {
+impl RetryAfter {
     /// Returns the time of the next attempt. `pause_ms` is the client's own pause, which a hint may replace.
     pub(super) fn schedule(&mut self, hint: Option<ReconnectHint>, mut pause_ms: u64, now_ms: u64) -> u64 {
         if let Some(hint) = hint.filter(|hint| hint.others_after_ms.is_some() || !self.is_ahead(now_ms)) {
@@ -39,7 +39,7 @@ impl Slot {
         earliest_ms.max(now_ms + pause_ms)
     }
 
-    /// Whether the slot of a REJECT has not yet come.
+    /// Whether the retry-after time of a REJECT has not yet come.
     pub(super) const fn is_ahead(&self, now_ms: u64) -> bool {
         now_ms < self.others_at_ms
     }
