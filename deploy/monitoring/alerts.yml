@@ -124,7 +124,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} has {{ $value | humanizePercentage }} of its connections"
+          summary: "Node {{ $labels.instance }} has {{ $value | humanizePercentage }} of its maximum connections"
           runbook: docs/RUNBOOK.md#multibeamconnectionsnearlimit
       - alert: MultibeamLongSurge
         expr: sum by (job, instance) (rate(multibeam_rejected_total[2m])) > 0
