@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subscription_says_what_comes_first() {
+    fn subscribed_line_shows_start_position_and_replay() {
         let part = |offset: u64, count: u64, gap: bool| Part {
             partition: PartitionId(0),
             from: Position::new(1, 4),

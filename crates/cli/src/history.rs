@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_with_the_message_that_was_the_last() {
+    fn history_ends_with_the_message_that_was_newest_at_the_start() {
         let mut history = history(0, 3, false);
         assert_eq!(lines(&mut history, 1, 0), ["message"]);
         assert!(!history.is_complete());
@@ -301,13 +301,13 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_one_ends_at_once() {
+    fn empty_history_ends_at_once() {
         assert!(history(0, 0, false).is_complete());
         assert!(history(9, 9, false).is_complete());
     }
 
     #[test]
-    fn newer_messages_end_it_and_are_no_part_of_it() {
+    fn newer_messages_end_the_history_and_are_not_printed() {
         let mut history = history(0, 3, false);
         assert_eq!(lines(&mut history, 1, 0), ["message"]);
         assert!(lines(&mut history, 4, 1).is_empty());
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_before_the_first_is_missing_once() {
+    fn evicted_messages_before_the_first_are_reported_once() {
         let mut fresh = history(4, 6, false);
         assert_eq!(lines(&mut fresh, 5, 4), ["gap", "message"]);
         assert_eq!(lines(&mut fresh, 6, 5), ["message"]);

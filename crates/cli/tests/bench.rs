@@ -9,7 +9,7 @@ fn bench(servers: &str, args: &[&str]) -> Ended {
     output(multibeam(&[&["bench"], args, &["--server", servers]].concat()))
 }
 
-/// Runs it and returns its JSON.
+/// Runs the benchmark and returns its JSON report.
 #[track_caller]
 fn report(servers: &str, args: &[&str]) -> Value {
     bench(servers, &[args, &["--json"]].concat()).good().json().remove(0)
@@ -50,7 +50,7 @@ fn unicast_delivers_each_message_once_at_the_given_rate() {
     assert_delivered(&report, published, published);
 }
 
-/// The node has all clients, and asks the surplus to leave once a second.
+/// The node has all clients, and once per second asks the surplus to leave.
 #[test]
 fn load_stays_at_a_node_that_has_more_than_its_share() {
     let nodes = three("");
@@ -61,7 +61,7 @@ fn load_stays_at_a_node_that_has_more_than_its_share() {
     assert_delivered(&report, published, published);
 }
 
-/// Nodes that are no cluster do not pass messages on, so subscribers of the second one get nothing.
+/// Nodes that do not form a cluster do not forward messages, so subscribers of the second one get nothing.
 #[test]
 fn lost_deliveries_are_reported_and_fail_the_command() {
     let (first, second) = (node(), node());

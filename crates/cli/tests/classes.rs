@@ -26,7 +26,7 @@ fn classes_prints_class_key_and_partition_of_a_topic() {
         json!({ "topic": "user.42.msg", "class": "user.{id}.msg", "key": "42", "partition": "1/108", "of": 128 })
     );
     assert_eq!((&found[1]["class"], &found[1]["key"]), (&json!(">"), &json!("alarm.fire.north")));
-    // The same for people, and a topic of the same key goes to the same place in a class of the file.
+    // The same as text. With a class from the file, a topic with the same key gets the same partition index.
     assert!(classes(&["user.42.msg"]).contains("1/108"));
     let dir = std::env::temp_dir().join(format!("multibeam-classes-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();

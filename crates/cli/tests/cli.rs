@@ -1,4 +1,4 @@
-//! The command line as a user meets it: what it prints, where, and how it ends.
+//! Output and exit codes of the command line.
 
 use crate::command_line::{
     Ended, PROGRAM, Subscriber, client, fails, multibeam, node, output, output_of, publish, scratch,

@@ -1,4 +1,4 @@
-//! The commands for a cluster as an operator meets them.
+//! Output and files of the `cluster` commands.
 
 use crate::command_line::{Ended, fails, multibeam, output, scratch};
 use multibeam_node::link_tls::{LinkTls, LinkTlsFiles};
@@ -15,7 +15,7 @@ fn init_ca(out: &Path, rest: &[&str]) -> Ended {
     output(multibeam(&[&["cluster", "init-ca", "--out", out.to_str().unwrap()], rest].concat()))
 }
 
-/// The TLS of a node as the lines of its configuration say, which `printed` has.
+/// Loads the TLS settings of a node from the configuration lines in `printed`.
 fn configured(printed: &str, node: &str) -> LinkTls {
     let (_, section) = printed.split_once(&format!("in the configuration of {node}:\n")).unwrap();
     let section: toml::Table = section.split("\n\n").next().unwrap().parse().unwrap();
@@ -78,7 +78,7 @@ fn init_ca_certificates_link_nodes() {
     linked(&one, &two);
     linked(&two, &one);
 
-    // The same CA makes one more.
+    // Issue one more certificate with the same CA.
     let more = init_ca(&out, &["--node", "node-3,127.0.0.1"]).good();
     assert!(more.stdout.starts_with("used the CA in "), "{more:?}");
     let three = configured(&more.stdout, "node-3");
@@ -100,10 +100,10 @@ fn init_ca_prints_json() {
         let hosts = format!("{node},10.0.0.1");
         let args = ["cluster", "init-ca", "--out", "certs", "--node", &hosts, "--days", "1", "--json"];
         let mut command = multibeam(&args);
-        // A configuration needs paths that are right from anywhere.
+        // The paths in a configuration must be absolute.
         command.current_dir(&dir);
-        let told = output(command).good();
-        let [ca, line] = <[_; 2]>::try_from(told.json()).unwrap();
+        let printed = output(command).good();
+        let [ca, line] = <[_; 2]>::try_from(printed.json()).unwrap();
         let until = ca["valid_until"].clone();
         assert_eq!(until.is_string(), made);
         let expected =

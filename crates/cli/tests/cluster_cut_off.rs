@@ -37,7 +37,7 @@ fn address(network: &str, node: usize, port: u16) -> SocketAddr {
 fn hosts() -> Option<Network> {
     let network = Network::new(&["links", "clients"]);
     if let Err(error) = &network {
-        // Past the capture of the test harness.
+        // Write to standard error directly, since the test harness captures `eprintln!`.
         let line = format!("\n*** SKIPPED: no network namespaces here, so nothing is cut off: {error}\n\n");
         let _ = std::io::stderr().write_all(line.as_bytes());
     }

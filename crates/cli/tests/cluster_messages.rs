@@ -1,4 +1,4 @@
-//! Messages of a cluster: any node will do, a killed one loses nothing, and a restarted one gets everything back.
+//! Messages in a cluster: every node serves them, killing a node loses none, and a restarted node gets them all back.
 
 use crate::command_line::{PROGRAM, multibeam, output, publish, wait_until};
 use crate::node_process::NodeProcess;
@@ -8,7 +8,7 @@ use crate::sdk::User;
 use std::process::Command;
 use std::time::Duration;
 
-/// Enough that each node leads the partitions of some.
+/// Enough topics for each node to lead the partitions of some.
 const TOPICS: usize = 12;
 
 /// All messages of these topics, in any order.

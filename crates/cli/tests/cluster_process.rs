@@ -1,4 +1,4 @@
-//! A cluster of processes as an operator meets it: configuration files, commands, the admin server.
+//! Operating a cluster of processes: configuration files, commands, the admin server.
 
 use crate::command_line;
 use crate::command_line::{PROGRAM, fails, interrupt, multibeam, node, output, wait_until};
@@ -11,7 +11,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-/// Asked at another node, and at the node itself.
+/// The drain is requested once at another node, and once at the node itself.
 #[test]
 fn drained_node_leaves_the_cluster_and_ends() {
     for asked in [0, 2] {
@@ -159,7 +159,7 @@ fn wrong_admin_address_is_named() {
     fails(&["cluster", "status", "--admin", &clients], 1, &[&clients]);
 }
 
-/// `multibeam dev`, which takes its nodes with it when a test fails.
+/// A process of `multibeam dev`. If a test fails, it is stopped together with its nodes.
 struct Dev(Option<Child>);
 
 impl Drop for Dev {
@@ -193,9 +193,9 @@ fn dev_runs_a_cluster_reports_exits_and_stops_its_nodes() {
     };
     assert_eq!(members(), 3);
     kill_process(Pid::from_raw(processes[2]).unwrap(), Signal::KILL).unwrap();
-    let told = lines.next().unwrap();
+    let printed = lines.next().unwrap();
     for part in [&format!("node-3 (process {}) ended, signal: 9", processes[2]), "node-3.toml"] {
-        assert!(told.contains(part), "{told}");
+        assert!(printed.contains(part), "{printed}");
     }
     wait_until("the others go on without it", || members() == 2);
     let child = dev.0.take().unwrap();

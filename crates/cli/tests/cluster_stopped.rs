@@ -1,5 +1,5 @@
-//! A node whose process stands still (SIGSTOP) for longer than its lease: what it finds in its sockets when it goes
-//! on, it answers only under a lease of its own.
+//! A node whose process is stopped (SIGSTOP) for longer than its lease. When it continues, it answers the requests in its
+//! sockets only after it has a new lease.
 
 use crate::command_line::wait_until;
 use crate::node_process::NodeProcess;
@@ -11,16 +11,16 @@ use multibeam_wire::FrameType;
 use rustix::process::Signal;
 use std::time::Duration;
 
-/// Longer than the lease (400 ms), than a node is waited for (350 ms), and than it takes to be isolated (2 s).
+/// Longer than the lease (400 ms), `silent_after_ms` (350 ms) and `isolated_after_ms` (2 s).
 const STANDSTILL: Duration = Duration::from_secs(3);
 
-/// What a node may say without a lease to clients that wait for publishes.
+/// Frames that a node without a lease may send to clients that wait for publishes.
 const FREE: [FrameType; 2] = [FrameType::Heartbeat, FrameType::GoAway];
 
 /// Publishes of a stopped node wait as long as the test does, and its clients may leave it at once.
 const LIMITS: &str = "[limits]\npublish_deadline_ms = 60000\ngoaway_spread_ms = 1";
 
-/// From here on the process does nothing at all.
+/// Stops the process, and returns once none of its threads runs.
 fn stand_still(node: &NodeProcess) {
     node.signal(Signal::STOP);
     wait_until("it stands still", || node.stands_still());
@@ -76,7 +76,7 @@ fn stopped_process_acknowledges_nothing_after_its_lease_expired() {
 
     wait_until("it knows where it is", || ready(stopped).1.starts_with("isolated: no lease for "));
     at_stopped.wait_for("the client is told", |status| status.state == State::Stale);
-    // Whatever it said before it answered to the above is in the sockets.
+    // Everything that the node sent before it answered the request above is in the sockets by now.
     let said = raw.there();
     assert!(said.iter().all(|frame| FREE.contains(frame)) && !raw.is_acknowledged(), "{said:?}");
     assert!(at_stopped.is_pending(&mut during), "a publish has ended");

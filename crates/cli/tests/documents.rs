@@ -1,4 +1,4 @@
-//! The tables of `docs/OPERATIONS.md` and the commands of `README.md` say what the code says.
+//! Checks that the tables of `docs/OPERATIONS.md` and the commands of `README.md` match the code.
 
 use crate::node_process::NodeProcess;
 use multibeam_node::close::CloseReason;
@@ -14,7 +14,7 @@ fn read(name: &str) -> String {
     std::fs::read_to_string(format!("{}/../../{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
 
-/// Compares the table that begins with `head`; says what it should be.
+/// Compares the table that begins with `head`, and prints the expected table if it differs.
 fn same_table(head: &str, rows: &[String]) {
     let document = read("docs/OPERATIONS.md");
     let (_, rest) = document.split_once(&format!("{head}\n")).unwrap_or_else(|| panic!("no table {head}"));
@@ -136,7 +136,7 @@ fn close_reasons_are_documented() {
     }
 }
 
-/// The commands of a line as a shell would take it: words, with '…' around some, and `|` between commands.
+/// Splits a line into commands and words as a shell would, with '…' for quotes and `|` between commands.
 fn commands_of(line: &str) -> Vec<Vec<String>> {
     let mut commands = vec![Vec::new()];
     for (at, part) in line.split('\'').enumerate() {
@@ -154,7 +154,7 @@ fn commands_of(line: &str) -> Vec<Vec<String>> {
     commands
 }
 
-/// Checks that the command line takes each line of `text` that calls the program; returns the subcommands.
+/// Checks that each line of `text` that calls the program can be parsed, and returns the subcommands.
 #[track_caller]
 fn parsed(text: &str) -> BTreeSet<String> {
     let mut subcommands = BTreeSet::new();
@@ -201,7 +201,7 @@ fn readme_commands_parse_and_cover_all_subcommands() {
         "why",
     ];
     assert_eq!(shown, all.map(str::to_owned).into());
-    // Its options are those of the file, which the operations tell.
+    // Its options are the settings of the file, which `docs/OPERATIONS.md` describes.
     for subcommand in shown.into_iter().filter(|subcommand| subcommand != "serve") {
         for option in help_of(&subcommand).lines().filter_map(|line| line.trim().strip_prefix("--")) {
             let option = option.split(' ').next().unwrap();
@@ -279,7 +279,7 @@ fn help_examples_parse() {
     ] {
         let help = help_of(subcommand);
         let (_, examples) = help.split_once("Examples:").unwrap();
-        // What stands behind two spaces explains the line.
+        // Text after two spaces is an explanation, not part of the command.
         let lines = examples
             .lines()
             .map(|line| line.trim().split("   ").next().unwrap().split("  the").next().unwrap());
@@ -302,7 +302,7 @@ fn readme_outputs_match_the_commands() {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
-    // The generation is a time.
+    // The generation differs between runs, since it is a time.
     let generation = node.generation().to_string();
     let shown = |text: &str| {
         let text = text.replace(&generation, "458240000000042");

@@ -1,4 +1,4 @@
-//! `multibeam history`: what is kept, what is not, and that it ends.
+//! `multibeam history`: retained messages, gaps, and that the command exits.
 
 use crate::command_line::{Ended, PROGRAM, client, node, output, output_of, publish};
 use crate::node_process::NodeProcess;
@@ -50,9 +50,9 @@ fn history_reports_evicted_messages() {
     assert_eq!(lines.next(), Some(&*format!("--- GAP in a.b: {gap} ---")));
     assert_eq!(lines.next(), Some(&*format!("a.b {generation}:45 x")));
     assert_eq!(lines.count(), 255);
-    let told = history(&node, &["a.b", "--json"]).json();
-    assert_eq!(told[0]["gap"]["to"], json!({ "generation": generation, "offset": 44 }));
-    assert_eq!(told.len(), 257);
+    let printed = history(&node, &["a.b", "--json"]).json();
+    assert_eq!(printed[0]["gap"]["to"], json!({ "generation": generation, "offset": 44 }));
+    assert_eq!(printed.len(), 257);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What a node makes of a peer: here one that says on its links whatever a test wants it to say.
+//! How a node handles the links of a peer. The tests play the peer, and send any frames they like.
 
 use crate::command_line::{PROGRAM, multibeam, output, scratch, wait_until};
 use crate::node_process::NodeProcess;
@@ -38,7 +38,7 @@ fn identity(cluster: ClusterId) -> Identity {
     }
 }
 
-/// One connection, by hand.
+/// One connection, driven frame by frame.
 struct Wire {
     stream: TcpStream,
     decoder: LinkDecoder,
@@ -110,7 +110,7 @@ impl Wire {
         self.send(&LinkPayload::State(State { from: Epoch(0), to: Epoch(to), snapshot: true, part }));
     }
 
-    /// The first frame that `wanted` takes something from; the others are read over.
+    /// Reads frames until `wanted` returns a value for one.
     fn next<T>(&mut self, wanted: impl Fn(&LinkPayload<'_>) -> Option<T>) -> Result<T, End> {
         loop {
             match self.decoder.step(&self.input).unwrap() {
@@ -141,7 +141,7 @@ impl Wire {
         }
     }
 
-    /// Number and text of the BYE that ends it.
+    /// Code and text of the BYE that ends the connection.
     #[track_caller]
     fn bye(&mut self) -> (u16, String) {
         match self.next(|_| None::<()>) {
@@ -220,7 +220,7 @@ fn malformed_state_closes_the_link_with_a_reason() {
 #[test]
 fn metadata_is_accepted_only_from_dialled_members_and_by_the_controller_only_from_voters() {
     let (node, links, peer) = linked();
-    // Of no cluster, as the node is.
+    // The peer belongs to no cluster, like the node.
     let mut virgin = Wire::accept(&peer, LinkPurpose::Control, ClusterId::default());
     virgin.state(9, &metadata(9).encode());
     let heard = virgin.next(|payload| matches!(payload, LinkPayload::Heartbeat(_)).then_some(()));

@@ -60,7 +60,7 @@ fn clients_in_trouble_are_named(capabilities: &str, source: &str) {
             std::fs::read_to_string(&log).unwrap().lines().any(has_all)
         });
     };
-    let [(_healthy, healthy), (cut, behind_cut), (closing, not_reading)] =
+    let [(_healthy, healthy), (cut, cut_off), (closing, not_reading)] =
         [(1, "bulk.healthy"), (2, "bulk.cut"), (3, "bulk.full")]
             .map(|(producer, topic)| client(&node, producer, topic));
     logged(&[&format!("tracking connections by {source}")]);
@@ -71,7 +71,7 @@ fn clients_in_trouble_are_named(capabilities: &str, source: &str) {
     // A filter that accepts no packet: the kernel of the client answers nothing any more.
     cut.attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
     publish("bulk.cut", "x");
-    logged(&["WARN", "does not acknowledge retransmissions", &behind_cut]);
+    logged(&["WARN", "does not acknowledge retransmissions", &cut_off]);
 
     let body = "x".repeat(60_000);
     wait_until("the socket of the node is full", || {
@@ -83,7 +83,7 @@ fn clients_in_trouble_are_named(capabilities: &str, source: &str) {
     logged(&["WARN", "has half-closed", &not_reading]);
 
     for (options, expected) in [
-        (["--state", "unanswered"], &behind_cut),
+        (["--state", "unanswered"], &cut_off),
         (["--state", "close_wait"], &not_reading),
         (["--unread", "10000"], &not_reading),
         (["--client", &healthy], &healthy),
@@ -123,7 +123,7 @@ fn sock_diag_names_clients_in_trouble_without_capabilities() {
 }
 
 #[test]
-fn slowest_message_leads_to_its_stations_and_its_client() {
+fn slowest_message_leads_to_its_trace_and_its_client() {
     let node = NodeProcess::start(Command::new(PROGRAM), CONFIG);
     let (_subscriber, id) = client(&node, 1, "bulk.a");
     output(multibeam(&["pub", "bulk.a", "x", "--server", &node.clients().to_string()])).good();
@@ -142,11 +142,10 @@ fn slowest_message_leads_to_its_stations_and_its_client() {
     };
     assert_eq!((client, topic), (&*id, "bulk.a"));
     assert!(run(&node, &["why", client, topic]).contains("in flight"));
-    let stations = run(&node, &["why", "--message", partition, position]);
-    for station in
-        ["accepted from the publisher", "stored by the leader", "committed", "sent to 1 subscriber"]
+    let trace = run(&node, &["why", "--message", partition, position]);
+    for event in ["accepted from the publisher", "stored by the leader", "committed", "sent to 1 subscriber"]
     {
-        assert!(stations.contains(station), "{stations}");
+        assert!(trace.contains(event), "{trace}");
     }
 }
 

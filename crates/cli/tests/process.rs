@@ -16,19 +16,19 @@ fn greet(node: &NodeProcess) -> TcpStream {
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     let mut out = Vec::new();
     wire_client::hello(64, 1, &mut out);
-    // A node that has no place for us may have hung up already.
+    // A node that has no capacity for this connection may have closed it already.
     let _ = stream.write_all(&out);
     stream
 }
 
-/// The next frame but SUBSCRIBED: `Ok` for WELCOME, the code of a BYE, or nothing.
-fn first_word(stream: &mut TcpStream) -> Result<(), Option<u16>> {
+/// The next frame other than SUBSCRIBED: `Ok` for WELCOME, the code of a BYE, or nothing.
+fn first_frame(stream: &mut TcpStream) -> Result<(), Option<u16>> {
     let mut inbound = Inbound::new(Direction::ToClient);
     let mut buffer = [0; 1024];
     loop {
         let count = match stream.read(&mut buffer) {
             Ok(count) => count,
-            // Everybody is told something, or cut.
+            // Every client gets a frame, or its connection is closed.
             Err(error) if error.kind() == ErrorKind::WouldBlock => panic!("left waiting without a word"),
             Err(_) => return Err(None),
         };
@@ -40,7 +40,7 @@ fn first_word(stream: &mut TcpStream) -> Result<(), Option<u16>> {
             if let Payload::Bye(Bye { code, .. }) | Payload::Reject(Reject { code, .. }) = frame.payload {
                 return Err(Some(code));
             }
-            // The system's subscription may begin at any time behind WELCOME.
+            // The system subscription may begin at any time after WELCOME.
             if matches!(frame.payload, Payload::Subscribed(_)) {
                 continue;
             }
@@ -50,7 +50,7 @@ fn first_word(stream: &mut TcpStream) -> Result<(), Option<u16>> {
     }
 }
 
-/// Asks until it is so. The bound is far beyond what it takes.
+/// Polls until the condition holds. The limit is far above the time that this needs.
 fn eventually(what: &str, mut check: impl FnMut() -> bool) {
     for _ in 0..2000 {
         if check() {
@@ -66,11 +66,11 @@ fn sigterm_closes_connections_and_exits_with_0() {
     let node = NodeProcess::start(Command::new(PROGRAM), "");
     let mut streams: Vec<TcpStream> = (0..4).map(|_| greet(&node)).collect();
     for stream in &mut streams {
-        assert_eq!(first_word(stream), Ok(()));
+        assert_eq!(first_frame(stream), Ok(()));
     }
     node.terminate();
     for mut stream in streams {
-        assert_eq!(first_word(&mut stream), Err(Some(CloseCode::Shutdown as u16)));
+        assert_eq!(first_frame(&mut stream), Err(Some(CloseCode::Shutdown as u16)));
     }
     let (status, data_dir) = node.wait();
     assert!(status.success(), "{status}");
@@ -81,11 +81,11 @@ fn sigterm_closes_connections_and_exits_with_0() {
 fn second_signal_stops_at_once() {
     let node =
         NodeProcess::start(Command::new(PROGRAM), "[limits]\nstop_deadline_ms = 600000\nlinger_ms = 60000\n");
-    // It hears BYE and does not hang up, so that the node has to wait for it.
+    // This client gets BYE and does not close, so that the node has to wait for it.
     let mut stubborn = greet(&node);
-    assert_eq!(first_word(&mut stubborn), Ok(()));
+    assert_eq!(first_frame(&mut stubborn), Ok(()));
     node.terminate();
-    assert_eq!(first_word(&mut stubborn), Err(Some(CloseCode::Shutdown as u16)));
+    assert_eq!(first_frame(&mut stubborn), Err(Some(CloseCode::Shutdown as u16)));
     let (status, data_dir) = node.stop();
     assert_eq!(status.code(), Some(130), "{status}");
     std::fs::remove_dir_all(data_dir).unwrap();
@@ -99,7 +99,7 @@ fn health_checks_are_answered_while_clients_use_all_connections() {
     let (mut served, mut rejected) = (Vec::new(), 0);
     for _ in 0..120 {
         let mut stream = greet(&node);
-        match first_word(&mut stream) {
+        match first_frame(&mut stream) {
             Ok(()) => served.push(stream),
             Err(code) => {
                 assert_eq!(code, Some(CloseCode::ConnectionsMax as u16));
@@ -111,9 +111,9 @@ fn health_checks_are_answered_while_clients_use_all_connections() {
     assert_eq!((served.len(), rejected), (56, 64));
     node.get("/healthz");
     assert_eq!(node.metric("multibeam_out_of_descriptors_total", ""), 0);
-    // Connected clients notice nothing, and a free place is used again.
+    // Connected clients notice nothing, and a free slot is used again.
     served.drain(28..).for_each(leave);
-    eventually("a new client is served", || first_word(&mut greet(&node)) == Ok(()));
+    eventually("a new client is served", || first_frame(&mut greet(&node)) == Ok(()));
     assert_eq!(node.metric("multibeam_closed_by_reason_total", "PEER_RESET"), 0);
 }
 
@@ -123,7 +123,7 @@ fn garbage_and_aborted_connections_leak_nothing() {
     const ATTACKS: u64 = 1000;
     let node = NodeProcess::start(Command::new(PROGRAM), "");
     let mut witness = greet(&node);
-    assert_eq!(first_word(&mut witness), Ok(()));
+    assert_eq!(first_frame(&mut witness), Ok(()));
     let quiet = node.descriptors();
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
@@ -153,7 +153,7 @@ fn leave(mut stream: TcpStream) {
     read_all(&mut stream);
 }
 
-/// Reads what has come, which is not the end.
+/// Reads the available input, and checks that the connection is still open.
 fn read_all(stream: &mut TcpStream) {
     stream.set_nonblocking(true).unwrap();
     loop {
@@ -165,7 +165,7 @@ fn read_all(stream: &mut TcpStream) {
     }
 }
 
-/// Connects, says something or a part of it, and leaves in one of several ways.
+/// Connects, sends a frame or a part of one, and disconnects in one of several ways.
 fn attack(node: &NodeProcess, number: u64) {
     let Ok(mut stream) = TcpStream::connect(node.clients()) else { return };
     let mut out = Vec::new();

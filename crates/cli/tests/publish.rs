@@ -1,4 +1,4 @@
-//! `multibeam pub`: what is stored, how fast, and what it says of the rest.
+//! `multibeam pub`: what is stored, at what rate, and how failures are reported.
 
 use crate::command_line;
 use crate::command_line::{
@@ -20,7 +20,7 @@ fn stored(node: &NodeProcess) -> u64 {
     node.metric("multibeam_stored_total", "")
 }
 
-/// The numbers of the last line: what is to be read by programs.
+/// The totals in the last line of JSON.
 #[track_caller]
 fn counts(ended: &Ended) -> [u64; 4] {
     let last = ended.json().pop().unwrap();
@@ -67,26 +67,26 @@ fn pub_refuses_only_lines_that_are_too_long() {
     let run = |more: &[&str]| {
         output_of(client("pub", node.clients(), &[&["a.b", "-"][..], more].concat()), input.as_bytes())
     };
-    let told = run(&[]);
-    assert_eq!(told.code, Some(1));
-    let lines: Vec<&str> = told.stderr.lines().collect();
+    let printed = run(&[]);
+    assert_eq!(printed.code, Some(1));
+    let lines: Vec<&str> = printed.stderr.lines().collect();
     let expected = [
         "multibeam: message 2: the line is too long: a message has at most 65024 bytes",
         "multibeam: 2 of 3 messages stored in a.b, 1 refused",
     ];
     assert_eq!(lines, expected);
-    assert_eq!(told.stdout, "");
+    assert_eq!(printed.stdout, "");
 
-    let told = run(&["--json"]);
-    assert_eq!(told.code, Some(1));
-    let outcomes: Vec<_> = told.json().iter().map(|line| line["outcome"].clone()).collect();
+    let printed = run(&["--json"]);
+    assert_eq!(printed.code, Some(1));
+    let outcomes: Vec<_> = printed.json().iter().map(|line| line["outcome"].clone()).collect();
     assert_eq!(outcomes, ["stored", "refused", "stored"]);
-    assert_eq!(told.stderr, "multibeam: 2 of 3 messages stored in a.b, 1 refused\n");
-    assert!(told.json()[1]["error"].as_str().unwrap().contains("65024"), "{told:?}");
+    assert_eq!(printed.stderr, "multibeam: 2 of 3 messages stored in a.b, 1 refused\n");
+    assert!(printed.json()[1]["error"].as_str().unwrap().contains("65024"), "{printed:?}");
 
-    let told = run(&["--json", "--quiet"]);
-    assert_eq!((told.code, counts(&told)), (Some(1), [2, 1, 0, 0]));
-    assert_eq!(told.stdout.lines().count(), 1);
+    let printed = run(&["--json", "--quiet"]);
+    assert_eq!((printed.code, counts(&printed)), (Some(1), [2, 1, 0, 0]));
+    assert_eq!(printed.stdout.lines().count(), 1);
 }
 
 #[test]
@@ -136,9 +136,9 @@ fn interrupted_pub_accounts_for_every_message() {
         interrupt(&child);
         let ended = ended(child);
         assert_eq!(ended.code, Some(1), "{ended:?}");
-        let [told, refused, unknown, unsent] = counts(&ended);
-        assert_eq!((told, refused, unknown), (stored(&node) - before, 0, 0), "{ended:?}");
-        assert_eq!(told + unsent, COUNT, "{ended:?}");
+        let [reported, refused, unknown, unsent] = counts(&ended);
+        assert_eq!((reported, refused, unknown), (stored(&node) - before, 0, 0), "{ended:?}");
+        assert_eq!(reported + unsent, COUNT, "{ended:?}");
         assert!(ended.stderr.starts_with("multibeam: interrupted: "), "{ended:?}");
     }
 }
@@ -173,8 +173,9 @@ fn timed_out_pub_reports_stored_messages() {
         ["pub", "a.b", "x", "--count", "100", "--rate", "20", "--server", &server, "--timeout", "500ms"];
     let ended = output(command_line::multibeam(&args));
     assert_eq!(ended.code, Some(1), "{ended:?}");
-    let told = format!("multibeam: timed out after 0.5 s: {} of 100 messages stored in a.b, ", stored(&node));
-    assert!(ended.stderr.starts_with(&told), "{told}, {ended:?}");
+    let start =
+        format!("multibeam: timed out after 0.5 s: {} of 100 messages stored in a.b, ", stored(&node));
+    assert!(ended.stderr.starts_with(&start), "{start}, {ended:?}");
 }
 
 #[test]
@@ -191,16 +192,16 @@ fn closed_output_does_not_stop_pub() {
 fn pub_prints_receipts() {
     let node = node();
     let generation = node.generation();
-    let told = publish(&node, &["alarm.fire", "x"]);
-    assert_eq!(told.stdout, format!("stored in alarm.fire at {generation}:1\n"));
-    let told = publish(&node, &["alarm.fire", "x", "--json"]);
+    let printed = publish(&node, &["alarm.fire", "x"]);
+    assert_eq!(printed.stdout, format!("stored in alarm.fire at {generation}:1\n"));
+    let printed = publish(&node, &["alarm.fire", "x", "--json"]);
     let receipt = json!({
         "topic": "alarm.fire", "partition": "0/0", "generation": generation, "offset": 2, "replicas": 1
     });
-    assert_eq!(told.json(), [json!({ "message": 1, "outcome": "stored", "receipts": [receipt] })]);
-    let told = publish(&node, &["alarm.fire", "x", "--count", "500"]);
+    assert_eq!(printed.json(), [json!({ "message": 1, "outcome": "stored", "receipts": [receipt] })]);
+    let printed = publish(&node, &["alarm.fire", "x", "--count", "500"]);
     let expected = format!("500 messages stored in alarm.fire, the last at {generation}:502\n");
-    assert_eq!(told.stdout, expected);
+    assert_eq!(printed.stdout, expected);
 }
 
 #[test]
@@ -208,8 +209,8 @@ fn pub_keys_fill_the_template() {
     let node = node();
     let topics = ["user.ann.msg", "user.bob.msg"];
     let sub = Subscriber::start(node.clients(), &topics, &["--count", "2", "--json"]);
-    let told = publish(&node, &["user.*.msg", "party", "--keys", "ann,bob", "--json"]);
-    let receipts = &told.json()[0]["receipts"];
+    let printed = publish(&node, &["user.*.msg", "party", "--keys", "ann,bob", "--json"]);
+    let receipts = &printed.json()[0]["receipts"];
     assert_eq!((&receipts[0]["topic"], &receipts[0]["key"]), (&json!("user.ann.msg"), &json!("ann")));
     assert_eq!((&receipts[1]["topic"], &receipts[1]["key"]), (&json!("user.bob.msg"), &json!("bob")));
     let mut reached: Vec<_> =

@@ -1,4 +1,4 @@
-//! `multibeam sub`: several topics, where it begins, where it goes on, and what it tells on the way.
+//! `multibeam sub`: several topics, start positions, resuming, and status messages.
 
 use crate::command_line::{PROGRAM, Subscriber, client, interrupt, node, output, publish, scratch};
 use crate::node_process::NodeProcess;
@@ -75,7 +75,7 @@ fn cursor_file_resumes_the_last_run() {
     publish(&node, &["a.b", "6"]);
     assert_eq!(run("1"), ["6"]);
 
-    // What is no cursor of this topic is never taken for one, nor replaced.
+    // A file that is not a cursor of this topic is neither used nor overwritten.
     let saved = std::fs::read(file).unwrap();
     let refused = output(client("sub", node.clients(), &["a.c", "--cursor-file", file]));
     assert_eq!(refused.code, Some(1), "{refused:?}");
@@ -170,7 +170,7 @@ fn sub_resumes_a_filter() {
 
 /// With a scripted node, which sees the headers.
 #[test]
-fn member_waits_for_its_slot_and_acknowledges_only_what_it_printed() {
+fn member_waits_for_its_retry_time_and_acknowledges_only_what_it_printed() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let sub = client("sub", listener.local_addr().unwrap(), &["a.b", "--group", "g", "--count", "2"]);
     let sub = std::thread::spawn(move || output(sub));

@@ -45,7 +45,7 @@ async fn publishes_are_resent_in_order_after_reconnect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn publish_waits_for_room_in_queue_and_ends_at_deadline() {
+async fn publish_waits_for_capacity_in_queue_and_ends_at_deadline() {
     let (client, mut accepted) = client(Config { publish_queue_messages_max: 1, ..config() });
     let mut server = accept(&mut accepted).await;
     let started = Instant::now();

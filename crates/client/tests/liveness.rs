@@ -162,7 +162,7 @@ fn backoff_is_reset_only_after_stable_connection() {
 }
 
 #[test]
-fn servers_are_tried_in_turn() {
+fn servers_are_tried_round_robin() {
     let servers = ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec();
     let mut session = Session::new(Config { servers, ..config() });
     let refused = io::Error::from(io::ErrorKind::ConnectionRefused);

@@ -29,7 +29,7 @@ const QUEUE_BYTES_MAX: usize = 65_535;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// To the topics of these keys; of one alone where `many` is not set.
+    /// Publishes to the topics of these keys, or to only one of them unless `many` is set.
     Publish {
         keys: Vec<u8>,
         many: bool,

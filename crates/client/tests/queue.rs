@@ -62,7 +62,7 @@ fn full_queue_returns_message_or_delays_publish() {
         let ack = rig.node.acks(1);
         rig.input(&ack);
         assert_eq!(rig.accepted.last(), Some(&waits));
-        // The waiting publish has taken the free place.
+        // The waiting publish has taken the free slot.
         assert!(rig.session.reserve(Publish::to(TOPIC, body)).is_err());
         let ack = rig.node.acks(3);
         rig.input(&ack);
@@ -71,7 +71,7 @@ fn full_queue_returns_message_or_delays_publish() {
     }
 }
 
-/// A small publish does not overtake a large one that waits for room.
+/// A small publish does not overtake a large one that waits for capacity.
 #[test]
 fn waiting_publishes_are_accepted_in_order() {
     let mut rig = Rig::new(Config { publish_queue_bytes_max: 65_535, ..config() });

@@ -56,7 +56,7 @@ fn reject<'a>(retry_after_ms: u32, addresses: &'a [&'a str]) -> Payload<'a> {
 }
 
 #[test]
-fn rejected_client_reconnects_at_its_slot() {
+fn rejected_client_reconnects_at_its_retry_time() {
     let mut rig = Rig::new(config());
     rig.open();
     let bytes = rig.node.frame(&reject(123_456, &[]));
@@ -76,7 +76,7 @@ fn rejected_client_reconnects_at_its_slot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wait_connected_waits_for_the_slot_of_a_rejected_client() {
+async fn wait_connected_waits_for_the_retry_time_of_a_rejected_client() {
     let (client, mut accepted) = client(config());
     let node = async {
         let mut server = hello(&mut accepted).await;

@@ -6,9 +6,14 @@ use multibeam_wire::{Addresses, CloseCode, GoAway, GoAwayReason, Payload, Seq};
 
 const BYE: ClientFrame = ClientFrame::Bye(CloseCode::Normal as u16);
 
-fn go_away<'a>(reason: GoAwayReason, slot_ms: u32, addresses: &'a [&'a str]) -> Payload<'a> {
+fn go_away<'a>(reason: GoAwayReason, delay_ms: u32, addresses: &'a [&'a str]) -> Payload<'a> {
     let addresses = Addresses::new(addresses);
-    Payload::GoAway(GoAway { reason: reason as u16, deadline_ms: 10_000, retry_after_ms: slot_ms, addresses })
+    Payload::GoAway(GoAway {
+        reason: reason as u16,
+        deadline_ms: 10_000,
+        retry_after_ms: delay_ms,
+        addresses,
+    })
 }
 
 fn two_servers() -> Config {

@@ -98,7 +98,7 @@ async fn next_process_resumes_after_last_acked_message() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cursor_is_saved_at_most_once_an_interval() {
+async fn cursor_is_saved_at_most_once_per_interval() {
     let store = RecordingStore::default();
     let (_client, mut server, mut stored, id) = follow(&store).await;
     let began = Instant::now();

@@ -105,7 +105,7 @@ fn client_hello_may_come_in_several_records() {
 
 /// Years from 2050 on have another encoding.
 #[test]
-fn certificate_tells_when_it_expires() {
+fn validity_is_read_from_the_certificate() {
     for year in [2031, 2051] {
         let (mut params, key) =
             (CertificateParams::new(["node".to_owned()]).unwrap(), KeyPair::generate().unwrap());

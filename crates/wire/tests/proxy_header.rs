@@ -69,7 +69,7 @@ proptest! {
         address in any_address(),
         ports in any::<[u8; 4]>(),
         others in vec(any::<u8>(), 0..300),
-        behind in vec(any::<u8>(), 0..20),
+        following in vec(any::<u8>(), 0..20),
     ) {
         let (family, source) = match address {
             IpAddr::V4(address) => (0x11, address.octets().to_vec()),
@@ -81,7 +81,7 @@ proptest! {
             let needed = if cut < 16 { 16 } else { bytes.len() };
             prop_assert_eq!(proxy_header(&bytes[..cut]), Ok(Step::Partial(needed)));
         }
-        let stream = [&bytes[..], &behind].concat();
+        let stream = [&bytes[..], &following].concat();
         prop_assert_eq!(proxy_header(&stream), Ok(Step::Frame(Some(address), bytes.len())));
     }
 

@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn an_hour_of_late_sleeps_loses_nothing() {
+    fn rate_is_kept_over_an_hour_of_late_wake_ups() {
         const HOUR: Duration = Duration::from_secs(3600);
         for (rate, step_ms) in [(1000.0, 7), (3.0, 199), (0.1, 130), (7.7, 1)] {
             let mut pace = Pace::new(rate);
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_goes_at_once() {
+    fn first_message_is_sent_at_once() {
         assert_eq!(Pace::new(0.001).due(Duration::ZERO), Duration::ZERO);
     }
 }

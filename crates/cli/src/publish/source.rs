@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_keep_their_bytes_and_have_a_longest() {
+    fn lines_keep_their_bytes_and_have_a_maximum_length() {
         let longest = vec![b'x'; BODY_BYTES_MAX];
         let mut text = b"one\n\n\xff\r\n".to_vec();
         text.extend_from_slice(&longest);

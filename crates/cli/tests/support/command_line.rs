@@ -11,7 +11,7 @@ use std::time::Duration;
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_multibeam");
 
-/// Times that something is looked for, 10 ms apart: 30 s.
+/// Number of polls, 10 ms apart: 30 s in total.
 const TRIES: u32 = 3000;
 
 pub(crate) fn multibeam(args: &[&str]) -> Command {
@@ -30,7 +30,7 @@ pub(crate) fn client(command: &str, server: SocketAddr, args: &[&str]) -> Comman
     multibeam(&[&[command, "--server", &server, "--timeout", "30"], args].concat())
 }
 
-/// A folder of its own, empty.
+/// Creates an empty folder for one test.
 pub(crate) fn scratch(name: &str) -> PathBuf {
     let path = std::env::temp_dir().join(format!("multibeam-cli-{name}-{}", std::process::id()));
     let _ = std::fs::remove_dir_all(&path);
@@ -38,7 +38,7 @@ pub(crate) fn scratch(name: &str) -> PathBuf {
     path
 }
 
-/// Waits until it is so.
+/// Waits until the condition holds.
 #[track_caller]
 pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     for _ in 0..TRIES {
@@ -50,7 +50,7 @@ pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     panic!("waited in vain: {what}");
 }
 
-/// Runs it to its end, which must come by itself.
+/// Runs the command, which must exit by itself.
 #[track_caller]
 pub(crate) fn output(mut command: Command) -> Ended {
     ended(command.spawn().unwrap())
@@ -62,7 +62,7 @@ pub(crate) fn output_of(mut command: Command, input: &[u8]) -> Ended {
     let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     let input = input.to_vec();
-    // It may print before it has read all.
+    // The command may print before it has read all input.
     let feeder = std::thread::spawn(move || stdin.write_all(&input));
     let ended = ended(child);
     feeder.join().unwrap().unwrap();
@@ -71,7 +71,7 @@ pub(crate) fn output_of(mut command: Command, input: &[u8]) -> Ended {
 
 #[track_caller]
 pub(crate) fn ended(child: Child) -> Ended {
-    // Read while it runs: a full pipe would hold it up.
+    // Read the output while the command runs, since a full pipe would block it.
     let pid = Pid::from_child(&child);
     let waiter = std::thread::spawn(move || child.wait_with_output().unwrap());
     for _ in 0..TRIES {
@@ -104,7 +104,7 @@ impl From<Output> for Ended {
 }
 
 impl Ended {
-    /// It succeeded.
+    /// Checks that the command succeeded.
     #[track_caller]
     pub(crate) fn good(self) -> Self {
         assert_eq!(self.code, Some(0), "{self:?}");
@@ -130,7 +130,7 @@ impl Ended {
     }
 }
 
-/// Checks that it fails with one line that says all of `parts`.
+/// Checks that the command failed with one line that contains all of `parts`.
 #[track_caller]
 pub(crate) fn fails(args: &[&str], code: i32, parts: &[&str]) {
     let ended = output(multibeam(args));
@@ -151,7 +151,7 @@ pub(crate) fn publish(node: &NodeProcess, args: &[&str]) -> Ended {
     output(client("pub", node.clients(), args)).good()
 }
 
-/// A subscriber that runs, and line by line what it prints.
+/// A running `multibeam sub`, whose output is read line by line.
 pub(crate) struct Subscriber {
     pub(crate) child: Child,
     pub(crate) stdout: BufReader<ChildStdout>,
@@ -159,7 +159,7 @@ pub(crate) struct Subscriber {
 }
 
 impl Subscriber {
-    /// Returns once it follows all its topics.
+    /// Returns once it has subscribed to all its topics.
     #[track_caller]
     pub(crate) fn start(server: SocketAddr, topics: &[&str], args: &[&str]) -> Self {
         let mut child = client("sub", server, &[topics, args].concat()).spawn().unwrap();
@@ -194,7 +194,7 @@ impl Subscriber {
         line.trim_end().to_owned()
     }
 
-    /// What it prints from here on to its end.
+    /// Waits for the exit, and returns the rest of the output.
     #[track_caller]
     pub(crate) fn end(self) -> Ended {
         let Self { child, mut stdout, mut stderr } = self;

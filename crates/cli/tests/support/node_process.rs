@@ -138,7 +138,7 @@ impl NodeProcess {
         self.signal(Signal::TERM);
     }
 
-    /// Any signal; one that ends it is for [`NodeProcess::stop`] and [`NodeProcess::kill`].
+    /// Sends a signal. To end the process, use [`NodeProcess::stop`] or [`NodeProcess::kill`].
     pub(crate) fn signal(&self, signal: Signal) {
         // An exited child keeps its process id until it is waited for.
         let _ = kill_process(Pid::from_child(&self.child), signal);

@@ -1,4 +1,4 @@
-//! A cluster of node processes, and what an operator asks it.
+//! A cluster of node processes, and requests to its admin servers.
 
 use crate::command_line::{Ended, PROGRAM, multibeam, output, wait_until};
 use crate::node_process::NodeProcess;
@@ -43,7 +43,7 @@ pub(crate) fn all_ready(nodes: &[NodeProcess]) {
     }
 }
 
-/// A command of the group `cluster`, to this node.
+/// Runs a `cluster` subcommand against this node.
 pub(crate) fn cluster(node: &NodeProcess, args: &[&str]) -> Ended {
     let admin = node.admin().to_string();
     output(multibeam(&[&["cluster"], args, &["--admin", &admin, "--timeout", "20"]].concat()))
@@ -63,7 +63,7 @@ pub(crate) fn agreed(status: &Value) -> (u64, String, Vec<(String, String, u64)>
     (status["epoch"].as_u64().unwrap(), text(&status["metadata"]), members)
 }
 
-/// Waits until all see the same metadata, with so many members; these.
+/// Waits until all nodes have the same metadata with this many members, and returns the members.
 #[track_caller]
 pub(crate) fn agree(nodes: &[&NodeProcess], members: usize) -> Vec<(String, String, u64)> {
     let mut found = Vec::new();

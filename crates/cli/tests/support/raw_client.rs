@@ -6,10 +6,10 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// Units of its window, of 1 KiB: it never closes for what tests send.
+/// Size of the window in KiB. The messages of the tests never fill it.
 const WINDOW: u16 = 1000;
 
-/// Each wait of a test ends far earlier.
+/// Time-out of a read, far longer than any wait of a test.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A session that follows one topic.
@@ -45,7 +45,7 @@ impl RawClient {
         self.stream.write_all(&out).unwrap();
     }
 
-    /// Frames that are there already, since the last time it was asked.
+    /// The frames that have arrived since the last call.
     pub(crate) fn there(&mut self) -> Vec<FrameType> {
         self.stream.set_nonblocking(true).unwrap();
         while self.read() {}
@@ -53,7 +53,7 @@ impl RawClient {
         std::mem::take(&mut self.heard)
     }
 
-    /// Waits for a frame of that type; those before it are forgotten.
+    /// Waits for a frame of that type, and discards those before it.
     pub(crate) fn wait_for(&mut self, frame_type: FrameType) {
         self.stream.set_read_timeout(Some(PATIENCE)).unwrap();
         while !self.heard.contains(&frame_type) {
@@ -62,7 +62,7 @@ impl RawClient {
         self.heard.clear();
     }
 
-    /// Reads what is there; whether all that it sent is acknowledged.
+    /// Reads the available input, and returns whether everything sent is acknowledged.
     pub(crate) fn hears_all(&mut self) -> bool {
         self.there();
         self.is_acknowledged()

@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
-/// Each wait ends far earlier.
+/// Time-out, far longer than any wait of a test.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// An event that has not arrived after this time was not sent.
@@ -57,7 +57,7 @@ impl User {
         self.wait(what, self.news.lock().unwrap().next()).unwrap()
     }
 
-    /// Publishes, which succeeds.
+    /// Publishes, and checks that it succeeds.
     pub(crate) fn publish(&self, body: &str) {
         let publishing = self.begin_publish(body);
         self.finish(publishing);
@@ -103,7 +103,7 @@ impl User {
         }
     }
 
-    /// Whether nothing has come that was not taken.
+    /// Whether no event is waiting.
     pub(crate) fn has_no_news(&self) -> bool {
         let mut news = self.news.lock().unwrap();
         self.runtime.block_on(async { tokio::time::timeout(MOMENT, news.next()).await }).is_err()

@@ -21,7 +21,7 @@ pub(crate) const NODE_WINDOW: u16 = 3;
 /// Receive window of the client.
 pub(crate) const CLIENT_WINDOW_BYTES: u32 = 4_096;
 
-/// Maximum number of producer numbers in flight, unless a single publish has more.
+/// Maximum number of producer sequence numbers in flight, unless a single publish has more.
 pub(crate) const NUMBERS_MAX: usize = 8;
 
 /// Topics are `t.0` to `t.3`.
@@ -50,8 +50,8 @@ impl Log {
         let stored = &mut self.partitions[partition as usize];
         if let Some(receipt) = self.receipts_by_number.get(&number) {
             assert!(retry, "{number} was repeated without a retry generation");
-            let known = &stored[usize::try_from(receipt.position.offset.0).unwrap() - 1];
-            assert_eq!((known.topic.as_str(), known.body.as_slice()), (topic, body));
+            let message = &stored[usize::try_from(receipt.position.offset.0).unwrap() - 1];
+            assert_eq!((message.topic.as_str(), message.body.as_slice()), (topic, body));
             return *receipt;
         }
         let before = stored.iter().rev().find(|before| before.topic == topic);
@@ -268,8 +268,8 @@ impl Link {
             let Node { last_sent, acked_by_client, client_window, .. } = self.node;
             let in_flight = acked_by_client.distance(last_sent).cast_unsigned();
             // Assume the maximum length for each, which stays within the window.
-            let room = u32::from(client_window) * 1024;
-            if room == 0 || (in_flight > 0 && (in_flight + 1) * DELIVERY_BYTES_MAX > room) {
+            let capacity = u32::from(client_window) * 1024;
+            if capacity == 0 || (in_flight > 0 && (in_flight + 1) * DELIVERY_BYTES_MAX > capacity) {
                 return;
             }
             let topic = subscriber.topic.is_none().then_some(stored.topic.as_str());

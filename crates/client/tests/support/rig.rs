@@ -259,7 +259,7 @@ impl Rig {
         self.received.last().map(|(_, _, frame)| frame.clone())
     }
 
-    /// Producer numbers and retry generations of the publishes on this connection.
+    /// Producer sequence numbers and retry generations of the publishes on this connection.
     pub fn publishes(&self) -> Vec<(u64, Option<u64>)> {
         let publish = |(_, _, received): &(u64, Header, ClientFrame)| match received {
             ClientFrame::Publish { number, retry_of, .. } => Some((*number, *retry_of)),

@@ -71,7 +71,7 @@ impl Platter {
     }
 
     /// Repairs the disk.
-    pub(crate) fn mended(&self) {
+    pub(crate) fn repair(&self) {
         let mut state = self.0.lock().unwrap();
         (state.broken, state.takes) = (false, None);
     }

@@ -64,7 +64,7 @@ fn interrupted_creation_of_a_store_is_repeated() {
         if takes % 2 == 0 {
             platter.power_loss(|| takes % 4 == 0);
         }
-        platter.mended();
+        platter.repair();
         let again = Store::open(platter.mount()).unwrap();
         assert_eq!(property(&again), None);
         again.put_properties(&[("incarnation", Some(&[7]))]).unwrap();

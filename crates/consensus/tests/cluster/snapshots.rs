@@ -20,19 +20,19 @@ fn lagging_node_gets_a_snapshot() {
         let cluster = short_log(1).await;
         cluster.propose(batch(1)).await;
         let leader = cluster.leader().await;
-        let behind = leader % 3 + 1;
-        for other in (1..=3).filter(|id| *id != behind) {
-            cluster.network.cut(behind, other);
+        let lagging = leader % 3 + 1;
+        for other in (1..=3).filter(|id| *id != lagging) {
+            cluster.network.cut(lagging, other);
         }
         for next in 2..=100 {
             cluster.propose(batch(next)).await;
         }
-        assert!(cluster.node(behind).status().last_log < Some(10));
+        assert!(cluster.node(lagging).status().last_log < Some(10));
         cluster.network.heal();
         cluster.converge(100).await;
         let delivered = cluster.network.delivered();
         assert!(delivered.contains_key(&3), "no snapshot has passed");
-        assert!(cluster.node(behind).status().snapshot > Some(20));
+        assert!(cluster.node(lagging).status().snapshot > Some(20));
     });
 }
 

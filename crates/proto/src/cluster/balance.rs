@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_leaves_while_reports_are_missing_or_old() {
+    fn no_client_is_redirected_while_reports_are_missing_or_old() {
         let (mut metadata, mut balance, now) = (members(3), Balance::default(), Time(1_000_000));
         assert_eq!(surplus(&mut balance, &metadata, &[900, 0], now), [0; 2]);
         assert_eq!(surplus(&mut balance, &metadata, &[900, 0, 0], now), [100, 0, 0]);

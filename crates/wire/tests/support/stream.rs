@@ -29,13 +29,13 @@ impl Stream {
             frame.payload.with(|payload| {
                 let mut compact = fixed;
                 compact.agree_compact();
-                let mut twin = Vec::new();
-                let len = fixed.encode(&payload, seq, ack_seq, window, &mut twin);
+                let mut fixed_form = Vec::new();
+                let len = fixed.encode(&payload, seq, ack_seq, window, &mut fixed_form);
                 let start = stream.bytes.len();
                 if index >= agreed_at && is_compact(index) {
                     assert_eq!(len, compact.encode(&payload, seq, ack_seq, window, &mut stream.bytes));
                 } else {
-                    stream.bytes.append(&mut twin);
+                    stream.bytes.append(&mut fixed_form);
                 }
                 let is_fixed = stream.bytes[start..].starts_with(b"MB\x01");
                 let has_compact = payload.frame_type().has_compact_form();
@@ -62,9 +62,9 @@ impl Stream {
             inbound.agree_compact();
         }
         for piece in pieces.iter().cycle() {
-            let (pushed, behind) = rest.split_at((*piece).clamp(1, rest.len().max(1)).min(rest.len()));
+            let (pushed, remaining) = rest.split_at((*piece).clamp(1, rest.len().max(1)).min(rest.len()));
             inbound.push(pushed);
-            rest = behind;
+            rest = remaining;
             while let Some(frame) = inbound.next_frame()? {
                 assert_eq!(frame.header, self.headers[found]);
                 assert_same(&sent[found].payload, &frame.payload);

@@ -40,7 +40,7 @@ fn proposal(agent: &mut Agent, from: u64, until: u64) -> Option<(u64, Vec<Op>)> 
 }
 
 #[test]
-fn partition_starts_anew_after_its_replicas_were_away_for_long() {
+fn partition_starts_a_new_generation_after_its_replicas_were_away_for_long() {
     let mut agent = controller(ClusterConfig::default());
     let (at, ops) = proposal(&mut agent, 100, 70_000).expect("a new generation");
     assert_eq!(at, 60_000);
@@ -64,7 +64,7 @@ fn operator_gives_up_partitions_that_are_offline() {
 
 /// Another controller may have seen the replica among the members.
 #[test]
-fn time_offline_counts_anew_for_a_new_controller() {
+fn offline_timer_restarts_for_a_new_controller() {
     let mut agent = controller(ClusterConfig::default());
     assert_eq!(proposal(&mut agent, 100, 50_000), None);
     let again = ConsensusFacts { term: 2, ..as_controller(set(&[1, 3]), set(&[])) };
@@ -73,7 +73,7 @@ fn time_offline_counts_anew_for_a_new_controller() {
 }
 
 #[test]
-fn time_offline_counts_anew_after_a_replica_was_back() {
+fn offline_timer_restarts_after_a_replica_was_back() {
     let mut agent = controller(ClusterConfig::default());
     assert_eq!(proposal(&mut agent, 100, 50_000), None);
     let create = Op::Create { partition: P, leader: NodeId(2), in_sync: vec![replica(2)] };
