@@ -303,7 +303,7 @@ impl World {
                 if reuses_number(&error) {
                     self.fail("P4", format!("{publish:?}: {error}"));
                 }
-                if error.is_definite() { End::NotStored } else { End::Unknown }
+                if error.is_not_stored() { End::NotStored } else { End::Unknown }
             }
         };
         self.record(What::Ended { publish, end, receipts });

@@ -39,7 +39,7 @@ export class PublishError extends MultibeamError<
   | "closed"
 > {
   override readonly name = "PublishError";
-  /** `definite` if the message is certainly not stored; with keys, for none of them. */
+  /** `not_stored` if the message is certainly not stored; with keys, for none of them. */
   readonly outcome: Outcome;
   /** With the code `keys`: the result of each key, in their order. */
   readonly results: (Receipt | PublishError)[] | undefined;
@@ -50,7 +50,7 @@ export class PublishError extends MultibeamError<
     details: Details & { outcome?: Outcome; results?: (Receipt | PublishError)[] } = {},
   ) {
     super(code, message, details);
-    this.outcome = details.outcome ?? "definite";
+    this.outcome = details.outcome ?? "not_stored";
     this.results = details.results;
   }
 }

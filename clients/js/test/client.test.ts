@@ -165,7 +165,7 @@ test("each change of the status is an event", OPTIONS, async (t) => {
   assert.deepEqual(states, ["connecting", "connected", "stale", "waiting", "closed"]);
 });
 
-test("aborted publish is definite only if it was not sent", OPTIONS, async (t) => {
+test("aborted publish counts as not stored only if it was not sent", OPTIONS, async (t) => {
   const { client, socket } = scripted(t);
   await (await socket(0)).answer("WELCOME requests=1");
   const controller = new AbortController();
@@ -174,7 +174,7 @@ test("aborted publish is definite only if it was not sent", OPTIONS, async (t) =
   await settled();
   controller.abort("reason");
   await assert.rejects(sent, { code: "unconfirmed", outcome: "unknown", cause: "reason" });
-  await assert.rejects(unsent, { code: "aborted", outcome: "definite", cause: "reason" });
+  await assert.rejects(unsent, { code: "aborted", outcome: "not_stored", cause: "reason" });
   await (await socket(0)).answer("ACK ack=1");
   await assert.rejects(client.publish("c", "", { signal }), { code: "aborted" });
   assert.deepEqual(

@@ -173,7 +173,7 @@ test("single node", OPTIONS, async (t) => {
 
   await t.test("refusals have the code of the node", async (t) => {
     const client = open(t, node.clients);
-    const reserved = { name: "PublishError", number: ErrorCode.TOPIC_RESERVED, outcome: "definite" };
+    const reserved = { name: "PublishError", number: ErrorCode.TOPIC_RESERVED, outcome: "not_stored" };
     await assert.rejects(client.publish("sys.news", ""), reserved);
     const mismatch = { name: "SubscribeError", code: "refused", number: ErrorCode.CURSOR_AHEAD };
     const { generation } = (await client.publish("ahead.topic", ""))!.position;
@@ -272,7 +272,7 @@ test("node with keys", OPTIONS, async (t) => {
   await t.test("request without the right is forbidden", async (t) => {
     const client = open(t, node.clients, { token: issuer.token({ subscribe: ["user.${sub}.msg"] }) });
     const forbidden = { code: "refused", number: ErrorCode.FORBIDDEN, retryable: false };
-    await assert.rejects(client.publish("user.42.msg", ""), { ...forbidden, outcome: "definite" });
+    await assert.rejects(client.publish("user.42.msg", ""), { ...forbidden, outcome: "not_stored" });
     await assert.rejects(next(client.subscribe("user.43.msg")), forbidden);
     await subscribed(client, "user.42.msg");
   });

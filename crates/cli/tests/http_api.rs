@@ -97,7 +97,7 @@ fn messages_are_published_with_receipts_and_read_in_pages() {
     let results = answer["results"].as_array().unwrap();
     let codes: Vec<_> = results.iter().map(|result| result["code"].as_u64()).collect();
     assert_eq!((status, codes), (207, vec![None, Some(17), None, None, Some(1), None]), "{answer}");
-    assert_eq!((&results[3]["topic"], &results[1]["outcome"]), (&json!("user.43.msg"), &json!("definite")));
+    assert_eq!((&results[3]["topic"], &results[1]["outcome"]), (&json!("user.43.msg"), &json!("not_stored")));
 
     let page = |after: &str| ask(&node, &format!("/v1/history?topic=alarm.*&limit=2{after}"), "", &[]).1;
     let first = page("");

@@ -37,7 +37,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
                 ),
                 None => println!("message {number} is stored"),
             },
-            Err(error) if error.is_definite() => println!("message {number} is not stored: {error}"),
+            Err(error) if error.is_not_stored() => println!("message {number} is not stored: {error}"),
             Err(error) => println!("message {number} may be stored: {error}"),
         }
     }

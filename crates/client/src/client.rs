@@ -63,7 +63,7 @@ impl Client {
     /// back-pressure when sending many messages without waiting for each result.
     ///
     /// # Errors
-    /// The future returns [`PublishError`](crate::PublishError); its `is_definite` tells whether the message
+    /// The future returns [`PublishError`](crate::PublishError); its `is_not_stored` tells whether the message
     /// is certainly not stored. Every publish ends: at its [deadline](crate::Config::publish_deadline), when
     /// its time to live is over, or when the client is closed.
     pub fn publish_with(&self, publish: Publish) -> Publishing {

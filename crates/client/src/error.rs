@@ -1,6 +1,6 @@
 //! Errors, grouped by the call that returns them.
 //!
-//! `is_definite` tells whether a request certainly had no effect, `is_retryable` whether the same request may
+//! `is_not_stored` tells whether a request certainly had no effect, `is_retryable` whether the same request may
 //! succeed later.
 
 mod connection;
@@ -32,8 +32,8 @@ pub struct RefusalError {
 impl RefusalError {
     /// Whether the request certainly had no effect.
     #[must_use]
-    pub const fn is_definite(&self) -> bool {
-        matches!(self.outcome, Outcome::Definite)
+    pub const fn is_not_stored(&self) -> bool {
+        matches!(self.outcome, Outcome::NotStored)
     }
 
     /// Whether the same request may succeed later. That is the case if a limit or a deadline was the cause, or the
@@ -91,7 +91,7 @@ impl From<&Refusal<'_>> for RefusalError {
     }
 }
 
-/// Why a publish failed. [`Self::is_definite`] tells whether the message is certainly not stored.
+/// Why a publish failed. [`Self::is_not_stored`] tells whether the message is certainly not stored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
@@ -144,7 +144,7 @@ pub enum PublishError {
 impl PublishError {
     /// Whether the message is certainly not stored; with several keys, under none of them.
     #[must_use]
-    pub fn is_definite(&self) -> bool {
+    pub fn is_not_stored(&self) -> bool {
         match self {
             Self::Topic(_)
             | Self::Template(_)
@@ -154,14 +154,14 @@ impl PublishError {
             | Self::TimedOut
             | Self::Expired
             | Self::Closed => true,
-            Self::Refused(refusal) => refusal.is_definite(),
-            Self::Keys(error) => error.is_definite(),
+            Self::Refused(refusal) => refusal.is_not_stored(),
+            Self::Keys(error) => error.is_not_stored(),
             Self::Unknown => false,
         }
     }
 
-    /// Whether publishing the same message again may succeed. If the error is not
-    /// [definite](Self::is_definite), this may store the message twice.
+    /// Whether publishing the same message again may succeed. Unless the message is
+    /// [certainly not stored](Self::is_not_stored), this may store the message twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {

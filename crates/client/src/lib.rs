@@ -31,7 +31,7 @@
 //!
 //! [`Client::publish`] returns a future that resolves when the cluster has stored the message. Without a
 //! connection the message waits in a bounded queue. Every publish ends, by default after 30 seconds at the
-//! latest; [`PublishError::is_definite`] tells whether a failed message is certainly not stored.
+//! latest; [`PublishError::is_not_stored`] tells whether a failed message is certainly not stored.
 //!
 //! # Subscribing
 //!

@@ -157,7 +157,7 @@ pub struct QueueFull {
 impl QueueFull {
     /// Always true: the message is certainly not stored.
     #[must_use]
-    pub const fn is_definite(&self) -> bool {
+    pub const fn is_not_stored(&self) -> bool {
         true
     }
 

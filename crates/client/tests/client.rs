@@ -178,7 +178,7 @@ async fn invalid_arguments_are_rejected_at_once() {
     assert_eq!(client.publish("a..b", "x").await, Err(TopicError::EmptySegment.into()));
     let long = client.publish("a", vec![0; 70_000]).await.unwrap_err();
     assert_eq!(long, PublishError::BodyTooLong { len: 70_000, len_max: 65_024 });
-    assert!(long.is_definite());
+    assert!(long.is_not_stored());
     assert_eq!(client.subscribe("", Start::New).unwrap_err(), SubscribeError::Topic(TopicError::Empty));
 }
 

@@ -286,11 +286,11 @@ impl World {
         panic!("publishes or deliveries did not finish");
     }
 
-    /// Messages with a definite error are not stored, even at the end.
-    fn check_definite(&self) {
+    /// Messages with the outcome `NotStored` are not stored, even at the end.
+    fn check_not_stored(&self) {
         for publish in self.publishes.values() {
             let Some(Err(error)) = &publish.outcome else { continue };
-            if error.is_definite() {
+            if error.is_not_stored() {
                 assert_eq!(self.log.count(&publish.body), 0, "{error}");
             }
         }
@@ -306,7 +306,7 @@ proptest! {
             world.step(step);
         }
         world.run_to_completion();
-        world.check_definite();
+        world.check_not_stored();
         let stats = world.session.stats();
         prop_assert_eq!(stats.silent_gaps, 0);
         prop_assert_eq!(stats.duplicates_dropped, 0);

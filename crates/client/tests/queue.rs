@@ -54,7 +54,7 @@ fn full_queue_returns_message_or_delays_publish() {
         let publish = Publish::to(TOPIC, body.clone()).ttl(SECOND);
         let full = rig.session.reserve(publish.clone()).unwrap_err();
         assert_eq!((&full.publish, full.messages), (&publish, 2));
-        assert!(full.is_definite() && full.is_retryable());
+        assert!(full.is_not_stored() && full.is_retryable());
         let waits = rig.publish(&body);
         assert_eq!(rig.accepted, held);
         rig.open();
@@ -104,7 +104,7 @@ fn publish_ends_at_its_own_deadline() {
         rig.outcomes[1..],
         [(waiting, Err(PublishError::Unknown)), (long, Err(PublishError::Unknown))]
     );
-    assert!(!PublishError::Unknown.is_definite() && PublishError::TimedOut.is_definite());
+    assert!(!PublishError::Unknown.is_not_stored() && PublishError::TimedOut.is_not_stored());
     rig.reopen();
     assert_eq!(rig.publishes(), [(2, Some(1))], "ended publishes are not resent");
     let ack = rig.node.acks(1);
@@ -130,7 +130,7 @@ fn limit_in_flight_counts_numbers_not_frames() {
         rig.publish_with(to_users(64));
     }
     for seq in 2..=4 {
-        let refusal = Refusal::new(Seq(seq), ErrorCode::TopicsMax, Outcome::Definite);
+        let refusal = Refusal::new(Seq(seq), ErrorCode::TopicsMax, Outcome::NotStored);
         let bytes = rig.node.frame(&Payload::Error(refusal));
         rig.input(&bytes);
     }
@@ -211,7 +211,7 @@ fn invalid_publish_is_rejected_before_it_is_queued() {
             PublishError::BodyTooLong { len: 65_018, len_max: 65_017 },
         ),
     ] {
-        assert!(error.is_definite() && !error.is_retryable());
+        assert!(error.is_not_stored() && !error.is_retryable());
         assert_eq!(rig.session.publish(publish, 0), Err(error));
     }
     assert_eq!(rig.session.next_deadline_ms(), Some(0), "nothing is queued");
@@ -250,16 +250,18 @@ fn publish_with_keys_ends_with_a_result_for_each_key() {
         rig.outcome(publish_id).unwrap()
     };
     assert_eq!(outcome(&[stored(2), stored(1)]).unwrap().receipts, [expected(5, 2), expected(5, 1)]);
-    let PublishError::Keys(some) = outcome(&[stored(3), refused(Outcome::Definite)]).unwrap_err() else {
+    let PublishError::Keys(some) = outcome(&[stored(3), refused(Outcome::NotStored)]).unwrap_err() else {
         panic!("an error for each key")
     };
     assert_eq!(some.results[0], Ok(expected(5, 3)));
     assert_eq!(some.results[1].as_ref().unwrap_err().code, Some(ErrorCode::TopicsMax));
-    assert!(!some.is_definite() && some.is_retryable());
+    assert!(!some.is_not_stored() && some.is_retryable());
     let sentence = some.to_string();
     assert!(sentence.starts_with("the message was not stored for 1 of 2 keys; first error: "), "{sentence}");
-    assert!(outcome(&[refused(Outcome::Definite), refused(Outcome::Definite)]).unwrap_err().is_definite());
-    assert!(!outcome(&[refused(Outcome::Unknown), refused(Outcome::Definite)]).unwrap_err().is_definite());
+    assert!(
+        outcome(&[refused(Outcome::NotStored), refused(Outcome::NotStored)]).unwrap_err().is_not_stored()
+    );
+    assert!(!outcome(&[refused(Outcome::Unknown), refused(Outcome::NotStored)]).unwrap_err().is_not_stored());
     // A faulty node: the results do not fit the keys, or there are none.
     assert_eq!(outcome(&[stored(4)]), Err(PublishError::Unknown));
     let publish_id = rig.publish_with(to_users(2));

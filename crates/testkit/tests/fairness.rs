@@ -273,7 +273,7 @@ fn clients_do_not_publish_to_the_system_class() {
     let mut client = node.client();
     client.send(&mut node, &publish(1, "sys.news", b"not from an operator"));
     let received = client.receive(&mut node);
-    assert!(received[0].contains("code: 17, outcome: Definite"), "{received:?}");
+    assert!(received[0].contains("code: 17, outcome: NotStored"), "{received:?}");
     assert_eq!(node.stat(Stat::Stored), 0);
 }
 

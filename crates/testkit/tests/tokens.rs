@@ -125,14 +125,14 @@ fn requests_need_a_right_and_the_session_continues() {
         Payload::Publish(Publish { retry_of: Some(Generation(3)), ..Publish::new(1, "chat.43.a", b"") });
     for (request, refusal) in [
         (publish(1, "chat.42.a", b""), None),
-        (publish(2, "chat.43.a", b""), Some("Definite")),
+        (publish(2, "chat.43.a", b""), Some("NotStored")),
         (retry, Some("Unknown")),
-        (with_keys(&["42", "43"]), Some("Definite")),
+        (with_keys(&["42", "43"]), Some("NotStored")),
         (with_keys(&["42"]), None),
         (subscribe(1, "chat.*.a", Start::New), None),
         (subscribe(2, "user.42.msg", Start::New), None),
-        (subscribe(3, "user.43.msg", Start::New), Some("Definite")),
-        (subscribe(3, "*.42.a", Start::New), Some("Definite")),
+        (subscribe(3, "user.43.msg", Start::New), Some("NotStored")),
+        (subscribe(3, "*.42.a", Start::New), Some("NotStored")),
     ] {
         peer.send(&mut node, &request);
         let error = peer.receive(&mut node).into_iter().find(|frame| frame.starts_with("Error"));

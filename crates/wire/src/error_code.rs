@@ -3,9 +3,9 @@
 /// Whether a refused request may have had an effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// It had no effect.
-    Definite,
-    /// It may have had an effect.
+    /// The request had no effect: a message is certainly not stored.
+    NotStored,
+    /// The request may have had an effect.
     Unknown,
 }
 

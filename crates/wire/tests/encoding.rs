@@ -178,7 +178,7 @@ fn description_of_each_code_fits_a_frame_before_hello() {
         assert!(payload_bytes(&Payload::bye(*code)) <= HELLO_BYTES_MAX);
     }
     for code in ErrorCode::ALL {
-        let refusal = Refusal::new(Seq(1), *code, Outcome::Definite);
+        let refusal = Refusal::new(Seq(1), *code, Outcome::NotStored);
         assert!(payload_bytes(&Payload::Error(refusal)) <= HELLO_BYTES_MAX);
     }
 }

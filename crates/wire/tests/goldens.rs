@@ -146,7 +146,7 @@ fn every_optional_field_has_a_golden() {
         "RESULTS stored=",
         "RESULTS refused=",
         "RESULTS unknown=",
-        "ERROR outcome=definite",
+        "ERROR outcome=not_stored",
         "ERROR outcome=unknown",
         "GOAWAY try=",
         "REJECT try=",

@@ -205,7 +205,7 @@ impl<'a> Bytes<'a> {
                     replicas: self.number_u32(),
                 };
             }
-            1 => Outcome::Definite,
+            1 => Outcome::NotStored,
             _ => Outcome::Unknown,
         };
         KeyResult::Refused { code: self.number() as u16, outcome }
@@ -304,7 +304,7 @@ impl<'a> Bytes<'a> {
         Refusal {
             ref_seq: Seq(self.number_u32()),
             code: self.number() as u16,
-            outcome: if self.byte() & 1 == 0 { Outcome::Definite } else { Outcome::Unknown },
+            outcome: if self.byte() & 1 == 0 { Outcome::NotStored } else { Outcome::Unknown },
             detail: self.text(DETAIL_BYTES_MAX),
         }
     }

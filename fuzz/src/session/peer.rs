@@ -290,7 +290,7 @@ impl Peer {
                 }
                 Some(offset) => stored(*offset),
                 None if numbers.last_key_value().is_some_and(|(last, _)| *last > number) => {
-                    refusal(ErrorCode::NumberPassed, Outcome::Definite)
+                    refusal(ErrorCode::NumberPassed, Outcome::NotStored)
                 }
                 None if refused => refusal(ErrorCode::TopicsMax, Outcome::Unknown),
                 None => {

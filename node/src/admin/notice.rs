@@ -74,7 +74,7 @@ async fn store(admin: &Admin, home: ShardId, topic: String, text: String) -> Res
             None => Ok(stored),
             Some(why) => unknown(&why),
         },
-        Ok(Some(Err(PublishRefusal { code, outcome: Outcome::Definite }))) => refused(code.sentence()),
+        Ok(Some(Err(PublishRefusal { code, outcome: Outcome::NotStored }))) => refused(code.sentence()),
         Ok(Some(Err(PublishRefusal { code, outcome: Outcome::Unknown }))) => unknown(code.sentence()),
         Ok(None) => refused("too many requests, or the node is stopping; retry"),
         Err(_) => unknown(&format!("no answer within {} s; see /healthz", PUBLISH_TIMEOUT.as_secs())),

@@ -17,7 +17,7 @@ pub(super) struct Problem {
     /// An error code or a close code of the protocol, if one applies.
     #[serde(flatten)]
     pub(super) code: Option<Code>,
-    /// Of a publish: `definite` if the message is not stored, `unknown` if it may be.
+    /// Of a publish: `not_stored` if the message is not stored, `unknown` if it may be.
     #[serde(skip_serializing_if = "Option::is_none")]
     outcome: Option<&'static str>,
     /// The slot of a caller that the surge control has refused.
@@ -85,8 +85,8 @@ impl Problem {
     }
 
     /// Adds whether a message is certainly not stored.
-    pub(super) fn with_outcome(self, is_definite: bool) -> Self {
-        Self { outcome: Some(if is_definite { "definite" } else { "unknown" }), ..self }
+    pub(super) fn with_outcome(self, is_not_stored: bool) -> Self {
+        Self { outcome: Some(if is_not_stored { "not_stored" } else { "unknown" }), ..self }
     }
 }
 
@@ -130,7 +130,7 @@ impl From<&PublishError> for Problem {
             PublishError::Expired => Self::new(StatusCode::CONFLICT, error),
             _ => Self::refused(ErrorCode::Deadline, error),
         };
-        problem.with_outcome(error.is_definite())
+        problem.with_outcome(error.is_not_stored())
     }
 }
 

@@ -172,7 +172,7 @@ impl Shared {
                     receipts.map(|receipt| (receipt.partition & 0xffff, receipt.position)).collect(),
                 )
             }
-            Err(error) if error.is_definite() => (End::NotStored, Vec::new()),
+            Err(error) if error.is_not_stored() => (End::NotStored, Vec::new()),
             Err(_) => (End::Unknown, Vec::new()),
         };
         self.record(What::Ended { publish, end, receipts });

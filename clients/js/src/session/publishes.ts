@@ -222,11 +222,12 @@ function resultOfKeys(publish: Publish, answers: (Receipt | Refusal)[]): Receipt
   );
   const errors = results.filter((result) => result instanceof PublishError);
   if (!errors[0]) return results as Receipt[];
-  const isDefinite = errors.length === keys.length && errors.every(({ outcome }) => outcome === "definite");
+  const isNotStored =
+    errors.length === keys.length && errors.every(({ outcome }) => outcome === "not_stored");
   const message = `${subjectOf(publish)} failed for ${errors.length} of ${keys.length} keys: ${errors[0].message}`;
   const retryable = errors.every((error) => error.retryable);
   return new PublishError("keys", message, {
-    outcome: isDefinite ? "definite" : "unknown",
+    outcome: isNotStored ? "not_stored" : "unknown",
     retryable,
     results,
   });

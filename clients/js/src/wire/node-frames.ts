@@ -9,8 +9,8 @@ import type { Position } from "./position.js";
 /** The index is the number of the reason, minus 1. */
 export const GAP_REASONS = ["overflow", "generation", "uncertain", "conflated", "expired"] as const;
 
-/** `definite`: the request certainly had no effect. `unknown`: it may have had one. */
-export type Outcome = "definite" | "unknown";
+/** `not_stored`: the request certainly had no effect. `unknown`: it may have had one. */
+export type Outcome = "not_stored" | "unknown";
 
 /** Where a message is stored. */
 export interface Receipt {
@@ -137,7 +137,7 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
     }
     case FrameType.ERROR: {
       const refused = { type, refSeq: reader.number(), code: code() };
-      return { ...refused, outcome: reader.number(1) ? "unknown" : "definite", detail: detail() };
+      return { ...refused, outcome: reader.number(1) ? "unknown" : "not_stored", detail: detail() };
     }
     case FrameType.GOAWAY: {
       const [reason, deadlineMs, retryAfterMs] = [code(), reader.number(), reader.number()];
@@ -157,7 +157,7 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
       const result = (): Receipt | Refusal => {
         const outcome = reader.number(2);
         if (outcome === 0) return readReceipt(reader);
-        return { code: code(), outcome: outcome === 1 ? "definite" : "unknown" };
+        return { code: code(), outcome: outcome === 1 ? "not_stored" : "unknown" };
       };
       return { type, refSeq: reader.number(), results: reader.list(limits.KEYS_MAX, 1, result) };
     }

@@ -132,7 +132,7 @@ function parsePart(line: Line) {
 
 function parseResult([name, value]: [string, string]): (Receipt | Refusal)[] {
   if (name === "stored") return [parseReceipt(value)];
-  if (name === "refused") return [{ code: Number(value), outcome: "definite" }];
+  if (name === "refused") return [{ code: Number(value), outcome: "not_stored" }];
   return name === "unknown" ? [{ code: Number(value), outcome: "unknown" }] : [];
 }
 
@@ -183,7 +183,7 @@ function fieldsOf(frame: NodeFrame): Field[] {
       return [
         frame.refSeq,
         frame.results.map((it) =>
-          "code" in it ? [it.outcome === "definite" ? 1 : 2, it.code] : [0, ...place(it)],
+          "code" in it ? [it.outcome === "not_stored" ? 1 : 2, it.code] : [0, ...place(it)],
         ),
       ];
     case FrameType.RECEIPTS:

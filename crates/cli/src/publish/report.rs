@@ -120,7 +120,7 @@ impl<'a> Report<'a> {
                 self.last = published;
             }
             Err(PublishError::Closed) => self.unsent(1),
-            Err(error) if error.is_definite() => self.refused(number, error.to_string()),
+            Err(error) if error.is_not_stored() => self.refused(number, error.to_string()),
             Err(error) => {
                 self.tally.unknown += 1;
                 let results =

@@ -18,8 +18,8 @@ impl KeysError {
 
     /// Whether the message is certainly not stored for any key.
     #[must_use]
-    pub fn is_definite(&self) -> bool {
-        self.results.iter().all(|result| result.as_ref().is_err_and(RefusalError::is_definite))
+    pub fn is_not_stored(&self) -> bool {
+        self.results.iter().all(|result| result.as_ref().is_err_and(RefusalError::is_not_stored))
     }
 
     /// Whether the message may be stored for all keys if it is published again. The application should do so

@@ -107,7 +107,7 @@ fn payload<'a>(line: &'a Line, lists: &'a Lists<'a>) -> Payload<'a> {
             outcome: if line.field("outcome") == Some("unknown") {
                 Outcome::Unknown
             } else {
-                Outcome::Definite
+                Outcome::NotStored
             },
             detail,
         }),
@@ -180,7 +180,7 @@ fn key_result(name: &str, value: &str) -> Option<KeyResult> {
             let (partition, position, replicas) = stored_at(value);
             Some(KeyResult::Stored { partition, position, replicas })
         }
-        "refused" => Some(refused(Outcome::Definite)),
+        "refused" => Some(refused(Outcome::NotStored)),
         "unknown" => Some(refused(Outcome::Unknown)),
         _ => None,
     }

@@ -56,17 +56,17 @@ pub(super) fn result(name: &str, result: &Result<Published, PublishError>) -> Li
         PublishError::Closed => ("closed", None),
         _ => ("invalid", None),
     };
-    failed(name, label, error.is_definite(), error.is_retryable()).with_each("code", code)
+    failed(name, label, error.is_not_stored(), error.is_retryable()).with_each("code", code)
 }
 
 pub(super) fn queue_full(name: &str, full: &QueueFull) -> Line {
-    failed(name, "queue_full", full.is_definite(), full.is_retryable())
+    failed(name, "queue_full", full.is_not_stored(), full.is_retryable())
 }
 
-fn failed(name: &str, error: &str, is_definite: bool, is_retryable: bool) -> Line {
+fn failed(name: &str, error: &str, is_not_stored: bool, is_retryable: bool) -> Line {
     Line::parse(&format!("result {name} failed"))
         .with("error", error)
-        .with("outcome", if is_definite { "definite" } else { "unknown" })
+        .with("outcome", if is_not_stored { "not_stored" } else { "unknown" })
         .with_flag("retryable", is_retryable)
 }
 

@@ -71,7 +71,7 @@ impl Publish {
     /// What is known if it is given up now: whether it was, or may have been, stored.
     pub(crate) fn outcome(&self) -> Outcome {
         let is_fresh = self.progress == Progress::Waiting && self.retry_of.is_none();
-        if is_fresh { Outcome::Definite } else { Outcome::Unknown }
+        if is_fresh { Outcome::NotStored } else { Outcome::Unknown }
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) struct Client {
     subscriptions: BTreeMap<SubscriptionId, Subscription>,
     pub(super) acked: BTreeSet<MessageId>,
     refused: BTreeSet<MessageId>,
-    /// Refused with a definite outcome: must not be delivered.
+    /// Refused as not stored: must not be delivered.
     not_stored: BTreeSet<MessageId>,
     /// Publishes acknowledged since the world last checked them: frame number and topic.
     pub(super) new_acks: Vec<(u32, usize)>,
@@ -404,7 +404,7 @@ impl Client {
             // An answered publish is not sent again.
             self.unanswered.retain(|pending| pending.number != number);
             self.refused.insert(id);
-            if outcome == Outcome::Definite {
+            if outcome == Outcome::NotStored {
                 self.not_stored.insert(id);
             }
             let expected = matches!(

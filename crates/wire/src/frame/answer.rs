@@ -37,7 +37,7 @@ impl<'a> Refusal<'a> {
         sink.varint(u64::from(self.ref_seq.0));
         sink.varint(u64::from(self.code));
         sink.varint(match self.outcome {
-            Outcome::Definite => 0,
+            Outcome::NotStored => 0,
             Outcome::Unknown => 1,
         });
         sink.str(self.detail, DETAIL_BYTES_MAX);
@@ -48,7 +48,7 @@ impl<'a> Refusal<'a> {
             ref_seq: Seq(reader.varint_u32("seq")?),
             code: reader.varint_u16("code")?,
             outcome: reader.choice("outcome", |number| match number {
-                0 => Some(Outcome::Definite),
+                0 => Some(Outcome::NotStored),
                 1 => Some(Outcome::Unknown),
                 _ => None,
             })?,
@@ -150,7 +150,7 @@ impl Item<'_> for KeyResult {
             }
             Self::Refused { code, outcome } => {
                 sink.varint(match outcome {
-                    Outcome::Definite => RESULT_REFUSED,
+                    Outcome::NotStored => RESULT_REFUSED,
                     Outcome::Unknown => RESULT_UNKNOWN,
                 });
                 sink.varint(u64::from(code));
@@ -161,7 +161,7 @@ impl Item<'_> for KeyResult {
     fn read(reader: &mut Reader<'_>, _: &'static str) -> Result<Self, Unreadable> {
         let refused = reader.choice("outcome", |number| match number {
             RESULT_STORED => Some(None),
-            RESULT_REFUSED => Some(Some(Outcome::Definite)),
+            RESULT_REFUSED => Some(Some(Outcome::NotStored)),
             RESULT_UNKNOWN => Some(Some(Outcome::Unknown)),
             _ => None,
         })?;

@@ -276,7 +276,7 @@ fn receipts() -> BoxedStrategy<Drawn> {
 fn results() -> BoxedStrategy<Drawn> {
     let stored = (number_u32(), position(), number_u32())
         .prop_map(|(partition, position, replicas)| KeyResult::Stored { partition, position, replicas });
-    let outcome = select(&[Outcome::Definite, Outcome::Unknown][..]);
+    let outcome = select(&[Outcome::NotStored, Outcome::Unknown][..]);
     let refused = (number_u16(), outcome).prop_map(|(code, outcome)| KeyResult::Refused { code, outcome });
     let result = prop_oneof![stored, refused];
     (number_u32(), count(KEYS_MAX).prop_flat_map(move |count| vec(result.clone(), count.max(1))))
@@ -383,7 +383,7 @@ fn gap() -> BoxedStrategy<Drawn> {
 }
 
 fn error() -> BoxedStrategy<Drawn> {
-    let outcome = select(&[Outcome::Definite, Outcome::Unknown][..]);
+    let outcome = select(&[Outcome::NotStored, Outcome::Unknown][..]);
     (number_u32(), number_u16(), outcome, text(DETAIL_BYTES_MAX))
         .prop_map(|(seq, code, outcome, text)| {
             let refusal = Refusal { ref_seq: Seq(seq), code, outcome, detail: "" };

@@ -119,7 +119,7 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
             line.plain(
                 "outcome",
                 match refusal.outcome {
-                    Outcome::Definite => "definite",
+                    Outcome::NotStored => "not_stored",
                     Outcome::Unknown => "unknown",
                 },
             );
@@ -150,7 +150,7 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
                         "stored",
                         format_args!("partition {partition} at {position} replicas {replicas}"),
                     ),
-                    KeyResult::Refused { code, outcome: Outcome::Definite } => line.plain("refused", code),
+                    KeyResult::Refused { code, outcome: Outcome::NotStored } => line.plain("refused", code),
                     KeyResult::Refused { code, outcome: Outcome::Unknown } => line.plain("unknown", code),
                 }
             }

@@ -53,7 +53,7 @@ impl Received {
             return Err(format!("{seq:?} was taken for another message of its producer"));
         }
         let publish = matches!(open.request, Request::Publish { .. });
-        if !publish && outcome != Outcome::Definite {
+        if !publish && outcome != Outcome::NotStored {
             return Err(format!("subscription request {seq:?} has an unknown outcome"));
         }
         Ok(())

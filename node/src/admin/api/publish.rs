@@ -186,7 +186,7 @@ fn outcomes(topics: Vec<String>, result: &Result<Published, PublishError>) -> Ve
         Err(PublishError::Keys(error)) if let Some(result) = error.results.get(at) => result
             .as_ref()
             .copied()
-            .map_err(|refusal| Problem::from(refusal).with_outcome(refusal.is_definite())),
+            .map_err(|refusal| Problem::from(refusal).with_outcome(refusal.is_not_stored())),
         Err(error) => Err(error.into()),
     };
     let outcome = |(at, topic)| match of_topic(at) {

@@ -438,13 +438,13 @@ mod tests {
         let mut requests = Requests::default();
         let seq = requests.open_keys(9, Time(10), 3, 2);
         let stored = Stored { partition: PartitionId::default(), position: Position::new(1, 7), replicas: 1 };
-        let refusal = PublishRefusal { code: ErrorCode::TopicsMax, outcome: Outcome::Definite };
+        let refusal = PublishRefusal { code: ErrorCode::TopicsMax, outcome: Outcome::NotStored };
         assert!(!requests.keys_ended(seq, [(1, Ok(stored))].into_iter()));
         assert!(requests.keys_ended(seq, [(0, Err(refusal)), (2, Ok(stored))].into_iter()));
         requests.answer_publish(seq);
         assert!(requests.answers().eq([Answer::Results { request: seq }]));
         let stored = KeyResult::Stored { partition: 0, position: Position::new(1, 7), replicas: 1 };
-        let refused = KeyResult::Refused { code: ErrorCode::TopicsMax as u16, outcome: Outcome::Definite };
+        let refused = KeyResult::Refused { code: ErrorCode::TopicsMax as u16, outcome: Outcome::NotStored };
         assert_eq!(requests.results(seq), [refused, stored, stored]);
         requests.answer_sent();
         assert!(requests.done() == seq && requests.results(seq).is_empty());

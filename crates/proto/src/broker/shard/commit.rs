@@ -233,7 +233,7 @@ impl Shard {
             self.publish_ended(entry);
             self.stats.add(Stat::Refused, 1);
             let is_retry = retry_of.is_some() && !mutations::on(Mutation::RetryRefusedAsDefinite);
-            let outcome = if is_retry { Outcome::Unknown } else { Outcome::Definite };
+            let outcome = if is_retry { Outcome::Unknown } else { Outcome::NotStored };
             self.publish_settled(partition, origin, Err(refused(code, outcome)));
         }
     }

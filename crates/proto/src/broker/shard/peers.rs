@@ -219,7 +219,7 @@ impl Shard {
                             let is_first =
                                 publish.retry_of.is_none() || mutations::on(Mutation::EarlierErrorBelieved);
                             let is_definite = is_definite && is_first;
-                            let outcome = if is_definite { Outcome::Definite } else { Outcome::Unknown };
+                            let outcome = if is_definite { Outcome::NotStored } else { Outcome::Unknown };
                             let code = ErrorCode::from_number(code.into()).unwrap_or(ErrorCode::Offline);
                             Err(refused(code, outcome))
                         }

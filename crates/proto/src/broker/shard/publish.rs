@@ -74,7 +74,7 @@ impl Shard {
                 self.stats.add(Stat::Refused, 1);
                 // The first attempt may have had the right.
                 let is_unknown = code == ErrorCode::Forbidden && publish.retry_of.is_some();
-                let outcome = if is_unknown { Outcome::Unknown } else { Outcome::Definite };
+                let outcome = if is_unknown { Outcome::Unknown } else { Outcome::NotStored };
                 self.published(id, request, Err(refused(code, outcome)));
                 return Handled::Done;
             }
@@ -273,7 +273,7 @@ impl Shard {
         // The runtime thread has one publish at a time.
         let is_of_shard = from != self.setup.id && from.0 < self.setup.shards;
         self.requests.insert(PendingRequest { from, request, missing, is_of_shard, waits: false }, now);
-        let outcome = if retry_of.is_some() { Outcome::Unknown } else { Outcome::Definite };
+        let outcome = if retry_of.is_some() { Outcome::Unknown } else { Outcome::NotStored };
         for (partition, index) in moved {
             let result = Err(refused(ErrorCode::Offline, outcome));
             self.publish_settled(partition, Origin::Request { slot, index }, result);
@@ -299,7 +299,7 @@ impl Shard {
                     Ok(stored) => ForwardResult::Stored(stored.position, stored.replicas),
                     Err(PublishRefusal { code, outcome }) => ForwardResult::Refused {
                         code: code as u16,
-                        is_definite: outcome == Outcome::Definite,
+                        is_definite: outcome == Outcome::NotStored,
                     },
                 };
                 self.return_result(partition, node, link, number, result);

@@ -83,7 +83,7 @@ impl Shard {
         };
         if let Err(code) = result {
             self.record.events.push(id, self.now, Event::Refused { text: subscribe.topic.into(), code });
-            self.refuse(id, request, code, Outcome::Definite);
+            self.refuse(id, request, code, Outcome::NotStored);
         }
         Handled::Done
     }
@@ -185,7 +185,7 @@ impl Shard {
         let start = if cursor.is_some() { StartKind::After } else { StartKind::First };
         let part = SubscriptionPart { name, start, cursor: cursor.unwrap_or_default() };
         if let Err(code) = self.follow_all(id, subscription, Some(request), vec![part]) {
-            self.refuse(id, request, code, Outcome::Definite);
+            self.refuse(id, request, code, Outcome::NotStored);
         }
     }
 
@@ -469,7 +469,7 @@ impl Shard {
     /// new messages.
     fn report_ended(&mut self, id: ConnectionId, request: Option<Seq>, code: ErrorCode) {
         match request {
-            Some(request) => self.refuse(id, request, code, Outcome::Definite),
+            Some(request) => self.refuse(id, request, code, Outcome::NotStored),
             None if code == ErrorCode::CursorAhead => self.subscribe_system(id, SystemStart::New),
             None => {}
         }
@@ -608,7 +608,7 @@ impl Shard {
         let first = session.subscriptions.named(subscription).next().map(|(_, sub)| *sub);
         match first {
             None if !self.groups.has_member(id.slot, subscription) => {
-                self.refuse(id, request, ErrorCode::SubscriptionUnknown, Outcome::Definite);
+                self.refuse(id, request, ErrorCode::SubscriptionUnknown, Outcome::NotStored);
             }
             None | Some(_) => {
                 self.leave_named(id, subscription);
