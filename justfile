@@ -4,7 +4,7 @@
 default:
     @just --list
 
-# Run all tests
+# Run the tests; the long runs of the simulator are `sweep`, `cases` and `mutations`
 test:
     cargo test --workspace
 
@@ -78,6 +78,10 @@ doc:
 sweep seeds="0..300":
     cargo run --profile sim -p multibeam-sim -- sweep --seeds {{seeds}}
 
+# Run the simulator's test cases: scenarios, handwritten plans, and seeds of former bugs
+cases filter="":
+    cargo run --profile sim -p multibeam-sim -- cases {{filter}}
+
 # Check that the simulator is deterministic
 meta seeds="0..20":
     cargo run --profile sim -p multibeam-sim -- meta --seeds {{seeds}}
@@ -88,7 +92,7 @@ mutations:
 
 # Simulate the control plane alone: leases, fencing and takeovers on an unreliable network
 agents histories="5000":
-    AGENTS_SEEDS={{histories}} cargo test -p multibeam-testkit --test agents -- --nocapture
+    AGENTS_SEEDS={{histories}} cargo test -p multibeam-testkit --test all agents:: -- --nocapture
 
 # Model-check the rings with loom
 loom:

@@ -1,13 +1,13 @@
 //! Command line of `multibeam-sim`.
 
+mod cases;
 mod draw;
 mod meta;
 mod mutations;
 mod shrink;
 mod sweep;
 
-pub use mutations::{seeds_for, tested_elsewhere};
-pub use sweep::sweep_with;
+pub use sweep::in_parallel;
 
 use crate::plan::Plan;
 use crate::run::{Options, run_plan};
@@ -76,6 +76,14 @@ enum Command {
         #[arg(long, value_parser = seeds)]
         seeds: Range<u64>,
     },
+    /// Run the test cases that have handwritten plans or chosen seeds
+    Cases {
+        /// Run only the cases whose names contain this text
+        filter: Option<String>,
+        /// Cases to run at a time [default: number of cores]
+        #[arg(long)]
+        jobs: Option<usize>,
+    },
     /// Inject each known bug and check that seeds catch it
     Mutations {
         /// Range of seeds to try, end excluded
@@ -87,7 +95,7 @@ enum Command {
         /// Seeds that must catch each bug
         #[arg(long, value_name = "N", default_value_t = 3)]
         catches: usize,
-        /// Seeds to run at a time [default: number of cores]
+        /// Bugs to check at a time [default: number of cores]
         #[arg(long)]
         jobs: Option<usize>,
     },
@@ -136,9 +144,12 @@ pub fn main() -> ExitCode {
         Command::Sweep { seeds, jobs: wanted, mutation, json } => {
             sweep::sweep(seeds, jobs(wanted), mutation, json)
         }
+        Command::Cases { filter, jobs: wanted } => {
+            cases::run_cases(&filter.unwrap_or_default(), jobs(wanted))
+        }
         Command::Meta { seeds } => meta::meta(seeds),
         Command::Mutations { seeds, only, catches, jobs: wanted } => {
-            Ok(mutations::check_mutations(&seeds, only, catches, jobs(wanted)))
+            mutations::check_mutations(&seeds, only, catches, jobs(wanted))
         }
         Command::Shrink { seed, mutation, log_level, svg } => {
             shrink::shrink(seed, mutation, log_level, svg.as_deref())

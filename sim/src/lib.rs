@@ -13,6 +13,7 @@ compile_error!(
      simulated hosts' runtimes are seeded only with it"
 );
 
+mod cases;
 pub mod client_monitor;
 pub mod cluster;
 pub mod commands;

@@ -11,10 +11,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Level, Metadata, Subscriber, span};
+use tracing::subscriber::NoSubscriber;
+use tracing::{Dispatch, Event, Level, Metadata, Subscriber, span};
 
 /// Lines that are kept. A run at level INFO has some hundred; DEBUG events of a busy run must not fill the memory.
 const LINES_MAX: usize = 100_000;
@@ -56,6 +57,10 @@ impl RunLog {
     /// A log of the nodes' events up to `level`. Faults and client events are always in it.
     #[must_use]
     pub fn new(level: Level) -> Self {
+        // While only one subscriber exists, `tracing` asks the current thread whether a call site is of interest, and caches
+        // the answer for all threads. A run without a log would then disable events of a run beside it.
+        static SECOND_SUBSCRIBER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
+        LazyLock::force(&SECOND_SUBSCRIBER);
         Self { level, state: Arc::default() }
     }
 

@@ -1,7 +1,5 @@
 //! The simulated kernel passes the conformance suite, over connections of the simulated network.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
-
 use multibeam_node::event_loop::Loop;
 use multibeam_node::platform::{Platform, ShardsSetup};
 use multibeam_sim::plan::Plan;

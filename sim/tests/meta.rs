@@ -13,12 +13,11 @@ fn fresh(seed: u64) -> Outcome {
     serde_json::from_slice(&output.stdout).expect("an outcome as JSON")
 }
 
+/// A cluster and a single node. `.ci/run` compares more seeds with the command `meta`.
 #[test]
 fn run_is_equal_in_every_process() {
-    for seed in [1, 4, 5, 10] {
-        let first = fresh(seed);
-        assert_eq!(first, fresh(seed), "seed {seed} in two processes");
-        assert_eq!(first, run_seed(seed, Options::default()), "seed {seed} in this process");
+    for seed in [1, 3] {
+        assert_eq!(fresh(seed), run_seed(seed, Options::default()), "seed {seed}");
     }
 }
 
@@ -38,6 +37,8 @@ fn invalid_arguments_are_rejected_with_message() {
     };
     refused(&["sweep", "--seeds", "7"]);
     refused(&["run"]);
+    refused(&["cases", "nothing"]);
+    refused(&["mutations", "--only", "close-leaks"]);
     refused(&["run", "--seed", "1", "--mutation", "nothing"]);
     refused(&["run", "--plan", "/no/such/plan.json"]);
 }

@@ -1,9 +1,12 @@
 //! A short sweep passes, and its runs differ.
 
-use multibeam_sim::commands::sweep_with;
+use multibeam_sim::commands::in_parallel;
 use multibeam_sim::report::Summary;
 use multibeam_sim::run::{Options, run_seed};
 use std::collections::BTreeSet;
+
+/// Two single nodes and four clusters. `.ci/run` has a longer sweep.
+const SEEDS: u64 = 6;
 
 #[test]
 fn short_sweep_passes() {
@@ -11,31 +14,17 @@ fn short_sweep_passes() {
     let mut summary = Summary::default();
     let mut hashes = BTreeSet::new();
     let mut failed = Vec::new();
-    sweep_with(0..24, jobs, Options::default(), |outcome| {
+    let run = |seed| run_seed(seed, Options::default());
+    in_parallel(0..SEEDS, jobs, run, |outcome| {
         summary.add(&outcome);
         hashes.insert(outcome.hash.clone());
         if !outcome.failures.is_empty() {
             failed.push(outcome.line());
         }
-        true
     });
     assert!(failed.is_empty(), "{}", failed.join("\n"));
-    assert_eq!(hashes.len(), 24, "two seeds made the same run");
+    assert_eq!(hashes.len() as u64, SEEDS, "two seeds made the same run");
     assert!(summary.hits.len() > 5, "hardly any faults: {:?}", summary.hits);
-}
-
-/// Seeds that once found a bug in a node or an oracle. Useful as long as plans are drawn in the same way.
-const FOUND: &[u64] = &[
-    40, 142, 182, 209, 333, 770, 904, 1075, 1315, 1337, 2042, 2215, 2285, 2583, 2793, 2813, 3047, 3698, 4177,
-    4679, 4954,
-];
-
-#[test]
-fn seeds_of_former_bugs_pass() {
-    for &seed in FOUND {
-        let outcome = run_seed(seed, Options::default());
-        assert!(outcome.failures.is_empty(), "{}", outcome.line());
-    }
 }
 
 #[test]

@@ -2,8 +2,8 @@
 //! run.
 
 use multibeam_sim::cluster::timeline::{SPANS_MAX, Span, State, Timeline, Track};
-use multibeam_sim::commands::{seeds_for, sweep_with};
 use multibeam_sim::history::Failure;
+use multibeam_sim::plan::Plan;
 use multibeam_sim::report::Outcome;
 use multibeam_sim::run::{Options, run_seed};
 use multibeam_testkit::core::mutations::Mutation;
@@ -78,21 +78,11 @@ fn texts<'a>(elements: &'a [Element<'_>], name: &str) -> Vec<&'a str> {
     elements.iter().filter(|element| element.0 == name).map(|element| element.2.trim()).collect()
 }
 
-/// The first run that catches the mutation.
+/// The first run that detects the mutation.
 fn failing() -> Outcome {
-    let mut failing = None;
-    sweep_with(
-        seeds_for(MUTATION, &(33..200)),
-        2,
-        Options { mutation: Some(MUTATION), keep_timeline: true, ..Options::default() },
-        |outcome| {
-            if !outcome.failures.is_empty() {
-                failing.get_or_insert(outcome);
-            }
-            failing.is_none()
-        },
-    );
-    failing.expect("a seed that detects the mutation")
+    let options = Options { mutation: Some(MUTATION), keep_timeline: true, ..Options::default() };
+    let mut outcomes = (5..200).filter(|seed| Plan::is_cluster(*seed)).map(|seed| run_seed(seed, options));
+    outcomes.find(|outcome| !outcome.failures.is_empty()).expect("a seed that detects the mutation")
 }
 
 #[test]
@@ -109,7 +99,7 @@ fn picture_shows_failure_time_and_nodes() {
     // The vertical line has the failure as its tooltip.
     assert!(words.contains(&&*at), "{words:?}");
     assert!(texts(&elements, "title").contains(&&*format!("{at}: {}", failure.detail)));
-    let plan = multibeam_sim::plan::Plan::of(outcome.seed);
+    let plan = Plan::of(outcome.seed);
     let clients = plan.workload.publishers.len() + plan.workload.subscribers.len();
     assert_eq!(timeline.tracks.len(), plan.cluster.hosts() + clients);
     for track in &timeline.tracks {
@@ -126,20 +116,6 @@ fn picture_shows_failure_time_and_nodes() {
     let swept = String::from_utf8_lossy(&swept.stdout).into_owned();
     let draw = format!("run --seed {seed} --mutation {} --svg seed-{seed}.svg", MUTATION.name());
     assert!(swept.lines().any(|line| line.trim().starts_with("draw:") && line.ends_with(&draw)), "{swept}");
-}
-
-#[test]
-fn recording_does_not_change_run() {
-    for seed in [1, 9] {
-        let plain = run_seed(seed, Options::default());
-        let options = Options { keep_timeline: true, ..Options::default() };
-        let recorded = run_seed(seed, options);
-        let svg = recorded.timeline.as_ref().expect("a time-line").svg();
-        elements(&svg);
-        let again = run_seed(seed, options).timeline.expect("a time-line").svg();
-        assert!(svg == again, "seed {seed} has two pictures");
-        assert_eq!(plain, Outcome { timeline: None, ..recorded }, "seed {seed}");
-    }
 }
 
 #[test]
@@ -170,13 +146,15 @@ fn picture_marks_end_of_full_recording() {
 }
 
 #[test]
-fn svg_option_draws_the_run() {
+fn svg_option_draws_the_run_and_does_not_change_it() {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("timeline.svg");
     let _ = std::fs::remove_file(&path);
     let file = path.to_str().expect("a name");
     assert!(program(&["run", "--seed", "1", "--svg", file]).status.success());
     let drawn = std::fs::read_to_string(&path).expect("the picture");
-    let here = run_seed(1, Options { keep_timeline: true, ..Options::default() });
-    assert!(drawn == here.timeline.expect("a time-line").svg());
-    assert!(!program(&["run", "--seed", "1", "--svg", "/no/such/folder/a.svg"]).status.success());
+    elements(&drawn);
+    let mut recorded = run_seed(1, Options { keep_timeline: true, ..Options::default() });
+    assert!(drawn == recorded.timeline.take().expect("a time-line").svg(), "the seed has two pictures");
+    assert_eq!(recorded, run_seed(1, Options::default()));
+    assert!(!program(&["run", "--seed", "3", "--svg", "/no/such/folder/a.svg"]).status.success());
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 mod admission;
+mod agents;
 mod closes_and_errors;
 mod conformance;
 mod connection_limits;
@@ -12,9 +13,11 @@ mod fairness;
 mod handshake;
 mod late_answers;
 mod lease;
+mod mutations;
 mod out_of_reach;
 mod partitions;
 mod pings;
+mod replicas;
 mod scripts;
 mod support;
 mod tokens;

@@ -1,194 +1,177 @@
-//! Command `mutations`: injects each known bug and checks that the oracles catch it.
+//! Command `mutations`: injects known bugs and checks that the oracles detect them.
+//!
+//! The tables list each mutation that random plans can show, by the kind of plan that it needs, with a seed that detects it.
+//! That seed is tried first. A change of how plans are drawn moves these seeds; then the command searches, which takes
+//! minutes, and prints the new ones. `docs/TESTING.md` names the tests that detect the other mutations.
 
-use super::sweep_with;
+use super::sweep::in_parallel;
 use crate::plan::Plan;
-use crate::run::Options;
-use multibeam_testkit::core::mutations::{
-    Mutation, OF_AVAILABILITY, OF_MOVES, OF_PROXIES, OF_REPLICATION, OF_SCENARIOS, OF_TOKENS, OF_TRANSPORTS,
-};
-use std::collections::BTreeMap;
+use crate::run::{Options, run_seed};
+use multibeam_testkit::core::mutations::Mutation;
+use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Mutations that hardly any seed shows, and the tests that catch them.
-const TESTED_ELSEWHERE: &[(Mutation, &str)] = &[
-    (Mutation::CloseLeaks, "for the comparison with the table of Linux; detected by node/tests/planted.rs"),
-    (Mutation::DrainingPlaced, "other faults follow too soon after a stop; detected by sim/tests/proxies.rs"),
-    (
-        Mutation::CloseOvertakesFrames,
-        "clients that close expect no results; detected by crates/testkit/tests/transports.rs",
-    ),
-    (
-        Mutation::HandshakesNotShared,
-        "needs a thousand connections; detected by crates/testkit/tests/tokens.rs",
-    ),
-    (Mutation::LeaseFromAnswer, AGENTS),
-    (Mutation::GrantWithOldMetadata, AGENTS),
-    (Mutation::StaleIncarnationGranted, AGENTS),
-    (Mutation::FenceForgottenOnRestart, AGENTS),
-    (
-        Mutation::EndedForgottenOnRestart,
-        "needs a restart just after a removal; detected by the tests of crates/proto/src/cluster/lease/grantor.rs",
-    ),
-    (Mutation::StartIsNoGrant, AGENTS),
-    (Mutation::TakeoverAfterVoters, AGENTS),
-    (Mutation::CompareAndSetSkipped, AGENTS),
-    (Mutation::PingUnanswered, PINGS),
-    (Mutation::StallLooksSilent, PINGS),
-    (Mutation::ClassShareIgnored, FAIRNESS),
-    (Mutation::FloodEvictsOthers, FAIRNESS),
-    (Mutation::SearchNotSliced, FAIRNESS),
-    (Mutation::RingNotShared, FULL_RING),
-    (Mutation::TurnsOfFirstClient, FULL_RING),
-    (
-        Mutation::HalfFrameShareIgnored,
-        "needs many half-sent frames; detected by crates/testkit/tests/connection_limits.rs",
-    ),
-    (Mutation::LeaseReadEarly, "single nodes keep their leases; detected by crates/testkit/tests/scripts.rs"),
-    (Mutation::EarlierLinkRead, PARTITIONS),
-    (
-        Mutation::OutOfReachAwaited,
-        "publishers have no such subscriptions; detected by crates/testkit/tests/out_of_reach.rs",
-    ),
-    (
-        Mutation::FormerUpstreamRead,
-        "late messages of the earlier node are rare; detected by the tests of crates/proto/src/broker/shard/proxy.rs",
-    ),
-    (Mutation::SlowReplicaKept, SLOW_NODES),
-    (Mutation::StandstillBlamedOnPeers, SLOW_NODES),
-    (Mutation::AddressesForgotten, SLOW_NODES),
-    (Mutation::ContinuationRefused, PROXY),
-    (Mutation::RefusalNotPassedOn, PROXY),
-    (
-        Mutation::JoinNotAwaited,
-        "publishers have pauses; detected by the tests of crates/proto/src/broker/shard/proxy.rs",
-    ),
-    (
-        Mutation::CatchUpUnlimited,
-        "changes only the speed; detected by the tests of crates/proto/src/broker/shard/proxy.rs",
-    ),
-    (
-        Mutation::ReplySlotsHeld,
-        "changes only the speed; detected by the tests of crates/proto/src/broker/shard/commit.rs",
-    ),
-    (Mutation::FirstGenerationIgnored, PARTITIONS),
-    (Mutation::EarlierErrorBelieved, PARTITIONS),
-    (Mutation::RemovedNodeBelieved, PARTITIONS),
-    (Mutation::AdmissionsNotBorrowed, "too rare by chance; detected by crates/testkit/tests/admission.rs"),
-    (Mutation::SlotsNotShared, "needs many addresses; detected by crates/testkit/tests/admission.rs"),
-    (
-        Mutation::SentCalledAcknowledged,
-        "simulated clients do not ask why; detected by crates/testkit/tests/why.rs",
-    ),
-    (Mutation::LeaseBeforeRoutes, PARTITIONS),
-    (
-        Mutation::NumbersNotSent,
-        "too rare with whole nodes; detected by the tests of crates/proto/src/broker/shard/state.rs",
-    ),
+const SINGLE_NODES: &[(Mutation, u64)] = &[
+    (Mutation::ShortWriteWhole, 0),
+    (Mutation::NoRequeueAfterReadBudget, 24),
+    (Mutation::LookBeforeArm, 24),
+    (Mutation::DrainedHidesEnd, 84),
+    (Mutation::InterruptedAsAgain, 0),
+    (Mutation::NoBuffersWaitsForEdge, 0),
+    (Mutation::StaleToken, 57),
+    (Mutation::OutOfDescriptorsAsEmpty, 6),
+    (Mutation::RegisterLeaks, 3),
+    (Mutation::SpaceNotSignalled, 0),
+    (Mutation::EndCutsOutput, 9),
+    (Mutation::NoLinger, 120),
+    (Mutation::GapOmitted, 0),
+    (Mutation::DuplicateOnResume, 0),
+    (Mutation::RetryStoredTwice, 36),
+    (Mutation::WindowIgnored, 0),
+    (Mutation::HeaderOfUnsent, 0),
+    (Mutation::StalledFrameCounts, 3),
+    (Mutation::FloorNotRaised, 0),
+    (Mutation::AgeTooEarly, 60),
+    (Mutation::ExpiredDelivered, 0),
+    (Mutation::ExpiredWithoutGap, 0),
+    (Mutation::SkippedNotSaid, 0),
+    (Mutation::KeyNumbersReused, 9),
+    (Mutation::FilterCursorAhead, 0),
+    (Mutation::AckReleasesRun, 0),
+    (Mutation::CopyForEachFilter, 0),
+    (Mutation::WorkUnlimited, 51),
+    (Mutation::FilterMissesMessage, 0),
+    (Mutation::ReceiptOffByOne, 0),
+    (Mutation::SystemNotResumed, 0),
+    (Mutation::DeadlineScanMissesSlot, 0),
+    (Mutation::HalfOpenNeverClosed, 3),
+    (Mutation::AckTimeoutNever, 0),
+    (Mutation::HeartbeatHasty, 0),
+    (Mutation::DescriptorReserveTaken, 216),
 ];
 
-const FAIRNESS: &str =
-    "needs more topics and messages than a plan has; detected by crates/testkit/tests/fairness.rs";
+const TRANSPORTS: &[(Mutation, u64)] =
+    &[(Mutation::UnsentRecordsDropped, 27), (Mutation::HeldInputDropped, 6)];
 
-const SLOW_NODES: &str = "delays service only while a fault lasts; detected by sim/tests/slow_nodes.rs";
-
-const FULL_RING: &str = "needs thousands of filters; detected by sim/tests/full_ring.rs";
-
-const PINGS: &str = "plans have short heartbeat intervals; detected by crates/testkit/tests/pings.rs";
-
-const AGENTS: &str = "too rare with whole nodes; detected by crates/testkit/tests/agents";
-
-const PARTITIONS: &str = "too rare with whole nodes; detected by crates/testkit/tests/partitions";
-
-const PROXY: &str =
-    "plans fill no node with topics; detected by the tests of crates/proto/src/broker/shard/proxy.rs";
-
-const SCENARIOS: &str = "few seeds have its scenario; detected by sim/tests/scenarios.rs";
-
-const REPLICAS: &str = "too rare with whole nodes; detected by crates/testkit/tests/replicas";
-
-/// Why the simulator does not look for a mutation, and which test does.
-#[must_use]
-pub fn tested_elsewhere(mutation: Mutation) -> Option<&'static str> {
-    let listed = TESTED_ELSEWHERE.iter().find(|(listed, _)| *listed == mutation).map(|(_, why)| *why);
-    let is_rare = OF_REPLICATION.contains(&mutation) && !CLUSTER_MUTATIONS.contains(&mutation);
-    listed.or(is_rare.then_some(REPLICAS)).or(OF_SCENARIOS.contains(&mutation).then_some(SCENARIOS))
-}
-
-/// Mutations that need several nodes. All others run in single-node plans.
-const CLUSTER_MUTATIONS: &[Mutation] = &[
-    Mutation::FenceEffectiveAtOnce,
-    Mutation::TakeoverWithoutFence,
-    Mutation::HeartbeatNeverFires,
-    Mutation::SilenceNeverNoticed,
-    Mutation::WipedDiskKeepsItsVote,
-    Mutation::EpochIgnoresTime,
-    Mutation::OwnClockBelieved,
-    Mutation::RollbackUnnoticed,
-    Mutation::VoteBeforeFsync,
-    Mutation::ClustersJoined,
-    Mutation::OneAckEnough,
-    Mutation::TailDelivered,
-    Mutation::TailKeptByLength,
-    Mutation::OldGenerationKept,
-    Mutation::LaterClassIgnored,
-    Mutation::ClassIdKept,
-    Mutation::EvictedOnAppend,
-    Mutation::TailNotDeduplicated,
-    Mutation::CursorRewound,
-    Mutation::GenerationWithoutGap,
-    Mutation::RetryRefusedAsDefinite,
-    Mutation::AttemptForgotten,
+const TOKENS: &[(Mutation, u64)] = &[
+    (Mutation::RightsIgnored, 12),
+    (Mutation::RevokedSessionsKept, 12),
+    (Mutation::RenewalIgnored, 12),
+    (Mutation::ExpiryIgnored, 57),
 ];
 
-/// Seeds whose plans can show the mutation.
-pub fn seeds_for(mutation: Mutation, seeds: &Range<u64>) -> impl Iterator<Item = u64> + Send + 'static {
-    let groups = [CLUSTER_MUTATIONS, OF_AVAILABILITY, OF_MOVES, OF_PROXIES];
-    let clusters = groups.iter().any(|group| group.contains(&mutation));
-    let (transports, tokens) = (OF_TRANSPORTS.contains(&mutation), OF_TOKENS.contains(&mutation));
-    seeds.clone().filter(move |seed| {
-        Plan::is_cluster(*seed) == clusters
-            && (!transports || Plan::has_transports(*seed))
-            && (!OF_AVAILABILITY.contains(&mutation) || Plan::has_lasting_faults(*seed))
-            && (!tokens || Plan::has_tokens(*seed))
-    })
+const CLUSTERS: &[(Mutation, u64)] = &[
+    (Mutation::FenceEffectiveAtOnce, 5),
+    (Mutation::TakeoverWithoutFence, 29),
+    (Mutation::HeartbeatNeverFires, 1),
+    (Mutation::SilenceNeverNoticed, 4),
+    (Mutation::WipedDiskKeepsItsVote, 13),
+    (Mutation::EpochIgnoresTime, 43),
+    (Mutation::OwnClockBelieved, 13),
+    (Mutation::RollbackUnnoticed, 37),
+    (Mutation::ClustersJoined, 5),
+    (Mutation::VoteBeforeFsync, 8),
+    (Mutation::OneAckEnough, 5),
+    (Mutation::TailKeptByLength, 106),
+    (Mutation::TailDelivered, 83),
+    (Mutation::OldGenerationKept, 1),
+    (Mutation::LaterClassIgnored, 236),
+    (Mutation::ClassIdKept, 13),
+    (Mutation::EvictedOnAppend, 1),
+    (Mutation::TailNotDeduplicated, 5),
+    (Mutation::CursorRewound, 14),
+    (Mutation::GenerationWithoutGap, 5),
+    (Mutation::RetryRefusedAsDefinite, 1),
+    (Mutation::AttemptForgotten, 7),
+    (Mutation::FollowedFromEnd, 4),
+    (Mutation::ProxyChainIgnored, 2),
+    (Mutation::OldMessagePassedOn, 1),
+    (Mutation::ChainOfTopics, 2),
+    (Mutation::CaughtUpTooEarly, 1),
+    (Mutation::ReplayOmitted, 1),
+    (Mutation::InterestNotRepeated, 1),
+    (Mutation::ReadersLeftBehind, 1),
+    (Mutation::ReadersMovedToStart, 2),
+    (Mutation::ReachableNotTold, 5),
+    (Mutation::OtherMessageShared, 19),
+    (Mutation::SurplusKept, 1),
+    (Mutation::LeadershipKept, 10),
+    (Mutation::LevelIgnored, 98),
+];
+
+const LASTING_FAULTS: &[(Mutation, u64)] = &[
+    (Mutation::ExcludedReturnsAtOnce, 5),
+    (Mutation::BrokenLinksIgnored, 5),
+    (Mutation::VotesKept, 1),
+    (Mutation::AppendTimesOutEarly, 71),
+];
+
+/// A row of one of the tables.
+#[derive(Clone, Copy)]
+struct Listed {
+    mutation: Mutation,
+    seed: u64,
+    /// Whether the plan of a seed can show the mutation.
+    is_suitable: fn(u64) -> bool,
 }
 
-/// Returns whether each mutation was caught by enough seeds.
+fn listed() -> Vec<Listed> {
+    let rows = |table: &'static [(Mutation, u64)], is_suitable: fn(u64) -> bool| {
+        table.iter().map(move |&(mutation, seed)| Listed { mutation, seed, is_suitable })
+    };
+    rows(SINGLE_NODES, |seed| !Plan::is_cluster(seed))
+        .chain(rows(TRANSPORTS, |seed| !Plan::is_cluster(seed) && Plan::has_transports(seed)))
+        .chain(rows(TOKENS, |seed| !Plan::is_cluster(seed) && Plan::has_tokens(seed)))
+        .chain(rows(CLUSTERS, Plan::is_cluster))
+        .chain(rows(LASTING_FAULTS, |seed| Plan::is_cluster(seed) && Plan::has_lasting_faults(seed)))
+        .collect()
+}
+
+/// Runs seeds until `catches` of them have detected the mutation. Returns whether enough did, and a line of the report.
+fn search(listed: Listed, seeds: &Range<u64>, catches: usize) -> (bool, String) {
+    let options = Options { mutation: Some(listed.mutation), ..Options::default() };
+    let others = seeds.clone().filter(|seed| *seed != listed.seed && (listed.is_suitable)(*seed));
+    let mut runs = 0;
+    let detected: Vec<(u64, String)> = std::iter::once(listed.seed)
+        .chain(others)
+        .inspect(|_| runs += 1)
+        .filter_map(|seed| Some((seed, run_seed(seed, options).failures.into_iter().next()?.oracle)))
+        .take(catches)
+        .collect();
+    let oracles = Vec::from_iter(detected.iter().map(|(_, oracle)| &**oracle).collect::<BTreeSet<_>>());
+    let is_enough = detected.len() == catches;
+    let remark = match detected.first() {
+        _ if !is_enough => "  TOO FEW".to_owned(),
+        Some((seed, _)) if *seed != listed.seed => format!("  (list seed {seed} instead of {})", listed.seed),
+        Some(_) | None => String::new(),
+    };
+    let (name, caught) = (listed.mutation.name(), detected.len());
+    (is_enough, format!("{name:<30} {caught:>6} {runs:>6}  {}{remark}", oracles.join(", ")))
+}
+
+/// Returns whether each mutation was detected by enough seeds.
 pub(super) fn check_mutations(
     seeds: &Range<u64>,
     only: Option<Mutation>,
     catches: usize,
     jobs: usize,
-) -> bool {
-    println!("{:<30} {:>6} {:>6} {:>6}  oracles", "mutation", "caught", "seeds", "first");
-    let mut all = true;
-    for &mutation in Mutation::ALL.iter().filter(|mutation| only.is_none_or(|only| only == **mutation)) {
-        if let Some(why) = tested_elsewhere(mutation) {
-            println!("{:<30} {:>6} {:>6} {:>6}  skipped: {why}", mutation.name(), "-", "-", "-");
-            continue;
+) -> Result<bool, String> {
+    let mut listed = listed();
+    if let Some(only) = only {
+        listed.retain(|listed| listed.mutation == only);
+        if listed.is_empty() {
+            return Err(format!(
+                "random plans do not show {}; see docs/TESTING.md for its test",
+                only.name()
+            ));
         }
-        let (mut ran, mut caught, mut first) = (0, 0, None);
-        let mut oracles: BTreeMap<String, usize> = BTreeMap::new();
-        sweep_with(
-            seeds_for(mutation, seeds),
-            jobs,
-            Options { mutation: Some(mutation), ..Options::default() },
-            |outcome| {
-                ran += 1;
-                if let Some(failure) = outcome.failures.first() {
-                    caught += 1;
-                    first = Some(first.map_or(outcome.seed, |first: u64| first.min(outcome.seed)));
-                    *oracles.entry(failure.oracle.clone()).or_default() += 1;
-                }
-                caught < catches
-            },
-        );
-        let oracles: Vec<String> =
-            oracles.iter().map(|(oracle, count)| format!("{oracle} x{count}")).collect();
-        let verdict = if caught < catches { " TOO FEW" } else { "" };
-        let (name, first) = (mutation.name(), first.map_or("-".to_owned(), |first| first.to_string()));
-        println!("{name:<30} {caught:>6} {ran:>6} {first:>6}  {}{verdict}", oracles.join(", "));
-        all &= caught >= catches;
     }
-    all
+    println!("{:<30} {:>6} {:>6}  oracles", "mutation", "caught", "seeds");
+    let mut are_all_detected = true;
+    let search = |listed| search(listed, seeds, catches);
+    in_parallel(listed.into_iter(), jobs, search, |(is_enough, line)| {
+        println!("{line}");
+        are_all_detected &= is_enough;
+    });
+    Ok(are_all_detected)
 }

@@ -1,13 +1,13 @@
 //! Command `sweep`: runs many seeds in parallel.
 
 use super::to_json;
-use crate::report::{Outcome, Summary};
+use crate::report::Summary;
 use crate::run::{Options, run_seed};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use multibeam_testkit::core::mutations::Mutation;
 use std::io::IsTerminal;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Mutex, PoisonError, mpsc};
 
 /// Shorter sweeps need not reach every rare state.
 const RARE_SEEDS_MIN: u64 = 100;
@@ -18,39 +18,23 @@ const PROXIED_MIN: u64 = 30;
 /// Without a terminal, a line of progress is printed after so many seeds: about one a minute.
 const PROGRESS_SEEDS: u64 = 100;
 
-/// Runs seeds, `jobs` at a time, and passes each outcome to `each` until it returns `false`.
-pub fn sweep_with(
-    seeds: impl Iterator<Item = u64> + Send + 'static,
+/// Calls `work` for all items, `jobs` at a time, and passes each result to `each` on the calling thread.
+pub fn in_parallel<T, R: Send>(
+    items: impl Iterator<Item = T> + Send,
     jobs: usize,
-    options: Options,
-    mut each: impl FnMut(Outcome) -> bool,
+    work: impl Fn(T) -> R + Sync,
+    each: impl FnMut(R),
 ) {
-    let seeds = Arc::new(Mutex::new(seeds));
-    let (send, outcomes) = mpsc::channel();
-    let workers: Vec<_> = (0..jobs)
-        .map(|_| {
-            let (seeds, send) = (Arc::clone(&seeds), send.clone());
-            std::thread::spawn(move || {
-                loop {
-                    let next = seeds.lock().unwrap_or_else(PoisonError::into_inner).next();
-                    let Some(seed) = next else { return };
-                    if send.send(run_seed(seed, options)).is_err() {
-                        return;
-                    }
-                }
-            })
-        })
-        .collect();
-    drop(send);
-    for outcome in &outcomes {
-        if !each(outcome) {
-            break;
+    let items = Mutex::new(items);
+    let next = || items.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let (sender, results) = mpsc::channel();
+    std::thread::scope(|scope| {
+        for sender in std::iter::repeat_n(sender, jobs) {
+            let (next, work) = (&next, &work);
+            scope.spawn(move || std::iter::from_fn(next).try_for_each(|item| sender.send(work(item)).ok()));
         }
-    }
-    drop(outcomes);
-    for worker in workers {
-        let _ = worker.join();
-    }
+        results.into_iter().for_each(each);
+    });
 }
 
 /// Returns whether all seeds passed and every rare state was reached.
@@ -72,7 +56,8 @@ pub(super) fn sweep(
     let mut summary = Summary::default();
     let mut failed = Vec::new();
     let before = cpu_seconds();
-    sweep_with(seeds, jobs, Options { mutation, ..Options::default() }, |outcome| {
+    let run = |seed| run_seed(seed, Options { mutation, ..Options::default() });
+    in_parallel(seeds, jobs, run, |outcome| {
         summary.add(&outcome);
         bar.inc(1);
         if bar.is_hidden() && summary.seeds.is_multiple_of(PROGRESS_SEEDS) {
@@ -90,7 +75,6 @@ pub(super) fn sweep(
             }
             failed.push(outcome);
         }
-        true
     });
     bar.finish_and_clear();
     let cpu = before.zip(cpu_seconds()).map(|(before, after)| after - before);

@@ -1,9 +1,9 @@
 //! Faults of a history, and the recovery after them.
 
-use crate::log::Disk;
-use crate::oracle::{Oracle, SETTLED_AFTER, STILL_FOR};
-use crate::wires::Message;
-use crate::world::{Event, MS, Reached, World, tell};
+use super::log::Disk;
+use super::oracle::{Oracle, SETTLED_AFTER, STILL_FOR};
+use super::wires::Message;
+use super::world::{Event, MS, Reached, World, tell};
 use multibeam_proto::NodeId;
 use multibeam_wire::link::{DiskId, Voters};
 

@@ -1,7 +1,7 @@
 //! Oracles: invariants that are checked after each event, and the state that must hold after recovery.
 
-use crate::log::{Entry, LogEntry};
-use crate::world::{MS, Machine, Reached, World};
+use super::log::{Entry, LogEntry};
+use super::world::{MS, Machine, Reached, World};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op, Outcome};
 use multibeam_proto::cluster::{FenceRequest, FenceTarget};
 use multibeam_proto::{NodeId, PartitionId};

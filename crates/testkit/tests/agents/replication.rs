@@ -4,9 +4,9 @@
 //! reports that it is controller once it has applied all entries from before its term. A node that starts
 //! applies its log from the beginning, and its agent sees the metadata on the way.
 
-use crate::log::{Disk, Entry, Log, Membership};
-use crate::wires::Message;
-use crate::world::{Event, MS, Machine, Process, World, tell};
+use super::log::{Disk, Entry, Log, Membership};
+use super::wires::Message;
+use super::world::{Event, MS, Machine, Process, World, tell};
 use multibeam_proto::cluster::metadata::{Batch, Op};
 use multibeam_proto::cluster::{Action, ConsensusFacts, Contact};
 use multibeam_proto::{NodeId, Replica, Time};

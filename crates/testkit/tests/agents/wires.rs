@@ -1,7 +1,7 @@
 //! Simulated connections: messages arrive in order, late, after a network cut ends, or never.
 
-use crate::log::Log;
-use crate::world::{CLUSTER, Event, MS, World, tell};
+use super::log::Log;
+use super::world::{CLUSTER, Event, MS, World, tell};
 use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_proto::cluster::{

@@ -3,11 +3,11 @@
 //! A process runs only when it handles an event; while it is paused, its events wait. The seed determines the
 //! history.
 
-use crate::log::{Disk, Entry, Membership};
-use crate::oracle::Oracle;
-use crate::replication::Leader;
-use crate::rng::Rng;
-use crate::wires::{Connection, Message, Side};
+use super::log::{Disk, Entry, Membership};
+use super::oracle::Oracle;
+use super::replication::Leader;
+use super::rng::Rng;
+use super::wires::{Connection, Message, Side};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Outcome};
 use multibeam_proto::cluster::{
     Action, Agent, ClusterConfig, FenceRequest, FenceTarget, FenceVote, Isolation, NodeIdentity, Output,

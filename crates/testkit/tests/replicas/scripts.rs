@@ -1,6 +1,6 @@
 //! Histories that random events rarely find. In each, a mutation loses a message.
 
-use crate::world::World;
+use super::world::World;
 use multibeam_proto::mutations::{Mutation, activate};
 use multibeam_proto::replication::{PROPOSAL_RETRY, REPLICA_STALL_MAX};
 

@@ -2,7 +2,7 @@
 //!
 //! The controller is any valid operation at any time. It removes a member only after its lease has ended (R7).
 
-use crate::oracle::Oracle;
+use super::oracle::Oracle;
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Departure, Op, RenewReason};
 use multibeam_proto::replication::{
     Committed, Entry, PartitionFacts, Proposal, ReplicaMessage, Replication, Retained, SlowReplicas,

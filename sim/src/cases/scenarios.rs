@@ -1,8 +1,21 @@
 //! Each scenario passes, and its oracle detects the bugs of its feature.
 
-use multibeam_sim::run::{Options, run_seed};
-use multibeam_sim::scenarios::{Scenario, Story};
+use super::{Case, cases};
+use crate::run::{Options, run_seed};
+use crate::scenarios::{Scenario, Story};
 use multibeam_testkit::core::mutations::Mutation;
+
+pub(super) const CASES: &[Case] = cases![
+    storm_at_all_nodes,
+    storm_at_one_node,
+    members_of_a_group_come_and_go,
+    node_with_members_of_a_group_is_killed,
+    stream_of_presence_agrees_with_the_list,
+    node_with_present_clients_is_killed,
+    settings_are_reloaded_under_load,
+    node_without_a_link_to_the_leader_is_not_ready,
+    stations_and_latencies_agree_with_the_clients,
+];
 
 /// Seeds that are tried for a mutation.
 const SEEDS_MAX: usize = 8;
@@ -14,58 +27,44 @@ fn check(story: Story, is_rough: bool, mutations: &[Mutation]) {
     for mutation in mutations {
         let options = Options { mutation: Some(*mutation), ..Options::default() };
         let mut outcomes = seeds().take(SEEDS_MAX).map(|seed| run_seed(seed, options));
-        let detected = outcomes.find(|outcome| !outcome.failures.is_empty());
-        println!(
-            "{}: {}",
-            mutation.name(),
-            detected.unwrap_or_else(|| panic!("{mutation:?} is not detected")).line()
-        );
+        assert!(outcomes.any(|outcome| !outcome.failures.is_empty()), "{} was not detected", mutation.name());
     }
 }
 
-#[test]
 fn storm_at_all_nodes() {
     check(Story::Storm, false, &[Mutation::BucketIgnored, Mutation::SameSlotForAll, Mutation::SlotNotKept]);
 }
 
-#[test]
 fn storm_at_one_node() {
     check(Story::Storm, true, &[Mutation::RoomUnlimited]);
 }
 
-#[test]
 fn members_of_a_group_come_and_go() {
     let of_progress = [Mutation::ProgressOfSent, Mutation::ProgressNotRead];
     let of_hand_over = [Mutation::AcksNotAwaited, Mutation::ClaimsIgnored, Mutation::RevokedPartKept];
     check(Story::Groups, false, &[&of_progress[..], &of_hand_over].concat());
 }
 
-#[test]
 fn node_with_members_of_a_group_is_killed() {
     check(Story::Groups, true, &[Mutation::DeadMembersKept]);
 }
 
-#[test]
 fn stream_of_presence_agrees_with_the_list() {
     check(Story::Presence, false, &[Mutation::LeaveOmitted, Mutation::LeaveNotMerged]);
 }
 
-#[test]
 fn node_with_present_clients_is_killed() {
     check(Story::Presence, true, &[Mutation::GoneNodeOmitted, Mutation::UnstoredChangesReplaced]);
 }
 
-#[test]
 fn settings_are_reloaded_under_load() {
     check(Story::Reload, false, &[Mutation::ReloadIgnored]);
 }
 
-#[test]
 fn node_without_a_link_to_the_leader_is_not_ready() {
     check(Story::Readiness, false, &[Mutation::ProbeStaysLocal]);
 }
 
-#[test]
 fn stations_and_latencies_agree_with_the_clients() {
     check(Story::Stations, false, &[Mutation::PublishNotTimed, Mutation::OtherTopicsCounted]);
 }

@@ -1,4 +1,4 @@
-//! Faults of the twin: one after the other, so that two of three nodes always serve.
+//! Faults of the end-to-end test. They come one after the other, so that two of three nodes always serve.
 
 use multibeam::Failure;
 use multibeam::admin_client::Question;

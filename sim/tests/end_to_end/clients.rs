@@ -1,4 +1,4 @@
-//! Clients of the twin, and the history of what they observe.
+//! Clients of the end-to-end test, and the history of what they observe.
 
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::Layout;
@@ -184,8 +184,8 @@ impl Shared {
     async fn follow(self: Rc<Self>, subscription: usize, mut random: Random) {
         let is_filter = subscription < 2;
         let target =
-            if is_filter { Target::Filter("twin.*".to_owned()) } else { Target::Topic(subscription) };
-        let text = if is_filter { "twin.*" } else { &self.plan.workload.topics[subscription] };
+            if is_filter { Target::Filter("faults.*".to_owned()) } else { Target::Topic(subscription) };
+        let text = if is_filter { "faults.*" } else { &self.plan.workload.topics[subscription] };
         let mut places: Option<Places> = None;
         loop {
             self.state.borrow_mut().sessions += 1;

@@ -5,8 +5,6 @@
 //! cluster recovers after the faults (P10). A failing history prints its events; `AGENTS_SEED=n` runs only
 //! that one.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
-
 mod faults;
 mod log;
 mod oracle;

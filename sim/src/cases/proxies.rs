@@ -1,11 +1,22 @@
 //! Clusters in which most subscribers are connected to a node without a replica, in histories that random plans seldom
 //! have.
 
-use multibeam_sim::cluster::plan::ClusterPlan;
-use multibeam_sim::plan::{FaultEvent, NodeFault, Plan};
-use multibeam_sim::report::Outcome;
-use multibeam_sim::run::{Options, run_plan};
+use super::{Case, cases};
+use crate::cluster::plan::ClusterPlan;
+use crate::plan::{FaultEvent, NodeFault, Plan};
+use crate::report::Outcome;
+use crate::run::{Options, run_plan};
 use multibeam_testkit::core::mutations::Mutation;
+
+pub(super) const CASES: &[Case] = cases![
+    cut_off_leader_has_proxies,
+    readers_change_between_proxy_and_replica,
+    clients_that_begin_at_one_node_spread_over_all,
+    node_that_stops_leaves_nothing_behind,
+    leaders_die_during_publishes_to_many_keys,
+    rings_of_two_places_are_enough,
+    saturated_links_cost_no_lease,
+];
 
 const NODES: usize = 5;
 
@@ -53,7 +64,6 @@ fn check(plans: &[Plan], bug: Mutation) {
 }
 
 /// The nodes that follow it go on with its successor.
-#[test]
 fn cut_off_leader_has_proxies() {
     let plans = [2, 1, 0].map(|node| {
         let cut_off = |at_ms| (at_ms, NodeFault::CutOff { node, for_ms: 1_500 });
@@ -63,7 +73,6 @@ fn cut_off_leader_has_proxies() {
 }
 
 /// Each node that leaves gives its replicas to others, and gets them back.
-#[test]
 fn readers_change_between_proxy_and_replica() {
     let stop = |at: usize| (3_500 + 1_000 * at as u64, NodeFault::Stop { node: at, for_ms: 600 });
     let plans = [2, 5, 8].map(|seed| plan(seed, 2, &[0, 1, 2, 3, 4].map(stop)));
@@ -71,7 +80,6 @@ fn readers_change_between_proxy_and_replica() {
 }
 
 /// Nodes without a vote do not know the controller, which has to hear of all clients.
-#[test]
 fn clients_that_begin_at_one_node_spread_over_all() {
     for seed in [1, 2, 5] {
         let mut plan = plan(seed, 3, &[(8_000, NodeFault::Pause { node: 1, for_ms: 50 })]);
@@ -84,7 +92,6 @@ fn clients_that_begin_at_one_node_spread_over_all() {
 }
 
 /// A node that is asked to stop gives all its partitions to others first.
-#[test]
 fn node_that_stops_leaves_nothing_behind() {
     let stop = [(4_000, NodeFault::Stop { node: 1, for_ms: 500 })];
     let plans = [(2, 1), (5, 3)].map(|(seed, replicas)| plan(seed, replicas, &stop));
@@ -92,7 +99,6 @@ fn node_that_stops_leaves_nothing_behind() {
     assert!(plans.iter().all(|plan| run(plan, None).rare["cluster_drained"] == 1));
 }
 
-#[test]
 fn leaders_die_during_publishes_to_many_keys() {
     let plans = [(35, 1), (17, 3), (7, 3)].map(|(seed, replicas)| {
         let kill = |at: usize| (3_500 + 900 * at as u64, NodeFault::Kill { node: at, for_ms: 400 });
@@ -104,7 +110,6 @@ fn leaders_die_during_publishes_to_many_keys() {
 }
 
 /// R-flow: requests, their answers and messages share rings with few places.
-#[test]
 fn rings_of_two_places_are_enough() {
     let plans = [2, 5].map(|seed| {
         let stop = |at: usize| (4_000 + 2_000 * at as u64, NodeFault::Stop { node: at, for_ms: 500 });
@@ -116,7 +121,6 @@ fn rings_of_two_places_are_enough() {
 }
 
 /// Nodes publish more than their links carry. One of them is suspended for a quarter of its lease meanwhile.
-#[test]
 fn saturated_links_cost_no_lease() {
     for (seed, replicas) in [(1, 1), (5, 3)] {
         let pause = NodeFault::Pause { node: 1, for_ms: 100 };

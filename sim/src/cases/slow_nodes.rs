@@ -1,10 +1,20 @@
-//! A cluster keeps serving while name servers or nodes are slow.
+//! A cluster keeps serving while name servers, disks or nodes are slow.
 
-use multibeam_sim::cluster::plan::ClusterPlan;
-use multibeam_sim::plan::{FaultEvent, NodeFault, Plan};
-use multibeam_sim::run::{Options, run_plan};
+use super::{Case, cases};
+use crate::cluster::plan::ClusterPlan;
+use crate::plan::{FaultEvent, NodeFault, Plan};
+use crate::run::{Options, run_plan};
 use multibeam_testkit::core::mutations::Mutation;
 use tracing::Level;
+
+pub(super) const CASES: &[Case] = cases![
+    links_are_opened_again_while_the_name_server_is_dead,
+    restarted_node_joins_although_its_first_look_ups_take_seconds,
+    name_that_moves_is_followed,
+    pause_of_all_nodes_closes_no_link,
+    node_that_stutters_is_found_to_be_slow,
+    voter_with_stalled_disk_keeps_its_lease,
+];
 
 /// Three voters with only these faults.
 fn plan(faults: impl IntoIterator<Item = (u64, NodeFault)>) -> Plan {
@@ -39,7 +49,6 @@ fn look_ups(delay_ms: Option<u64>) -> impl Iterator<Item = (u64, NodeFault)> {
     (0..3).map(move |node| (4_000, NodeFault::NameLookups { node, delay_ms, for_ms: 60_000 }))
 }
 
-#[test]
 fn links_are_opened_again_while_the_name_server_is_dead() {
     let plan = plan(look_ups(None).chain([(5_000, NodeFault::CutOff { node: 0, for_ms: 2_000 })]));
     let log = log_during_faults(&plan, None);
@@ -47,7 +56,6 @@ fn links_are_opened_again_while_the_name_server_is_dead() {
     assert!(!log_during_faults(&plan, Some(Mutation::AddressesForgotten)).contains("member joined"));
 }
 
-#[test]
 fn restarted_node_joins_although_its_first_look_ups_take_seconds() {
     let kill = (5_000, NodeFault::Kill { node: 0, for_ms: 100 });
     let log = log_during_faults(&plan(look_ups(Some(3_000)).chain([kill])), None);
@@ -55,7 +63,6 @@ fn restarted_node_joins_although_its_first_look_ups_take_seconds() {
 }
 
 /// Its former address leads to the node that dials, or to the third one.
-#[test]
 fn name_that_moves_is_followed() {
     for leads_to in [0, 1] {
         let mut plan = plan([
@@ -71,7 +78,6 @@ fn name_that_moves_is_followed() {
     }
 }
 
-#[test]
 fn pause_of_all_nodes_closes_no_link() {
     let plan = plan((0..3).map(|node| (5_000, NodeFault::Pause { node, for_ms: 600 })));
     let log = log_during_faults(&plan, None);
@@ -80,7 +86,6 @@ fn pause_of_all_nodes_closes_no_link() {
 }
 
 /// Each leader reports it once, and it reports none of them.
-#[test]
 fn node_that_stutters_is_found_to_be_slow() {
     let mut plan = plan([(4_000, NodeFault::Stutter { node: 0, pause_ms: 200, for_ms: 60_000 })]);
     plan.network.latency_ms_max = plan.network.latency_ms_max.min(2);
@@ -88,4 +93,25 @@ fn node_that_stutters_is_found_to_be_slow() {
     let found: Vec<&str> = log.lines().filter(|line| line.contains("replica is slow")).collect();
     assert!((1..=2).contains(&found.len()) && found.iter().all(|line| line.contains("node-a:")), "{log}");
     assert!(!log_during_faults(&plan, Some(Mutation::SlowReplicaKept)).contains("replica is slow"));
+}
+
+/// The metadata changes meanwhile.
+fn voter_with_stalled_disk_keeps_its_lease() {
+    // One of them is the controller.
+    for node in 0..3 {
+        let other = (node + 1) % 3;
+        let mut plan = plan([
+            (5_000, NodeFault::DiskStalls { node, for_ms: 3_000 }),
+            (5_300, NodeFault::Classes { node: other, split: true }),
+            (7_000, NodeFault::Classes { node: other, split: false }),
+        ]);
+        plan.heal_at_ms = 9_000;
+        let outcome = run_plan(&plan, Options { log_level: Some(Level::INFO), ..Options::default() });
+        assert!(outcome.failures.is_empty(), "{}", outcome.line());
+        let log = outcome.log.join("\n");
+        let (_, stalled) = log.split_once("fault: DiskStalls").expect("a line for the fault");
+        let (stalled, _) = stalled.split_once("healed").expect("a line for the end of the faults");
+        assert!(stalled.matches("topic classes changed").count() >= 6, "{log}");
+        assert!(!stalled.contains("lease lost"), "node {node}:\n{log}");
+    }
 }

@@ -4,8 +4,6 @@
 //! and that the partition recovers after the faults (P10). A failing history prints its events; `REPLICAS_SEED=n` runs
 //! only that one.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
-
 mod oracle;
 mod records;
 mod scripts;
@@ -73,8 +71,6 @@ const CAUGHT: &[(Mutation, u64)] = &[
 
 #[test]
 fn mutations_are_caught() {
-    let hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(|_| {}));
     let most = setting("REPLICAS_MUTATION_SEEDS").unwrap_or(MUTATION_SEEDS);
     let mut missed = Vec::new();
     for (mutation, listed) in CAUGHT {
@@ -84,6 +80,5 @@ fn mutations_are_caught() {
             None => missed.push(mutation.name()),
         }
     }
-    std::panic::set_hook(hook);
     assert!(missed.is_empty(), "{missed:?} were not caught");
 }

@@ -1,18 +1,18 @@
-//! The real twin of the simulator: node processes and clients on a real kernel, under faults from outside, judged by the
-//! simulator's oracles.
+//! End-to-end fault test: node processes and clients on a real kernel, under faults from outside, judged by the simulator's
+//! oracles.
 //!
 //! ```text
-//!  cargo test -p multibeam-sim --test twin                       one minute, as in CI
-//!  cargo test -p multibeam-sim --test twin -- --seconds 600      as each night
+//!  cargo test --workspace --test end_to_end                       a few faults
+//!  cargo test --workspace --test end_to_end -- --seconds 600      as each night
 //! ```
 //!
 //! Each node has a host of its own (network namespaces). It is killed, suspended, asked to stop, cut off, or finds its disk full.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
-#[path = "twin/clients.rs"]
+#[path = "end_to_end/clients.rs"]
 mod clients;
-#[path = "twin/faults.rs"]
+#[path = "end_to_end/faults.rs"]
 mod faults;
 
 use clients::World;
@@ -47,29 +47,32 @@ fn main() -> ExitCode {
         let at = args.iter().position(|arg| arg == option);
         at.map_or(default, |at| args[at + 1].parse().unwrap())
     };
-    let (seconds, seed) = (number("--seconds", 60), number("--seed", 1));
+    let (seconds, seed) = (number("--seconds", 10), number("--seed", 1));
     let layout = Layout::prepare(NODES, FEW_SHARDS, 7400, None).unwrap();
     let layout = match layout.on_hosts(&settings(&plan())) {
         Ok(layout) => layout,
         Err(error) => {
-            println!("*** SKIPPED: the twin needs hosts for its nodes: {error}");
+            println!("*** SKIPPED: the test needs hosts for its nodes: {error}");
             return ExitCode::SUCCESS;
         }
     };
     let result = layout.on_clients(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let twin = run(&layout, Duration::from_secs(seconds), seed);
-        tokio::task::LocalSet::new().block_on(&runtime, twin)
+        let test = run(&layout, Duration::from_secs(seconds), seed);
+        tokio::task::LocalSet::new().block_on(&runtime, test)
     });
     match result {
         Ok(line) => {
             layout.tidy();
-            println!("twin ok: {line}");
+            println!("end-to-end fault test ok: {line}");
             ExitCode::SUCCESS
         }
         Err(Failure::Usage(error) | Failure::Failed(error)) => {
             layout.keep();
-            println!("twin FAILED (--seed {seed}): {error}\nlogs: {}", layout.folder.display());
+            println!(
+                "end-to-end fault test FAILED (--seed {seed}): {error}\nlogs: {}",
+                layout.folder.display()
+            );
             ExitCode::FAILURE
         }
     }
@@ -104,7 +107,7 @@ async fn run(layout: &Layout, time: Duration, seed: u64) -> Result<String, Failu
 fn plan() -> Plan {
     let mut plan = Plan::of(1);
     plan.faults.clear();
-    plan.workload.topics = (0..TOPICS).map(|topic| format!("twin.{topic}")).collect();
+    plan.workload.topics = (0..TOPICS).map(|topic| format!("faults.{topic}")).collect();
     plan.workload.publishers.truncate(1);
     let publisher = plan.workload.publishers[0].clone();
     plan.workload.publishers = vec![publisher; clients::PUBLISHERS];
@@ -112,7 +115,7 @@ fn plan() -> Plan {
         publisher.client.publish_deadline_ms = Some(clients::DEADLINE.as_millis() as u64);
     }
     plan.node.classes = vec![ClassPlan {
-        pattern: "twin.*".to_owned(),
+        pattern: "faults.*".to_owned(),
         partitions: 4,
         broadcast: true,
         overflow: OverflowPlan::Gap,
