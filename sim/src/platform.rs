@@ -151,6 +151,7 @@ impl SimPlatform {
             bytes_max: self.world.plan.host.link_bytes,
             refusal: Duration::from_millis(self.world.plan.network.refusal_ms),
             pause: self.incarnation.pause.clone(),
+            trace: self.world.external_trace.clone(),
         }
     }
 

@@ -16,6 +16,8 @@ pub struct Outcome {
     pub seed: u64,
     /// Hash of the trace, in hexadecimal.
     pub hash: String,
+    /// Hash of the bytes on client sockets and links, with their times.
+    pub external_hash: u64,
     /// Number of traced events.
     pub events: u64,
     pub simulated_ms: u64,
@@ -81,6 +83,7 @@ impl Outcome {
         Self {
             seed: world.plan.seed,
             hash: format!("{:016x}", trace.hash()),
+            external_hash: world.external_trace.hash(),
             events: trace.events(),
             simulated_ms: world.outside_us.get() / 1000,
             deliveries: world.deliveries.get(),
@@ -150,6 +153,8 @@ pub struct Summary {
     pub events: u64,
     /// Sum of all trace hashes. It does not depend on the order of the runs.
     pub fingerprint: u64,
+    /// The same for the external traces.
+    pub external_fingerprint: u64,
     /// Faults that had an effect, by label.
     pub hits: BTreeMap<String, u64>,
     pub rare: BTreeMap<String, u64>,
@@ -166,6 +171,7 @@ impl Summary {
         self.events += outcome.events;
         let hash = u64::from_str_radix(&outcome.hash, 16).unwrap_or_default();
         self.fingerprint = self.fingerprint.wrapping_add(hash);
+        self.external_fingerprint = self.external_fingerprint.wrapping_add(outcome.external_hash);
         let sum = |to: &mut BTreeMap<String, u64>, from: &BTreeMap<String, u64>| {
             for (name, count) in from {
                 *to.entry(name.clone()).or_default() += count;

@@ -1,7 +1,11 @@
 //! Trace of a run, reduced to a hash: runs with equal hashes are identical. Readable lines are kept on
 //! request.
+//!
+//! A run has two traces. The full one includes the statistics of each turn of a shard. The [`ExternalTrace`] has only what can
+//! be seen from outside the nodes, so it stays the same when a change affects only their internals.
 
 use std::fmt::Write as _;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Prime of FNV-1a, here applied to words, with a shift that spreads the high bits.
 const PRIME: u64 = 0x0000_0100_0000_01b3;
@@ -84,5 +88,26 @@ impl Trace {
         if let Some(lines) = &mut self.lines {
             lines.push(format!("{hash:016x} {time_us:>9} {text}"));
         }
+    }
+}
+
+/// Times and bytes on the sockets of clients and on the links between nodes. Clones add to the same trace.
+#[derive(Clone, Debug)]
+pub struct ExternalTrace(Arc<Mutex<Trace>>);
+
+impl Default for ExternalTrace {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(Trace::new(false))))
+    }
+}
+
+impl ExternalTrace {
+    #[must_use]
+    pub fn hash(&self) -> u64 {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).hash()
+    }
+
+    pub fn record(&self, time_us: u64, what: &str, numbers: &[u64], bytes: &[u8]) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).record(time_us, what, numbers, bytes);
     }
 }

@@ -7,7 +7,7 @@ use crate::history::{End, Entry, Failure, History, Places, PublishId, What};
 use crate::nodes::Node;
 use crate::oracles::p12_availability::ServiceCheck;
 use crate::plan::{FaultEvent, Plan, Workload};
-use crate::trace::Trace;
+use crate::trace::{ExternalTrace, Trace};
 use crate::workload::connector::{ConnectionFaults, Streams};
 use crate::workload::restart::Restart;
 use multibeam_client::{Client, ErrorCode, MemoryCursorStore, PublishError, Published, RefusalError};
@@ -63,6 +63,7 @@ pub struct Last {
 pub struct World {
     pub plan: Rc<Plan>,
     pub trace: RefCell<Trace>,
+    pub external_trace: ExternalTrace,
     pub history: RefCell<History>,
     /// Failures found during the run, before the history is checked.
     pub failures: RefCell<Vec<Failure>>,
@@ -141,6 +142,7 @@ impl World {
         let clients = plan.workload.publishers.len() + plan.workload.subscribers.len();
         Rc::new(Self {
             trace: RefCell::new(Trace::new(keep_trace)),
+            external_trace: ExternalTrace::default(),
             history: RefCell::default(),
             failures: RefCell::default(),
             nodes: Node::all(&plan),

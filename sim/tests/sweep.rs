@@ -17,13 +17,14 @@ fn short_sweep_passes() {
     let run = |seed| run_seed(seed, Options::default());
     in_parallel(0..SEEDS, jobs, run, |outcome| {
         summary.add(&outcome);
-        hashes.insert(outcome.hash.clone());
+        hashes.insert((outcome.hash.clone(), outcome.external_hash));
         if !outcome.failures.is_empty() {
             failed.push(outcome.line());
         }
     });
     assert!(failed.is_empty(), "{}", failed.join("\n"));
-    assert_eq!(hashes.len() as u64, SEEDS, "two seeds made the same run");
+    let (full, external): (BTreeSet<_>, BTreeSet<_>) = hashes.into_iter().unzip();
+    assert_eq!([full.len() as u64, external.len() as u64], [SEEDS; 2], "two seeds made the same run");
     assert!(summary.hits.len() > 5, "hardly any faults: {:?}", summary.hits);
 }
 

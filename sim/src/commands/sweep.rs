@@ -118,7 +118,7 @@ fn totals(summary: &Summary, cpu: Option<f64>) -> String {
     let simulated = summary.simulated_ms as f64 / 1000.0;
     let speed = speed(simulated, cpu);
     format!(
-        "{} of {} seeds clean: {} deliveries, {} % of them by nodes without a replica, {} faults hit, {} events, {simulated:.0} simulated seconds{speed}\nfingerprint of all traces: {:016x}",
+        "{} of {} seeds clean: {} deliveries, {} % of them by nodes without a replica, {} faults hit, {} events, {simulated:.0} simulated seconds{speed}\nfingerprint of all traces: {:016x}\nexternal fingerprint (client sockets and links): {:016x}",
         summary.clean,
         summary.seeds,
         summary.deliveries,
@@ -126,6 +126,7 @@ fn totals(summary: &Summary, cpu: Option<f64>) -> String {
         summary.hits.values().sum::<u64>(),
         summary.events,
         summary.fingerprint,
+        summary.external_fingerprint,
     )
 }
 

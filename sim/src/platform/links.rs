@@ -2,6 +2,7 @@
 //! suspended.
 
 use crate::random::Random;
+use crate::trace::ExternalTrace;
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 use std::cell::Cell;
@@ -66,20 +67,18 @@ impl Pause {
 pub struct SimLink {
     stream: TcpStream,
     random: Random,
-    /// Most bytes of a read or write.
-    bytes_max: usize,
-    pause: Pause,
+    world: LinkWorld,
     resume: Option<Pin<Box<Sleep>>>,
 }
 
 impl SimLink {
-    fn new(stream: TcpStream, random: Random, bytes_max: usize, pause: Pause) -> Self {
-        Self { stream, random, bytes_max, pause, resume: None }
+    fn new(stream: TcpStream, random: Random, world: LinkWorld) -> Self {
+        Self { stream, random, world, resume: None }
     }
 
     /// Pending while the process is suspended; wakes the task afterwards.
     fn poll_runs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while let Some(until) = self.pause.suspended_until() {
+        while let Some(until) = self.world.pause.suspended_until() {
             let mut resume = Box::pin(sleep_until(until));
             if resume.as_mut().poll(cx).is_pending() {
                 self.resume = Some(resume);
@@ -97,7 +96,7 @@ impl AsyncRead for SimLink {
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         std::task::ready!(self.poll_runs(cx));
-        let bytes_max = self.bytes_max;
+        let bytes_max = self.world.bytes_max;
         let limit = self.random.length(1..=bytes_max).min(out.remaining());
         let mut part = out.take(limit);
         std::task::ready!(Pin::new(&mut self.stream).poll_read(cx, &mut part))?;
@@ -112,9 +111,12 @@ impl AsyncRead for SimLink {
 impl AsyncWrite for SimLink {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         std::task::ready!(self.poll_runs(cx));
-        let bytes_max = self.bytes_max;
+        let bytes_max = self.world.bytes_max;
         let limit = self.random.length(1..=bytes_max).min(bytes.len());
-        Pin::new(&mut self.stream).poll_write(cx, &bytes[..limit])
+        let written = std::task::ready!(Pin::new(&mut self.stream).poll_write(cx, &bytes[..limit]))?;
+        let time_us = turmoil::sim_elapsed().unwrap_or_default().as_micros() as u64;
+        self.world.trace.record(time_us, "link", &[], &bytes[..written]);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -129,9 +131,11 @@ impl AsyncWrite for SimLink {
 /// Settings shared by the links of a node.
 #[derive(Clone, Debug)]
 pub(super) struct LinkWorld {
+    /// Most bytes of a read or write.
     pub(super) bytes_max: usize,
     pub(super) refusal: Duration,
     pub(super) pause: Pause,
+    pub(super) trace: ExternalTrace,
 }
 
 pub struct SimLinkListener {
@@ -158,7 +162,7 @@ impl axum::serve::Listener for SimLinkListener {
             self.world.pause.resumed().await;
             if let Ok((stream, from)) = self.listener.accept().await {
                 let random = Random::new(self.random.number(), "accepted link");
-                return (SimLink::new(stream, random, self.world.bytes_max, self.world.pause.clone()), from);
+                return (SimLink::new(stream, random, self.world.clone()), from);
             }
         }
     }
@@ -210,7 +214,7 @@ pub(super) async fn look_up(name: &str, resolver: &Cell<Resolver>) -> io::Result
 pub(super) async fn dial(address: SocketAddr, world: LinkWorld, random: Random) -> io::Result<SimLink> {
     world.pause.resumed().await;
     match TcpStream::connect(address).await {
-        Ok(stream) => Ok(SimLink::new(stream, random, world.bytes_max, world.pause)),
+        Ok(stream) => Ok(SimLink::new(stream, random, world)),
         Err(error) => {
             tokio::time::sleep(world.refusal).await;
             Err(error)

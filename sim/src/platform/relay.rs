@@ -256,5 +256,6 @@ impl Relay {
         let bytes = if self.has_transport.get() == Some(true) { &length } else { bytes };
         let numbers = [self.node, self.number, self.id.0];
         self.world.trace.borrow_mut().record(self.world.time_us(), what, &numbers, bytes);
+        self.world.external_trace.record(self.world.time_us(), what, &numbers, bytes);
     }
 }
