@@ -4,27 +4,35 @@
 //! Errors name the key, and the line of the file, the variable or the option.
 
 mod auth;
+pub mod capacity;
+mod cgroup;
 mod classes;
 mod cluster;
 mod file;
 mod keys;
 mod layers;
 mod limits;
+mod loop_limits;
+mod network;
+mod pem;
 mod reload;
+mod self_signed;
 mod transports;
 
+pub use auth::Auth;
+pub use cgroup::{Cgroup, installed_bytes};
 pub use classes::{ClassSetting, class_settings, overflow_word, route_word};
-pub use cluster::{ClusterSetting, ClusterSettings, SEEDS_MAX, can_vote, cluster_settings};
+pub use cluster::{ClusterSetting, ClusterSettings, LinkTlsFiles, SEEDS_MAX, can_vote, cluster_settings};
 pub use keys::{Key, keys};
 pub use layers::{Origin, Overrides, unknown_variables};
 pub use limits::{Limit, LimitsFile};
+pub use loop_limits::LoopLimits;
+pub use network::{Network, NetworkError};
+pub(crate) use pem::{Pem, read_pem};
 pub use reload::{Change, Reload};
+pub use self_signed::self_signed;
+pub use transports::{CertificateSource, TlsSettings};
 
-use crate::auth::Auth;
-use crate::client_tls::TlsSettings;
-use crate::event_loop::LoopLimits;
-use crate::monitor::MonitorSettings;
-use crate::os::{Cgroup, installed_bytes};
 use multibeam_proto::ShardConfig;
 use multibeam_rings::mpsc::CAPACITY_MAX;
 use multibeam_transport::websocket::Origins;
@@ -34,6 +42,7 @@ use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 pub const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7400);
 pub const ADMIN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
@@ -83,6 +92,24 @@ pub struct NodeConfig {
     pub reload: Option<Reload>,
     /// Reloads since the start.
     pub reloads: u64,
+}
+
+/// Settings of connection tracking and stack sampling.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MonitorSettings {
+    /// Time after which a connection in trouble is reported; `None` turns tracking off.
+    pub trouble_after: Option<Duration>,
+    /// CPU time between two stack samples of a shard; `None` turns sampling off.
+    pub sample_interval: Option<Duration>,
+    /// 99th percentile of the turns of a second above which waits are sampled too.
+    pub off_cpu_above: Option<Duration>,
+}
+
+impl Default for MonitorSettings {
+    fn default() -> Self {
+        let ms = |ms| Some(Duration::from_millis(ms));
+        Self { trouble_after: ms(500), sample_interval: ms(10), off_cpu_above: ms(20) }
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -135,7 +162,7 @@ impl NodeConfig {
         if let Some(memory_bytes) =
             [installed_bytes(), Cgroup::own().memory_bytes].into_iter().flatten().min()
         {
-            crate::capacity::choose_sizes(&mut config, memory_bytes);
+            capacity::choose_sizes(&mut config, memory_bytes);
         }
         config.check()?;
         config.shard.messages_bytes_max = config.messages_bytes_max / config.shards;

@@ -2,32 +2,26 @@
 //! `multibeam-proto`.
 //!
 //! [`run()`] is the whole node, written against [`platform::Platform`]: the binary runs it on
-//! [`os::OsPlatform`], the simulator on its own platform. [`event_loop::Loop`] is one shard; it serves
-//! clients on any [`kernel::Kernel`].
+//! [`linux::os::OsPlatform`], the simulator on its own platform. The modules are grouped by role:
+//!
+//! | module | role |
+//! | --- | --- |
+//! | [`config`] | settings: their sources, defaults and checks |
+//! | [`shard`] | the event loop that serves clients |
+//! | [`peer`] | links to other nodes |
+//! | [`control`] | the control plane: consensus, leases, commands of operators |
+//! | [`http`] | the admin server and the HTTP API |
+//! | [`linux`] | system calls, threads and monitoring |
 
 #![deny(unsafe_code)]
 
-pub mod admin;
-pub mod auth;
-pub mod capacity;
-pub mod certificates;
-pub mod client_tls;
-pub mod close;
-pub mod cluster;
 pub mod config;
-pub mod epoll;
-pub mod event_loop;
-pub mod gateway;
-pub mod kernel;
-pub mod lease;
-pub mod link_thread;
-pub mod link_tls;
-pub mod metrics;
-pub mod monitor;
-pub mod os;
+pub mod control;
+pub mod http;
+pub mod linux;
+pub mod peer;
 pub mod platform;
-mod refusal_log;
 pub mod run;
-pub mod runtime;
+pub mod shard;
 
 pub use run::{Ready, RunError, run};

@@ -1,12 +1,12 @@
 //! Platform interface of a node: clocks, entropy, files, listeners, tasks and threads.
 //!
 //! [`crate::run()`] uses nothing else, so it runs unchanged on the operating system
-//! ([`crate::os::OsPlatform`]) and in the network simulator. The simulator does not test
-//! [`crate::os::OsPlatform`], so implementations stay thin: no decisions, no retries, no policy.
+//! ([`crate::linux::os::OsPlatform`]) and in the network simulator. The simulator does not test
+//! [`crate::linux::os::OsPlatform`], so implementations stay thin: no decisions, no retries, no policy.
 
-use crate::event_loop::Loop;
-use crate::kernel::{Kernel, Mailbox};
-use crate::monitor::{Monitor, MonitorSetup};
+use crate::linux::monitor::{Monitor, MonitorSetup};
+use crate::shard::event_loop::Loop;
+use crate::shard::kernel::{Kernel, Mailbox};
 use multibeam_client::Connector;
 use multibeam_consensus::Disk;
 use multibeam_proto::Time;

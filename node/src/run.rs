@@ -8,20 +8,20 @@
 //!
 //! All I/O goes through [`Platform`]. Nothing here handles clients, topics or messages.
 
-use crate::admin::{self, Admin, Api, Console, Exposition};
-use crate::certificates::Certificates;
-use crate::client_tls::ClientTls;
-use crate::cluster::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
 use crate::config::NodeConfig;
-use crate::event_loop::Loop;
-use crate::gateway::GatewaySecret;
-use crate::lease::LeaseCell;
-use crate::link_thread::{self, DataLinks, LinkSetup};
-use crate::link_tls::LinkTls;
-use crate::metrics::ShardMetrics;
-use crate::monitor::MonitorSetup;
+use crate::control::certificates::Certificates;
+use crate::control::client_tls::ClientTls;
+use crate::control::runtime::{self, Control, Proposals};
+use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
+use crate::http::{self, Admin, Api, Console, Exposition};
+use crate::linux::monitor::MonitorSetup;
+use crate::peer::link_thread::{self, DataLinks, LinkSetup};
+use crate::peer::link_tls::LinkTls;
 use crate::platform::{Platform, ShardsSetup, Started};
-use crate::runtime::{self, Control, Proposals};
+use crate::shard::event_loop::Loop;
+use crate::shard::gateway::GatewaySecret;
+use crate::shard::lease::LeaseCell;
+use crate::shard::metrics::ShardMetrics;
 use axum::serve::Listener;
 use multibeam_proto::{Access, Replica, Routes, Shard, ShardId, ShardSetup};
 use std::collections::BTreeMap;
@@ -115,7 +115,7 @@ pub async fn run<P: Platform>(
         None => None,
         Some(listen) => Some(platform.bind_links(listen).await.map_err(RunError::Links)?),
     };
-    let opened = cluster::open(&platform, &config.cluster).map_err(|error| open_error(&config, error))?;
+    let opened = control::open(&platform, &config.cluster).map_err(|error| open_error(&config, error))?;
     let metrics: Arc<[Arc<ShardMetrics>]> = (0..config.shards).map(|_| ShardMetrics::new()).collect();
     let lease = LeaseCell::none();
     let Started { listening, mailbox, links_mailbox, ended } =
@@ -142,8 +142,8 @@ pub async fn run<P: Platform>(
         certificates: certificates.clone(),
     };
     let cluster = join(&platform, &config, opened, (links, link_tls, proposals), threads, listening).await?;
-    let (cluster_control, cluster_requests) = cluster::cluster_control();
-    platform.spawn(cluster::serve_cluster(cluster.clone(), cluster_requests));
+    let (cluster_control, cluster_requests) = control::cluster_control();
+    platform.spawn(control::serve_cluster(cluster.clone(), cluster_requests));
 
     let admin_state = Admin {
         control: control.clone(),
@@ -342,7 +342,7 @@ fn open_error(config: &NodeConfig, error: IdentityError) -> RunError {
     } else {
         "delete it and start the node again: the file holds the identity of the node, and no messages"
     };
-    RunError::Damaged { path: config.data_dir.join(cluster::STORE_FILE), damage: damage.to_owned(), remedy }
+    RunError::Damaged { path: config.data_dir.join(control::STORE_FILE), damage: damage.to_owned(), remedy }
 }
 
 fn cluster_error(error: ClusterError) -> RunError {
@@ -382,7 +382,7 @@ fn spawn_admin<P: Platform>(
     let (stop, stopped) = oneshot::channel();
     let (end, ended) = oneshot::channel();
     platform.spawn_admin(listener, async move |listener| {
-        admin::serve(listener, admin, stopped).await;
+        http::serve(listener, admin, stopped).await;
         let _ = end.send(());
     })?;
     Ok(AdminServer { stop, ended })

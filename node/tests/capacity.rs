@@ -2,9 +2,9 @@
 //! allocations.
 
 use crate::wires::Node;
-use multibeam_node::capacity::{BUDGET_BYTES, TLS_BYTES, TOKEN_BYTES, choose_sizes};
 use multibeam_node::config::NodeConfig;
-use multibeam_node::event_loop;
+use multibeam_node::config::capacity::{BUDGET_BYTES, TLS_BYTES, TOKEN_BYTES, choose_sizes};
+use multibeam_node::shard::event_loop;
 use multibeam_proto::{ShardConfig, Stat, footprint};
 use multibeam_wire::Features;
 use multibeam_wire::limits::DEDUP_WINDOW;

@@ -1,7 +1,7 @@
 //! Runs the conformance suite for kernels on epoll, with real sockets and real rings.
 
-use multibeam_node::epoll::{EpollIo, EpollKernel, ShardSockets, listen_shards};
-use multibeam_node::os::{Mailboxes, RingMailbox};
+use multibeam_node::linux::epoll::{EpollIo, EpollKernel, ShardSockets, listen_shards};
+use multibeam_node::linux::os::{Mailboxes, RingMailbox};
 use multibeam_testkit::conformance::{self, Peer, Rig};
 use rustix::net::sockopt::set_socket_linger;
 use std::collections::VecDeque;

@@ -165,8 +165,8 @@ fn unsafe_code_is_only_in_the_listed_files() {
         "crates/rings/src/",
         "loom-tests/src/",
         "loom-tests/snapshot/src/",
-        "node/src/epoll/heap.rs",
-        "node/src/epoll/listen.rs",
+        "node/src/linux/epoll/heap.rs",
+        "node/src/linux/epoll/listen.rs",
         "sim/src/entropy.rs",
     ];
     for folder in ["crates", "node", "sim", "loom-tests", "fuzz"] {
@@ -197,13 +197,15 @@ fn unsafe_code_is_only_in_the_listed_files() {
 
 #[test]
 fn socket_layer_does_not_know_the_protocol() {
-    let kernel = code(&root().join("node/src/kernel.rs"));
+    let kernel = code(&root().join("node/src/shard/kernel.rs"));
     let io = kernel.split("pub trait Io {").nth(1).unwrap().split("pub trait Mailbox").next().unwrap();
     for word in ["Frame", "Session", "Message", "Payload", "Command", "multibeam_"] {
         assert!(!io.contains(word), "the trait Io uses {word}");
     }
     let mut files = sources("crates/testkit/src/sockets");
-    files.extend(["node/src/epoll/io.rs", "crates/testkit/src/sockets.rs"].map(|file| root().join(file)));
+    files.extend(
+        ["node/src/linux/epoll/io.rs", "crates/testkit/src/sockets.rs"].map(|file| root().join(file)),
+    );
     for file in files {
         let code = code(&file);
         let file = file.display();

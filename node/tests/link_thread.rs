@@ -1,11 +1,11 @@
 //! Link threads of two nodes with real mailboxes between them and their shards. The connections are in memory.
 
-use multibeam_node::epoll::{Clock, Doorbell};
-use multibeam_node::kernel::Mailbox;
-use multibeam_node::link_thread::{DataLinks, LinkEnd, LinkSetup, data_links, serve};
-use multibeam_node::link_tls::MaybeTls;
-use multibeam_node::os::{Mailboxes, RingMailbox};
+use multibeam_node::linux::epoll::{Clock, Doorbell};
+use multibeam_node::linux::os::{Mailboxes, RingMailbox};
+use multibeam_node::peer::link_thread::{DataLinks, LinkEnd, LinkSetup, data_links, serve};
+use multibeam_node::peer::link_tls::MaybeTls;
 use multibeam_node::platform::LinkThread;
+use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::{Command, NodeId, PeerMessages, Replica, Time};
 use multibeam_wire::link::Incarnation;
 use std::io;

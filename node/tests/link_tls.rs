@@ -2,9 +2,8 @@
 //! others.
 
 use crate::certificates::{Cluster, ManualClock, NOW, YEAR};
-use multibeam_node::link_tls::{
-    HandshakeFailure, LINK_ALPN, LinkTls, LinkTlsError, LinkTlsFile, LinkTlsFiles,
-};
+use multibeam_node::config::LinkTlsFiles;
+use multibeam_node::peer::link_tls::{HandshakeFailure, LINK_ALPN, LinkTls, LinkTlsError, LinkTlsFile};
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};

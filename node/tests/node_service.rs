@@ -4,7 +4,7 @@ use multibeam_client::{
     Client, Config, ConnectionError, Event, GapReason, Position, Start, State, Subscription, TcpConnector,
 };
 use multibeam_node::config::NodeConfig;
-use multibeam_node::os::{OsPlatform, StopHandle};
+use multibeam_node::linux::os::{OsPlatform, StopHandle};
 use multibeam_node::{Ready, RunError, run};
 use multibeam_wire::{CloseCode, Generation};
 use std::io::{Read, Write};

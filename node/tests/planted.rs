@@ -24,7 +24,7 @@ struct Planter;
 
 impl<S: tracing::Subscriber> Layer<S> for Planter {
     fn on_event(&self, _: &tracing::Event<'_>, _: Context<'_, S>) {
-        if std::thread::current().name().is_some_and(multibeam_node::os::is_shard) {
+        if std::thread::current().name().is_some_and(multibeam_node::linux::os::is_shard) {
             let planted = PLANTED.lock().expect("no thread panics").take();
             planted.into_iter().for_each(|fault| fault());
         }
@@ -92,7 +92,7 @@ async fn planted_delays_and_a_leaked_descriptor_are_found() {
     std::thread::spawn(move || {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let config = NodeConfig { listen: any, admin: any, shards: 1, ..NodeConfig::with_data_dir(folder()) };
-        multibeam_node::os::serve(config, Box::new(move |node| drop(started.send(node.clone()))))
+        multibeam_node::linux::os::serve(config, Box::new(move |node| drop(started.send(node.clone()))))
     });
     let node = ready.recv().unwrap();
     let client = Client::connect(Config::new(node.listening.to_string(), 1), TcpConnector);

@@ -1,9 +1,10 @@
 //! Tests the replacement of the files of links while a node runs, and the warnings before certificates expire.
 
 use crate::certificates::{Cluster, ManualClock, NOW, YEAR};
-use multibeam_node::certificates::{Certificates, Purpose};
-use multibeam_node::link_tls::authority::Validity;
-use multibeam_node::link_tls::{LinkTls, LinkTlsFiles};
+use multibeam_node::config::LinkTlsFiles;
+use multibeam_node::control::certificates::{Certificates, Purpose};
+use multibeam_node::peer::link_tls::LinkTls;
+use multibeam_node::peer::link_tls::authority::Validity;
 use rustls::pki_types::UnixTime;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! What one turn of the event loop does, and in which order.
 
 use crate::wires::Node;
-use multibeam_node::event_loop::Next;
+use multibeam_node::shard::event_loop::Next;
 use multibeam_proto::{ShardConfig, Stat};
 use multibeam_wire::Features;
 use std::cell::Cell;

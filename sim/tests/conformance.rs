@@ -1,7 +1,7 @@
 //! The simulated kernel passes the conformance suite, over connections of the simulated network.
 
-use multibeam_node::event_loop::Loop;
 use multibeam_node::platform::{Platform, ShardsSetup};
+use multibeam_node::shard::event_loop::Loop;
 use multibeam_sim::plan::Plan;
 use multibeam_sim::platform::{SimMailbox, SimPlatform};
 use multibeam_sim::world::World;

@@ -294,6 +294,6 @@ test("waitConnected rejects when no server is reachable", OPTIONS, async (t) => 
 });
 
 test("bundle that nodes serve is the current one", () => {
-  const isCurrent = read("node/src/admin/page/multibeam.min.js") === read("clients/js/dist/multibeam.min.js");
-  assert.ok(isCurrent, "the copy in node/src/admin/page differs; run `npm run embed`");
+  const isCurrent = read("node/src/http/page/multibeam.min.js") === read("clients/js/dist/multibeam.min.js");
+  assert.ok(isCurrent, "the copy in node/src/http/page differs; run `npm run embed`");
 });

@@ -24,7 +24,7 @@ use multibeam::admin_client::Question;
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{FEW_SHARDS, LINKS_BRIDGE, Layout, Nodes, begin};
 use multibeam_client::{Client, Config, TcpConnector};
-use multibeam_node::cluster::ClusterStatus;
+use multibeam_node::control::ClusterStatus;
 use multibeam_proto::PartitionId;
 use report::FailoverReport;
 use rustix::process::Signal;

@@ -20,7 +20,7 @@ pub(crate) use frames::forwarder;
 
 use clap::{Args, ValueEnum};
 use handshake::{Handshake, Role};
-use multibeam_node::epoll::{defer_accept, listen_shards};
+use multibeam_node::linux::epoll::{defer_accept, listen_shards};
 use relay::Relay;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll;

@@ -5,7 +5,7 @@ use multibeam::admin_client::Question;
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{Layout, Nodes};
 use multibeam::stop::Stopper;
-use multibeam_node::cluster::{ClusterStatus, PartitionStatus};
+use multibeam_node::control::{ClusterStatus, PartitionStatus};
 use std::time::Duration;
 
 /// Pause between two looks at a cluster whose partitions move.

@@ -25,7 +25,7 @@ use multibeam::admin_client::Question;
 use multibeam::load::{Amount, Latencies, Pattern, Plan, Stopwatch, machine_ns, reserve_descriptors};
 use multibeam::local_cluster::{Layout, Nodes, begin};
 use multibeam_node::config::{ClusterSettings, LISTEN_DEFAULT, NodeConfig};
-use multibeam_node::os::{connections_fitting, is_shard, raise_descriptor_limit};
+use multibeam_node::linux::os::{connections_fitting, is_shard, raise_descriptor_limit};
 use multibeam_proto::cluster::MEMBERS_MAX;
 use report::{MillionReport, Phase};
 use serde_json::json;

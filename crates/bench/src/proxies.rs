@@ -22,7 +22,7 @@ use multibeam::admin_client::{Asking, Question};
 use multibeam::load::{Pattern, Stopwatch, reserve_descriptors};
 use multibeam::local_cluster::{BASE_PORTS, Layout, Nodes, Place, begin};
 use multibeam_client::{Client, Config, TcpConnector};
-use multibeam_node::cluster::ClusterStatus;
+use multibeam_node::control::ClusterStatus;
 use multibeam_proto::{Class, PartitionId, built_in};
 use serde_json::json;
 use std::net::SocketAddr;

@@ -13,7 +13,7 @@ use multibeam::Failure;
 use multibeam::load::{Stopwatch, reserve_descriptors};
 use multibeam::local_cluster::{BASE_PORTS, FEW_SHARDS, Layout, Nodes, begin};
 use multibeam_client::{Client, Config, Connector, Event, PartitionId, Start, State, TcpConnector};
-use multibeam_node::cluster::ClusterStatus;
+use multibeam_node::control::ClusterStatus;
 use serde::Serialize;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;

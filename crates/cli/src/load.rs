@@ -21,7 +21,7 @@ pub use traffic::{Amount, Message, Pattern};
 pub use verifier::BODY_BYTES_MIN;
 
 use client::{Client, Context};
-use multibeam_node::os::raise_descriptor_limit;
+use multibeam_node::linux::os::raise_descriptor_limit;
 use multibeam_wire::ProducerId;
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};

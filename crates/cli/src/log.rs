@@ -6,7 +6,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Directives that replace the default filter, such as `info,multibeam_node::cluster=debug`.
+/// Directives that replace the default filter, such as `info,multibeam_node::control=debug`.
 const VARIABLE: &str = "RUST_LOG";
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -34,7 +34,7 @@ impl LogArgs {
         let directives = std::env::var(VARIABLE).ok().filter(|text| !text.is_empty());
         let targets = targets(self.log_level, directives.as_deref())?;
         let warnings = tracing_subscriber::fmt::layer().with_ansi(false).with_target(false).with_level(false);
-        let warnings = warnings.with_writer(multibeam_node::monitor::warnings::Writer::default);
+        let warnings = warnings.with_writer(multibeam_node::linux::monitor::warnings::Writer::default);
         let registry =
             tracing_subscriber::registry().with(targets).with(warnings.with_filter(LevelFilter::WARN));
         let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(std::io::stderr);
@@ -57,7 +57,7 @@ fn targets(level: Option<Level>, directives: Option<&str>) -> Result<Targets, St
             let own = level.unwrap_or(Level::INFO);
             Ok(Targets::new()
                 .with_target("multibeam", own)
-                .with_target(multibeam_node::admin::AUDIT_TARGET, Level::INFO))
+                .with_target(multibeam_node::http::AUDIT_TARGET, Level::INFO))
         }
     }
 }
@@ -69,11 +69,11 @@ mod tests {
     #[test]
     fn log_level_applies_to_own_crates_and_wins_over_the_variable() {
         let default = targets(None, None).unwrap();
-        assert!(default.would_enable("multibeam_node::cluster", &Level::INFO));
-        assert!(!default.would_enable("multibeam_node::cluster", &Level::DEBUG));
+        assert!(default.would_enable("multibeam_node::control", &Level::INFO));
+        assert!(!default.would_enable("multibeam_node::control", &Level::DEBUG));
         assert!(!default.would_enable("hyper::client", &Level::ERROR));
-        let variable = targets(None, Some("warn,multibeam_node::cluster=debug")).unwrap();
-        assert!(variable.would_enable("multibeam_node::cluster::links", &Level::DEBUG));
+        let variable = targets(None, Some("warn,multibeam_node::control=debug")).unwrap();
+        assert!(variable.would_enable("multibeam_node::peer::links", &Level::DEBUG));
         assert!(!variable.would_enable("multibeam_node::run", &Level::INFO));
         let both = targets(Some(Level::DEBUG), Some("off")).unwrap();
         assert!(both.would_enable("multibeam_node::run", &Level::DEBUG));

@@ -4,9 +4,11 @@ use super::log::LogArgs;
 use super::values;
 use clap::Args;
 use multibeam_node::Ready;
-use multibeam_node::client_tls::{CertificateSource, TlsSettings, self_signed};
-use multibeam_node::config::{LISTEN_DEFAULT, NodeConfig, Overrides, Reload, SHARDS, unknown_variables};
-use multibeam_node::os::{self, is_shard};
+use multibeam_node::config::{
+    CertificateSource, LISTEN_DEFAULT, NodeConfig, Overrides, Reload, SHARDS, TlsSettings, self_signed,
+    unknown_variables,
+};
+use multibeam_node::linux::os::{self, is_shard};
 use multibeam_node::run::reachable;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::io::Write;

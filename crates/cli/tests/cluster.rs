@@ -1,7 +1,8 @@
 //! Output and files of the `cluster` commands.
 
 use crate::command_line::{Ended, fails, multibeam, output, scratch};
-use multibeam_node::link_tls::{LinkTls, LinkTlsFiles};
+use multibeam_node::config::LinkTlsFiles;
+use multibeam_node::peer::link_tls::LinkTls;
 use rustls::time_provider::DefaultTimeProvider;
 use serde_json::json;
 use std::collections::BTreeMap;

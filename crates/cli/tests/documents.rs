@@ -1,11 +1,11 @@
 //! Checks that the tables of `docs/OPERATIONS.md` and the commands of `README.md` match the code.
 
 use crate::node_process::NodeProcess;
-use multibeam_node::close::CloseReason;
-use multibeam_node::cluster::ClusterMetric;
 use multibeam_node::config::{
     ClassSetting, ClusterSetting, LimitsFile, NodeConfig, Overrides, class_settings, cluster_settings,
 };
+use multibeam_node::control::ClusterMetric;
+use multibeam_node::shard::close::CloseReason;
 use multibeam_proto::{Stat, StatKind};
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -29,7 +29,7 @@ fn limits_match_the_document() {
         format!(
             "| `{}` | {} | {} to {} | {} |",
             limit.key,
-            if multibeam_node::capacity::SIZED_KEYS.contains(&limit.key) {
+            if multibeam_node::config::capacity::SIZED_KEYS.contains(&limit.key) {
                 "by memory".to_owned()
             } else {
                 limit.value(&config).to_string()

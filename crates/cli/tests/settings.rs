@@ -3,7 +3,7 @@
 use crate::command_line::{PROGRAM, Subscriber, client, fails, multibeam, output, scratch, wait_until};
 use crate::node_process::NodeProcess;
 use crate::sdk::User;
-use multibeam_node::capacity::SIZED_KEYS;
+use multibeam_node::config::capacity::SIZED_KEYS;
 use multibeam_node::config::{LimitsFile, NodeConfig, keys};
 use rustix::process::Signal;
 use serde_json::Value;

@@ -1,15 +1,16 @@
 //! Conformance suite: checks that every kernel of the event loop must pass.
 //!
 //! A [`Rig`] is a kernel with simulated peers and one other thread. The checks rely only on the contract in
-//! `multibeam_node::kernel`: reads and writes may be short, calls may be interrupted, edges may be spurious.
+//! `multibeam_node::shard::kernel`: reads and writes may be short, calls may be interrupted, edges may be spurious.
 
 use crate::mailboxes::{Mailboxes, ModelMailbox};
 use crate::sockets::{Caps, Sockets};
 use crate::{ModelIo, ModelKernel, NoFaults};
-use multibeam_node::event_loop::{Loop, LoopLimits};
-use multibeam_node::kernel::{Errno, Event, Io, Kernel, Mailbox, Read, Send, Token};
-use multibeam_node::lease::LeaseCell;
-use multibeam_node::metrics::ShardMetrics;
+use multibeam_node::config::LoopLimits;
+use multibeam_node::shard::event_loop::Loop;
+use multibeam_node::shard::kernel::{Errno, Event, Io, Kernel, Mailbox, Read, Send, Token};
+use multibeam_node::shard::lease::LeaseCell;
+use multibeam_node::shard::metrics::ShardMetrics;
 use multibeam_proto::{Command, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup};
 use multibeam_wire::Generation;
 use std::cell::RefCell;

@@ -5,7 +5,7 @@
 //! notice a lost wake-up, because a later edge repairs most of them.
 
 use crate::ModelKernel;
-use multibeam_node::event_loop::{Asleep, Loop};
+use multibeam_node::shard::event_loop::{Asleep, Loop};
 use multibeam_proto::Time;
 use std::fmt;
 

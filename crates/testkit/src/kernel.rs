@@ -2,7 +2,7 @@
 
 use crate::mailboxes::ModelMailbox;
 use crate::sockets::{ModelSock, Sockets};
-use multibeam_node::kernel::{Errno, Event, Io, Joined, Read, Send, Token};
+use multibeam_node::shard::kernel::{Errno, Event, Io, Joined, Read, Send, Token};
 use std::cell::RefCell;
 use std::net::IpAddr;
 use std::rc::Rc;

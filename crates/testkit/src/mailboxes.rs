@@ -204,7 +204,7 @@ impl ModelMailbox {
     }
 }
 
-impl multibeam_node::kernel::Mailbox for ModelMailbox {
+impl multibeam_node::shard::kernel::Mailbox for ModelMailbox {
     fn room(&mut self, to: usize) -> usize {
         let mailboxes = self.mailboxes.borrow();
         let batched = self.batch.iter().filter(|(at, command)| *at == to && !command.is_reply()).count();

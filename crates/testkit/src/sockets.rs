@@ -13,7 +13,7 @@ mod node;
 mod peers;
 
 use crate::chooser::{Chooser, Fault};
-use multibeam_node::kernel::{Event, Token};
+use multibeam_node::shard::kernel::{Event, Token};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;

@@ -1,7 +1,7 @@
 //! Admission of new clients: the queue of the surge control, slots, and the limit for an address.
 
 use crate::support::{Node, Peer, hello};
-use multibeam_node::event_loop::LoopLimits;
+use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Time};
 use multibeam_testkit::detects;

@@ -1,7 +1,7 @@
 //! Causes each close code and each error code once.
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
-use multibeam_node::event_loop::LoopLimits;
+use multibeam_node::config::LoopLimits;
 use multibeam_proto::{Access, ClassSet, Command, Overflow, ShardConfig, Stat, Time, built_in};
 use multibeam_testkit::sockets::Caps;
 use multibeam_token::Policy;

@@ -1,7 +1,7 @@
 //! One client floods the node; its neighbours notice nothing.
 
 use crate::support::{Node, Peer, hello, publish};
-use multibeam_node::event_loop::LoopLimits;
+use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::{Mutation, activate};
 use multibeam_proto::{ShardConfig, Stat};
 use multibeam_testkit::sockets::Caps;

@@ -1,8 +1,8 @@
 //! Many sessions wait for room in one ring: they continue in order, without useless wake-ups.
 
 use crate::support::{Node, Peer, publish};
-use multibeam_node::event_loop::LoopLimits;
-use multibeam_node::kernel::Mailbox;
+use multibeam_node::config::LoopLimits;
+use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::{ClassSet, Command, PartitionId, ShardConfig, Stat, Stored, built_in};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::Position;

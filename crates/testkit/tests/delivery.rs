@@ -1,8 +1,8 @@
 //! Deliveries to a subscriber: start positions, gaps, and windows.
 
 use crate::support::{Node, Peer, publish, subscribe};
-use multibeam_node::event_loop::LoopLimits;
-use multibeam_node::kernel::Mailbox;
+use multibeam_node::config::LoopLimits;
+use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::{ClassSet, Command, ShardConfig, Stat, TopicLogId, TopicLogName};
 use multibeam_testkit::classes_keeping;
 use multibeam_testkit::sockets::Caps;

@@ -1,8 +1,8 @@
 //! P11: one client cannot harm another. Each case also runs with the bug that it must detect.
 
 use crate::support::{Node, publish, subscribe};
-use multibeam_node::event_loop::LoopLimits;
-use multibeam_node::kernel::Mailbox;
+use multibeam_node::config::LoopLimits;
+use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::{Mutation, activate};
 use multibeam_proto::{ClassSet, Command, ShardConfig, Stat, built_in};
 use multibeam_testkit::sockets::Caps;

@@ -1,8 +1,8 @@
 //! Subscriptions whose cursors are ahead of what their home shard has answered.
 
 use crate::support::{Node, hello, subscribe};
-use multibeam_node::event_loop::LoopLimits;
-use multibeam_node::kernel::Mailbox;
+use multibeam_node::config::LoopLimits;
+use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::{ClassSet, Command, ShardConfig, Stat, TopicLogName, TopicLogState};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Generation, Hello, Offset, Payload, Position, Start, SystemStart};

@@ -2,7 +2,7 @@
 
 use crate::support;
 use crate::support::{Node, Peer, publish, subscribe};
-use multibeam_node::event_loop::LoopLimits;
+use multibeam_node::config::LoopLimits;
 use multibeam_proto::{Command, Redirect, Replica, Routes, ShardConfig, Time};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Generation, Start};

@@ -1,7 +1,7 @@
 //! Subscriptions to partitions whose nodes cannot be reached.
 
 use crate::support::{Node, publish, subscribe};
-use multibeam_node::event_loop::LoopLimits;
+use multibeam_node::config::LoopLimits;
 use multibeam_proto::replication::PartitionFacts;
 use multibeam_proto::{ClassSet, Command, NodeId, PartitionId, Replica, Routes, ShardConfig};
 use multibeam_testkit::sockets::Caps;

@@ -1,7 +1,7 @@
 //! PING: a node shows at once that it is alive, whatever else it can't do.
 
 use crate::support::{Node, publish};
-use multibeam_node::event_loop::LoopLimits;
+use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ShardConfig, Stat, Time};
 use multibeam_testkit::detects;

@@ -1,7 +1,7 @@
 //! Tokens on one shard: rights, renewal, expiry and revocation, and the cost of many of them.
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
-use multibeam_node::event_loop::LoopLimits;
+use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::{Mutation, activate};
 use multibeam_proto::{Access, Command, Replica, Routes, ShardConfig, Stat, Time};
 use multibeam_testkit::sockets::Caps;

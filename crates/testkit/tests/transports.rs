@@ -1,7 +1,7 @@
 //! TLS and WebSocket in the event loop.
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
-use multibeam_node::event_loop::LoopLimits;
+use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ShardConfig, Stat};
 use multibeam_testkit::detects;

@@ -1,8 +1,8 @@
 //! Verdicts of `why` that need exact control of frames, or a record that is full. `crates/cli/tests/why.rs` has the others.
 
 use crate::support::{Node, Peer, publish, subscribe};
-use multibeam_node::event_loop::LoopLimits;
-use multibeam_node::kernel::Mailbox;
+use multibeam_node::config::LoopLimits;
+use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::why::Verdict::{self, Acknowledged, InFlight, NotSubscribed, Unknown};
 use multibeam_proto::{ClientName, Command, Finding, Question, ShardConfig};

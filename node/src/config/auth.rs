@@ -1,15 +1,58 @@
 //! Section `[auth]` of the configuration file, and the rule that only loopback addresses are open by default.
 
 use super::layers::Source;
-use super::{ConfigError, NodeConfig};
-use multibeam_token::{Manage, Rights};
+use super::{ConfigError, NodeConfig, read_pem};
+use multibeam_token::{KEYS_MAX, Key, Manage, Policy, Rights};
 use serde::{Deserialize, Deserializer};
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// From a minute to ten years.
 const LIFETIME_MS: RangeInclusive<u64> = 60_000..=315_360_000_000;
+
+/// Settings of the section `[auth]`. The default lets anybody do anything.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Auth {
+    pub key_files: Vec<PathBuf>,
+    /// Programs that embed a node may give keys here; those of the files are added.
+    pub policy: Policy,
+}
+
+impl Auth {
+    #[must_use]
+    pub const fn has_keys(&self) -> bool {
+        !self.key_files.is_empty() || !self.policy.keys.is_empty()
+    }
+
+    /// The policy with the present keys.
+    ///
+    /// # Errors
+    /// Names the unusable file, the reason and the remedy.
+    pub fn load(&self) -> Result<Arc<Policy>, String> {
+        let mut policy = self.policy.clone();
+        for path in &self.key_files {
+            let keys = read_keys(path)
+                .map_err(|error| format!("{}, one of the keys in [auth]: {error}", path.display()));
+            policy.keys.extend(keys?);
+        }
+        if policy.keys.len() > KEYS_MAX {
+            return Err(format!(
+                "[auth] has {} keys, and the limit is {KEYS_MAX}; remove old ones",
+                policy.keys.len()
+            ));
+        }
+        Ok(Arc::new(policy))
+    }
+}
+
+/// The name of the file without its extension is the `kid` of a single key.
+fn read_keys(path: &Path) -> Result<Vec<Key>, String> {
+    let content = read_pem(path).map_err(|error| error.to_string())?;
+    Key::parse(&path.file_stem().unwrap_or_default().to_string_lossy(), &content)
+        .map_err(|error| error.to_string())
+}
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]

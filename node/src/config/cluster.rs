@@ -3,7 +3,6 @@
 use super::ConfigError;
 use super::layers::Source;
 use super::limits::Setting;
-use crate::link_tls::LinkTlsFiles;
 use multibeam_consensus::Settings;
 use multibeam_proto::ShardConfig;
 use multibeam_proto::cluster::ClusterConfig;
@@ -24,12 +23,16 @@ pub const fn can_vote(voters: usize) -> bool {
     voters <= VOTERS_MAX && voters % 2 == 1
 }
 
-#[derive(Clone, Debug, Deserialize)]
+/// Files of the section `[cluster.tls]`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct TlsFile {
-    ca: PathBuf,
-    certificate: PathBuf,
-    key: PathBuf,
+pub struct LinkTlsFiles {
+    /// Certificate of the cluster's CA; several while the CA is being replaced.
+    pub ca: PathBuf,
+    /// This node's certificate, followed by any intermediate certificates.
+    pub certificate: PathBuf,
+    /// Private key of that certificate.
+    pub key: PathBuf,
 }
 
 /// Settings of the section `[cluster]`.
@@ -258,7 +261,7 @@ cluster_settings! {
         /// Link addresses of members, for a node that joins later.
         join: Vec<String>, "none", "a list of HOST:PORT";
         /// Certificates for links, see below. Without them all addresses must be on this machine.
-        tls: TlsFile, "plain links", "`ca`, `certificate`, `key`";
+        tls: LinkTlsFiles, "plain links", "`ca`, `certificate`, `key`";
     }
     numbers {
         /// Share of the partitions relative to other nodes.
@@ -325,7 +328,7 @@ impl ClusterFile {
         }
         settings.initial_voters = initial_voters;
         settings.join = join;
-        settings.tls = self.tls.map(|TlsFile { ca, certificate, key }| LinkTlsFiles { ca, certificate, key });
+        settings.tls = self.tls;
         Ok(())
     }
 }

@@ -1,9 +1,7 @@
 //! List of all keys of the configuration: how each is written outside the file, its value in force, and whether a change
 //! needs a restart.
 
-use super::{LimitsFile, NodeConfig, cluster};
-use crate::client_tls::{CertificateSource, TlsSettings};
-use crate::link_tls::LinkTlsFiles;
+use super::{CertificateSource, LimitsFile, LinkTlsFiles, NodeConfig, TlsSettings, cluster};
 use multibeam_token::{Filters, Manage, Rights};
 use serde_json::{Value, json};
 use std::path::Path;

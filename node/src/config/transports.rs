@@ -1,16 +1,73 @@
 //! Sections `[tls]` and `[websocket]` of the configuration file.
 
-use super::ConfigError;
 use super::layers::Source;
-use crate::client_tls::{CertificateSource, TlsSettings};
+use super::{ConfigError, Pem, read_pem};
+use multibeam_transport::tls::Certificate;
 use multibeam_transport::websocket::Origins;
 use serde::{Deserialize, Deserializer};
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// From a minute to half of the week for which TLS 1.3 allows a ticket.
 const TICKET_ROTATION_MS: RangeInclusive<u64> = 60_000..=302_400_000;
+
+/// Settings of the section `[tls]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsSettings {
+    pub source: CertificateSource,
+    /// Connections without TLS are refused.
+    pub is_required: bool,
+    /// Clients resume only at the same node, and may send HELLO and SUBSCRIBE with their first packet.
+    pub early_data: bool,
+    /// Age at which the key of new session tickets is replaced.
+    pub ticket_rotation: Duration,
+}
+
+impl TlsSettings {
+    /// The default settings with that certificate.
+    #[must_use]
+    pub const fn new(source: CertificateSource) -> Self {
+        Self { source, is_required: true, early_data: false, ticket_rotation: Duration::from_hours(6) }
+    }
+}
+
+/// A certificate with its intermediate ones, and its private key, in PEM form.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CertificateSource {
+    Files {
+        certificate: PathBuf,
+        key: PathBuf,
+    },
+    /// For programs that embed a node.
+    Text {
+        certificate: &'static str,
+        key: &'static str,
+    },
+}
+
+impl CertificateSource {
+    pub(crate) fn read(&self) -> Result<Pem, String> {
+        let read = |key: &str, path: &Path| {
+            read_pem(path)
+                .map_err(|error| format!("can't read {}, the {key} in [tls]: {error}", path.display()))
+        };
+        let (certificate, key) = match self {
+            Self::Files { certificate, key } => (read("certificate", certificate)?, read("key", key)?),
+            Self::Text { certificate, key } => (certificate.as_bytes().to_vec(), key.as_bytes().to_vec()),
+        };
+        Ok(Pem { certificate, key, ca: Vec::new() })
+    }
+
+    pub(crate) fn parse(&self, Pem { certificate, key, .. }: &Pem) -> Result<Certificate, String> {
+        Certificate::from_pem(certificate, key).map_err(|error| match self {
+            Self::Files { certificate, key } => {
+                format!("{} and {}: {error}", certificate.display(), key.display())
+            }
+            Self::Text { .. } => error.to_string(),
+        })
+    }
+}
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

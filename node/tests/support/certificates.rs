@@ -1,7 +1,7 @@
 //! Test support: a cluster CA, nodes with certificates of it, and a manual clock.
 
-use multibeam_node::link_tls::LinkTls;
-use multibeam_node::link_tls::authority::{Authority, Validity};
+use multibeam_node::peer::link_tls::LinkTls;
+use multibeam_node::peer::link_tls::authority::{Authority, Validity};
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 use std::sync::{Arc, Mutex};

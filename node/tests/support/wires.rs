@@ -5,12 +5,13 @@
 
 #![allow(dead_code, reason = "each test uses a part of it")]
 
-use multibeam_node::epoll::Doorbell;
-use multibeam_node::event_loop::{Loop, LoopLimits, Next};
-use multibeam_node::kernel::{Errno, Event, Io, Joined, Read, Send, Token};
-use multibeam_node::lease::LeaseCell;
-use multibeam_node::metrics::ShardMetrics;
-use multibeam_node::os::{Mailboxes, RingMailbox};
+use multibeam_node::config::LoopLimits;
+use multibeam_node::linux::epoll::Doorbell;
+use multibeam_node::linux::os::{Mailboxes, RingMailbox};
+use multibeam_node::shard::event_loop::{Loop, Next};
+use multibeam_node::shard::kernel::{Errno, Event, Io, Joined, Read, Send, Token};
+use multibeam_node::shard::lease::LeaseCell;
+use multibeam_node::shard::metrics::ShardMetrics;
 use multibeam_proto::{Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Stat, Time};
 use multibeam_wire::{
     Direction, Features, Frame, Generation, Hello, Inbound, Payload, ProducerId, Publish, Seq, Start,

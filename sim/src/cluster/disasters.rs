@@ -4,7 +4,7 @@
 
 use crate::platform::SimPlatform;
 use crate::world::World;
-use multibeam_node::cluster::{Cluster, RecoverError, RecoverOptions};
+use multibeam_node::control::{Cluster, RecoverError, RecoverOptions};
 use multibeam_testkit::core::NotRecoverable;
 use multibeam_testkit::core::Replica;
 use multibeam_testkit::core::metadata::ClusterMetadata;

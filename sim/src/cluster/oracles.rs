@@ -6,7 +6,7 @@
 use crate::platform::SimPlatform;
 use crate::run::Schedule;
 use crate::world::World;
-use multibeam_node::cluster::Cluster;
+use multibeam_node::control::Cluster;
 use multibeam_testkit::core::metadata::{ClusterMetadata, Member, PartitionRecord};
 use multibeam_testkit::core::{NodeId, PartitionId};
 use multibeam_wire::link::Incarnation;

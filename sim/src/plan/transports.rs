@@ -2,7 +2,7 @@
 
 use super::{HostileKind, HostilePlan, Plan};
 use crate::random::Random;
-use multibeam_node::client_tls::{CertificateSource, TlsSettings};
+use multibeam_node::config::{CertificateSource, TlsSettings};
 use multibeam_transport::client::PEM;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Mailbox of the node's runtime, or of its link thread: the model's mailbox with a doorbell that a task can await.
 
-use multibeam_node::kernel::Mailbox;
 use multibeam_node::platform::RuntimeMailbox;
+use multibeam_node::shard::kernel::Mailbox;
 use multibeam_testkit::core::Command;
 use multibeam_testkit::mailboxes::{Mailboxes, ModelMailbox};
 use std::cell::RefCell;

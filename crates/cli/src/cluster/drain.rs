@@ -4,7 +4,7 @@ use super::super::admin_client::{AdminArgs, Question};
 use super::super::stop::Stopper;
 use super::super::{Failure, run_client, values};
 use clap::Args;
-use multibeam_node::cluster::{ClusterStatus, MemberStatus};
+use multibeam_node::control::{ClusterStatus, MemberStatus};
 use serde_json::json;
 use std::time::Duration;
 

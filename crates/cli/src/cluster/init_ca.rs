@@ -5,8 +5,8 @@
 
 use super::super::Failure;
 use clap::Args;
-use multibeam_node::link_tls::authority::{Authority, Issued, Validity};
-use multibeam_node::link_tls::{LinkTls, LinkTlsError, server_name};
+use multibeam_node::peer::link_tls::authority::{Authority, Issued, Validity};
+use multibeam_node::peer::link_tls::{LinkTls, LinkTlsError, server_name};
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use serde::Serialize;

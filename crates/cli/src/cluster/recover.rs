@@ -3,7 +3,7 @@
 use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask};
 use clap::Args;
-use multibeam_node::cluster::RecoveryReport;
+use multibeam_node::control::RecoveryReport;
 use serde_json::json;
 use std::io::Write;
 

@@ -4,7 +4,7 @@ use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask};
 use super::super::table::table;
 use clap::Args;
-use multibeam_node::cluster::{AbsentStatus, ClusterStatus, LinkStatus, MemberStatus, VoterStatus};
+use multibeam_node::control::{AbsentStatus, ClusterStatus, LinkStatus, MemberStatus, VoterStatus};
 use std::io::Write as _;
 
 const EXAMPLES: &str = "Examples:
@@ -279,7 +279,7 @@ fn links(links: &[&LinkStatus]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_node::cluster::{PartitionCounts, PartitionStatus};
+    use multibeam_node::control::{PartitionCounts, PartitionStatus};
 
     fn record(partition: &str, state: &str) -> PartitionStatus {
         PartitionStatus {

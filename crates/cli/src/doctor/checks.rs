@@ -3,7 +3,7 @@
 use super::machine::{Machine, Port};
 use super::{Finding, Level};
 use multibeam_node::config::NodeConfig;
-use multibeam_node::epoll::{BACKLOG, LINUX_MIN};
+use multibeam_node::linux::epoll::{BACKLOG, LINUX_MIN};
 use std::io::ErrorKind;
 
 /// Clock sources that take a system call to read, or advance only with the timer tick.

@@ -2,9 +2,9 @@
 
 use super::machine::{Machine, Table};
 use super::{Finding, Level};
-use multibeam_node::capacity::{connection_bytes, reserved_bytes};
 use multibeam_node::config::NodeConfig;
-use multibeam_node::os::{CONNECTIONS_FEW, connections_fitting};
+use multibeam_node::config::capacity::{connection_bytes, reserved_bytes};
+use multibeam_node::linux::os::{CONNECTIONS_FEW, connections_fitting};
 
 pub(super) struct Limit {
     pub(super) name: &'static str,

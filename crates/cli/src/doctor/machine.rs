@@ -1,8 +1,8 @@
 //! State of this machine, as this process sees it. `None` is a value that it can't read.
 
 use crate::load::Stopwatch;
-use multibeam_node::config::NodeConfig;
-use multibeam_node::os::{Cgroup, installed_bytes, raise_descriptor_limit};
+use multibeam_node::config::{Cgroup, NodeConfig, installed_bytes};
+use multibeam_node::linux::os::raise_descriptor_limit;
 use std::fs::{File, read_to_string};
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};

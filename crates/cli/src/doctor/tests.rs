@@ -2,9 +2,8 @@
 
 use super::machine::{Disk, Machine, Port, Table, port_ranges};
 use super::{Level, Report, judge};
-use multibeam_node::capacity::{TOKEN_BYTES, connection_bytes, reserved_bytes};
-use multibeam_node::config::NodeConfig;
-use multibeam_node::os::Cgroup;
+use multibeam_node::config::capacity::{TOKEN_BYTES, connection_bytes, reserved_bytes};
+use multibeam_node::config::{Cgroup, NodeConfig};
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -110,7 +109,7 @@ fn default_sizes_use_the_memory_of_small_and_large_machines() {
     ];
     for (memory_bytes, change) in machines {
         let mut config = member();
-        multibeam_node::capacity::choose_sizes(&mut config, memory_bytes);
+        multibeam_node::config::capacity::choose_sizes(&mut config, memory_bytes);
         let report = judged(&config, change);
         let of = |name| report.findings.iter().find(|it| it.name == name).unwrap().connections.unwrap();
         assert_eq!((complaints(&report), report.limited_by), (vec![], "settings"), "{memory_bytes}");

@@ -12,7 +12,7 @@
 use super::super::admin_client::{Answer, Question, request};
 use super::super::cluster::issue_certificates;
 use super::network::Network;
-use multibeam_node::os::DataDir;
+use multibeam_node::linux::os::DataDir;
 use multibeam_proto::cluster::ClusterConfig;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -5,10 +5,11 @@ use crate::chooser::Chooser;
 use crate::mailboxes::{Mailboxes, ModelMailbox};
 use crate::sockets::{Caps, Sockets};
 use crate::{ModelIo, ModelKernel};
-use multibeam_node::event_loop::{Loop, LoopLimits, Next};
-use multibeam_node::kernel::Mailbox;
-use multibeam_node::lease::LeaseCell;
-use multibeam_node::metrics::ShardMetrics;
+use multibeam_node::config::LoopLimits;
+use multibeam_node::shard::event_loop::{Loop, Next};
+use multibeam_node::shard::kernel::Mailbox;
+use multibeam_node::shard::lease::LeaseCell;
+use multibeam_node::shard::metrics::ShardMetrics;
 use multibeam_proto::{
     Command, ConnectionId, Redirect, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Stat, Time,
 };

@@ -1,8 +1,8 @@
-//! The node's calls, see [`multibeam_node::kernel::Io`].
+//! The node's calls, see [`multibeam_node::shard::kernel::Io`].
 
 use super::{ModelSock, STALE_MAX, SocketId, Sockets};
 use crate::chooser::Fault;
-use multibeam_node::kernel::{Errno, Event, Read, Send, Token};
+use multibeam_node::shard::kernel::{Errno, Event, Read, Send, Token};
 use std::net::IpAddr;
 use std::rc::Rc;
 
@@ -106,7 +106,7 @@ impl Sockets {
     }
 
     pub(crate) fn send(&mut self, batch: &mut [Send<'_, ModelSock>]) {
-        assert!(batch.len() <= multibeam_node::kernel::SEND_BATCH_MAX, "a batch of {}", batch.len());
+        assert!(batch.len() <= multibeam_node::shard::kernel::SEND_BATCH_MAX, "a batch of {}", batch.len());
         for at in 0..batch.len() {
             let id = batch[at].sock.id;
             assert!(!batch[..at].iter().any(|entry| entry.sock.id == id), "{id:?} twice in a batch");

@@ -1,7 +1,7 @@
 //! The peers' actions: connect, push, pull, end, reset; and queries.
 
 use super::{Socket, SocketId, Sockets};
-use multibeam_node::kernel::{Event, Token};
+use multibeam_node::shard::kernel::{Event, Token};
 use std::net::{IpAddr, Ipv4Addr};
 
 impl Sockets {

@@ -2,10 +2,11 @@
 
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
-use multibeam_node::event_loop::{Loop, LoopLimits, Next};
-use multibeam_node::kernel::Mailbox;
-use multibeam_node::lease::LeaseCell;
-use multibeam_node::metrics::ShardMetrics;
+use multibeam_node::config::LoopLimits;
+use multibeam_node::shard::event_loop::{Loop, Next};
+use multibeam_node::shard::kernel::Mailbox;
+use multibeam_node::shard::lease::LeaseCell;
+use multibeam_node::shard::metrics::ShardMetrics;
 use multibeam_proto::{
     ClassSet, Command, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Stat, Time,
 };

@@ -12,7 +12,7 @@ use crate::platform::SimPlatform;
 use crate::workload::connector::host_of;
 use crate::world::World;
 use multibeam_client::Client;
-use multibeam_node::cluster::Cluster;
+use multibeam_node::control::Cluster;
 use std::collections::BTreeMap;
 
 /// Interval at which nodes are asked for their Raft role. The answer copies the whole status, which is too

@@ -1,0 +1,432 @@
+//! Cluster membership of a node: the tasks that drive [`multibeam_proto::cluster::Agent`] and the consensus.
+//!
+//! ```text
+//!  links (a task each) ─┐                       ┌─► lease cell ─► shards
+//!  tick, consensus ─────┼─► Agent ─► outputs ───┼─► links, consensus
+//!  admin ───────────────┘ (process_outputs)     └─► Isolated ──────────► shards
+//! ```
+//!
+//! All tasks run on the node's runtime thread. After each input to the agent, the task calls `process_outputs`, which
+//! carries out the agent's outputs. No decisions are made here; durable state is in the consensus store.
+
+mod backup;
+mod balance;
+mod bootstrap;
+pub mod certificates;
+mod classes;
+pub mod client_tls;
+mod clock;
+mod commands;
+mod drain;
+mod drive;
+mod events;
+mod fences;
+pub(crate) mod handlers;
+mod health;
+pub(crate) mod identity;
+mod leadership;
+mod overview;
+mod readings;
+mod recovery;
+mod removal;
+mod requests;
+mod revocations;
+mod routes;
+pub mod runtime;
+mod standing;
+pub(crate) mod status;
+mod survey;
+mod tickets;
+
+pub use backup::{RestoreError, RestoreReport};
+pub use bootstrap::{BootstrapError, Bootstrapped};
+pub use classes::ClassesError;
+pub(crate) use commands::CHANGE_MAX;
+pub use commands::{
+    ChangeResult, ClusterControl, ClusterRequests, ControlError, cluster_control, serve_cluster,
+};
+pub use drain::DrainError;
+pub use health::AbsentStatus;
+pub use identity::{IdentityError, STORE_FILE, StoredIdentity};
+pub use overview::{Overview, Overviews};
+pub use readings::{ClusterMetric, ClusterReadings, LeaseStatus};
+pub use recovery::{RecoverError, RecoverOptions, RecoveryReport};
+pub use removal::{AbandonError, RemoveError};
+pub use revocations::RevokeError;
+pub use status::{ClusterStatus, LinkStatus, MemberStatus, PartitionCounts, PartitionStatus, VoterStatus};
+pub use survey::Survey;
+
+use crate::config::ClusterSettings;
+use crate::control::certificates::Certificates;
+use crate::control::client_tls::ClientTls;
+use crate::control::runtime::{Control, Proposals};
+use crate::linux::monitor::Monitor;
+use crate::peer::link_thread::DataLinks;
+use crate::peer::link_tls::{self, LinkTls};
+use crate::peer::links::outbox::StateToSend;
+use crate::peer::links::{self, Links};
+use crate::platform::Platform;
+use crate::shard::lease::LeaseCell;
+use crate::shard::metrics::ShardMetrics;
+use events::EventLog;
+use fences::Fences;
+use leadership::LeaderWatch;
+use multibeam_consensus::{Consensus, Rpc, Settings, Setup, Store};
+use multibeam_proto::cluster::metadata::ClusterMetadata;
+use multibeam_proto::cluster::{Agent, Balance, ClusterConfig, FenceTarget, NodeIdentity};
+use multibeam_proto::{Replica, Time};
+use routes::WaitingChanges;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore, mpsc};
+
+/// RPCs of the consensus that wait for the link task: up to seven voters with a few each.
+const RPCS_MAX: usize = 64;
+
+/// A node in its cluster. Clones share their state.
+pub struct Cluster<P: Platform> {
+    pub(crate) inner: Rc<Inner<P>>,
+}
+
+impl<P: Platform> Clone for Cluster<P> {
+    fn clone(&self) -> Self {
+        Self { inner: Rc::clone(&self.inner) }
+    }
+}
+
+pub(crate) struct Inner<P: Platform> {
+    pub(crate) platform: P,
+    /// Id of this node for logs, 16 hexadecimal digits.
+    id: String,
+    pub(crate) settings: ClusterSettings,
+    pub(crate) tls: Option<LinkTls>,
+    client_tls: Option<ClientTls>,
+    certificates: Certificates,
+    pub(crate) agent: RefCell<Agent>,
+    consensus: Consensus,
+    pub(crate) store: Store,
+    fences: Fences,
+    lease: LeaseCell,
+    pub(crate) data_links: DataLinks<P::LinkStream>,
+    /// When the lease last held; the start of the node before the first lease.
+    lease_ended: Cell<Time>,
+    /// Leads to the shards.
+    control: Control,
+    /// Epoch, number of voters and version of the assignment of the routes that the shards have got.
+    routed: Cell<(u64, usize, u64)>,
+    /// Number of partitions whose messages this node still copies after its start; `None` before it is a member.
+    catching_up: Cell<Option<usize>>,
+    waiting_changes: RefCell<WaitingChanges>,
+    /// Until when this node gives its clients to others; `None` while it does not stop.
+    draining: Cell<Option<Time>>,
+    /// Numbers of clients, for the controller.
+    balance: RefCell<Balance>,
+    surveys: Semaphore,
+    metrics: Arc<[Arc<ShardMetrics>]>,
+    monitor: Option<Monitor>,
+    leadership: RefCell<LeaderWatch>,
+    pub(crate) links: RefCell<Links>,
+    /// The newest metadata that was sent to a peer, encoded.
+    state: RefCell<Option<StateToSend>>,
+    /// Why the node has to stop.
+    failure: RefCell<Option<String>>,
+    failed: Notify,
+    /// Notified when the lease, the metadata, the consensus or a link has changed.
+    pub(crate) progress: Notify,
+    pub(crate) counters: Counters,
+    pub(crate) events: RefCell<EventLog>,
+    wrong_clock: clock::WrongClock,
+    pub(crate) standing: standing::StandingState,
+}
+
+/// Counters since the start.
+#[derive(Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) dials: Cell<u64>,
+    pub(crate) dials_failed: Cell<u64>,
+    pub(crate) peers_rejected: Cell<u64>,
+    proposals: Cell<u64>,
+    leases_lost: Cell<u64>,
+    times_isolated: Cell<u64>,
+    tls_full: Cell<u64>,
+    tls_resumed: Cell<u64>,
+}
+
+impl Counters {
+    pub(crate) fn count_tls_handshake<S>(&self, stream: &tokio_rustls::TlsStream<S>) {
+        count(if link_tls::is_resumed(stream) { &self.tls_resumed } else { &self.tls_full });
+    }
+}
+
+pub(crate) fn count(counter: &Cell<u64>) {
+    counter.set(counter.get() + 1);
+}
+
+/// Why a node could not start its cluster part.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterError {
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error("{0}")]
+    Consensus(String),
+    /// The data directory is of a node in a larger cluster, but `[cluster]` is not configured.
+    #[error(
+        "the data directory belongs to a cluster with {0} voters, but [cluster] listen is not set: set it, or use another data directory"
+    )]
+    NotConfigured(usize),
+}
+
+impl<P: Platform> Cluster<P> {
+    /// Starts the consensus from the store. No task runs yet; see [`Cluster::spawn`].
+    ///
+    /// # Errors
+    /// See [`ClusterError`].
+    pub async fn start(
+        platform: P,
+        settings: ClusterSettings,
+        config: ClusterConfig,
+        opened: Opened,
+        tls: Option<LinkTls>,
+        threads: OtherThreads<P::LinkStream>,
+        addresses: Addresses,
+    ) -> Result<(Self, mpsc::Receiver<Rpc>), ClusterError> {
+        let Opened { store, identity } = opened;
+        let mut seed = [0; 8];
+        platform.entropy(&mut seed);
+        let (rpcs, rpcs_receiver) = mpsc::channel(RPCS_MAX);
+        let setup = Setup {
+            store: store.clone(),
+            id: identity.disk,
+            settings: Settings { timeout: config.consensus_timeout, ..settings.consensus },
+            seed: u64::from_le_bytes(seed),
+            rpcs,
+        };
+        let consensus = Consensus::start(setup).await;
+        let consensus = consensus.map_err(|error| ClusterError::Consensus(error.to_string()))?;
+        let voters = consensus.status().voters.present.disks().len();
+        if !settings.is_configured() && voters > 1 {
+            return Err(ClusterError::NotConfigured(voters));
+        }
+        let own = NodeIdentity {
+            cluster: identity.cluster,
+            node: identity.node,
+            disk: identity.disk,
+            incarnation: identity.incarnation,
+            address: addresses.links.into(),
+            clients: addresses.clients.into(),
+            weight: settings.weight,
+            zone: settings.zone.as_str().into(),
+        };
+        let fences = identity.fences.as_deref();
+        // The classes of a node without a section [cluster] are applied at each start.
+        let classes = if settings.is_configured() { config.classes.clone() } else { Vec::new() };
+        let mut agent = Agent::new(own, config, fences, platform.now()).map_err(|error| {
+            ClusterError::Consensus(format!("{error}: start with an empty data directory"))
+        })?;
+        agent.await_witnesses(platform.now());
+        let standing = standing::StandingState::load(&store, &mut agent)?;
+        let stored_fences = agent.fences();
+        identity::store_fences(&store, fences, &stored_fences)?;
+        let lease_ended = Cell::new(platform.now());
+        let id = status::hex(identity.node.0);
+        let events = RefCell::new(EventLog::new(id.clone(), classes));
+        let inner = Inner {
+            platform,
+            id,
+            settings,
+            tls,
+            client_tls: threads.client_tls,
+            certificates: threads.certificates,
+            agent: RefCell::new(agent),
+            consensus,
+            store,
+            fences: Fences::new(stored_fences),
+            lease: threads.lease,
+            data_links: threads.data_links,
+            lease_ended,
+            control: threads.control,
+            routed: Cell::default(),
+            catching_up: Cell::default(),
+            waiting_changes: RefCell::default(),
+            draining: Cell::default(),
+            balance: RefCell::default(),
+            surveys: Semaphore::new(survey::SURVEYS_MAX),
+            metrics: threads.metrics,
+            monitor: threads.monitor,
+            leadership: RefCell::default(),
+            links: RefCell::default(),
+            state: RefCell::default(),
+            failure: RefCell::default(),
+            failed: Notify::new(),
+            progress: Notify::new(),
+            counters: Counters::default(),
+            wrong_clock: clock::WrongClock::default(),
+            standing,
+            events,
+        };
+        Ok((Self { inner: Rc::new(inner) }, rpcs_receiver))
+    }
+
+    /// Starts all tasks. `listener` accepts links of other nodes.
+    ///
+    /// # Errors
+    /// An interrupted bootstrap can't be completed.
+    pub async fn spawn(
+        &self,
+        rpcs_receiver: mpsc::Receiver<Rpc>,
+        proposals: Proposals,
+        listener: Option<P::LinkListener>,
+    ) -> Result<(), ClusterError> {
+        self.read_wall_clock();
+        bootstrap::resume(self).await.map_err(|error| ClusterError::Consensus(error.to_string()))?;
+        drive::spawn(self, rpcs_receiver);
+        self.inner.platform.spawn(self.clone().pass_on_proposals(proposals));
+        if let Some(listener) = listener {
+            links::accept::spawn(self, listener);
+        }
+        links::dial::update_targets(self);
+        Ok(())
+    }
+
+    /// The newest metadata that this node has.
+    #[must_use]
+    pub fn metadata(&self) -> Arc<ClusterMetadata> {
+        Arc::clone(self.inner.agent.borrow().metadata())
+    }
+
+    #[must_use]
+    pub fn own(&self) -> NodeIdentity {
+        self.inner.agent.borrow().node_identity().clone()
+    }
+
+    /// When the lease ends, by this node's clock; 0 without a lease.
+    #[must_use]
+    pub fn lease_until(&self) -> Time {
+        self.inner.lease.until()
+    }
+
+    /// The lease cell that all shards read.
+    #[must_use]
+    pub fn lease(&self) -> LeaseCell {
+        self.inner.lease.clone()
+    }
+
+    #[must_use]
+    pub fn is_isolated(&self) -> bool {
+        self.inner.agent.borrow().is_isolated()
+    }
+
+    /// The newest voters that this node knows.
+    #[must_use]
+    pub fn voters(&self) -> multibeam_wire::link::Voters {
+        self.inner.agent.borrow().voters()
+    }
+
+    /// Nodes that this voter has fenced and the metadata has not decided about yet.
+    #[must_use]
+    pub fn pending_fences(&self) -> Vec<FenceTarget> {
+        self.inner.agent.borrow().pending_fences()
+    }
+
+    /// Returns, with the reason, once the node can't continue.
+    pub async fn failure(&self) -> String {
+        loop {
+            let failed = self.inner.failed.notified();
+            if let Some(failure) = self.inner.failure.borrow().clone() {
+                return failure;
+            }
+            failed.await;
+        }
+    }
+
+    fn fail(&self, reason: String) {
+        tracing::error!(node = %self.id(), error = %reason, "cluster failed, the node stops");
+        self.inner.failure.borrow_mut().get_or_insert(reason);
+        self.inner.failed.notify_one();
+    }
+
+    /// Waits up to `patience` for a lease. Returns whether the node has one.
+    pub async fn wait_for_lease(&self, patience: Duration) -> bool {
+        let give_up = self.inner.platform.now() + patience;
+        loop {
+            let now = self.inner.platform.now();
+            if self.inner.lease.until() > now {
+                return true;
+            }
+            if now >= give_up {
+                return false;
+            }
+            tokio::select! {
+                biased;
+                () = self.inner.progress.notified() => {}
+                () = self.inner.platform.sleep(give_up.since(now)) => {}
+            }
+        }
+    }
+
+    pub(crate) fn id(&self) -> &str {
+        &self.inner.id
+    }
+
+    pub(crate) fn now(&self) -> Time {
+        self.inner.platform.now()
+    }
+}
+
+/// How the cluster part reaches other threads of the node.
+#[derive(Debug)]
+pub struct OtherThreads<S> {
+    /// Read by the shards.
+    pub lease: LeaseCell,
+    /// Leads to the link thread.
+    pub data_links: DataLinks<S>,
+    /// Leads to the shards.
+    pub control: Control,
+    pub metrics: Arc<[Arc<ShardMetrics>]>,
+    pub monitor: Option<Monitor>,
+    /// Gets the keys of session tickets, which the shards use.
+    pub client_tls: Option<ClientTls>,
+    /// Kept up to date by the admin thread.
+    pub certificates: Certificates,
+}
+
+/// The open store of a node and the identity that was read from it.
+#[derive(Debug)]
+pub struct Opened {
+    store: Store,
+    identity: StoredIdentity,
+}
+
+impl Opened {
+    /// Id of this node for logs, 16 hexadecimal digits.
+    #[must_use]
+    pub fn node(&self) -> String {
+        status::hex(self.identity.node.0)
+    }
+
+    /// This process, as the owner of replicas.
+    #[must_use]
+    pub const fn replica(&self) -> Replica {
+        Replica { node: self.identity.node, incarnation: self.identity.incarnation }
+    }
+}
+
+/// Opens the node's store and starts a new incarnation.
+///
+/// # Errors
+/// See [`IdentityError`].
+pub fn open<P: Platform>(platform: &P, settings: &ClusterSettings) -> Result<Opened, IdentityError> {
+    let (store, identity) = identity::open(platform, settings)?;
+    Ok(Opened { store, identity })
+}
+
+/// Advertised addresses of this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Addresses {
+    /// For other nodes.
+    pub links: String,
+    /// For clients.
+    pub clients: String,
+}

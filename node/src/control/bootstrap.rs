@@ -1,0 +1,296 @@
+//! Bootstrap: creates a cluster, on one node and once.
+//!
+//! Without a section `[cluster]` a node creates a cluster of its own at its first start. With it, an operator
+//! runs `multibeam cluster bootstrap` against one of the initial voters. That node checks that it is linked
+//! with all of them, stores the new cluster id and the first voters, and initializes the consensus. All other
+//! nodes join.
+
+use super::{Cluster, identity};
+use crate::config::can_vote;
+use crate::peer::links::Links;
+use crate::platform::Platform;
+use multibeam_proto::cluster::metadata::ClusterMetadata;
+use multibeam_wire::limits::VOTERS_MAX;
+use multibeam_wire::link::{ClusterId, DiskId};
+use std::collections::BTreeMap;
+
+/// Why a bootstrap was rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum BootstrapError {
+    #[error("[cluster] initial_voters is empty: list the link addresses of the first voters")]
+    NoVoters,
+    #[error("this node ({0}) is not in initial_voters: bootstrap one of those nodes, or add this one")]
+    NotInitialVoter(String),
+    /// An initial voter is not linked.
+    #[error("no link to {address}: {reason}")]
+    NotLinked { address: String, reason: String },
+    /// An initial voter belongs to another cluster.
+    #[error("{address} already belongs to cluster {:032x}: let this node join it, or empty the data directory of {address}", .cluster.0)]
+    InOtherCluster { address: String, cluster: ClusterId },
+    /// Two addresses of one node.
+    #[error(
+        "{one} and {other} in initial_voters are the same node: list each node once, with its advertised address"
+    )]
+    DuplicateVoter { one: String, other: String },
+    /// Too many, or an even number.
+    #[error(
+        "initial_voters lists {0} nodes: list an odd number, at most {VOTERS_MAX}; other nodes join later"
+    )]
+    VoterCount(usize),
+    /// This node has joined a cluster that it did not bootstrap.
+    #[error("this node already belongs to cluster {:032x}; 'multibeam cluster status' shows it", .0.0)]
+    AlreadyJoined(ClusterId),
+    #[error(
+        "this node already belongs to cluster {:032x}, and reaches no majority of its voters: start or reconnect them; if \
+         their disks are lost for good, run 'multibeam cluster recover' on a surviving node",
+        .0.0
+    )]
+    QuorumLost(ClusterId),
+    /// An error of the store or of the consensus.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Result of a bootstrap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bootstrapped {
+    pub cluster: ClusterId,
+    /// False if this node had created the cluster before.
+    pub is_new: bool,
+}
+
+/// Completes a bootstrap, restore or recovery that was interrupted by a restart; bootstraps a node without `[cluster]`.
+pub(super) async fn resume<P: Platform>(cluster: &Cluster<P>) -> Result<(), BootstrapError> {
+    let own = cluster.own();
+    let first = identity::first_voters(&cluster.inner.store).map_err(failed)?;
+    if let Some(metadata) = identity::first_metadata(&cluster.inner.store).map_err(failed)? {
+        let voters = first.unwrap_or_else(|| vec![own.disk]);
+        cluster.inner.consensus.replace(&voters, &metadata).await.map_err(failed)?;
+        identity::remove_first_metadata(&cluster.inner.store).map_err(failed)?;
+        cluster.update_consensus();
+        return Ok(());
+    }
+    match first {
+        // The voters may have changed since.
+        Some(_) if cluster.inner.consensus.is_initialized().await => Ok(()),
+        Some(voters) => initialize(cluster, &voters).await,
+        None if own.cluster == ClusterId::default() && !cluster.inner.settings.is_configured() => {
+            create(cluster, &[own.disk]).await
+        }
+        None => Ok(()),
+    }
+}
+
+fn failed(error: impl ToString) -> BootstrapError {
+    BootstrapError::Failed(error.to_string())
+}
+
+fn new_id<P: Platform>(cluster: &Cluster<P>) -> ClusterId {
+    let mut bytes = [0; 16];
+    cluster.inner.platform.entropy(&mut bytes);
+    ClusterId::new(u128::from_be_bytes(bytes))
+}
+
+async fn create<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
+    let id = new_id(cluster);
+    identity::store_cluster(&cluster.inner.store, id, Some(voters)).map_err(failed)?;
+    cluster.joined(id);
+    tracing::info!(node = %cluster.id(), cluster = %format_args!("{:032x}", id.0), voters = voters.len(), "cluster bootstrapped");
+    initialize(cluster, voters).await
+}
+
+async fn initialize<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
+    let initialized = cluster.inner.consensus.initialize(voters).await;
+    initialized.map_err(failed)?;
+    cluster.update_consensus();
+    Ok(())
+}
+
+impl<P: Platform> Cluster<P> {
+    /// Records that the node belongs to cluster `id`, which is durable already. Closes all links: their
+    /// handshakes named no cluster, or the one before a recovery.
+    pub(crate) fn joined(&self, id: ClusterId) {
+        self.inner.agent.borrow_mut().set_cluster(id);
+        self.inner.links.borrow().close_all();
+    }
+
+    /// Creates the cluster of the configured initial voters and returns its id. Has no effect if this node
+    /// has done so before.
+    ///
+    /// # Errors
+    /// See [`BootstrapError`]. Nothing was changed, except with [`BootstrapError::Failed`].
+    pub async fn bootstrap(&self) -> Result<Bootstrapped, BootstrapError> {
+        let own = self.own();
+        if self.has_lost_quorum() {
+            return Err(BootstrapError::QuorumLost(own.cluster));
+        }
+        self.check_initial_voter()?;
+        if own.cluster != ClusterId::default() {
+            let is_creator = identity::first_voters(&self.inner.store);
+            let is_creator = is_creator.map_err(failed)?.is_some();
+            if !is_creator {
+                return Err(BootstrapError::AlreadyJoined(own.cluster));
+            }
+            resume(self).await?;
+            return Ok(Bootstrapped { cluster: own.cluster, is_new: false });
+        }
+        let voters = self.first_voters()?;
+        create(self, &voters).await?;
+        Ok(Bootstrapped { cluster: self.own().cluster, is_new: true })
+    }
+
+    /// As [`Cluster::bootstrap`] on a node without a cluster, but the cluster begins with `metadata`.
+    pub(super) async fn bootstrap_from(&self, metadata: &ClusterMetadata) -> Result<(), BootstrapError> {
+        self.check_initial_voter()?;
+        let voters = self.first_voters()?;
+        self.begin_with(new_id(self), Some(&voters), metadata).await
+    }
+
+    /// Takes the cluster id `id`, and replaces the log by `metadata`. Without `first_voters`, this node is the only voter.
+    ///
+    /// The id comes first, so that no node of another cluster ever meets the new log. The metadata is stored with it, so
+    /// that [`resume`] can finish after a crash.
+    pub(super) async fn begin_with(
+        &self,
+        id: ClusterId,
+        first_voters: Option<&[DiskId]>,
+        metadata: &ClusterMetadata,
+    ) -> Result<(), BootstrapError> {
+        identity::store_beginning(&self.inner.store, id, first_voters, metadata).map_err(failed)?;
+        self.joined(id);
+        resume(self).await
+    }
+
+    fn check_initial_voter(&self) -> Result<(), BootstrapError> {
+        let voters = &self.inner.settings.initial_voters;
+        if voters.is_empty() {
+            return Err(BootstrapError::NoVoters);
+        }
+        if !voters.iter().any(|address| self.is_own(address)) {
+            return Err(BootstrapError::NotInitialVoter(self.own().address.to_string()));
+        }
+        Ok(())
+    }
+
+    /// The disks of the configured initial voters, none of which belongs to a cluster.
+    fn first_voters(&self) -> Result<Vec<DiskId>, BootstrapError> {
+        let own = self.own();
+        let links = self.inner.links.borrow();
+        let mut voters: BTreeMap<DiskId, &String> = BTreeMap::new();
+        for address in &self.inner.settings.initial_voters {
+            let store =
+                if self.is_own(address) { own.disk } else { self.clusterless_disk_at(address, &links)? };
+            if let Some(one) = voters.insert(store, address) {
+                return Err(BootstrapError::DuplicateVoter { one: one.clone(), other: address.clone() });
+            }
+        }
+        if !can_vote(voters.len()) {
+            return Err(BootstrapError::VoterCount(voters.len()));
+        }
+        Ok(voters.into_keys().collect())
+    }
+
+    fn clusterless_disk_at(&self, address: &str, links: &Links) -> Result<DiskId, BootstrapError> {
+        let Some(peer) = links.at(address) else {
+            let reason =
+                links.connection_errors().find(|(known, _)| *known == address).and_then(|(_, why)| why);
+            let reason = reason.unwrap_or_else(|| "connecting".to_owned());
+            return Err(BootstrapError::NotLinked { address: address.to_owned(), reason });
+        };
+        if peer.cluster == ClusterId::default() {
+            Ok(peer.disk)
+        } else {
+            Err(BootstrapError::InOtherCluster { address: address.to_owned(), cluster: peer.cluster })
+        }
+    }
+
+    fn is_own(&self, address: &str) -> bool {
+        self.inner.agent.borrow().node_identity().address == address
+            || self.inner.links.borrow().is_own(address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ClusterSettings;
+    use crate::control::{Addresses, OtherThreads, open};
+    use crate::linux::os::OsPlatform;
+    use crate::peer::link_thread::data_links;
+    use crate::shard::lease::LeaseCell;
+    use multibeam_proto::built_in;
+    use multibeam_proto::cluster::ClusterConfig;
+    use multibeam_proto::cluster::metadata::{Batch, Op};
+    use tokio::task::LocalSet;
+
+    /// Runs `test` with a node that is the only initial voter and has no cluster yet.
+    fn with_node(name: &str, test: impl AsyncFnOnce(&Cluster<OsPlatform>)) {
+        let dir = std::env::temp_dir().join(format!("multibeam-{name}-{}", std::process::id()));
+        let _ = std::fs::remove_dir_all(&dir);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        LocalSet::new().block_on(&runtime, async {
+            let platform = OsPlatform::open(&dir).unwrap();
+            let address = "127.0.0.1:7401".to_owned();
+            let settings = ClusterSettings {
+                listen: Some(address.parse().unwrap()),
+                initial_voters: vec![address.clone()],
+                ..ClusterSettings::default()
+            };
+            let opened = open(&platform, &settings).unwrap();
+            let addresses = Addresses { links: address, clients: "127.0.0.1:7400".to_owned() };
+            let (data_links, _new_links) = data_links();
+            let (control, _requests, _proposals) =
+                crate::control::runtime::control(multibeam_proto::Access::default());
+            let threads = OtherThreads {
+                client_tls: None,
+                certificates: crate::control::certificates::Certificates::new(
+                    None,
+                    None,
+                    platform.certificate_clock(),
+                ),
+                monitor: None,
+                lease: LeaseCell::none(),
+                data_links,
+                control,
+                metrics: std::sync::Arc::default(),
+            };
+            let config = ClusterConfig::default();
+            let started = Cluster::start(platform, settings, config, opened, None, threads, addresses).await;
+            let (cluster, _rpcs) = started.unwrap();
+            test(&cluster).await;
+            cluster.shutdown().await;
+        });
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn interrupted_bootstrap_is_completed_by_repeating_it() {
+        with_node("bootstrap", async |cluster| {
+            let id = ClusterId(9);
+            identity::store_cluster(&cluster.inner.store, id, Some(&[cluster.own().disk])).unwrap();
+            cluster.joined(id);
+            assert!(!cluster.inner.consensus.is_initialized().await);
+            for _ in 0..2 {
+                assert_eq!(cluster.bootstrap().await.unwrap().cluster, id);
+                assert!(cluster.inner.consensus.is_initialized().await);
+            }
+        });
+    }
+
+    #[test]
+    fn interrupted_recovery_is_completed_at_the_next_start() {
+        with_node("recovery", async |cluster| {
+            let (store, mut metadata) = (&cluster.inner.store, ClusterMetadata::default());
+            metadata.apply(&Batch { if_epoch: None, ops: vec![Op::SetClasses { classes: built_in() }] });
+            identity::store_beginning(store, ClusterId(9), None, &metadata).unwrap();
+            resume(cluster).await.unwrap();
+            let logged = cluster.inner.consensus.metadata_of_whole_log().await.unwrap();
+            assert!(logged.classes().is_some());
+            assert_eq!(
+                identity::first_metadata(store).unwrap(),
+                None,
+                "a later start would replace the log again"
+            );
+        });
+    }
+}

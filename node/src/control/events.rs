@@ -1,0 +1,172 @@
+//! Event log of the cluster: logs changes of membership, controller, voters and partitions, each once.
+//!
+//! It compares the state with that of the last call. Events that happen at one place in the code are logged there.
+
+use super::status::hex;
+use multibeam_proto::cluster::ConsensusFacts;
+use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, Refusal};
+use multibeam_proto::{Class, Replica, Time};
+use multibeam_wire::link::{DiskId, VoterSet};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Interval in which the same rejection of the same address is logged once: peers retry every few seconds.
+const REJECTION_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Addresses whose last rejection is remembered.
+const REJECTIONS_MAX: usize = 256;
+
+/// The state that was logged last.
+#[derive(Debug)]
+pub(crate) struct EventLog {
+    /// Id of this node, 16 hexadecimal digits.
+    node: String,
+    /// Topic classes of the configuration file of this node, unless it is alone.
+    classes: Vec<Class>,
+    metadata: Arc<ClusterMetadata>,
+    partitions_offline: usize,
+    /// The term in which this node is controller.
+    controller_term: Option<u64>,
+    voters: VoterSet,
+    refusal: Option<Refusal>,
+    slow_replicas: Vec<Replica>,
+    /// Times that a replica became slow.
+    slow_replicas_found: u64,
+    rejections: BTreeMap<IpAddr, (String, Time)>,
+}
+
+impl EventLog {
+    pub(super) fn new(node: String, classes: Vec<Class>) -> Self {
+        Self {
+            node,
+            classes,
+            metadata: Arc::default(),
+            partitions_offline: 0,
+            controller_term: None,
+            voters: VoterSet::default(),
+            refusal: None,
+            slow_replicas: Vec::new(),
+            slow_replicas_found: 0,
+            rejections: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn epoch(&self) -> u64 {
+        self.metadata.epoch()
+    }
+
+    /// `offline`: partitions without a leader and without a live in-sync replica.
+    pub(super) fn metadata(&mut self, metadata: &Arc<ClusterMetadata>, offline: usize) {
+        let (node, epoch) = (self.node.as_str(), metadata.epoch());
+        let before = std::mem::replace(&mut self.metadata, Arc::clone(metadata));
+        if before.members().is_empty() {
+            tracing::info!(%node, epoch, members = metadata.members().len(), "cluster metadata received");
+        } else {
+            for (id, member) in metadata.members() {
+                if before.members().get(id).is_none_or(|known| known.incarnation != member.incarnation) {
+                    let (peer, incarnation) = (hex(id.0), member.incarnation.0);
+                    tracing::info!(%node, %peer, address = %member.address, incarnation, epoch, "member joined");
+                }
+            }
+            for id in before.members().keys().filter(|id| !metadata.members().contains_key(id)) {
+                let (peer, address) = (hex(id.0), &before.members()[id].address);
+                match metadata.departed().get(id).map(|gone| gone.reason) {
+                    Some(Departure::Failed) => {
+                        tracing::warn!(%node, %peer, %address, epoch, "member removed: it stopped responding")
+                    }
+                    Some(Departure::Excluded) => {
+                        tracing::warn!(%node, %peer, %address, epoch, "member removed: it could not exchange data with all others");
+                    }
+                    reason => {
+                        tracing::info!(%node, %peer, %address, epoch, reason = reason.map(Departure::label), "member removed")
+                    }
+                }
+            }
+        }
+        match (before.classes(), metadata.classes()) {
+            (Some(before), Some(now)) if before != now => {
+                tracing::info!(%node, epoch, classes = now.iter().count(), "topic classes changed");
+            }
+            (None, Some(now))
+                if !self.classes.is_empty() && !now.iter().map(|(_, class)| class).eq(&self.classes) =>
+            {
+                tracing::warn!(
+                    %node,
+                    "the topic classes of the configuration file are not those of the cluster, which apply; \
+                     'multibeam classes apply FILE' changes them on all nodes"
+                );
+            }
+            _ => {}
+        }
+        let before = std::mem::replace(&mut self.partitions_offline, offline);
+        if offline > before {
+            tracing::warn!(%node, epoch, partitions = offline, "partitions offline: no live in-sync replica");
+        } else if offline == 0 && before > 0 {
+            tracing::info!(%node, epoch, "no partition is offline any more");
+        }
+    }
+
+    pub(super) fn consensus(&mut self, facts: &ConsensusFacts) {
+        let (node, term) = (self.node.as_str(), facts.term);
+        let controller_term = facts.is_controller.then_some(term);
+        if controller_term != self.controller_term {
+            match (self.controller_term, controller_term) {
+                (_, Some(term)) => tracing::info!(%node, term, "elected controller"),
+                (Some(_), None) => tracing::info!(%node, term, "no longer controller"),
+                (None, None) => {}
+            }
+            self.controller_term = controller_term;
+        }
+        // During a change there are two sets; the event is its end.
+        let voters = facts.voters.present;
+        if facts.voters_committed && facts.voters.before.is_empty() && voters != self.voters {
+            let disks: Vec<String> = voters.disks().iter().map(|DiskId(disk)| hex(*disk)).collect();
+            tracing::info!(%node, term, voters = %disks.join(","), "new set of voters");
+            self.voters = voters;
+        }
+    }
+
+    pub(super) fn refusal(&mut self, refusal: Option<Refusal>) {
+        if let Some(error) = refusal
+            && self.refusal != refusal
+        {
+            tracing::warn!(node = %self.node, %error, "proposal refused");
+        }
+        self.refusal = refusal;
+    }
+
+    pub(super) fn slow_replicas(&mut self, slow: Vec<Replica>) {
+        let node = self.node.as_str();
+        for replica in slow.iter().filter(|replica| !self.slow_replicas.contains(replica)) {
+            let address = self.metadata.members().get(&replica.node).map(|member| member.address.as_str());
+            let peer = hex(replica.node.0);
+            tracing::warn!(%node, %peer, address, "replica is slow; it is dropped from in-sync sets that have enough others");
+            self.slow_replicas_found += 1;
+        }
+        for replica in self.slow_replicas.iter().filter(|replica| !slow.contains(replica)) {
+            tracing::info!(%node, peer = %hex(replica.node.0), "replica no longer counts as slow");
+        }
+        self.slow_replicas = slow;
+    }
+
+    pub(super) const fn slow_replicas_found(&self) -> u64 {
+        self.slow_replicas_found
+    }
+
+    pub(crate) fn peer_rejected(&mut self, address: IpAddr, error: &str, now: Time) {
+        let repeated = self
+            .rejections
+            .get(&address)
+            .is_some_and(|(last, at)| last == error && now.since(*at) < REJECTION_INTERVAL);
+        if repeated {
+            return;
+        }
+        if self.rejections.len() >= REJECTIONS_MAX {
+            self.rejections.clear();
+        }
+        self.rejections.insert(address, (error.to_owned(), now));
+        tracing::warn!(node = %self.node, %address, error, "peer rejected");
+    }
+}

@@ -1,0 +1,63 @@
+//! Overview of a node for the console: counters, latencies, clients in trouble and warnings.
+
+use super::{Cluster, requests};
+use crate::linux::monitor::{Troubled, warnings};
+use crate::platform::Platform;
+use multibeam_proto::latency::{Histogram, Stage, Timed};
+use multibeam_proto::{Finding, NodeId, Question, Stat, Time};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Clients in trouble that a node names.
+const NAMED_MAX: usize = 8;
+
+/// `None` for a member that did not answer.
+pub type Overviews = BTreeMap<NodeId, Option<Overview>>;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Overview {
+    pub now: Time,
+    /// By the names of their metrics, so that other builds can read them.
+    pub stats: BTreeMap<String, u64>,
+    /// By stage.
+    pub latencies: [Histogram; 3],
+    /// Of each stage within the last minute.
+    pub slowest: Vec<Timed>,
+    pub bytes_sent: BTreeMap<NodeId, u64>,
+    pub troubled: usize,
+    pub named: Vec<Troubled>,
+    pub warnings: Vec<String>,
+}
+
+impl<P: Platform> Cluster<P> {
+    pub async fn overviews(&self) -> Overviews {
+        self.ask_members(requests::OVERVIEW, Vec::new(), self.overview()).await.into_iter().collect()
+    }
+
+    pub(super) async fn overview(&self) -> Option<Overview> {
+        let Finding::Load { latencies: report, bytes_sent } = self.ask_shards(Question::Load).await? else {
+            return None;
+        };
+        let sum = |stat: &Stat| {
+            (stat.metric().to_owned(), self.inner.metrics.iter().map(|it| it.load(*stat)).sum())
+        };
+        let mut latencies = [Histogram::default(); 3];
+        for stages in report.classes.values() {
+            latencies.iter_mut().zip(stages).for_each(|(all, of_class)| all.merge(of_class));
+        }
+        let slowest =
+            |stage| report.slowest.iter().filter(|it| it.stage == stage).max_by_key(|it| it.us).cloned();
+        let tracked =
+            self.inner.monitor.as_ref().map(|monitor| monitor.tracker.tracked()).unwrap_or_default();
+        Some(Overview {
+            now: self.now(),
+            stats: Stat::ALL.iter().map(sum).collect(),
+            latencies,
+            slowest: Stage::ALL.into_iter().filter_map(slowest).collect(),
+            bytes_sent,
+            troubled: tracked.troubled.len(),
+            named: tracked.troubled.values().take(NAMED_MAX).cloned().collect(),
+            warnings: warnings::newest(),
+        })
+    }
+}

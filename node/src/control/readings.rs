@@ -1,0 +1,465 @@
+//! Metrics of the cluster for `/metrics`, and the lease status for `/readyz`.
+
+use super::Cluster;
+use super::status::{PartitionCounts, role};
+use crate::peer::link_thread::LinkTraffic;
+use crate::platform::Platform;
+use multibeam_consensus::Role;
+use multibeam_proto::StatKind;
+use multibeam_proto::cluster::metadata::Departure;
+use multibeam_proto::cluster::{Contact, Health, Isolation, LeaseRequests};
+use multibeam_wire::link::LinkPurpose;
+use std::time::Duration;
+
+/// Whether this node has a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseStatus {
+    pub in_cluster: bool,
+    /// Time until the lease ends; zero without one.
+    pub remaining: Duration,
+    /// Time since the last lease ended; zero with one.
+    pub missing_for: Duration,
+    /// The node has been without a lease for `isolated_after_ms`.
+    pub isolated: bool,
+    /// The node could not exchange data with some members, and was excluded for that (R12).
+    pub excluded: bool,
+    /// Number of partitions whose messages the node still copies after its start.
+    pub catching_up: usize,
+    /// The node gives its partitions and clients to others, and stops.
+    pub draining: bool,
+}
+
+impl LeaseStatus {
+    /// Why the node is not ready for clients; `None` if it is.
+    #[must_use]
+    pub fn not_ready_reason(&self) -> Option<String> {
+        let copies = || format!("copying the messages of {} partitions", self.catching_up);
+        let drains = || "draining".to_owned();
+        let reason = self.draining.then(drains).or_else(|| self.no_lease_reason());
+        reason.or_else(|| (self.catching_up > 0).then(copies))
+    }
+
+    /// Why the node acknowledges nothing; `None` if it does.
+    #[must_use]
+    pub fn no_lease_reason(&self) -> Option<String> {
+        if !self.in_cluster {
+            return Some("cluster not bootstrapped; run `multibeam cluster bootstrap`".to_owned());
+        }
+        if self.excluded {
+            return Some(
+                "excluded: this node has not reached all members; see `multibeam cluster status`".to_owned(),
+            );
+        }
+        if self.isolated {
+            return Some(format!("isolated: no lease for {} ms", self.missing_for.as_millis()));
+        }
+        self.remaining.is_zero().then(|| "no lease".to_owned())
+    }
+}
+
+/// A peer that is linked or a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct PeerReading {
+    node: String,
+    contact: Contact,
+    round_trip: Option<Duration>,
+}
+
+/// Values of all cluster metrics at one moment.
+#[derive(Clone, Debug)]
+pub struct ClusterReadings {
+    epoch: u64,
+    members: usize,
+    voters: usize,
+    health: Health,
+    /// In the order of [`ABSENCES`].
+    absent: [usize; 3],
+    lease_status: LeaseStatus,
+    requests: LeaseRequests,
+    fences: usize,
+    leases_lost: u64,
+    times_isolated: u64,
+    peers: Vec<PeerReading>,
+    /// By purpose and direction.
+    links: [(&'static str, u64); 4],
+    traffic: LinkTraffic,
+    dials: u64,
+    dials_failed: u64,
+    tls_full: u64,
+    tls_resumed: u64,
+    peers_rejected: u64,
+    proposals: u64,
+    partitions: PartitionCounts,
+    slow_replicas: usize,
+    slow_replicas_found: u64,
+    role: Role,
+    write_us: u64,
+    term: u64,
+    lag: u64,
+    clock_error_ms: u64,
+}
+
+/// Label (if the metric has one) and value; microseconds for a metric in seconds.
+type Series = (Option<(&'static str, String)>, u64);
+
+/// A metric of `/metrics`, and its row in the documents.
+#[derive(Clone, Copy, Debug)]
+pub struct ClusterMetric {
+    /// Name without the prefix `multibeam_cluster_` and the suffix `_total`.
+    pub metric: &'static str,
+    pub kind: StatKind,
+    pub help: &'static str,
+    read: fn(&ClusterReadings) -> Vec<Series>,
+}
+
+const fn gauge(
+    metric: &'static str,
+    help: &'static str,
+    read: fn(&ClusterReadings) -> Vec<Series>,
+) -> ClusterMetric {
+    ClusterMetric { metric, kind: StatKind::Gauge, help, read }
+}
+
+const fn counter(
+    metric: &'static str,
+    help: &'static str,
+    read: fn(&ClusterReadings) -> Vec<Series>,
+) -> ClusterMetric {
+    ClusterMetric { metric, kind: StatKind::Count, help, read }
+}
+
+fn one(value: u64) -> Vec<Series> {
+    vec![(None, value)]
+}
+
+fn directions(sent: u64, received: u64) -> Vec<Series> {
+    vec![
+        (Some(("direction", "sent".to_owned())), sent),
+        (Some(("direction", "received".to_owned())), received),
+    ]
+}
+
+/// One series for each value of a label.
+fn labelled<const N: usize>(label: &'static str, counts: [(&str, usize); N]) -> Vec<Series> {
+    counts.map(|(value, count)| (Some((label, value.to_owned())), count as u64)).to_vec()
+}
+
+const ABSENCES: [Departure; 3] = [Departure::Failed, Departure::Excluded, Departure::Stopped];
+
+const CONTACTS: [Contact; 3] = [Contact::Alive, Contact::Degraded, Contact::Silent];
+
+const ROLES: [Role; 5] = [Role::Leader, Role::Follower, Role::Candidate, Role::Learner, Role::Stopped];
+
+impl ClusterMetric {
+    /// In the order of the documents.
+    pub const ALL: &[Self] = &[
+        gauge("epoch", "Epoch of the metadata on this node.", |now| one(now.epoch)),
+        gauge("members", "Members of the cluster.", |now| one(now.members as u64)),
+        gauge("voters", "Voters of the consensus, including those being removed.", |now| {
+            one(now.voters as u64)
+        }),
+        gauge(
+            "absent_nodes",
+            "Former members that are expected back, by state: failed, excluded or stopped.",
+            |now| labelled("state", [0, 1, 2].map(|at| (ABSENCES[at].label(), now.absent[at]))),
+        ),
+        gauge(
+            "failures_tolerated",
+            "How many more voters may fail before the cluster stops; 0 also without a majority.",
+            |now| one(now.health.failures_tolerated.unwrap_or(0) as u64),
+        ),
+        gauge("voters_behind", "Voters that are missing, or that lack many log entries, by state.", |now| {
+            labelled(
+                "state",
+                [("missing", now.health.missing_voters.len()), ("lagging", now.health.lagging_voters.len())],
+            )
+        }),
+        gauge("critical_zones", "Zones whose loss would stop the cluster.", |now| {
+            one(now.health.critical_zones.len() as u64)
+        }),
+        gauge(
+            "too_slow",
+            "Round trips to peers and disks of voters that take longer than the settings allow for, by kind.",
+            |now| {
+                labelled(
+                    "kind",
+                    [("round_trip", now.health.slow_links.len()), ("disk", now.health.slow_disks.len())],
+                )
+            },
+        ),
+        gauge("lease_seconds", "Time until the lease of this node ends; 0 without one.", |now| {
+            one(now.lease_status.remaining.as_micros() as u64)
+        }),
+        counter("leases_lost", "Times that this node lost its lease.", |now| one(now.leases_lost)),
+        counter("lease_requests", "Lease requests of other nodes to this voter, by result.", |now| {
+            vec![
+                (Some(("result", "granted".to_owned())), now.requests.granted),
+                (Some(("result", "refused".to_owned())), now.requests.refused),
+            ]
+        }),
+        gauge(
+            "fences",
+            "Nodes that this voter has fenced and the metadata has not decided about yet.",
+            |now| one(now.fences as u64),
+        ),
+        gauge("isolated", "1 while this node is isolated, else 0.", |now| {
+            one(now.lease_status.isolated.into())
+        }),
+        counter("times_isolated", "Times that this node became isolated.", |now| one(now.times_isolated)),
+        gauge("peers", "Other nodes that are members or linked, by contact.", |now| {
+            let count = |contact| now.peers.iter().filter(|peer| peer.contact == contact).count() as u64;
+            CONTACTS.map(|contact| (Some(("contact", contact.label().to_owned())), count(contact))).to_vec()
+        }),
+        gauge("round_trip_seconds", "Time from the last heartbeat to its answer, by peer.", |now| {
+            let trip = |peer: &PeerReading| {
+                let micros = u64::try_from(peer.round_trip?.as_micros()).unwrap_or(u64::MAX);
+                Some((Some(("peer", peer.node.clone())), micros))
+            };
+            now.peers.iter().filter_map(trip).collect()
+        }),
+        gauge("links", "Established connections to other nodes, by purpose and direction.", |now| {
+            now.links.map(|(kind, count)| (Some(("link", kind.to_owned())), count)).to_vec()
+        }),
+        counter("messages", "Messages between home shards of this node and others, by direction.", |now| {
+            directions(now.traffic.messages_sent, now.traffic.messages_received)
+        }),
+        counter("message_bytes", "Bytes of these messages, with their prefixes.", |now| {
+            directions(now.traffic.bytes_sent, now.traffic.bytes_received)
+        }),
+        counter("dials", "Attempts to connect to other nodes.", |now| one(now.dials)),
+        counter("dials_failed", "Failed attempts to connect to other nodes.", |now| one(now.dials_failed)),
+        counter("tls_handshakes", "TLS handshakes on links in both directions, by kind.", |now| {
+            vec![
+                (Some(("kind", "full".to_owned())), now.tls_full),
+                (Some(("kind", "resumed".to_owned())), now.tls_resumed),
+            ]
+        }),
+        counter("peers_rejected", "Handshakes in which this node rejected the peer.", |now| {
+            one(now.peers_rejected)
+        }),
+        counter("proposals", "Batches that this node proposed as controller.", |now| one(now.proposals)),
+        gauge("partitions", "Partitions with a record.", |now| one(now.partitions.total as u64)),
+        gauge("partitions_with_leader", "Partitions with a leader.", |now| {
+            one(now.partitions.with_leader as u64)
+        }),
+        gauge(
+            "partitions_offline",
+            "Partitions without a leader and without a live in-sync replica.",
+            |now| one(now.partitions.offline as u64),
+        ),
+        gauge(
+            "partitions_below_min_in_sync",
+            "Partitions that accept no publishes, since too few replicas are in sync.",
+            |now| one(now.partitions.below_min_in_sync as u64),
+        ),
+        gauge("partitions_moving", "Partitions whose replicas are not those that they should have.", |now| {
+            one(now.partitions.moving as u64)
+        }),
+        gauge("slow_replicas", "Other nodes whose replicas keep delaying the commits of this node.", |now| {
+            one(now.slow_replicas as u64)
+        }),
+        counter(
+            "slow_replicas_found",
+            "Times that this node found the replicas of another one to be slow.",
+            |now| one(now.slow_replicas_found),
+        ),
+        gauge("role", "1 for the role of this node in the consensus, 0 for the other roles.", |now| {
+            ROLES.map(|each| (Some(("role", role(each).to_owned())), u64::from(each == now.role))).to_vec()
+        }),
+        gauge(
+            "write_seconds",
+            "Duration of this node's last durable write of the consensus, or of the one in progress if that is longer. A voter writes at least every 5 s.",
+            |now| one(now.write_us),
+        ),
+        gauge(
+            "clock_error_seconds",
+            "Difference between the wall clock of this node and the median of those of the voters.",
+            |now| one(now.clock_error_ms.saturating_mul(1000)),
+        ),
+        gauge("term", "Term of the consensus.", |now| one(now.term)),
+        gauge("lag", "Log entries that this node has not applied to its metadata yet.", |now| one(now.lag)),
+    ];
+
+    pub(crate) fn read(&self, readings: &ClusterReadings) -> Vec<Series> {
+        (self.read)(readings)
+    }
+}
+
+impl<P: Platform> Cluster<P> {
+    #[must_use]
+    pub fn lease_status(&self) -> LeaseStatus {
+        let (now, agent) = (self.now(), self.inner.agent.borrow());
+        let until = self.inner.lease.until();
+        let remaining = until.since(now);
+        let last = until.max(self.inner.lease_ended.get());
+        let missing_for = if remaining.is_zero() { now.since(last) } else { Duration::ZERO };
+        LeaseStatus {
+            in_cluster: agent.node_identity().cluster.0 != 0,
+            remaining,
+            missing_for,
+            isolated: agent.is_isolated(),
+            excluded: agent.isolation() >= Isolation::Excluded,
+            catching_up: self.inner.catching_up.get().unwrap_or(0),
+            draining: self.inner.draining.get().is_some(),
+        }
+    }
+
+    fn count_links(&self) -> [(&'static str, u64); 4] {
+        let links = self.inner.links.borrow();
+        let count = |purpose, dialled| links.count(purpose, dialled) as u64;
+        [
+            ("control_dialled", count(LinkPurpose::Control, true)),
+            ("control_accepted", count(LinkPurpose::Control, false)),
+            ("data_dialled", count(LinkPurpose::Data, true)),
+            ("data_accepted", count(LinkPurpose::Data, false)),
+        ]
+    }
+
+    /// Samples all metrics.
+    #[must_use]
+    pub fn readings(&self) -> ClusterReadings {
+        let (now, status, counters) = (self.now(), self.inner.consensus.status(), &self.inner.counters);
+        let agent = self.inner.agent.borrow();
+        let metadata = agent.metadata();
+        let peers = agent.peers(now);
+        let peers =
+            peers.filter(|peer| peer.peer.is_linked() || metadata.members().contains_key(&peer.peer.node));
+        ClusterReadings {
+            epoch: metadata.epoch(),
+            members: metadata.members().len(),
+            voters: agent.voters().all().count(),
+            health: agent.health(now),
+            absent: ABSENCES
+                .map(|reason| metadata.departed().values().filter(|gone| gone.reason == reason).count()),
+            lease_status: self.lease_status(),
+            requests: agent.lease_requests(),
+            fences: agent.pending_fences().len(),
+            leases_lost: counters.leases_lost.get(),
+            times_isolated: counters.times_isolated.get(),
+            peers: peers
+                .map(|peer| PeerReading {
+                    node: super::status::hex(peer.peer.node.0),
+                    contact: peer.contact,
+                    round_trip: peer.peer.round_trip,
+                })
+                .collect(),
+            links: self.count_links(),
+            traffic: self.inner.data_links.traffic(),
+            dials: counters.dials.get(),
+            dials_failed: counters.dials_failed.get(),
+            tls_full: counters.tls_full.get(),
+            tls_resumed: counters.tls_resumed.get(),
+            peers_rejected: counters.peers_rejected.get(),
+            proposals: counters.proposals.get(),
+            partitions: self.partition_counts(),
+            slow_replicas: self.inner.control.slow_replicas(now).len(),
+            slow_replicas_found: self.inner.events.borrow().slow_replicas_found(),
+            role: status.role,
+            write_us: u64::try_from(self.inner.store.write_time().as_micros()).unwrap_or(u64::MAX),
+            term: status.term,
+            lag: super::status::lag(&status),
+            clock_error_ms: self.clock_error_ms().unsigned_abs(),
+        }
+    }
+}
+
+#[cfg(test)]
+impl ClusterReadings {
+    /// Values for the test of the exposition, all different.
+    pub(crate) fn example() -> Self {
+        let peer = |node: &str, contact, round_trip| PeerReading { node: node.into(), contact, round_trip };
+        let lease_status = LeaseStatus {
+            excluded: false,
+            in_cluster: true,
+            remaining: Duration::from_millis(321),
+            missing_for: Duration::ZERO,
+            isolated: true,
+            catching_up: 0,
+            draining: false,
+        };
+        Self {
+            epoch: 17,
+            members: 3,
+            voters: 5,
+            health: Health {
+                failures_tolerated: Some(1),
+                critical_zones: vec!["a".into()],
+                lagging_voters: vec![Default::default()],
+                slow_disks: vec![Default::default()],
+                ..Health::default()
+            },
+            absent: [1, 2, 3],
+            lease_status,
+            requests: LeaseRequests { granted: 31, refused: 6 },
+            fences: 8,
+            leases_lost: 2,
+            times_isolated: 1,
+            peers: vec![
+                peer("b", Contact::Alive, Some(Duration::from_micros(250))),
+                peer("c", Contact::Silent, None),
+            ],
+            links: [
+                ("control_dialled", 2),
+                ("control_accepted", 3),
+                ("data_dialled", 1),
+                ("data_accepted", 0),
+            ],
+            traffic: LinkTraffic {
+                messages_sent: 41,
+                bytes_sent: 4100,
+                messages_received: 42,
+                bytes_received: 4200,
+            },
+            dials: 12,
+            dials_failed: 7,
+            tls_full: 14,
+            tls_resumed: 13,
+            peers_rejected: 4,
+            proposals: 9,
+            partitions: PartitionCounts {
+                total: 210,
+                with_leader: 200,
+                offline: 6,
+                below_min_in_sync: 5,
+                moving: 16,
+            },
+            slow_replicas: 18,
+            slow_replicas_found: 19,
+            role: Role::Leader,
+            write_us: 15,
+            term: 8,
+            lag: 11,
+            clock_error_ms: 19,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn not_ready_reason_names_the_first_cause() {
+        let millis = Duration::from_millis;
+        let lease_status = |in_cluster, lease, missing_for, isolated| {
+            let (remaining, missing_for) = (millis(lease), millis(missing_for));
+            LeaseStatus {
+                in_cluster,
+                remaining,
+                missing_for,
+                isolated,
+                excluded: false,
+                catching_up: 7,
+                draining: false,
+            }
+            .not_ready_reason()
+        };
+        assert_eq!(lease_status(true, 1, 0, false).as_deref(), Some("copying the messages of 7 partitions"));
+        assert_eq!(lease_status(true, 0, 30, false).as_deref(), Some("no lease"));
+        assert_eq!(lease_status(true, 0, 2100, true).as_deref(), Some("isolated: no lease for 2100 ms"));
+        assert_eq!(
+            lease_status(false, 0, 2100, true).as_deref(),
+            Some("cluster not bootstrapped; run `multibeam cluster bootstrap`")
+        );
+    }
+}

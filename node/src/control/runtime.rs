@@ -1,0 +1,788 @@
+//! Mailbox task of the runtime thread: probes the shards for `/healthz`, publishes for the admin server, passes on the
+//! cluster metadata and the keys for tokens, tells the shards to redirect clients, and tells them to stop.
+//!
+//! One task owns the mailbox ([`serve_mailbox`]); the admin server, [`crate::run()`] and the cluster tasks
+//! call it through [`Control`]. A probe uses the same ring and doorbell as all commands, so an answer shows
+//! that both work. Each shard has at most one unanswered request, so one reply slot is enough.
+
+mod inquiries;
+
+use crate::platform::{Platform, RuntimeMailbox};
+use crate::shard::kernel::Mailbox;
+use inquiries::Inquiry;
+use multibeam_proto::cluster::Surplus;
+use multibeam_proto::replication::{PROBATION_MAX, Proposal};
+use multibeam_proto::{
+    Access, ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Replica, Room, Routes,
+    Settings, ShardId, Stored, Time,
+};
+use multibeam_token::Policy;
+use multibeam_wire::ProducerId;
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::discriminant;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// A shard that does not answer a probe within this time is reported as silent. A turn takes milliseconds;
+/// the rest is tolerance for a machine that stalls briefly.
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Shards are told when the wall clock has moved by more than this against the monotonic clock.
+const CLOCK_STEP_MS: u64 = 50;
+
+/// Queued requests to the mailbox task.
+const REQUESTS_MAX: usize = 64;
+
+/// Health requests that share the next round of probes.
+const WAITING_MAX: usize = 64;
+
+/// Queued publishes. Each has up to 64 KiB.
+const PUBLISHES_MAX: usize = 16;
+
+/// Result of a round of probes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Health {
+    /// Shards that did not answer within [`PROBE_TIMEOUT`].
+    pub silent: Vec<usize>,
+    /// Number of shards probed.
+    pub shards: usize,
+    /// The node is stopping.
+    pub stopping: bool,
+}
+
+impl Health {
+    /// Whether all shards answered and the node is not stopping.
+    #[must_use]
+    pub fn is_good(&self) -> bool {
+        self.silent.is_empty() && !self.stopping
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum Request {
+    Health(oneshot::Sender<Health>),
+    Inquiry(Inquiry),
+}
+
+type PublishResult = Result<Stored, PublishRefusal>;
+
+/// A publish of the admin server.
+#[derive(Debug)]
+struct Publish {
+    /// Home shard of the topic.
+    home: usize,
+    /// `None` once it is sent.
+    request: Option<Box<PublishRequest>>,
+    result: oneshot::Sender<PublishResult>,
+}
+
+/// Handle of the mailbox task.
+#[derive(Clone, Debug)]
+pub struct Control {
+    requests: mpsc::Sender<Request>,
+    publishes: mpsc::Sender<Publish>,
+    /// Only the latest value counts. With a single receiver the order of wake-ups is deterministic.
+    redirect: watch::Sender<Redirect>,
+    balance: watch::Sender<Surplus>,
+    routes: watch::Sender<Arc<Routes>>,
+    policy: watch::Sender<Arc<Policy>>,
+    room: watch::Sender<Room>,
+    settings: watch::Sender<Option<Arc<Settings>>>,
+    served: watch::Receiver<u64>,
+    slow: watch::Receiver<SlowUntil>,
+    stop: mpsc::Sender<()>,
+}
+
+/// Until when a shard takes each replica for slow.
+type SlowUntil = BTreeMap<Replica, Time>;
+
+/// Changes of partition records that the leaders on this node propose.
+pub type Proposals = mpsc::Receiver<Box<[(PartitionId, Proposal)]>>;
+
+/// Batches of proposals that wait for the cluster tasks. More are dropped, and made again by the shards.
+const PROPOSALS_MAX: usize = 64;
+
+/// The receiving side of [`Control`].
+#[derive(Debug)]
+pub struct Requests {
+    requests: mpsc::Receiver<Request>,
+    publishes: mpsc::Receiver<Publish>,
+    redirect: watch::Receiver<Redirect>,
+    balance: watch::Receiver<Surplus>,
+    routes: watch::Receiver<Arc<Routes>>,
+    policy: watch::Receiver<Arc<Policy>>,
+    room: watch::Receiver<Room>,
+    settings: watch::Receiver<Option<Arc<Settings>>>,
+    /// What the shards have.
+    access: Access,
+    served: watch::Sender<u64>,
+    slow: watch::Sender<SlowUntil>,
+    proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
+    stop: mpsc::Receiver<()>,
+}
+
+/// `access`: what the shards start with.
+#[must_use]
+pub fn control(access: Access) -> (Control, Requests, Proposals) {
+    let (requests, requests_out) = mpsc::channel(REQUESTS_MAX);
+    let (publishes, publishes_out) = mpsc::channel(PUBLISHES_MAX);
+    let (stop, stop_out) = mpsc::channel(1);
+    let (redirect, redirect_out) = watch::channel(Redirect::None);
+    let (balance, balance_out) = watch::channel(Surplus::default());
+    let (routes, routes_out) = watch::channel(Arc::default());
+    let (policy, policy_out) = watch::channel(Arc::clone(&access.policy));
+    let (room, room_out) = watch::channel(Room::default());
+    let (settings, settings_out) = watch::channel(None);
+    let (served, served_out) = watch::channel(0);
+    let (slow, slow_out) = watch::channel(SlowUntil::new());
+    let (proposals, proposals_out) = mpsc::channel(PROPOSALS_MAX);
+    let requests_out = Requests {
+        requests: requests_out,
+        publishes: publishes_out,
+        redirect: redirect_out,
+        balance: balance_out,
+        routes: routes_out,
+        policy: policy_out,
+        room: room_out,
+        settings: settings_out,
+        access,
+        served,
+        slow,
+        proposals,
+        stop: stop_out,
+    };
+    let control = Control {
+        requests,
+        publishes,
+        redirect,
+        balance,
+        routes,
+        policy,
+        room,
+        settings,
+        served: served_out,
+        slow: slow_out,
+        stop,
+    };
+    (control, requests_out, proposals_out)
+}
+
+impl Control {
+    /// Probes every shard. `None` if too many requests are waiting or the node is ending.
+    pub async fn health(&self) -> Option<Health> {
+        let (answer, answered) = oneshot::channel();
+        self.requests.try_send(Request::Health(answer)).ok()?;
+        answered.await.ok()
+    }
+
+    /// Publishes a message of at most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes to a valid topic on its
+    /// home shard. `None` if too many publishes are waiting or the node is stopping; then the message is not
+    /// stored. Dropping the future does not cancel the publish.
+    pub async fn publish(&self, home: ShardId, topic: String, body: Vec<u8>) -> Option<PublishResult> {
+        let (result, published) = oneshot::channel();
+        let request =
+            Some(Box::new(PublishRequest { topic: topic.into(), body, ..PublishRequest::default() }));
+        self.publishes.try_send(Publish { home: home.0.into(), request, result }).ok()?;
+        published.await.ok()
+    }
+
+    /// Tells every shard whether to redirect all its clients.
+    pub fn set_redirect(&self, redirect: Redirect) {
+        self.redirect.send_replace(redirect);
+    }
+
+    /// Replicas on other nodes that keep delaying the commits of this one.
+    #[must_use]
+    pub fn slow_replicas(&self, now: Time) -> Vec<Replica> {
+        self.slow.borrow().iter().filter(|(_, until)| now < **until).map(|(replica, _)| *replica).collect()
+    }
+
+    /// Asks some clients to use another node.
+    pub fn balance(&self, surplus: Surplus) {
+        self.balance.send_replace(surplus);
+    }
+
+    /// Tells every shard which other nodes have room for clients. An idle shard is not woken without a change.
+    pub fn set_room(&self, room: Room) {
+        self.room.send_if_modified(|known| std::mem::replace(known, Arc::clone(&room)) != room);
+    }
+
+    pub fn configure(&self, settings: Settings) {
+        self.settings.send_replace(Some(Arc::new(settings)));
+    }
+
+    /// Gives every shard the newest cluster metadata.
+    pub fn set_routes(&self, routes: Arc<Routes>) {
+        self.routes.send_replace(routes);
+    }
+
+    /// Gives every shard the keys for tokens, and the time of the wall clock.
+    pub fn set_policy(&self, policy: Arc<Policy>) {
+        self.policy.send_replace(policy);
+    }
+
+    #[must_use]
+    pub fn policy(&self) -> Arc<Policy> {
+        Arc::clone(&self.policy.borrow())
+    }
+
+    /// The topic classes of the cluster; `None` before this node knows them.
+    #[must_use]
+    pub fn classes(&self) -> Option<Arc<ClassSet>> {
+        self.routes.borrow().classes.clone()
+    }
+
+    /// What the cluster metadata says about partitions.
+    #[must_use]
+    pub fn routes(&self) -> Arc<Routes> {
+        Arc::clone(&self.routes.borrow())
+    }
+
+    /// All shards act by the metadata of this epoch.
+    #[must_use]
+    pub fn served_epoch(&self) -> u64 {
+        *self.served.borrow()
+    }
+
+    /// Makes every shard stop. Repeating the call has no effect.
+    pub fn stop(&self) {
+        let _ = self.stop.try_send(());
+    }
+}
+
+/// Runs the mailbox task until every [`Control`] is dropped.
+pub async fn serve_mailbox<P: Platform>(
+    platform: P,
+    mailbox: P::RuntimeMailbox,
+    shards: usize,
+    requests: Requests,
+) {
+    let Requests {
+        mut requests,
+        mut publishes,
+        mut redirect,
+        mut balance,
+        mut routes,
+        mut policy,
+        mut room,
+        mut settings,
+        access,
+        served,
+        slow,
+        proposals,
+        mut stop,
+    } = requests;
+    let mut producer = [0; 16];
+    platform.entropy(&mut producer);
+    let producer = ProducerId(u128::from_le_bytes(producer));
+    let mut task = MailboxTask::new(mailbox, shards, producer, served, proposals);
+    (task.access, task.slow) = (access, slow);
+    let mut timeout = None;
+    loop {
+        if !task.settle() {
+            continue;
+        }
+        if task.round.is_none() {
+            timeout = None;
+            if task.begin_round() {
+                timeout = Some(Box::pin(platform.sleep(PROBE_TIMEOUT)));
+                continue;
+            }
+        }
+        let timed_out = async {
+            match &mut timeout {
+                Some(timeout) => timeout.await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = task.mailbox.rung() => {}
+            Some(()) = stop.recv() => task.stop(),
+            Ok(()) = redirect.changed() => {
+                let redirect = *redirect.borrow_and_update();
+                task.set_redirect(redirect);
+            }
+            Ok(()) = balance.changed() => {
+                let surplus = balance.borrow_and_update().clone();
+                task.balance(surplus);
+            }
+            Ok(()) = routes.changed() => {
+                let routes = Arc::clone(&routes.borrow_and_update());
+                task.set_routes(routes);
+            }
+            Ok(()) = policy.changed() => {
+                let policy = Arc::clone(&policy.borrow_and_update());
+                task.set_access(Access::new(policy, platform.wall_ms(), platform.now()));
+            }
+            Ok(()) = room.changed() => {
+                let room = Arc::clone(&room.borrow_and_update());
+                task.tell_all(&Command::Room(room));
+            }
+            Ok(()) = settings.changed() => {
+                let settings = settings.borrow_and_update().clone();
+                settings.into_iter().for_each(|settings| task.tell_all(&Command::Configure(settings)));
+            }
+            () = timed_out => task.end_round(),
+            Some(publish) = publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
+            request = requests.recv() => match request {
+                Some(Request::Health(answer)) => task.enqueue(answer),
+                Some(Request::Inquiry(inquiry)) => task.begin_inquiry(inquiry),
+                None => return,
+            },
+        }
+    }
+}
+
+/// A request that a shard has not answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum InFlight {
+    Probe(u64),
+    Publish,
+    Routes,
+}
+
+/// Commands to one shard that wait for room in its ring, and its state in the round of probes.
+#[derive(Clone, Debug, Default)]
+struct ShardState {
+    probe_pending: bool,
+    in_flight: Option<InFlight>,
+    /// The shard answered in this round.
+    answered: bool,
+    /// The latest value of each kind, and the open questions.
+    unsent: VecDeque<Command>,
+    routes_pending: bool,
+    /// The shard acts by the metadata of this epoch.
+    served: u64,
+    stop_pending: bool,
+}
+
+struct MailboxTask<M> {
+    mailbox: M,
+    shards: Vec<ShardState>,
+    probes_sent: u64,
+    /// Identifies this process as a publisher, together with the number of each message.
+    producer: ProducerId,
+    publishes: u64,
+    /// The unanswered publish; others wait in the channel.
+    publish: Option<Publish>,
+    redirect: Redirect,
+    /// By their numbers.
+    inquiries: BTreeMap<u64, Inquiry>,
+    inquiries_begun: u64,
+    access: Access,
+    routes: Arc<Routes>,
+    served: watch::Sender<u64>,
+    slow: watch::Sender<SlowUntil>,
+    proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
+    stopping: bool,
+    /// Health requests of the current round.
+    round: Option<Vec<oneshot::Sender<Health>>>,
+    /// Health requests of the next round.
+    waiting: Vec<oneshot::Sender<Health>>,
+}
+
+impl<M: Mailbox> MailboxTask<M> {
+    fn new(
+        mailbox: M,
+        shards: usize,
+        producer: ProducerId,
+        served: watch::Sender<u64>,
+        proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
+    ) -> Self {
+        let shards = vec![ShardState::default(); shards];
+        Self {
+            mailbox,
+            shards,
+            probes_sent: 0,
+            producer,
+            publishes: 0,
+            publish: None,
+            redirect: Redirect::None,
+            inquiries: BTreeMap::new(),
+            inquiries_begun: 0,
+            access: Access::default(),
+            routes: Arc::default(),
+            served,
+            slow: watch::Sender::default(),
+            proposals,
+            stopping: false,
+            round: None,
+            waiting: Vec::new(),
+        }
+    }
+
+    /// Handles all received commands, sends pending ones where there is room, and arms the doorbell. Returns
+    /// whether the task can wait now.
+    fn settle(&mut self) -> bool {
+        self.mailbox.disarm();
+        while let Some((from, command)) = self.mailbox.pop() {
+            self.take(from, command);
+        }
+        self.mailbox.drained();
+        for to in 0..self.shards.len() {
+            self.send(to);
+        }
+        self.mailbox.flush();
+        if self.round.is_some() && self.shards.iter().all(|shard| shard.answered) {
+            self.end_round();
+        }
+        self.mailbox.arm();
+        self.mailbox.is_empty()
+    }
+
+    /// Handles an answer, which also shows that the shard is running, whatever it was asked and when.
+    fn take(&mut self, from: usize, command: Command) {
+        if let Command::Propose(proposals) = command {
+            // Those that find no place are made again.
+            let _ = self.proposals.try_send(proposals);
+            return;
+        }
+        if let Command::SlowReplica { replica, until } = command {
+            return self.slow.send_modify(|slow| {
+                // A verdict that ended so long before this one has ended by now.
+                slow.retain(|_, other| *other + PROBATION_MAX > until);
+                slow.entry(replica).and_modify(|known| *known = until.max(*known)).or_insert(until);
+            });
+        }
+        if let Command::Answer(id, finding) = command {
+            return self.handle_answer(id, *finding);
+        }
+        let shard = &mut self.shards[from];
+        let asked = shard.in_flight.take();
+        shard.probe_pending = false;
+        shard.answered = true;
+        match (asked, command) {
+            (Some(InFlight::Probe(asked)), Command::Probed { id }) if asked == id => {}
+            (Some(InFlight::Publish), Command::Published(mut request)) => {
+                if let Some((publish, result)) = self.publish.take().zip(request.results.pop()) {
+                    let _ = publish.result.send(result);
+                }
+            }
+            (Some(InFlight::Routes), Command::RoutesApplied { epoch }) => {
+                shard.served = epoch;
+                let served = self.shards.iter().map(|shard| shard.served).min().unwrap_or_default();
+                self.served.send_if_modified(|known| std::mem::replace(known, served) != served);
+            }
+            (asked, command) => debug_assert!(false, "shard {from} answered {asked:?} with {command:?}"),
+        }
+    }
+
+    fn send(&mut self, to: usize) {
+        loop {
+            let shard = &self.shards[to];
+            let may_ask = shard.in_flight.is_none();
+            let probe = may_ask && shard.probe_pending;
+            let publish =
+                may_ask && self.publish.as_ref().is_some_and(|it| it.home == to && it.request.is_some());
+            let routes = may_ask && shard.routes_pending;
+            if !(shard.stop_pending || !shard.unsent.is_empty() || routes || probe || publish) {
+                return;
+            }
+            if self.mailbox.room(to) == 0 {
+                if self.mailbox.want_room(to) {
+                    continue;
+                }
+                // The shard wakes this task when its ring has room.
+                return;
+            }
+            let shard = &mut self.shards[to];
+            if shard.stop_pending {
+                shard.stop_pending = false;
+                self.mailbox.push(to, Command::Stop);
+            } else if let Some(command) = shard.unsent.pop_front() {
+                self.mailbox.push(to, command);
+            } else if routes {
+                shard.routes_pending = false;
+                shard.in_flight = Some(InFlight::Routes);
+                self.mailbox.push(to, Command::Routes(Arc::clone(&self.routes)));
+            } else if probe {
+                self.probes_sent += 1;
+                shard.probe_pending = false;
+                shard.in_flight = Some(InFlight::Probe(self.probes_sent));
+                self.mailbox.push(to, Command::Probe { id: self.probes_sent });
+            } else if let Some(request) = self.publish.as_mut().and_then(|it| it.request.take()) {
+                shard.in_flight = Some(InFlight::Publish);
+                self.mailbox.push(to, Command::Publish(request));
+            }
+        }
+    }
+
+    /// Numbers a publish, which [`MailboxTask::settle`] then sends. Drops it if the requester has given up or the
+    /// node is stopping.
+    fn begin_publish(&mut self, mut publish: Publish) {
+        debug_assert!(self.publish.is_none(), "one publish at a time");
+        if self.stopping || publish.result.is_closed() {
+            return;
+        }
+        self.publishes += 1;
+        if let Some(request) = &mut publish.request {
+            (request.producer, request.number) = (self.producer, self.publishes);
+        }
+        self.publish = Some(publish);
+    }
+
+    fn stop(&mut self) {
+        if !self.stopping {
+            self.stopping = true;
+            // A shard that stops may not answer.
+            self.publish = self.publish.take().filter(|publish| publish.request.is_none());
+            self.shards.iter_mut().for_each(|shard| shard.stop_pending = true);
+        }
+    }
+
+    /// Sends a value to all shards, in place of an unsent one of its kind.
+    fn tell_all(&mut self, value: &Command) {
+        for shard in &mut self.shards {
+            shard.unsent.retain(|unsent| discriminant(unsent) != discriminant(value));
+            shard.unsent.push_back(value.clone());
+        }
+    }
+
+    fn set_redirect(&mut self, redirect: Redirect) {
+        if self.redirect != redirect {
+            self.redirect = redirect;
+            self.tell_all(&Command::Redirect(redirect));
+        }
+    }
+
+    fn balance(&mut self, surplus: Surplus) {
+        let clients = surplus.clients.div_ceil(u32::try_from(self.shards.len()).unwrap_or(u32::MAX));
+        self.tell_all(&Command::Balance { clients, to: surplus.to_nodes });
+    }
+
+    fn set_access(&mut self, access: Access) {
+        let is_stepped = access.wall_offset_ms.abs_diff(self.access.wall_offset_ms) > CLOCK_STEP_MS;
+        if is_stepped || access.policy != self.access.policy {
+            self.access = access;
+            self.tell_all(&Command::Access(self.access.clone()));
+        }
+    }
+
+    fn set_routes(&mut self, routes: Arc<Routes>) {
+        self.routes = routes;
+        self.shards.iter_mut().for_each(|shard| shard.routes_pending = true);
+    }
+
+    fn enqueue(&mut self, answer: oneshot::Sender<Health>) {
+        if self.waiting.len() < WAITING_MAX {
+            self.waiting.push(answer);
+        }
+    }
+
+    /// Starts a round of probes if health requests are waiting; returns whether it did.
+    fn begin_round(&mut self) -> bool {
+        debug_assert!(self.round.is_none());
+        if self.waiting.is_empty() {
+            return false;
+        }
+        for shard in &mut self.shards {
+            shard.answered = false;
+            shard.probe_pending = true;
+        }
+        self.round = Some(std::mem::take(&mut self.waiting));
+        true
+    }
+
+    fn end_round(&mut self) {
+        let silent = |&(_, shard): &(usize, &ShardState)| !shard.answered;
+        let silent = self.shards.iter().enumerate().filter(silent).map(|(index, _)| index).collect();
+        let health = Health { silent, shards: self.shards.len(), stopping: self.stopping };
+        for waiter in self.round.take().into_iter().flatten() {
+            let _ = waiter.send(health.clone());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use multibeam_proto::PartitionId;
+    use multibeam_wire::{Generation, Offset, Position};
+
+    const PRODUCER: ProducerId = ProducerId(7);
+
+    /// A mailbox with one slot per ring, which is freed only by the test.
+    #[derive(Default)]
+    struct Script {
+        sent: Vec<(usize, Command)>,
+        inbox: VecDeque<(usize, Command)>,
+        full: Vec<bool>,
+        wanted: Vec<usize>,
+    }
+
+    impl Mailbox for Script {
+        fn room(&mut self, to: usize) -> usize {
+            usize::from(!self.full[to])
+        }
+        fn want_room(&mut self, to: usize) -> bool {
+            self.wanted.push(to);
+            !self.full[to]
+        }
+        fn push(&mut self, to: usize, command: Command) {
+            assert!(!self.full[to], "pushed without room");
+            self.full[to] = true;
+            self.sent.push((to, command));
+        }
+        fn flush(&mut self) {}
+        fn pop(&mut self) -> Option<(usize, Command)> {
+            self.inbox.pop_front()
+        }
+        fn drained(&mut self) {}
+        fn is_empty(&mut self) -> bool {
+            self.inbox.is_empty()
+        }
+        fn arm(&mut self) {}
+        fn disarm(&mut self) {}
+    }
+
+    fn task(shards: usize) -> MailboxTask<Script> {
+        let mailbox = Script { full: vec![false; shards], ..Script::default() };
+        MailboxTask::new(mailbox, shards, PRODUCER, watch::channel(0).0, mpsc::channel(1).0)
+    }
+
+    fn ask(task: &mut MailboxTask<Script>) -> oneshot::Receiver<Health> {
+        let (answer, answered) = oneshot::channel();
+        task.enqueue(answer);
+        answered
+    }
+
+    #[test]
+    fn health_request_ends_when_all_shards_have_answered() {
+        let mut task = task(2);
+        let mut answered = ask(&mut task);
+        assert!(task.begin_round() && task.settle());
+        assert_eq!(task.mailbox.sent, [(0, Command::Probe { id: 1 }), (1, Command::Probe { id: 2 })]);
+        task.mailbox.inbox.extend([(1, Command::Probed { id: 2 })]);
+        task.settle();
+        assert!(answered.try_recv().is_err());
+        task.mailbox.inbox.extend([(0, Command::Probed { id: 1 })]);
+        task.settle();
+        assert_eq!(answered.try_recv(), Ok(Health { silent: vec![], shards: 2, stopping: false }));
+    }
+
+    #[test]
+    fn silent_shard_is_reported_and_gets_no_second_probe() {
+        let mut task = task(2);
+        let mut answered = ask(&mut task);
+        task.begin_round();
+        task.settle();
+        task.mailbox.inbox.extend([(0, Command::Probed { id: 1 })]);
+        task.mailbox.full = vec![false; 2];
+        task.settle();
+        task.end_round();
+        assert_eq!(answered.try_recv().unwrap().silent, [1]);
+
+        let mut answered = ask(&mut task);
+        task.begin_round();
+        task.settle();
+        assert_eq!(task.mailbox.sent.len(), 3, "{:?}", task.mailbox.sent);
+        // The late answer counts: the shard is running again.
+        task.mailbox.inbox.extend([(0, Command::Probed { id: 3 }), (1, Command::Probed { id: 2 })]);
+        task.settle();
+        assert!(answered.try_recv().unwrap().is_good());
+    }
+
+    /// Publishes to a topic whose home is shard 1.
+    fn publish(task: &mut MailboxTask<Script>) -> oneshot::Receiver<PublishResult> {
+        let (result, published) = oneshot::channel();
+        task.begin_publish(Publish { home: 1, request: Some(Box::default()), result });
+        published
+    }
+
+    /// Answers the publish that was sent last.
+    fn store(task: &mut MailboxTask<Script>, offset: u64) {
+        let Some((home, Command::Publish(request))) = task.mailbox.sent.last() else { panic!("no publish") };
+        let position = Position { generation: Generation(1), offset: Offset(offset) };
+        let mut request = request.clone();
+        request.results.push(Ok(Stored { partition: PartitionId::default(), position, replicas: 1 }));
+        task.mailbox.inbox.push_back((*home, Command::Published(request)));
+        task.mailbox.full = vec![false; 2];
+    }
+
+    #[test]
+    fn publishes_have_ascending_numbers_and_return_their_position() {
+        let mut task = task(2);
+        for number in 1..=2 {
+            let mut published = publish(&mut task);
+            task.settle();
+            let Some((1, Command::Publish(request))) = task.mailbox.sent.last() else { panic!("no publish") };
+            assert_eq!((request.producer, request.number), (PRODUCER, number));
+            store(&mut task, number + 10);
+            task.settle();
+            assert_eq!(published.try_recv().unwrap().unwrap().position.offset, Offset(number + 10));
+        }
+    }
+
+    #[test]
+    fn shard_has_one_unanswered_request() {
+        let mut task = task(2);
+        let mut published = publish(&mut task);
+        task.settle();
+        store(&mut task, 5);
+        let answer = task.mailbox.inbox.pop_front();
+        let mut answered = ask(&mut task);
+        task.begin_round();
+        task.settle();
+        assert_eq!(task.mailbox.sent[1..], [(0, Command::Probe { id: 1 })]);
+        // The result of the publish shows that the shard is running, so it gets no probe.
+        task.mailbox.inbox.extend(answer);
+        task.mailbox.inbox.push_back((0, Command::Probed { id: 1 }));
+        task.settle();
+        assert!(answered.try_recv().unwrap().is_good() && published.try_recv().is_ok());
+        assert_eq!(task.mailbox.sent.len(), 2);
+    }
+
+    #[test]
+    fn stopping_node_drops_publishes_that_are_not_sent() {
+        let mut task = task(2);
+        task.mailbox.full[1] = true;
+        let mut waiting = publish(&mut task);
+        task.settle();
+        task.stop();
+        let mut late = publish(&mut task);
+        task.mailbox.full[1] = false;
+        task.settle();
+        assert_eq!(task.mailbox.sent, [(0, Command::Stop), (1, Command::Stop)]);
+        for dropped in [&mut waiting, &mut late] {
+            assert_eq!(dropped.try_recv(), Err(oneshot::error::TryRecvError::Closed));
+        }
+    }
+
+    #[test]
+    fn only_the_latest_redirect_is_sent_once_there_is_room() {
+        let mut task = task(2);
+        task.mailbox.full[1] = true;
+        task.set_redirect(Redirect::Isolated);
+        task.settle();
+        task.set_redirect(Redirect::None);
+        task.set_redirect(Redirect::None);
+        task.mailbox.full = vec![false; 2];
+        task.settle();
+        let sent = |to, redirect| (to, Command::Redirect(redirect));
+        let (isolated, none) = (Redirect::Isolated, Redirect::None);
+        assert_eq!(task.mailbox.sent, [sent(0, isolated), sent(0, none), sent(1, none)]);
+    }
+
+    #[test]
+    fn stop_is_sent_before_a_pending_probe() {
+        let mut task = task(1);
+        task.mailbox.full[0] = true;
+        let mut answered = ask(&mut task);
+        task.begin_round();
+        task.stop();
+        task.settle();
+        assert_eq!((task.mailbox.sent.len(), &task.mailbox.wanted[..]), (0, &[0][..]));
+        task.mailbox.full[0] = false;
+        task.settle();
+        assert_eq!(task.mailbox.sent, [(0, Command::Stop)]);
+        task.mailbox.full[0] = false;
+        task.stop();
+        task.settle();
+        assert_eq!(task.mailbox.sent, [(0, Command::Stop), (0, Command::Probe { id: 1 })]);
+        task.mailbox.inbox.extend([(0, Command::Probed { id: 1 })]);
+        task.settle();
+        assert!(answered.try_recv().unwrap().stopping);
+    }
+}

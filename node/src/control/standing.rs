@@ -1,0 +1,204 @@
+//! Acts on what peers know of this node ([`Standing`]), and remembers what they report of their disks.
+//!
+//! Disk id and incarnation are fixed for the life of a process. To change them, the node notes that in its store and
+//! starts again.
+
+use super::identity::IdentityError;
+use super::status::hex;
+use super::{Cluster, identity, requests};
+use crate::platform::Platform;
+use multibeam_consensus::{Store, StoreError};
+use multibeam_proto::cluster::{Agent, OwnState, Standing, Witness};
+use multibeam_wire::link::{ClusterId, DiskId, Identity, LinkWelcome};
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+/// Interval in which a voter stores what others have reported, so that it also knows it after a restart.
+const STORE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// After it has stored that, a voter pauses this many times as long as the write took, so that these writes do not delay
+/// Raft on a slow disk.
+const PAUSE_PER_WRITE: u32 = 4;
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// Why a node takes no part in its cluster any more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Withdrawal {
+    Restart,
+    /// The cluster was recovered as this one.
+    Superseded(ClusterId),
+}
+
+#[derive(Debug)]
+pub(crate) struct StandingState {
+    pub(crate) witness: RefCell<Witness>,
+    withdrawal: Cell<Option<Withdrawal>>,
+}
+
+impl StandingState {
+    /// Signs `agent` off if an earlier process has learned that the cluster was recovered without this node.
+    pub(super) fn load(store: &Store, agent: &mut Agent) -> Result<Self, IdentityError> {
+        let stored = store.property(identity::WITNESS)?;
+        let witness = stored.and_then(|bytes| requests::decode(&bytes)).unwrap_or_default();
+        let successor = identity::superseded_by(store)?;
+        if let Some(cluster) = successor {
+            agent.sign_off();
+            tracing::error!(node = %hex(agent.node_identity().node.0), "{}", superseded(cluster));
+        }
+        Ok(Self {
+            witness: RefCell::new(witness),
+            withdrawal: Cell::new(successor.map(Withdrawal::Superseded)),
+        })
+    }
+}
+
+impl<P: Platform> Cluster<P> {
+    /// The answer to the LINK_HELLO of `peer`; see [`Witness::known`] for `None`.
+    pub(crate) fn welcome(&self, peer: &Identity) -> Option<LinkWelcome> {
+        let agent = self.inner.agent.borrow();
+        let identity = agent.handshake_identity();
+        let dialler = self.inner.standing.witness.borrow().known(identity.cluster, peer, agent.metadata())?;
+        Some(LinkWelcome { identity, disk_writes: self.inner.store.writes(), dialler })
+    }
+
+    pub(crate) fn record_disk_writes(&self, disk: DiskId, writes: u64) {
+        self.inner.standing.witness.borrow_mut().record(disk, writes, self.inner.agent.borrow().metadata());
+    }
+
+    /// Runs as long as the node.
+    pub(super) async fn store_witness(self) {
+        let mut stored = self.inner.standing.witness.borrow().clone();
+        loop {
+            self.inner.platform.sleep(self.now().next_multiple(STORE_INTERVAL).since(self.now())).await;
+            if !self.is_voter() || *self.inner.standing.witness.borrow() == stored {
+                continue;
+            }
+            stored.clone_from(&self.inner.standing.witness.borrow());
+            let bytes = requests::encode(&stored);
+            let put = move |store: &Store| store.put_hint(identity::WITNESS, &bytes);
+            let began = self.now();
+            if let Err(error) = self.inner.store.in_background(put).await {
+                return self.fail(error.to_string());
+            }
+            self.inner.platform.sleep((self.now().since(began) * PAUSE_PER_WRITE).min(PAUSE_MAX)).await;
+        }
+    }
+
+    /// By the log of this node.
+    pub(super) fn is_voter(&self) -> bool {
+        let agent = self.inner.agent.borrow();
+        agent.facts().voters.contains(agent.node_identity().disk)
+    }
+
+    /// Acts on the LINK_WELCOME of the node at `address`. Returns whether the connection may go on.
+    pub(crate) fn handle_welcome(&self, welcome: &LinkWelcome, address: &str) -> Result<bool, StoreError> {
+        if self.is_withdrawn() {
+            return Ok(false);
+        }
+        let (store, node, peer) = (&self.inner.store, self.id(), hex(welcome.identity.node.0));
+        match self.standing(welcome, address) {
+            Standing::Unchanged => return Ok(true),
+            Standing::RolledBack => {
+                tracing::warn!(
+                    %node,
+                    %peer,
+                    writes = store.writes(),
+                    known_writes = welcome.dialler.disk_writes,
+                    "the data directory has gone back to an earlier state, as after a restore from a snapshot, and has \
+                     forgotten votes; this node empties it, restarts, and joins with a new disk id"
+                );
+                self.restart(|| identity::give_up_disk(store, welcome.identity.cluster))?;
+            }
+            Standing::IncarnationTooLow(known) => {
+                tracing::warn!(
+                    %node,
+                    %peer,
+                    known = known.0,
+                    "the cluster knows this node with another disk and a higher incarnation, so the wall clock of this \
+                     machine is wrong or was wrong; this node restarts with a higher one"
+                );
+                self.restart(|| identity::skip_incarnations(store, known))?;
+            }
+            Standing::Survivor(cluster) => {
+                identity::store_recovered(store, cluster)?;
+                self.joined(cluster);
+                tracing::info!(%node, %peer, cluster = %format_args!("{:032x}", cluster.0), "joined the recovered cluster");
+            }
+            Standing::LeftOut(cluster) => {
+                tracing::info!(%node, %peer, "the cluster was recovered from a lost quorum; this node restarts to join it");
+                self.restart(|| identity::give_up_disk(store, cluster))?;
+            }
+            Standing::Superseded(cluster) => {
+                self.withdraw(Withdrawal::Superseded(cluster));
+                identity::store_superseded(store, cluster)?;
+                tracing::error!(%node, %peer, "{}", superseded(cluster));
+            }
+        }
+        Ok(false)
+    }
+
+    fn standing(&self, welcome: &LinkWelcome, address: &str) -> Standing {
+        let agent = self.inner.agent.borrow();
+        let metadata = agent.metadata();
+        // Without TLS, any process can have itself dialled.
+        let is_trusted = self.inner.tls.is_some()
+            || self.inner.settings.names(address)
+            || metadata.members().values().any(|member| member.address == address);
+        let own = OwnState {
+            identity: &agent.handshake_identity(),
+            metadata,
+            disk_writes: self.inner.store.writes(),
+            is_voter: self.is_voter(),
+            has_lease: self.lease_until() > self.now(),
+        };
+        if is_trusted { Standing::of(&own, welcome) } else { Standing::Unchanged }
+    }
+
+    /// Ends this process after `prepare` has noted in the store how the next one differs.
+    fn restart(&self, prepare: impl FnOnce() -> Result<(), StoreError>) -> Result<(), StoreError> {
+        self.withdraw(Withdrawal::Restart);
+        if let Err(error) = prepare() {
+            self.inner.standing.withdrawal.set(None);
+            self.fail(error.to_string());
+            return Err(error);
+        }
+        self.inner.failure.borrow_mut().get_or_insert_with(String::new);
+        self.inner.failed.notify_one();
+        Ok(())
+    }
+
+    fn withdraw(&self, withdrawal: Withdrawal) {
+        self.inner.standing.withdrawal.set(Some(withdrawal));
+        self.inner.agent.borrow_mut().sign_off();
+        self.inner.links.borrow().close_all();
+        self.process_outputs();
+    }
+
+    /// Whether this node has given up its lease and takes no links any more.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.inner.standing.withdrawal.get().is_some()
+    }
+
+    /// Whether the node has to start again once [`Cluster::failure`] has returned.
+    #[must_use]
+    pub fn wants_restart(&self) -> bool {
+        self.inner.standing.withdrawal.get() == Some(Withdrawal::Restart)
+    }
+
+    /// Why the node waits for an operator, if its cluster was recovered without it.
+    #[must_use]
+    pub fn superseded(&self) -> Option<String> {
+        match self.inner.standing.withdrawal.get()? {
+            Withdrawal::Superseded(cluster) => Some(superseded(cluster)),
+            Withdrawal::Restart => None,
+        }
+    }
+}
+
+fn superseded(cluster: ClusterId) -> String {
+    format!(
+        "The cluster was recovered without this node, as cluster {:032x}, so this node serves no more. Stop it, empty its \
+         data directory, and start it again; it then joins the recovered cluster.",
+        cluster.0
+    )
+}

@@ -1,0 +1,384 @@
+//! Admin server: health, metrics, cluster status, commands of operators, a page for browsers, and the HTTP API.
+//!
+//! Health checks and the files of the page are open; all else needs a right (see `caller`). Without keys for tokens,
+//! anybody has all rights. Then [`crate::config`] accepts only loopback addresses for the server, and requests of other web
+//! pages are rejected (see `origin`).
+
+mod api;
+mod audit;
+mod caller;
+mod change;
+mod connections;
+mod console;
+mod exposition;
+mod flame;
+mod notice;
+mod origin;
+mod page;
+mod problem;
+mod recovery;
+mod reload;
+mod server;
+mod stations;
+mod why;
+
+pub use api::Api;
+pub use audit::TARGET as AUDIT_TARGET;
+pub use console::Console;
+pub use exposition::Exposition;
+
+use crate::config::NodeConfig;
+use crate::control::certificates::Certificates;
+use crate::control::client_tls::ClientTls;
+use crate::control::runtime::{Control, Health, PROBE_TIMEOUT};
+use crate::control::{ClusterControl, ControlError, LeaseStatus};
+use crate::linux::monitor::Monitor;
+use crate::shard::refusal_log::RefusalLog;
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::serve::Listener;
+use multibeam_proto::{Class, Finding, PROBE_MAX, Probed, Question};
+use multibeam_token::Manage;
+use problem::Problem;
+use rustls::time_provider::TimeProvider;
+use serde::de::DeserializeOwned;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+const INDEX: &str = "Multibeam node
+
+/                   in a browser: the console, which also publishes and follows topics
+/multibeam.min.js   the JavaScript SDK, as a module that any page may import
+/v1/openapi.json    the HTTP API: publish, history, server-sent events, presence, and the end of a client's connections
+/healthz            200 if all shards respond, otherwise 503; JSON lists the shards that do not
+/readyz             200 if the node accepts clients and delivers messages, otherwise 503; JSON gives the reason
+/metrics            metrics for Prometheus
+/cluster            cluster status as known to this node, as JSON
+/why                ?client=…&topic=…: what became of the last messages for a client, like 'multibeam why'
+/why/message        ?partition=…&position=…: the stations of a message, like 'multibeam why --message'
+/why/slowest        the slowest messages of each second, like 'multibeam why --slowest'
+/connections        the connections of this node as the kernel sees them, like 'multibeam connections'
+/flame              the flame graph of the slowest turns, as JSON, like 'multibeam flame'
+/console            the topic on which this node publishes the state of the cluster for the next 30 s
+/reload             POST: read the settings again, like 'multibeam reload'
+/cluster/bootstrap  POST: bootstrap the cluster, like 'multibeam cluster bootstrap'
+/cluster/remove     POST {\"node\": \"ID or address\"}: remove a node, like 'multibeam cluster remove'
+/cluster/drain      POST {\"node\": \"ID or address\"}: let a node drain and stop, like 'multibeam cluster drain'
+/cluster/abandon    POST: give up messages of partitions that are offline, like 'multibeam cluster abandon'
+/cluster/recover    POST {\"dry_run\": true}: go on without a lost majority, like 'multibeam cluster recover'
+/cluster/backup     POST: returns topic classes and revocations, like 'multibeam cluster backup'
+/cluster/restore    POST such a backup: load it, like 'multibeam cluster restore'
+/classes            GET: topic classes of the cluster, as JSON; POST such a list to replace them on all
+                    nodes, like 'multibeam classes apply'
+/publish            POST {\"topic\": \"sys.news\", \"text\": \"...\"}: notify all clients, like 'multibeam notice'
+";
+
+const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
+const JSON: &str = "application/json";
+
+/// Time to receive the body of a command.
+const BODY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What the admin server reads and controls.
+#[derive(Clone, Debug)]
+pub struct Admin {
+    pub control: Control,
+    pub cluster: ClusterControl,
+    pub exposition: Arc<Exposition>,
+    /// For HTTPS.
+    pub client_tls: Option<ClientTls>,
+    /// Their files are watched here, where a slow disk delays no heartbeat.
+    pub certificates: Certificates,
+    /// Advertised address of the client port, to which the page connects.
+    pub clients: String,
+    /// Number of shards over which partitions are spread.
+    pub shards: u16,
+    pub api: Arc<Api>,
+    /// The settings in force. The files of the keys are watched here, too.
+    pub config: watch::Sender<Arc<NodeConfig>>,
+    pub monitor: Option<Monitor>,
+    pub console: Arc<Console>,
+    /// Held during work that would stall the server.
+    pub(crate) background: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) probed: Arc<tokio::sync::Mutex<LastProbe>>,
+    /// The server has a loopback address.
+    pub is_local: bool,
+    pub connections_max: usize,
+    /// For the expiry of tokens.
+    pub clock: Arc<dyn TimeProvider>,
+    pub(crate) refusals: Arc<Mutex<RefusalLog>>,
+}
+
+/// When the last probe of readiness ended, and its result.
+type LastProbe = Option<(Instant, Option<Probed>)>;
+
+/// Time for which the result of a probe is used again: anybody may ask for one.
+const PROBE_KEPT: Duration = Duration::from_millis(250);
+
+impl Admin {
+    fn config(&self) -> Arc<NodeConfig> {
+        Arc::clone(&self.config.borrow())
+    }
+
+    /// `None` if a shard did not answer.
+    async fn probe(&self) -> Option<Probed> {
+        let mut last = self.probed.lock().await;
+        if last.is_none_or(|(at, _)| at.elapsed() >= PROBE_KEPT) {
+            let finding =
+                tokio::time::timeout(PROBE_MAX + PROBE_TIMEOUT / 2, self.control.ask(Question::Probe)).await;
+            let probed = if let Ok(Some(Finding::Probe(probed))) = finding { Some(probed) } else { None };
+            *last = Some((Instant::now(), probed));
+        }
+        last.and_then(|(_, probed)| probed)
+    }
+
+    /// Asks the shards of this node.
+    async fn ask(&self, question: Question) -> Option<Finding> {
+        tokio::time::timeout(2 * PROBE_TIMEOUT, self.control.ask(question)).await.ok()?
+    }
+
+    fn monitor(&self) -> Result<&Monitor, Problem> {
+        self.monitor
+            .as_ref()
+            .ok_or_else(|| Problem::unavailable("this node runs without an operating system"))
+    }
+
+    /// Runs `work` on another thread, one at a time.
+    async fn in_background<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        let turn = Arc::clone(&self.background).lock_owned().await;
+        let done = tokio::task::spawn_blocking(move || (work(), drop(turn))).await;
+        done.map(|(result, ())| result).map_err(Problem::unavailable)
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.clock.current_time().map_or(0, |now| now.as_secs() * 1000)
+    }
+}
+
+/// Serves until `stop` is sent or dropped, then finishes the responses in progress.
+pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, stop: oneshot::Receiver<()>) {
+    tokio::task::spawn_local(admin.certificates.clone().watch());
+    tokio::task::spawn_local(reload::watch_keys(admin.config.subscribe(), admin.control.clone()));
+    tokio::task::spawn_local(reload::on_signal(admin.clone()));
+    tokio::task::spawn_local(console::feed(admin.clone()));
+    let readings = Router::new()
+        .route("/metrics", get(metrics))
+        .route("/cluster", get(status))
+        .route("/classes", get(classes))
+        .route("/why", get(why::why))
+        .route("/why/message", get(stations::message))
+        .route("/why/slowest", get(stations::slowest))
+        .route("/connections", get(connections::list))
+        .route("/flame", get(flame::flame))
+        .route("/console", get(console::request))
+        .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Monitor), caller::require));
+    let commands = Router::new()
+        .route("/cluster/bootstrap", post(change::bootstrap))
+        .route("/cluster/remove", post(change::remove))
+        .route("/cluster/drain", post(change::drain))
+        .route("/cluster/abandon", post(change::abandon))
+        .route("/cluster/recover", post(recovery::recover))
+        .route("/cluster/backup", post(recovery::backup))
+        .route("/cluster/restore", post(recovery::restore))
+        .route("/classes", post(change::apply_classes))
+        .route("/publish", post(notice::publish))
+        .route("/reload", post(reload::reload))
+        .route_layer(middleware::from_fn(origin::check_command))
+        .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Admin), audit::record));
+    let tls = admin.client_tls.as_ref().map(ClientTls::acceptor);
+    let limits = server::Limits { connections: admin.connections_max, ..server::LIMITS };
+    let router = page::routes()
+        .route("/healthz", get(healthz))
+        .route("/readyz", get(readyz))
+        .merge(readings)
+        .merge(commands)
+        .merge(api::routes(&admin))
+        .layer(middleware::from_fn_with_state(admin.clone(), origin::check_host))
+        .with_state(admin);
+    server::serve(listener, router, tls, limits, stop).await;
+}
+
+/// Only the admin thread takes these locks; axum needs state that other threads could share.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn json(status: StatusCode, body: &impl serde::Serialize) -> Response {
+    // Serialization can't fail: all bodies consist of numbers, strings and lists.
+    let body = serde_json::to_string(body).unwrap_or_default() + "\n";
+    (status, [(header::CONTENT_TYPE, JSON)], body).into_response()
+}
+
+fn failed(status: StatusCode, error: impl Into<String>) -> Response {
+    let error = error.into();
+    if status.is_server_error() {
+        tracing::warn!(error, "admin command failed");
+    }
+    json(status, &serde_json::json!({ "error": error }))
+}
+
+/// Body of a command. `None` if it is malformed, longer than `bytes_max` or late.
+async fn read_json<T: DeserializeOwned>(body: Body, bytes_max: usize) -> Option<T> {
+    let body = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, bytes_max)).await.ok()?.ok()?;
+    serde_json::from_slice(&body).ok()
+}
+
+/// The cluster task did not answer.
+fn unanswered(why: ControlError) -> Response {
+    json(StatusCode::SERVICE_UNAVAILABLE, &serde_json::json!({ "error": why.to_string() }))
+}
+
+const fn ok_if(ok: bool) -> StatusCode {
+    if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+}
+
+async fn healthz(State(admin): State<Admin>) -> Response {
+    let health = admin.control.health().await;
+    json(ok_if(health.as_ref().is_some_and(Health::is_good)), &health_json(health.as_ref()))
+}
+
+fn health_json(health: Option<&Health>) -> serde_json::Value {
+    let Some(health) = health else {
+        return serde_json::json!({
+            "status": "unknown",
+            "detail": "too many health requests, or the node is stopping",
+        });
+    };
+    serde_json::json!({
+        "status": health_trouble(health).unwrap_or("ok"),
+        "shards": health.shards,
+        "silent_shards": health.silent,
+        "probe_timeout_ms": u64::try_from(PROBE_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
+    })
+}
+
+fn health_trouble(health: &Health) -> Option<&'static str> {
+    match (health.is_good(), health.stopping) {
+        (true, _) => None,
+        (false, true) => Some("stopping"),
+        (false, false) => Some("shards not responding"),
+    }
+}
+
+async fn readyz(State(admin): State<Admin>) -> Response {
+    let health = admin.control.health().await;
+    let mut lease = admin.cluster.lease_status().await.ok();
+    let mut trouble = unready(health.as_ref(), lease.as_ref());
+    if trouble.is_none() {
+        let probed = admin.probe().await;
+        // Read last, since the lease changes without an event.
+        lease = admin.cluster.lease_status().await.ok();
+        trouble = unready(health.as_ref(), lease.as_ref()).or_else(|| undelivered(probed).map(str::to_owned));
+    }
+    let body = serde_json::json!({
+        "ready": trouble.is_none(),
+        "why": trouble.clone().unwrap_or_default(),
+        "lease_ms": lease.map(|lease| u64::try_from(lease.remaining.as_millis()).unwrap_or(u64::MAX)),
+        "isolated": lease.map(|lease| lease.isolated),
+    });
+    json(ok_if(trouble.is_none()), &body)
+}
+
+/// Why the node does not accept clients; `None` if it does. A stopping node and shards that do not respond
+/// take precedence over a missing lease.
+fn unready(health: Option<&Health>, lease: Option<&LeaseStatus>) -> Option<String> {
+    let (Some(health), Some(lease)) = (health, lease) else { return Some("unknown".to_owned()) };
+    health_trouble(health).map(str::to_owned).or_else(|| lease.not_ready_reason())
+}
+
+const fn undelivered(probed: Option<Probed>) -> Option<&'static str> {
+    match probed {
+        Some(Probed::Delivered | Probed::Unavailable) => None,
+        Some(Probed::NotThroughOthers) => {
+            Some("messages are not delivered through partitions of other nodes")
+        }
+        Some(Probed::NotThroughOwn) => Some("messages are not delivered through partitions of this node"),
+        Some(Probed::NoLeader) => Some("the partitions of the probe have no leader"),
+        None => Some("shards not responding"),
+    }
+}
+
+async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
+    // Without an answer of the cluster task, the metrics of the shards are still returned.
+    let cluster = admin.cluster.readings().await.ok();
+    let latencies = if let Some(Finding::Load { latencies, .. }) = admin.ask(Question::Load).await {
+        Some(latencies)
+    } else {
+        None
+    };
+    let text = admin.exposition.text(cluster, latencies.zip(admin.control.classes()));
+    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let (kind, text) = if accept.contains("openmetrics") {
+        (OPENMETRICS, text)
+    } else {
+        (PROMETHEUS, exposition::prometheus_text(&text))
+    };
+    ([(header::CONTENT_TYPE, kind)], text).into_response()
+}
+
+async fn classes(State(admin): State<Admin>) -> Response {
+    let Some(classes) = admin.control.classes() else {
+        return failed(StatusCode::SERVICE_UNAVAILABLE, "this node belongs to no cluster yet: retry later");
+    };
+    json(StatusCode::OK, &classes.iter().map(|(_, class)| class).collect::<Vec<&Class>>())
+}
+
+async fn status(State(admin): State<Admin>) -> Response {
+    admin.cluster.status().await.map_or_else(unanswered, |status| json(StatusCode::OK, &status))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn healthz_lists_shards_that_do_not_respond() {
+        let health = Health { silent: vec![1, 3], shards: 4, stopping: false };
+        let body = health_json(Some(&health));
+        assert_eq!(body["status"], "shards not responding");
+        assert_eq!(body["silent_shards"], serde_json::json!([1, 3]));
+        let health = Health { silent: vec![], shards: 4, stopping: true };
+        assert_eq!(health_json(Some(&health))["status"], "stopping");
+    }
+
+    #[test]
+    fn readyz_needs_responding_shards_and_a_lease() {
+        let health = |silent: &[usize], stopping| Health { silent: silent.to_vec(), shards: 2, stopping };
+        let lease = |millis| {
+            let lease = Duration::from_millis(millis);
+            let (remaining, missing_for) = (lease, Duration::ZERO);
+            LeaseStatus {
+                excluded: false,
+                in_cluster: true,
+                remaining,
+                missing_for,
+                isolated: false,
+                catching_up: 0,
+                draining: false,
+            }
+        };
+        for (health, lease_ms, why) in [
+            (health(&[], false), 400, None),
+            (health(&[], false), 0, Some("no lease")),
+            (health(&[1], false), 400, Some("shards not responding")),
+            (health(&[1], true), 400, Some("stopping")),
+            (health(&[], true), 400, Some("stopping")),
+        ] {
+            assert_eq!(unready(Some(&health), Some(&lease(lease_ms))).as_deref(), why, "{health:?}");
+        }
+        assert_eq!(unready(None, Some(&lease(400))).as_deref(), Some("unknown"));
+        assert_eq!(unready(Some(&health(&[], false)), None).as_deref(), Some("unknown"));
+    }
+}

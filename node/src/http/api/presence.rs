@@ -1,0 +1,62 @@
+//! `GET /v1/presence`: the subscribers of a topic and their number, over all nodes.
+
+use super::super::caller::Caller;
+use super::super::problem::Problem;
+use super::super::why::hex;
+use super::super::{Admin, json};
+use super::query;
+use crate::control::Survey;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use multibeam_proto::{Finding, LISTED_MAX, Question, Replica, Subscriber};
+use multibeam_token::Manage;
+use multibeam_wire::{ErrorCode, TopicName};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+const LISTED_DEFAULT: usize = 100;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Options {
+    topic: String,
+    limit: Option<usize>,
+}
+
+pub(super) async fn presence(
+    State(admin): State<Admin>,
+    caller: Caller,
+    options: Result<Query<Options>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let _share = admin.api.requests.take(&caller)?;
+    let Options { topic, limit } = query(options)?;
+    TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
+    let listed = Some(limit.unwrap_or(LISTED_DEFAULT)).filter(|limit| *limit <= LISTED_MAX);
+    let listed = listed.ok_or_else(|| Problem::malformed(format!("limit must be 0 to {LISTED_MAX}")))?;
+    let stream = format!("$presence.{topic}");
+    let policy = admin.control.policy();
+    if !policy.allows(caller.authorization(), |rights| {
+        rights.subscribe.allow(&stream) || rights.may(Manage::Monitor)
+    }) {
+        let problem = Problem::refused(
+            ErrorCode::Forbidden,
+            format!("the caller has no right to subscribe to {stream:?}"),
+        );
+        return Err(admin.log_refusal(caller.address, problem));
+    }
+    let question = Question::Presence { topic: topic.as_str().into(), listed };
+    let Survey { finding, silent } = admin.cluster.survey(question).await.map_err(Problem::unavailable)?;
+    let Some(Finding::Presence { count, subscribers }) = finding else {
+        return Err(Problem::unavailable("no node has answered; retry"));
+    };
+    let with_node = |(node, subscriber): (Replica, Subscriber)| {
+        let mut value = subscriber.to_json();
+        value["node"] = node.label().into();
+        value
+    };
+    let subscribers: Value = subscribers.into_iter().map(with_node).collect();
+    let silent: Value = silent.into_iter().map(hex).collect();
+    Ok(json(StatusCode::OK, &json!({ "count": count, "subscribers": subscribers, "silent_nodes": silent })))
+}

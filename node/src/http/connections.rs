@@ -1,0 +1,121 @@
+//! `GET /connections`: the kernel's table of this node's client connections, joined with their sessions.
+
+use super::api::query;
+use super::problem::Problem;
+use super::why::client;
+use super::{Admin, json};
+use crate::linux::monitor::sock_diag::{self, STATES, Socket};
+use crate::linux::monitor::{Tracked, Trouble};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use multibeam_proto::{ClientName, ConnectionFilter, Finding, LISTED_MAX, Question, SocketId};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+const LISTED_DEFAULT: usize = 100;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Options {
+    /// Of TCP, or a trouble.
+    state: Option<String>,
+    client: Option<String>,
+    /// Of the socket's peer, which may be a load balancer.
+    address: Option<IpAddr>,
+    topic: Option<String>,
+    unread_min: Option<u32>,
+    round_trip_us_min: Option<u32>,
+    limit: Option<usize>,
+}
+
+fn trouble(socket: &Socket, tracked: &Tracked) -> Option<&'static str> {
+    tracked
+        .troubled
+        .get(&socket.id)
+        .map(|known| known.trouble)
+        .or_else(|| Trouble::of(socket))
+        .map(Trouble::label)
+}
+
+impl Options {
+    fn selects(&self, socket: &Socket, tracked: &Tracked) -> bool {
+        self.state
+            .as_deref()
+            .is_none_or(|state| state == socket.state || Some(state) == trouble(socket, tracked))
+            && self.address.is_none_or(|address| address.to_canonical() == socket.peer.ip())
+            && self.unread_min <= Some(socket.unread_bytes.max(socket.unsent_bytes))
+            && self.round_trip_us_min <= Some(socket.round_trip_us)
+    }
+}
+
+pub(super) async fn list(
+    State(admin): State<Admin>,
+    options: Result<Query<Options>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let options = query(options)?;
+    let states: Vec<&str> =
+        STATES.into_iter().filter(|it| !it.is_empty()).chain(Trouble::ALL.map(Trouble::label)).collect();
+    let limit = options.limit.unwrap_or(LISTED_DEFAULT);
+    if limit > LISTED_MAX || options.state.as_deref().is_some_and(|state| !states.contains(&state)) {
+        return Err(Problem::malformed(format!(
+            "limit is at most {LISTED_MAX}, and state one of {}",
+            states.join(", ")
+        )));
+    }
+    let tracker = Arc::clone(&admin.monitor()?.tracker);
+    let (name, topic) =
+        (options.client.as_deref().map(ClientName::new), options.topic.as_deref().map(Into::into));
+    let (tracked, listening) = (tracker.tracked(), tracker.listening);
+    let known = Arc::clone(&tracked);
+    let read = move || {
+        let mut sockets = Vec::new();
+        sock_diag::read(listening, true, |it| sockets.extend(options.selects(&it, &known).then_some(it)))?;
+        sockets.sort_unstable_by_key(|socket| socket.id);
+        std::io::Result::Ok(sockets)
+    };
+    let mut sockets = admin
+        .in_background(read)
+        .await?
+        .map_err(|it| Problem::unavailable(format!("can't read the kernel's table: {it}")))?;
+    let ids = |sockets: &[Socket]| Some(sockets.iter().map(|socket| socket.id).collect::<Vec<SocketId>>());
+    let ask = async |filter| match admin.ask(Question::Connections(filter)).await {
+        Some(Finding::Connections(list)) => Ok(list),
+        Some(_) | None => Err(Problem::unavailable("the shards did not answer; see /healthz")),
+    };
+    if name.is_some() || topic.is_some() {
+        let mut meeting =
+            ask(ConnectionFilter { sockets: ids(&sockets), client: name, topic, listed: 0 }).await?.sockets;
+        meeting.sort_unstable();
+        sockets.retain(|socket| meeting.binary_search(&socket.id).is_ok());
+    }
+    let count = sockets.len();
+    sockets.sort_by_key(|socket| trouble(socket, &tracked).is_none());
+    sockets.truncate(limit);
+    let mut listed = ids(&sockets);
+    listed.iter_mut().for_each(|ids| ids.sort_unstable());
+    let rows =
+        ask(ConnectionFilter { sockets: listed, listed: limit, ..ConnectionFilter::default() }).await?.listed;
+    let describe = |socket: &Socket| {
+        let session = rows.iter().find(|row| row.socket == socket.id).map(|row| {
+            json!({
+                "number": row.session, "client": row.client.as_ref().map(client), "subscriptions": row.subscriptions,
+                "unacknowledged_bytes": row.unacknowledged_bytes, "waits_for_credit": row.is_blocked,
+            })
+        });
+        json!({
+            "peer": socket.peer, "state": socket.state, "trouble": trouble(socket, &tracked),
+            "unread_by_node_bytes": socket.unread_bytes, "unsent_bytes": socket.unsent_bytes,
+            "round_trip_us": socket.round_trip_us, "retransmits": socket.retransmits,
+            "age_ms": tracker.age(socket.id).map(|age| age.as_millis() as u64), "session": session,
+        })
+    };
+    let connections: Value = sockets.iter().map(describe).collect();
+    Ok(json(
+        StatusCode::OK,
+        &json!({ "tracking": tracked.source.label(), "count": count, "connections": connections }),
+    ))
+}

@@ -1,0 +1,175 @@
+//! Feed of the console: while a page is open, this node asks all members for their overviews each second, and publishes a summary.
+//!
+//! The summary names clients and quotes the log, so its topic has a secret that only `GET /console` tells.
+
+use super::why::{client, hex, timed};
+use super::{Admin, json, lock};
+use crate::control::{Overview, Overviews};
+use crate::shard::gateway::GatewaySecret;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use multibeam_proto::latency::Stage;
+use multibeam_proto::{CONSOLE_PREFIX, NodeId, Stat};
+use multibeam_wire::limits::BODY_BYTES_MAX;
+use serde_json::{Map, Value, json};
+use std::cmp::Reverse;
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+const PUBLISH_EACH: Duration = Duration::from_secs(1);
+
+/// Summaries after a request. The page repeats it after a third of them.
+const SUMMARIES: u32 = 30;
+
+/// Rates and percentiles are those of so many seconds.
+const SECONDS: usize = 5;
+
+/// Entries of each list, and flows of each node: the largest ones.
+const LISTED_MAX: usize = 8;
+const FLOWS_MAX: usize = 4;
+
+const GAUGES: [Stat; 2] = [Stat::Connections, Stat::AdmissionsWaiting];
+const RATES: [Stat; 5] = [Stat::Stored, Stat::Delivered, Stat::Admitted, Stat::Rejected, Stat::Gaps];
+
+#[derive(Debug)]
+pub struct Console {
+    topic: String,
+    requested: Notify,
+    remaining: Mutex<u32>,
+}
+
+impl Console {
+    pub(crate) fn new(secret: GatewaySecret) -> Self {
+        let digest = ring::digest::digest(&ring::digest::SHA256, &secret.0.to_le_bytes());
+        let key: String = digest.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+        Self {
+            topic: format!("{CONSOLE_PREFIX}{key}.cluster"),
+            requested: Notify::new(),
+            remaining: Mutex::new(0),
+        }
+    }
+}
+
+pub(super) async fn request(State(admin): State<Admin>) -> Response {
+    *lock(&admin.console.remaining) = SUMMARIES;
+    admin.console.requested.notify_one();
+    json(StatusCode::OK, &json!({ "topic": admin.console.topic, "seconds": SUMMARIES }))
+}
+
+pub(super) async fn feed(admin: Admin) {
+    let console = &admin.console;
+    loop {
+        console.requested.notified().await;
+        let mut history = VecDeque::new();
+        let mut ticks = tokio::time::interval(PUBLISH_EACH);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        while *lock(&console.remaining) > 0 {
+            *lock(&console.remaining) -= 1;
+            ticks.tick().await;
+            let (Ok(overviews), Some(classes)) = (admin.cluster.overviews().await, admin.control.classes())
+            else {
+                continue;
+            };
+            let body = summary(&overviews, history.back().unwrap_or(&overviews)).to_string().into_bytes();
+            history.truncate(SECONDS - 1);
+            history.push_front(overviews);
+            // Without that class, filters of clients could match the topic.
+            if classes.has_own_class() && body.len() <= BODY_BYTES_MAX {
+                let home = classes.partition_of(&console.topic).home(admin.shards);
+                let publish = admin.control.publish(home, console.topic.clone(), body);
+                let _ = tokio::time::timeout(PUBLISH_EACH, publish).await;
+            }
+        }
+    }
+}
+
+fn summary(now: &Overviews, earlier: &Overviews) -> Value {
+    let answered = || now.iter().filter_map(|(node, overview)| Some((*node, overview.as_ref()?)));
+    // A node that has started again has no rates yet.
+    let base = |node: NodeId, overview| {
+        earlier.get(&node).and_then(Option::as_ref).filter(|it| is_earlier(it, overview))
+    };
+    let mut slowest: Vec<_> =
+        answered().flat_map(|(node, it)| it.slowest.iter().map(move |slow| (node, it.now, slow))).collect();
+    slowest.sort_by_key(|(.., slow)| (slow.stage, Reverse(slow.us)));
+    slowest.dedup_by_key(|(.., slow)| slow.stage);
+    let mut warnings: Vec<_> =
+        answered().flat_map(|(node, it)| it.warnings.iter().map(move |line| (line, hex(node)))).collect();
+    warnings.sort_unstable_by(|a, b| b.cmp(a));
+    warnings.truncate(LISTED_MAX);
+    let named = answered().flat_map(|(node, overview)| {
+        overview.named.iter().map(move |it| json!({ "node": hex(node), "trouble": it.trouble.label(), "client": it.client.as_ref().map(client) }))
+    });
+    let mut all = Overview::default();
+    for (node, overview) in answered() {
+        let base = base(node, overview).unwrap_or(overview);
+        (0..Stage::ALL.len())
+            .for_each(|at| all.latencies[at].merge(&overview.latencies[at].since(&base.latencies[at])));
+    }
+    json!({
+        "nodes": answered().map(|(node, it)| (hex(node), of_node(it, base(node, it).unwrap_or(it)))).collect::<Map<_, _>>(),
+        "percentiles_us": all.latencies.map(|it| [0.5, 0.9, 0.99].map(|quantile| it.quantile_us(quantile))),
+        "slowest": slowest.into_iter().map(|(_, now, slow)| timed(slow, now)).collect::<Value>(),
+        "troubled": named.take(LISTED_MAX).collect::<Value>(),
+        "warnings": warnings,
+    })
+}
+
+fn is_earlier(earlier: &Overview, now: &Overview) -> bool {
+    earlier.now < now.now && earlier.stats.get(Stat::Turns.metric()) <= now.stats.get(Stat::Turns.metric())
+}
+
+fn of_node(now: &Overview, base: &Overview) -> Value {
+    let seconds = now.now.since(base.now).as_secs_f64().max(f64::EPSILON);
+    let rate = |now: Option<&u64>, base: Option<&u64>| {
+        (now.unwrap_or(&0).saturating_sub(*base.unwrap_or(&0)) as f64 / seconds).round() as u64
+    };
+    let mut flows: Vec<_> = now
+        .bytes_sent
+        .iter()
+        .map(|(to, bytes)| (hex(*to), rate(Some(bytes), base.bytes_sent.get(to))))
+        .collect();
+    flows.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    flows.truncate(FLOWS_MAX);
+    let p99_us = [0, 1, 2].map(|at| now.latencies[at].since(&base.latencies[at]).quantile_us(0.99));
+    let mut node = json!({ "flows": flows, "p99_us": p99_us, "troubled": now.troubled });
+    for name in GAUGES.map(Stat::metric) {
+        node[name] = json!(now.stats.get(name));
+    }
+    for name in RATES.map(Stat::metric) {
+        node[name] = json!(rate(now.stats.get(name), base.stats.get(name)));
+    }
+    node
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use multibeam_proto::Time;
+    use multibeam_proto::cluster::MEMBERS_MAX;
+
+    fn overviews(seconds: u64) -> Overviews {
+        let nodes = || (1..=MEMBERS_MAX as u64).map(NodeId);
+        let mut overview = Overview {
+            now: Time(seconds * 1_000_000),
+            stats: Stat::ALL.iter().map(|stat| (stat.metric().to_owned(), seconds * 1_000_000)).collect(),
+            bytes_sent: nodes().map(|node| (node, seconds * node.0 * 1_000_000)).collect(),
+            warnings: vec!["w".repeat(400); 10],
+            ..Overview::default()
+        };
+        overview.latencies.iter_mut().for_each(|it| (0..seconds).for_each(|_| it.record(1_000_000)));
+        nodes().map(|node| (node, Some(overview.clone()))).collect()
+    }
+
+    #[test]
+    fn summary_of_the_largest_cluster_fits_a_message() {
+        let summary = summary(&overviews(7), &overviews(2));
+        let node = &summary["nodes"][hex(NodeId(1))];
+        assert_eq!((&node["stored"], &node["connections"]), (&json!(1_000_000), &json!(7_000_000)));
+        assert_eq!(node["flows"][0], json!([hex(NodeId(MEMBERS_MAX as u64)), MEMBERS_MAX * 1_000_000]));
+        assert!(summary.to_string().len() < BODY_BYTES_MAX * 3 / 4, "{} bytes", summary.to_string().len());
+    }
+}

@@ -1,0 +1,53 @@
+//! `GET /flame`: the flame graph of this node's shards.
+
+use super::api::query;
+use super::problem::Problem;
+use super::{Admin, json};
+use crate::linux::monitor::{Sampling, WINDOW, flame};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use serde::Deserialize;
+use serde_json::json;
+use std::sync::Arc;
+use std::time::Duration;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Options {
+    /// All samples instead of those of the slowest turns.
+    #[serde(default)]
+    all: bool,
+    seconds: Option<u64>,
+    /// Samples waits too from now on, for later requests.
+    off_cpu_seconds: Option<u64>,
+}
+
+pub(super) async fn flame(
+    State(admin): State<Admin>,
+    options: Result<Query<Options>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let Options { all, seconds, off_cpu_seconds } = query(options)?;
+    let (profile, seconds_max) = (Arc::clone(&admin.monitor()?.profile), WINDOW.as_secs());
+    if seconds.max(off_cpu_seconds) > Some(seconds_max) {
+        return Err(Problem::malformed(format!(
+            "a node keeps the samples of {seconds_max} s; ask for at most that"
+        )));
+    }
+    let seconds = seconds.unwrap_or(seconds_max);
+    profile.sample_waits(Duration::from_secs(off_cpu_seconds.unwrap_or(0)));
+    let window = profile.window(Duration::from_secs(seconds), !all);
+    let (note, turns, p99_us) = (window.sampling.shortcoming(), window.turns, window.p99_us);
+    if matches!(window.sampling, Sampling::Off | Sampling::Refused(_)) {
+        return Err(Problem::unavailable(note.unwrap_or_default()));
+    }
+    let body = admin.in_background(move || {
+        let folded = flame::fold(&window);
+        let which = if all { "All".to_owned() } else { format!("The slowest 1 % (above {:.2} ms) of", p99_us as f64 / 1000.0) };
+        let title = format!("{which} {turns} turns of the last {seconds} s: {} ms sampled", folded.values().sum::<u64>() / 1000);
+        let svg = flame::svg(&folded, &title);
+        json!({ "title": title, "note": note, "turns": turns, "p99_us": p99_us, "stacks_us": folded, "svg": svg })
+    });
+    Ok(json(StatusCode::OK, &body.await?))
+}

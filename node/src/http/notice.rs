@@ -1,0 +1,125 @@
+//! Notices to the clients of this node that asked for them: publishes to the class with `on_connect`. Only the admin
+//! server publishes to it.
+
+use super::server::LIMITS;
+use super::{Admin, BODY_TIMEOUT, failed, json, read_json};
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use multibeam_proto::{ClassSet, PublishRefusal, ShardId, Stored};
+use multibeam_wire::limits::BODY_BYTES_MAX;
+use multibeam_wire::{Outcome, TopicName};
+use serde::Deserialize;
+use std::time::Duration;
+
+/// The longest text as JSON, in which a byte may take six (`\u0000`), and the topic.
+const JSON_BYTES_MAX: usize = 6 * BODY_BYTES_MAX + 4096;
+
+/// Time for the home shard to answer: the default of `publish_deadline_ms` for clients.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
+
+const _: () = assert!(BODY_TIMEOUT.as_secs() + PUBLISH_TIMEOUT.as_secs() < LIMITS.answer.as_secs());
+
+/// Body of `/publish`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Notice {
+    topic: String,
+    text: String,
+}
+
+pub(super) async fn publish(State(admin): State<Admin>, body: Body) -> Response {
+    let Some(Notice { topic, text }) = read_json(body, JSON_BYTES_MAX).await else {
+        return failed(
+            StatusCode::BAD_REQUEST,
+            r#"expected a body such as {"topic": "sys.news", "text": "maintenance at 22:00"}"#,
+        );
+    };
+    if text.len() > BODY_BYTES_MAX {
+        let error = format!("the text has {} bytes; a message has at most {BODY_BYTES_MAX}", text.len());
+        return failed(StatusCode::PAYLOAD_TOO_LARGE, error);
+    }
+    let Some(classes) = admin.control.classes() else {
+        return failed(StatusCode::SERVICE_UNAVAILABLE, "not published: this node belongs to no cluster yet");
+    };
+    let home = match home(&classes, admin.shards, &topic) {
+        Ok(home) => home,
+        Err(error) => return failed(StatusCode::BAD_REQUEST, error),
+    };
+    match store(&admin, home, topic.clone(), text).await {
+        Ok(Stored { partition, position, .. }) => {
+            let body = serde_json::json!({
+                "topic": topic,
+                "partition": format!("{}/{}", partition.class.0, partition.index),
+                "generation": position.generation.0,
+                "offset": position.offset.0,
+            });
+            json(StatusCode::OK, &body)
+        }
+        Err(error) => failed(StatusCode::SERVICE_UNAVAILABLE, error),
+    }
+}
+
+/// Publishes. An error says whether the message may be stored nevertheless.
+async fn store(admin: &Admin, home: ShardId, topic: String, text: String) -> Result<Stored, String> {
+    let refused = |why: &str| Err(format!("not published: {why}"));
+    let unknown = |why: &str| Err(format!("unknown whether it is published: {why}"));
+    if let Some(why) = lacks_lease(admin).await {
+        return refused(&why);
+    }
+    let publish = admin.control.publish(home, topic, text.into_bytes());
+    match tokio::time::timeout(PUBLISH_TIMEOUT, publish).await {
+        Ok(Some(Ok(stored))) => match lacks_lease(admin).await {
+            None => Ok(stored),
+            Some(why) => unknown(&why),
+        },
+        Ok(Some(Err(PublishRefusal { code, outcome: Outcome::NotStored }))) => refused(code.sentence()),
+        Ok(Some(Err(PublishRefusal { code, outcome: Outcome::Unknown }))) => unknown(code.sentence()),
+        Ok(None) => refused("too many requests, or the node is stopping; retry"),
+        Err(_) => unknown(&format!("no answer within {} s; see /healthz", PUBLISH_TIMEOUT.as_secs())),
+    }
+}
+
+/// A node without a lease acknowledges nothing.
+async fn lacks_lease(admin: &Admin) -> Option<String> {
+    match admin.cluster.lease_status().await {
+        Ok(lease) => lease.no_lease_reason(),
+        Err(error) => Some(error.to_string()),
+    }
+}
+
+/// The home shard of a topic for notices.
+fn home(classes: &ClassSet, shards: u16, topic: &str) -> Result<ShardId, String> {
+    TopicName::check(topic).map_err(|error| format!("invalid topic {topic:?}: {error}"))?;
+    let Some(class) = classes.on_connect() else {
+        return Err("no class of topics has on_connect = true, so clients get no notices".to_owned());
+    };
+    if classes.class_of(topic).0 != class {
+        let pattern = &classes.class(class).pattern;
+        return Err(format!(
+            "notices go to topics of the class {pattern}, not to {topic}; try 'multibeam pub'"
+        ));
+    }
+    Ok(classes.partition_of(topic).home(shards))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use multibeam_proto::{Class, built_in};
+
+    #[test]
+    fn notices_go_to_the_class_of_all_clients_only() {
+        let classes = ClassSet::default();
+        let partition = classes.partition_of("sys.news");
+        assert_eq!(home(&classes, 8, "sys.news"), Ok(partition.home(8)));
+        for (topic, part) in [("alarm.fire", "not to alarm.fire"), ("sys..x", "empty segment")] {
+            let error = home(&classes, 8, topic).unwrap_err();
+            assert!(error.contains(part), "{error}");
+        }
+        let silent = built_in().into_iter().map(|class| Class { on_connect: false, ..class }).collect();
+        let error = home(&ClassSet::new(silent).unwrap(), 8, "sys.news").unwrap_err();
+        assert!(error.contains("on_connect = true"), "{error}");
+    }
+}

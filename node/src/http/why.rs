@@ -1,0 +1,147 @@
+//! `GET /why`: what became of the last messages of a topic for one client, over all nodes.
+
+use super::api::query;
+use super::problem::Problem;
+use super::{Admin, json};
+use crate::control::Survey;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use multibeam_proto::latency::Timed;
+use multibeam_proto::why::{Ending, Line, MESSAGES_MAX, Report, SessionReport, Verdict};
+use multibeam_proto::{ClientInfo, ClientName, Finding, NodeId, Question, Time};
+use multibeam_token::SUBJECT_BYTES_MAX;
+use multibeam_wire::{CloseCode, ErrorCode, GapReason, TopicName};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+const MESSAGES_DEFAULT: usize = 10;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Options {
+    client: String,
+    topic: String,
+    last: Option<usize>,
+}
+
+pub(super) async fn why(
+    State(admin): State<Admin>,
+    options: Result<Query<Options>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let Options { client, topic, last } = query(options)?;
+    TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
+    let last = last.unwrap_or(MESSAGES_DEFAULT);
+    if last > MESSAGES_MAX || client.len() > SUBJECT_BYTES_MAX {
+        return Err(Problem::malformed(format!(
+            "last is at most {MESSAGES_MAX}, and client has at most {SUBJECT_BYTES_MAX} bytes"
+        )));
+    }
+    let question = Question::Why { client: ClientName::new(&client), topic: topic.as_str().into(), last };
+    let Survey { finding, silent } = admin.cluster.survey(question).await.map_err(Problem::unavailable)?;
+    let Some(Finding::Why(report)) = finding else {
+        return Err(Problem::unavailable("no node has answered; retry"));
+    };
+    let body = json!({
+        "client": client,
+        "topic": topic,
+        "messages": report.verdicts().iter().map(|line| message(&report, line)).collect::<Value>(),
+        "sessions": report.sessions.iter().map(session).collect::<Value>(),
+        "more_sessions": report.is_cut,
+        "silent_nodes": silent.into_iter().map(hex).collect::<Value>(),
+    });
+    Ok(json(StatusCode::OK, &body))
+}
+
+pub(super) fn hex(node: NodeId) -> String {
+    format!("{:016x}", node.0)
+}
+
+pub(super) fn client(client: &ClientInfo) -> Value {
+    json!({ "id": client.id.to_string(), "sub": client.subject, "address": client.address.to_string() })
+}
+
+/// Has the arguments for both forms of `multibeam why`.
+pub(super) fn timed(timed: &Timed, now: Time) -> Value {
+    json!({
+        "stage": timed.stage.label(), "us": timed.us, "ago_ms": now.ms_since(timed.ended), "client": timed.client.to_string(),
+        "topic": timed.topic, "partition": format!("{}/{}", timed.partition.class.0, timed.partition.index),
+        "position": timed.position.to_string(),
+    })
+}
+
+fn session(session: &SessionReport) -> Value {
+    let subscriptions = session.spans.iter().filter(|span| span.is_open).map(|span| span.text.as_str());
+    json!({
+        "node": hex(session.node),
+        "client": session.client.id.to_string(),
+        "sub": session.client.subject,
+        "address": session.client.address.to_string(),
+        "subscriptions": subscriptions.collect::<Value>(),
+        "ended": session.ended.map(|(ending, ago_ms)| json!({ "ago_ms": ago_ms, "how": how(ending) })),
+    })
+}
+
+fn how(ending: Ending) -> &'static str {
+    match ending {
+        Ending::Code(code) => CloseCode::from_number(code.into()).map_or("unknown", CloseCode::label),
+        Ending::Closed => "closed without BYE",
+        Ending::Broken => "connection broken",
+    }
+}
+
+fn message(report: &Report, line: &Line) -> Value {
+    let session = line.session.map(|at| &report.sessions[at]);
+    let ended = session.and_then(|session| session.ended);
+    let ended =
+        ended.map(|(ending, ago_ms)| format!("{:.1} s ago ({})", ago_ms as f64 / 1000.0, how(ending)));
+    let refusal = session.and_then(|session| ErrorCode::from_number(session.refusal?.into()));
+    let mut reason = None;
+    let (verdict, text) = match line.verdict {
+        Verdict::Acknowledged => ("acknowledged", "delivered and acknowledged".to_owned()),
+        Verdict::InFlight => ("in_flight", "in flight: sent, and not acknowledged yet".to_owned()),
+        Verdict::Conflated => ("conflated", "conflated: the client got a later message instead".to_owned()),
+        Verdict::Gap(number) => {
+            reason =
+                GapReason::ALL.iter().find(|reason| reason.number() == number).map(|reason| reason.label());
+            ("gap", format!("reported to the client as a gap: {}", reason.unwrap_or("unknown")))
+        }
+        Verdict::WaitingForCredit => (
+            "waiting_for_credit",
+            "waiting for credit: unacknowledged messages fill the client's window".to_owned(),
+        ),
+        Verdict::Waiting => {
+            ("waiting", "waiting: the client does not read, or its node can't reach the partition".to_owned())
+        }
+        Verdict::Unacknowledged => (
+            "unacknowledged",
+            format!("sent, and not acknowledged when the connection ended {}", ended.unwrap_or_default()),
+        ),
+        Verdict::Unknown => (
+            "unknown",
+            "unknown: the record does not reach back so far; see record_entries_per_shard".to_owned(),
+        ),
+        Verdict::NoRight => {
+            ("no_right", "not sent: the client has no right to subscribe to this topic".to_owned())
+        }
+        Verdict::NotConnected => (
+            "not_connected",
+            ended.map_or_else(
+                || "not sent: no node has or remembers a connection of this client".to_owned(),
+                |ended| format!("not sent: the client's connection ended {ended}"),
+            ),
+        ),
+        Verdict::NotSubscribed => (
+            "not_subscribed",
+            refusal.map_or_else(
+                || "not sent: no subscription of the client included this message".to_owned(),
+                |code| format!("not sent: the client's subscription was refused with {}", code.label()),
+            ),
+        ),
+    };
+    json!({
+        "position": line.position.to_string(), "after": line.after.map(|after| after.to_string()), "age_ms": line.age_ms,
+        "verdict": verdict, "reason": reason, "text": text, "session": line.session,
+    })
+}

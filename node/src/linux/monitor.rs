@@ -1,0 +1,49 @@
+//! Monitor: what the operating system sees of a node. The simulator has none.
+//!
+//! ```text
+//!  sock_diag ─┐                     ┌─► log: clients in trouble, leaked descriptors
+//!  eBPF ──────┼─► tracker (thread) ─┴─► /metrics, /connections, console
+//!  shards ────┘
+//!  perf events ─► sampler (on each shard's thread) ─► profile ─► /flame
+//! ```
+
+mod ebpf;
+pub mod flame;
+mod profile;
+mod sampler;
+pub mod sock_diag;
+mod tracker;
+pub mod warnings;
+
+pub use ebpf::KernelCounts;
+pub use profile::{OFF_CPU_MAX, Profile, Sampling, WINDOW, Window};
+pub use sampler::Sampler;
+pub use tracker::{Source, Tracked, Tracker, Trouble, Troubled};
+
+use crate::config::NodeConfig;
+use crate::control::runtime::Control;
+use crate::shard::metrics::ShardMetrics;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::watch;
+
+/// What a monitor needs of its node.
+#[derive(Debug)]
+pub struct MonitorSetup {
+    /// The bound client address.
+    pub listening: SocketAddr,
+    pub control: Control,
+    pub metrics: Arc<[Arc<ShardMetrics>]>,
+    /// The monitor ends when its sender is dropped.
+    pub config: watch::Receiver<Arc<NodeConfig>>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Monitor {
+    pub tracker: Arc<Tracker>,
+    pub profile: Arc<Profile>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

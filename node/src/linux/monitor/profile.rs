@@ -1,0 +1,242 @@
+//! Profile: the stack samples and the durations of the turns of all shards, for the last minute.
+//!
+//! A shard handles requests in batches, so the time of a request on a shard is that of its turn (decision 28). Each sample
+//! carries the duration of its turn, and the P99 flame graph has those whose turn was slower than 99 % of all.
+
+use super::lock;
+use crate::config::MonitorSettings;
+use crate::linux::epoll::Clock;
+use multibeam_proto::Time;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Mutex;
+use std::time::Duration;
+
+pub const WINDOW: Duration = Duration::from_secs(60);
+
+/// Waits are sampled for at most this long after a request or a slow second: it costs microseconds for each one.
+pub const OFF_CPU_MAX: Duration = WINDOW;
+
+/// Samples of a second, of all shards; one takes about 300 bytes. Beyond that, the shortest turns lose theirs.
+const SECOND_SAMPLES_MAX: usize = 4096;
+
+/// Four buckets for each doubling, up to a minute.
+const BUCKETS: usize = 100;
+
+/// Durations of turns.
+#[derive(Clone, Debug)]
+pub(super) struct Turns([u32; BUCKETS]);
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self([0; BUCKETS])
+    }
+}
+
+impl Turns {
+    #[inline]
+    pub(super) fn record(&mut self, us: u64) {
+        let shift = (us | 4).ilog2() - 2;
+        let count = &mut self.0[((u64::from(shift) * 4 + (us >> shift)) as usize).min(BUCKETS - 1)];
+        *count = count.saturating_add(1);
+    }
+
+    fn merge(&mut self, other: &Self) {
+        self.0.iter_mut().zip(other.0).for_each(|(own, other)| *own = own.saturating_add(other));
+    }
+
+    fn count(&self) -> u64 {
+        self.0.iter().copied().map(u64::from).sum()
+    }
+
+    /// The largest duration of the bucket of the 99th percentile.
+    fn p99_us(&self) -> u64 {
+        let (mut slower, slower_max) = (self.count(), self.count() / 100);
+        let is_reached = |count: &u32| {
+            slower -= u64::from(*count);
+            slower <= slower_max
+        };
+        let next = self.0.iter().position(is_reached).unwrap_or(0) as u64 + 1;
+        if next < 4 { next - 1 } else { ((next % 4 + 4) << (next / 4 - 1)) - 1 }
+    }
+}
+
+/// Where the time of a sample went.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Place {
+    User,
+    Kernel,
+    OffCpu,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Stack {
+    /// In the node's own code, innermost first.
+    pub(super) addresses: Box<[u64]>,
+    pub(super) place: Place,
+}
+
+#[derive(Debug)]
+pub(super) struct Sample {
+    pub(super) stack: Stack,
+    pub(super) weight_us: u64,
+    /// 0 between two turns.
+    pub(super) turn_us: u64,
+}
+
+#[derive(Debug, Default)]
+struct Second {
+    number: u64,
+    turns: Turns,
+    samples: Vec<Sample>,
+}
+
+/// What the system permits.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Sampling {
+    #[default]
+    Off,
+    Complete,
+    UserOnly,
+    Refused(String),
+}
+
+impl Sampling {
+    /// What is missing, and the remedy.
+    #[must_use]
+    pub fn shortcoming(&self) -> Option<String> {
+        match self {
+            Self::Complete => None,
+            Self::Off => Some("stacks are not sampled; set sample_interval_ms".to_owned()),
+            Self::UserOnly => {
+                Some("flame graphs omit system calls and waits: the process lacks CAP_PERFMON".to_owned())
+            }
+            Self::Refused(error) => {
+                Some(format!("no flame graphs: perf_event_open failed ({error}); allow it with CAP_PERFMON"))
+            }
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    settings: Option<MonitorSettings>,
+    sampling: Sampling,
+    off_cpu_until: Time,
+    seconds: VecDeque<Second>,
+}
+
+#[derive(Debug)]
+pub struct Profile {
+    clock: Clock,
+    shared: Mutex<Shared>,
+}
+
+/// What a sampler has to do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Orders {
+    pub(super) interval: Option<Duration>,
+    pub(super) samples_waits: bool,
+}
+
+/// The samples of some seconds.
+#[derive(Debug)]
+pub struct Window {
+    pub sampling: Sampling,
+    pub turns: u64,
+    pub p99_us: u64,
+    /// Microseconds of each stack.
+    pub(super) stacks: BTreeMap<Stack, u64>,
+}
+
+impl Profile {
+    /// Nothing is sampled before [`Profile::configure`].
+    #[must_use]
+    pub fn new(clock: Clock) -> Self {
+        Self { clock, shared: Mutex::default() }
+    }
+
+    pub fn configure(&self, settings: MonitorSettings) {
+        lock(&self.shared).settings = Some(settings);
+    }
+
+    /// Samples waits for this long from now.
+    pub fn sample_waits(&self, duration: Duration) {
+        let mut shared = lock(&self.shared);
+        shared.off_cpu_until = shared.off_cpu_until.max(self.clock.now() + duration.min(OFF_CPU_MAX));
+    }
+
+    pub(super) fn set_sampling(&self, sampling: Sampling) {
+        let before = std::mem::replace(&mut lock(&self.shared).sampling, sampling.clone());
+        if let Some(shortcoming) = sampling.shortcoming().filter(|_| before != sampling) {
+            tracing::info!("{shortcoming}");
+        }
+    }
+
+    /// Takes what a shard has collected. `None`: another thread has the profile, and the shard does not wait.
+    pub(super) fn exchange(&self, turns: &mut Turns, samples: &mut Vec<Sample>, now: Time) -> Option<Orders> {
+        let shared = &mut *self.shared.try_lock().ok()?;
+        let number = now.0 / 1_000_000;
+        if shared.seconds.back().is_none_or(|last| last.number < number) {
+            let p99 = shared.seconds.back().map(|last| Duration::from_micros(last.turns.p99_us()));
+            if shared.settings.and_then(|it| it.off_cpu_above).is_some_and(|limit| p99 > Some(limit)) {
+                shared.off_cpu_until = now + OFF_CPU_MAX;
+            }
+            shared.seconds.retain(|second| second.number + WINDOW.as_secs() >= number);
+            shared.seconds.push_back(Second { number, ..Second::default() });
+        }
+        let second = shared.seconds.back_mut()?;
+        second.turns.merge(&std::mem::take(turns));
+        second.samples.append(samples);
+        if second.samples.len() > SECOND_SAMPLES_MAX {
+            second
+                .samples
+                .select_nth_unstable_by_key(SECOND_SAMPLES_MAX * 3 / 4, |it| std::cmp::Reverse(it.turn_us));
+            second.samples.truncate(SECOND_SAMPLES_MAX * 3 / 4);
+        }
+        let interval = shared.settings.and_then(|settings| settings.sample_interval);
+        Some(Orders { interval, samples_waits: interval.is_some() && now < shared.off_cpu_until })
+    }
+
+    /// The samples of the last `duration`: all, or those of turns above the 99th percentile.
+    #[must_use]
+    pub fn window(&self, duration: Duration, is_p99: bool) -> Window {
+        let (shared, now) = (lock(&self.shared), self.clock.now().0 / 1_000_000);
+        let seconds = || shared.seconds.iter().filter(|second| second.number + duration.as_secs() >= now);
+        let mut turns = Turns::default();
+        seconds().for_each(|second| turns.merge(&second.turns));
+        let (p99_us, mut stacks) = (turns.p99_us(), BTreeMap::<&Stack, u64>::new());
+        for sample in seconds().flat_map(|second| &second.samples).filter(|it| !is_p99 || it.turn_us > p99_us)
+        {
+            *stacks.entry(&sample.stack).or_default() += sample.weight_us;
+        }
+        let stacks = stacks.into_iter().map(|(stack, us)| (stack.clone(), us)).collect();
+        Window { sampling: shared.sampling.clone(), turns: turns.count(), p99_us, stacks }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn percentile_is_at_most_a_quarter_too_high() {
+        for us in [0, 1, 3, 4, 7, 8, 9, 1000, 1023, 1024, 5_000_000] {
+            let mut turns = Turns::default();
+            (0..200).for_each(|at| turns.record([u64::MAX, u64::MAX, us].get(at).copied().unwrap_or(0)));
+            assert!((us..=us + us / 4).contains(&turns.p99_us()), "{} for {us}", turns.p99_us());
+        }
+    }
+
+    #[test]
+    fn waits_are_sampled_for_a_minute_after_a_slow_second() {
+        let profile = Profile::new(Clock::start());
+        profile.configure(MonitorSettings::default());
+        let second = |number: u64, turn_us| {
+            let mut turns = Turns::default();
+            turns.record(turn_us);
+            profile.exchange(&mut turns, &mut Vec::new(), Time(number * 1_000_000)).unwrap().samples_waits
+        };
+        let turns = [(0, 15_000), (1, 25_000), (2, 1), (61, 1), (62, 1)];
+        assert_eq!(turns.map(|(number, us)| second(number, us)), [false, false, true, true, false]);
+    }
+}

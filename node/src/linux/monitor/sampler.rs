@@ -1,0 +1,131 @@
+//! Sampler: reads the perf events of a shard's thread after each turn, so that it knows the turn of each sample.
+
+use super::profile::{Orders, Place, Profile, Sample, Sampling, Stack, Turns};
+use crate::linux::epoll::Clock;
+use multibeam_proto::Time;
+use perf_event::data::Record;
+use perf_event::events::Software;
+use perf_event::{Builder, SampleFlag};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The most that kernels allow by default (`kernel.perf_event_max_stack`).
+const FRAMES_MAX: u16 = 127;
+
+/// Holds the samples of a turn of about two seconds.
+const RING_BYTES: usize = 64 * 1024;
+
+/// Interval at which samples go to the profile, and orders come from it. An idle shard does so with its next turn.
+const EXCHANGE_EACH: Duration = Duration::from_millis(100);
+
+/// Samples that wait for that.
+const PENDING_MAX: usize = 1024;
+
+/// From `linux/perf_event.h`. Addresses from `CONTEXT_MIN` on are markers.
+const RECORD_SWITCH: u32 = 14;
+const SWITCH_OUT: u16 = 1 << 13;
+const MODE_MASK: u16 = 7;
+const MODE_KERNEL: u16 = 1;
+const CONTEXT_MIN: u64 = -4095_i64 as u64;
+
+pub struct Sampler {
+    profile: Arc<Profile>,
+    clock: Clock,
+    orders: Orders,
+    exchange_at: Time,
+    on_cpu: Option<perf_event::Sampler>,
+    /// Has a sample whenever the thread leaves the processor, and a record when it is back.
+    off_cpu: Option<perf_event::Sampler>,
+    turns: Turns,
+    pending: Vec<Sample>,
+}
+
+fn open(event: Software, period: u64, with_kernel: bool) -> io::Result<perf_event::Sampler> {
+    Builder::new(event)
+        .sample_period(period)
+        .sample(SampleFlag::TIME | SampleFlag::CALLCHAIN)
+        .sample_max_stack(FRAMES_MAX)
+        .sample_id_all(true)
+        .context_switch(event == Software::CONTEXT_SWITCHES)
+        .clockid(perf_event::Clock::BOOTTIME)
+        .exclude_kernel(!with_kernel)
+        .exclude_callchain_kernel(true)
+        .enabled(true)
+        .build()?
+        .sampled(RING_BYTES)
+}
+
+/// The time of a sample in microseconds since the start of the machine, and its addresses.
+fn parse(record: &perf_event::Record<'_>) -> Option<(u64, Box<[u64]>)> {
+    let Ok(Record::Sample(sample)) = record.parse_record() else { return None };
+    Some((
+        sample.time()? / 1000,
+        sample.callchain()?.iter().copied().filter(|it| *it < CONTEXT_MIN).collect(),
+    ))
+}
+
+impl Sampler {
+    /// Samples the thread that calls [`Sampler::end_turn`].
+    #[must_use]
+    pub fn new(profile: Arc<Profile>, clock: Clock) -> Self {
+        let (orders, exchange_at, turns, pending) = Default::default();
+        Self { profile, clock, orders, exchange_at, on_cpu: None, off_cpu: None, turns, pending }
+    }
+
+    pub fn end_turn(&mut self, began: Time) {
+        let now = self.clock.now();
+        let (began_us, turn_us) = (self.clock.boot_us(began), now.0.saturating_sub(began.0));
+        self.turns.record(turn_us);
+        while let Some(record) = self.on_cpu.as_mut().and_then(perf_event::Sampler::next_record) {
+            let Some((at_us, addresses)) = parse(&record) else { continue };
+            let place = if record.misc() & MODE_MASK == MODE_KERNEL { Place::Kernel } else { Place::User };
+            let weight_us = self.orders.interval.unwrap_or_default().as_micros() as u64;
+            let turn_us = if at_us >= began_us { turn_us } else { 0 };
+            self.pending.push(Sample { stack: Stack { addresses, place }, weight_us, turn_us });
+        }
+        let mut left = None;
+        while let Some(record) = self.off_cpu.as_mut().and_then(perf_event::Sampler::next_record) {
+            if record.ty() != RECORD_SWITCH {
+                // Before the turn, the thread has waited for work.
+                left = parse(&record).filter(|(at_us, _)| *at_us >= began_us);
+            } else if let Some((at_us, addresses)) = left.take_if(|_| record.misc() & SWITCH_OUT == 0)
+                && let Some(back_ns) = record.to_contiguous().last_chunk().copied().map(u64::from_ne_bytes)
+            {
+                let (stack, weight_us) =
+                    (Stack { addresses, place: Place::OffCpu }, (back_ns / 1000).saturating_sub(at_us));
+                self.pending.push(Sample { stack, weight_us, turn_us });
+            }
+        }
+        self.pending.truncate(PENDING_MAX);
+        if now >= self.exchange_at
+            && let Some(orders) = self.profile.exchange(&mut self.turns, &mut self.pending, now)
+        {
+            self.exchange_at = now + EXCHANGE_EACH;
+            self.follow(orders);
+        }
+    }
+
+    fn follow(&mut self, orders: Orders) {
+        let before = std::mem::replace(&mut self.orders, orders);
+        if orders.interval != before.interval {
+            let open = |period: Duration| {
+                let on_cpu = |with_kernel| open(Software::CPU_CLOCK, period.as_nanos() as u64, with_kernel);
+                on_cpu(true)
+                    .map(|it| (it, Sampling::Complete))
+                    .or_else(|_| on_cpu(false).map(|it| (it, Sampling::UserOnly)))
+            };
+            let sampling;
+            (self.on_cpu, sampling) = match orders.interval.map(open) {
+                None => (None, Sampling::Off),
+                Some(Ok((sampler, sampling))) => (Some(sampler), sampling),
+                Some(Err(error)) => (None, Sampling::Refused(error.to_string())),
+            };
+            self.profile.set_sampling(sampling);
+        }
+        if orders.samples_waits != before.samples_waits {
+            self.off_cpu =
+                orders.samples_waits.then(|| open(Software::CONTEXT_SWITCHES, 1, true).ok()).flatten();
+        }
+    }
+}

@@ -1,0 +1,333 @@
+//! Tracker: finds connections in trouble in the kernel, names their clients, and compares the kernel's table with the shards'.
+//!
+//! The eBPF programs report half-closes and retransmissions at once, however many connections there are. A *sweep* reads the
+//! whole table, as often as its share of a core allows. It finds zero windows and leaks, and without eBPF everything.
+
+use super::ebpf::{Ebpf, KernelCounts};
+use super::sock_diag::{self, Socket};
+use super::{MonitorSetup, Profile, lock};
+use crate::linux::epoll::Clock;
+use crate::shard::refusal_log::RefusalLog;
+use multibeam_proto::{
+    ClientInfo, ConnectionFilter, ConnectionList, Finding, Question, SocketId, Stat, Time,
+};
+use rustix::thread::CapabilitySet;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// Connections in trouble that are followed at a time; as many as the map of the eBPF programs holds.
+pub(super) const TROUBLED_MAX: usize = 4096;
+
+/// Pauses between two looks at the kernel, with connections and without. Retransmissions show a cut cable after about
+/// 0.85 s, and its client has to be named within a second.
+const LOOK_EACH: Duration = Duration::from_millis(100);
+const IDLE_LOOK_EACH: Duration = Duration::from_secs(1);
+
+/// The pause after a sweep is so many times its CPU time, without eBPF and with it.
+const SWEEP_PAUSE: [u32; 2] = [200, 500];
+
+/// A difference counts if two comparisons in a row have it: the tables are not read at the same moment.
+const COMPARE_EACH: Duration = Duration::from_secs(5);
+
+/// Time for the shards to answer.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
+
+/// Niceness of the thread: loading the programs takes a third of a second.
+const NICE: i32 = 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Trouble {
+    /// The client has closed its direction, and the node not the other one.
+    HalfClosed,
+    /// Retransmissions are not acknowledged, as behind a cut cable.
+    Unanswered,
+    ZeroWindow,
+    /// The socket has a descriptor, and no shard has it.
+    Leaked,
+    /// A shard has a connection that the kernel has ended.
+    Dead,
+}
+
+impl Trouble {
+    pub const ALL: [Self; 5] =
+        [Self::HalfClosed, Self::Unanswered, Self::ZeroWindow, Self::Leaked, Self::Dead];
+
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        ["half_closed", "unanswered", "zero_window", "leaked", "dead"][self as usize]
+    }
+
+    const fn sentence(self) -> &'static str {
+        match self {
+            Self::HalfClosed => "client has half-closed its connection, which is still open",
+            Self::Unanswered => "client does not acknowledge retransmissions; its network is down",
+            Self::ZeroWindow => "client does not read; its TCP window is zero",
+            Self::Leaked => {
+                "descriptor leaked: the kernel has a connection that no shard has; report this bug"
+            }
+            Self::Dead => "a shard holds a connection that the kernel has ended",
+        }
+    }
+
+    /// What one reading shows.
+    #[must_use]
+    pub fn of(socket: &Socket) -> Option<Self> {
+        let signs = [socket.state == "close_wait", socket.is_retransmitting, socket.has_zero_window];
+        Self::ALL.into_iter().zip(signs).find_map(|(trouble, is_shown)| is_shown.then_some(trouble))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Troubled {
+    pub trouble: Trouble,
+    /// `None` for a socket without a session.
+    pub client: Option<ClientInfo>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Source {
+    #[default]
+    Off,
+    Ebpf,
+    SockDiag,
+}
+
+impl Source {
+    pub const ALL: [Self; 3] = [Self::Off, Self::Ebpf, Self::SockDiag];
+
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        ["off", "ebpf", "sock_diag"][self as usize]
+    }
+}
+
+/// The findings of the last look.
+#[derive(Clone, Debug, Default)]
+pub struct Tracked {
+    pub source: Source,
+    pub troubled: BTreeMap<SocketId, Troubled>,
+    /// Connections that were reported, by [`Trouble`].
+    pub reported: [u64; 5],
+    /// Connections in the kernel's table at the last sweep.
+    pub sockets: u64,
+}
+
+/// Handle of the tracker's thread.
+#[derive(Debug)]
+pub struct Tracker {
+    pub listening: SocketAddr,
+    tracked: Mutex<Arc<Tracked>>,
+    ebpf: Mutex<Option<Ebpf>>,
+}
+
+impl Tracker {
+    /// Its thread also passes changed settings to `profile`.
+    ///
+    /// # Errors
+    /// The system has no room for another thread.
+    pub fn start(setup: MonitorSetup, profile: Arc<Profile>, clock: Clock) -> io::Result<Arc<Self>> {
+        let tracker =
+            Arc::new(Self { listening: setup.listening, tracked: Mutex::default(), ebpf: Mutex::default() });
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+        let task = Task { tracker: Arc::clone(&tracker), setup, clock, state: State::default() };
+        std::thread::Builder::new().name("tracker".to_owned()).spawn(move || {
+            let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
+            runtime.block_on(task.run(&profile));
+        })?;
+        Ok(tracker)
+    }
+
+    #[must_use]
+    pub fn tracked(&self) -> Arc<Tracked> {
+        Arc::clone(&lock(&self.tracked))
+    }
+
+    /// `None` without eBPF.
+    #[must_use]
+    pub fn counts(&self) -> Option<KernelCounts> {
+        lock(&self.ebpf).as_ref().map(Ebpf::counts)
+    }
+
+    #[must_use]
+    pub fn age(&self, socket: SocketId) -> Option<Duration> {
+        lock(&self.ebpf).as_ref()?.age(socket)
+    }
+}
+
+struct Task {
+    tracker: Arc<Tracker>,
+    setup: MonitorSetup,
+    clock: Clock,
+    state: State,
+}
+
+#[derive(Default)]
+struct State {
+    tracked: Tracked,
+    sweep_at: Time,
+    compare_at: Time,
+    /// What the last sweep has shown, and the first one that did.
+    signs: BTreeMap<(SocketId, Trouble), Time>,
+    swept_at: Time,
+    /// Differences of the last comparison, and those that the one before had too.
+    differences: BTreeSet<(SocketId, Trouble)>,
+    confirmed: Vec<(SocketId, Trouble)>,
+    /// The last sweep has failed.
+    has_failed: bool,
+    log: RefusalLog,
+}
+
+fn cpu_time() -> Duration {
+    Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime)).unwrap_or_default()
+}
+
+impl Task {
+    async fn run(mut self, profile: &Profile) {
+        let mut active_until = Time(0);
+        while self.setup.config.has_changed().is_ok() {
+            let (settings, now) = (self.setup.config.borrow().monitor, self.clock.now());
+            profile.configure(settings);
+            // Leaks are also looked for after the last client has left.
+            let is_connected = self.setup.metrics.iter().any(|shard| shard.load(Stat::Connections) > 0);
+            if is_connected || !self.state.differences.is_empty() {
+                active_until = now + 2 * COMPARE_EACH;
+            }
+            match settings.trouble_after {
+                Some(_) if self.state.tracked.source == Source::Off => {
+                    self.state.tracked.source = self.load()
+                }
+                Some(after) if now < active_until => self.look(after).await,
+                Some(_) => {}
+                None => (self.state, *lock(&self.tracker.ebpf)) = (State::default(), None),
+            }
+            *lock(&self.tracker.tracked) = Arc::new(self.state.tracked.clone());
+            tokio::time::sleep(if now < active_until { LOOK_EACH } else { IDLE_LOOK_EACH }).await;
+        }
+    }
+
+    fn load(&self) -> Source {
+        let has = rustix::thread::capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
+        let may = has.contains(CapabilitySet::BPF | CapabilitySet::PERFMON)
+            || has.contains(CapabilitySet::SYS_ADMIN);
+        let config = Arc::clone(&self.setup.config.borrow());
+        let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
+        let connections = files.min((config.limits.connections_max * config.shards) as u64);
+        // Also for those that wait to be accepted, or that the kernel is still closing.
+        let entries = u32::try_from(connections + connections / 4 + 1024).unwrap_or(u32::MAX);
+        let lacking = || Err("the process lacks CAP_BPF and CAP_PERFMON".to_owned());
+        match if may { Ebpf::load(self.tracker.listening, entries) } else { lacking() } {
+            Ok(ebpf) => {
+                *lock(&self.tracker.ebpf) = Some(ebpf);
+                // The types of the kernel have taken tens of megabytes.
+                crate::linux::epoll::heap::trim();
+                tracing::info!("tracking connections by eBPF");
+                Source::Ebpf
+            }
+            Err(reason) => {
+                tracing::info!(
+                    reason,
+                    "tracking connections by sock_diag instead of eBPF: later, and without lifetimes"
+                );
+                Source::SockDiag
+            }
+        }
+    }
+
+    async fn look(&mut self, after: Duration) {
+        if self.state.sweep_at <= self.clock.now() {
+            self.sweep().await;
+        }
+        let State { signs, swept_at, confirmed, .. } = &self.state;
+        let lasting =
+            signs.iter().filter(|(_, since)| swept_at.since(**since) >= after).map(|(sign, _)| *sign);
+        let mut troubled: BTreeMap<SocketId, Trouble> = lasting.collect();
+        troubled.extend(lock(&self.tracker.ebpf).iter_mut().flat_map(|ebpf| ebpf.troubled(after)));
+        troubled.extend(confirmed.iter().copied());
+        self.report(troubled).await;
+    }
+
+    async fn sweep(&mut self) {
+        let (now, cpu_before, state) = (self.clock.now(), cpu_time(), &mut self.state);
+        let (mut sockets, mut signs) = (Vec::new(), BTreeMap::new());
+        let read = sock_diag::read(self.tracker.listening, false, |socket| {
+            sockets.push(socket.id);
+            if let Some(sign) =
+                Trouble::of(&socket).map(|it| (socket.id, it)).filter(|_| signs.len() < TROUBLED_MAX)
+            {
+                signs.insert(sign, state.signs.get(&sign).copied().unwrap_or(now));
+            }
+        });
+        let factor = SWEEP_PAUSE[usize::from(state.tracked.source == Source::Ebpf)];
+        state.sweep_at = now + cpu_time().saturating_sub(cpu_before) * factor;
+        (state.signs, state.swept_at, state.tracked.sockets) = (signs, now, sockets.len() as u64);
+        if let (false, Err(error)) = (std::mem::replace(&mut state.has_failed, read.is_err()), &read) {
+            tracing::warn!(%error, "can't read the kernel's table of connections; allow AF_NETLINK");
+        }
+        if read.is_ok() && state.compare_at <= now {
+            self.compare(sockets).await;
+        }
+    }
+
+    async fn compare(&mut self, mut of_kernel: Vec<SocketId>) {
+        let Some(ConnectionList { sockets: mut of_shards, .. }) = self.ask(ConnectionFilter::default()).await
+        else {
+            return;
+        };
+        of_kernel.sort_unstable();
+        of_shards.sort_unstable();
+        let only = |of: &[SocketId], not_of: &[SocketId], trouble| -> Vec<_> {
+            let missing = of.iter().filter(|socket| not_of.binary_search(socket).is_err());
+            missing.take(TROUBLED_MAX / 4).map(|socket| (*socket, trouble)).collect()
+        };
+        let both =
+            [only(&of_kernel, &of_shards, Trouble::Leaked), only(&of_shards, &of_kernel, Trouble::Dead)];
+        let (differences, state) = (both.into_iter().flatten().collect(), &mut self.state);
+        state.confirmed = state.differences.intersection(&differences).copied().collect();
+        (state.differences, state.compare_at) = (differences, self.clock.now() + COMPARE_EACH);
+    }
+
+    /// Finds and logs the clients of the connections whose trouble is new.
+    async fn report(&mut self, troubled: BTreeMap<SocketId, Trouble>) {
+        let known = &mut self.state.tracked.troubled;
+        known.retain(|socket, known| troubled.get(socket) == Some(&known.trouble));
+        let new: Vec<SocketId> =
+            troubled.keys().copied().filter(|it| !known.contains_key(it)).take(TROUBLED_MAX).collect();
+        if new.is_empty() {
+            return;
+        }
+        let filter =
+            ConnectionFilter { sockets: Some(new.clone()), listed: new.len(), ..ConnectionFilter::default() };
+        let Some(list) = self.ask(filter).await else { return };
+        let mut rows: BTreeMap<_, _> = list.listed.into_iter().map(|row| (row.socket, row.client)).collect();
+        for socket in new {
+            let trouble = troubled[&socket];
+            // The node may have closed it; the kernel then still tries to deliver the rest.
+            let Some(client) = rows.remove(&socket).or((trouble == Trouble::Leaked).then_some(None)) else {
+                continue;
+            };
+            if let Some(omitted) = self.state.log.count(self.clock.now()) {
+                let of = client.as_ref();
+                tracing::warn!(
+                    client = of.map(|client| tracing::field::display(client.id)),
+                    sub = of.and_then(|client| client.subject.as_deref()),
+                    address = of.map(|client| tracing::field::display(client.address)),
+                    omitted = (omitted > 0).then_some(omitted),
+                    "{}",
+                    trouble.sentence()
+                );
+            }
+            self.state.tracked.reported[trouble as usize] += 1;
+            self.state.tracked.troubled.insert(socket, Troubled { trouble, client });
+        }
+    }
+
+    async fn ask(&self, filter: ConnectionFilter) -> Option<ConnectionList> {
+        let finding =
+            tokio::time::timeout(ANSWER_MAX, self.setup.control.ask(Question::Connections(filter))).await;
+        if let Ok(Some(Finding::Connections(list))) = finding { Some(list) } else { None }
+    }
+}

@@ -1,0 +1,347 @@
+//! Linux platform of a node: threads, files, signals and listeners.
+//!
+//! Used inside a tokio `LocalSet` on a current-thread runtime. Nothing is retried; errors name the file or
+//! the address.
+
+mod data_dir;
+mod descriptors;
+mod input_pause;
+mod links;
+mod mailbox;
+mod shards;
+mod signals;
+
+pub use data_dir::{DataDir, DiskFile};
+pub use descriptors::{CONNECTIONS_FEW, connections_fitting, raise_descriptor_limit};
+pub use links::OsLinkThread;
+pub use mailbox::{Bell, Mailboxes, RingMailbox};
+pub use shards::{ShardsEnded, is_shard};
+pub use signals::Signals;
+
+use crate::config::NodeConfig;
+use crate::linux::epoll::{Clock, EpollKernel, Timer};
+use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker};
+use crate::platform::{Platform, ShardsSetup, Started};
+use crate::run::RunError;
+use crate::shard::event_loop::Loop;
+use crate::{Ready, run};
+use input_pause::InputPause;
+use multibeam_client::{Connector, TcpConnector};
+use multibeam_proto::Time;
+use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
+use std::cell::{Cell, RefCell};
+use std::future::Future;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe::Receiver;
+use tokio::sync::{Notify, oneshot};
+use tokio::task::LocalSet;
+
+/// [`Platform`] of one node on Linux.
+#[derive(Clone, Debug)]
+pub struct OsPlatform {
+    inner: Rc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    clock: Clock,
+    profile: Arc<Profile>,
+    data_dir: DataDir,
+    signals: RefCell<Option<Signals>>,
+    stop: Arc<Notify>,
+    /// Has an effect only on the runtime of [`serve`].
+    pause: Arc<InputPause>,
+    /// Sockets that each shard may use.
+    sockets_max: Cell<usize>,
+}
+
+/// Requests shutdown of a node, from any thread.
+#[derive(Clone, Debug)]
+pub struct StopHandle(Arc<Notify>);
+
+impl StopHandle {
+    /// Has the same effect as the first SIGTERM.
+    pub fn stop(&self) {
+        self.0.notify_one();
+    }
+}
+
+/// Runs a node on this thread until SIGTERM or SIGINT. Raises the limit of open files, and reserves some for
+/// everything but clients. Not generic, so that the node's code is compiled once, in this crate, and not again
+/// in each binary and test. If the node needs another disk id or incarnation, the process is executed again.
+///
+/// # Errors
+/// A sentence that says why the node could not start, or stopped.
+pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(), String> {
+    let files_max = raise_descriptor_limit();
+    let sockets_max = descriptors::sockets_per_shard(files_max, &config)?;
+    config.http_connections_max = descriptors::http_connections(files_max, &config);
+    if let Some(reload) = &mut config.reload {
+        let load = Arc::clone(&reload.load);
+        // Otherwise each reload would report this as a change.
+        reload.load = Arc::new(move || {
+            load().map(|new| NodeConfig {
+                http_connections_max: descriptors::http_connections(files_max, &new),
+                ..new
+            })
+        });
+    }
+    let pause = Arc::<InputPause>::default();
+    let (idle, own) = (Arc::clone(&pause), Arc::clone(&pause));
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .on_thread_park(move || idle.wait())
+        .build();
+    let runtime = runtime.map_err(|error| format!("can't start the runtime: {error}"))?;
+    let tasks = LocalSet::new();
+    // As a task it is polled for its own events only, and not after each of the other tasks.
+    let node = tasks.spawn_local(async move {
+        let platform = OsPlatform::open_with(&config.data_dir, own).map_err(|error| error.to_string())?;
+        platform.inner.sockets_max.set(sockets_max);
+        platform.handle_signals().map_err(|error| format!("can't catch signals: {error}"))?;
+        if let Some(reload) = &config.reload {
+            signals::forward_hangups(Arc::clone(&reload.requested))
+                .map_err(|error| format!("can't catch SIGHUP: {error}"))?;
+        }
+        match run(platform, config, |started, _| ready(started)).await {
+            Err(RunError::Restart) => {
+                Err(format!("{}; it can't do that itself: {}", RunError::Restart, restart()))
+            }
+            ended => ended.map_err(|error| error.to_string()),
+        }
+    });
+    runtime
+        .block_on(pause.run(tasks.run_until(node)))
+        .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+/// Replaces this process by a new one with the same process id and arguments. Returns only if that fails.
+fn restart() -> io::Error {
+    let mut arguments = std::env::args_os();
+    match std::env::current_exe() {
+        Ok(program) => {
+            Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec()
+        }
+        Err(error) => error,
+    }
+}
+
+impl OsPlatform {
+    /// Opens the platform with its files in `data_dir`. The directory is created if necessary, and locked
+    /// until the last clone of the platform is dropped.
+    ///
+    /// # Errors
+    /// Names the directory, if it can't be written or another node uses it.
+    pub fn open(data_dir: &Path) -> io::Result<Self> {
+        Self::open_with(data_dir, Arc::default())
+    }
+
+    fn open_with(data_dir: &Path, pause: Arc<InputPause>) -> io::Result<Self> {
+        let data_dir = DataDir::open(data_dir)?;
+        let clock = Clock::start();
+        let inner = Inner {
+            clock,
+            profile: Arc::new(Profile::new(clock)),
+            data_dir,
+            signals: RefCell::new(None),
+            stop: Arc::new(Notify::new()),
+            pause,
+            sockets_max: Cell::new(usize::MAX),
+        };
+        Ok(Self { inner: Rc::new(inner) })
+    }
+
+    /// Makes SIGTERM and SIGINT request shutdown; a second signal ends the process. Call it within a tokio
+    /// runtime.
+    ///
+    /// # Errors
+    /// The signal handlers can't be installed.
+    pub fn handle_signals(&self) -> io::Result<()> {
+        *self.inner.signals.borrow_mut() = Some(Signals::install()?);
+        Ok(())
+    }
+
+    #[must_use]
+    pub fn stop_handle(&self) -> StopHandle {
+        StopHandle(Arc::clone(&self.inner.stop))
+    }
+}
+
+impl Platform for OsPlatform {
+    type Kernel = EpollKernel<RingMailbox>;
+    type RuntimeMailbox = RingMailbox;
+    type Ended = ShardsEnded;
+    type Disk = DiskFile;
+    type LinkStream = tokio::net::TcpStream;
+    type LinkThread = OsLinkThread;
+    type LinkListener = tokio::net::TcpListener;
+    type AdminListener = tokio::net::TcpListener;
+
+    fn now(&self) -> Time {
+        self.inner.clock.now()
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "the only place that reads the wall clock")]
+    fn wall_ms(&self) -> u64 {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn entropy(&self, out: &mut [u8]) {
+        let mut filled = 0;
+        while filled < out.len() {
+            match rustix::rand::getrandom(&mut out[filled..], rustix::rand::GetRandomFlags::empty()) {
+                Ok(bytes) => filled += bytes,
+                Err(rustix::io::Errno::INTR) => {}
+                // Linux has the call since 3.17, and no other error is possible.
+                Err(error) => panic!("getrandom failed: {error}"),
+            }
+        }
+    }
+
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> {
+        tokio::time::sleep(duration)
+    }
+
+    /// The timer wheel of tokio also wakes the thread at the last multiple of 64 ms before a deadline.
+    fn timer(&self) -> io::Result<impl AsyncFnMut(Time) -> io::Result<()>> {
+        let (clock, mut timer) = (self.inner.clock, Timer::new()?);
+        // It reads like a pipe; `AsyncFd` would need code that the compiler can't check.
+        let mut expiries = Receiver::from_owned_fd_unchecked(timer.as_fd().try_clone_to_owned()?)?;
+        Ok(async move |at| {
+            timer.expire_by(clock.boot_us(at))?;
+            // A read that does not fill the buffer tells tokio that nothing is left.
+            let _count_bytes = expiries.read(&mut [0; 16]).await?;
+            timer.expired();
+            Ok(())
+        })
+    }
+
+    fn defer_input(&self, until: Option<Time>) {
+        self.inner.pause.set(until.map(|until| (self.inner.clock, until)));
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        tokio::task::spawn_local(task);
+    }
+
+    fn open_disk(&self, name: &str) -> io::Result<DiskFile> {
+        self.inner.data_dir.open_disk(name)
+    }
+
+    fn certificate_clock(&self) -> Arc<dyn TimeProvider> {
+        Arc::new(DefaultTimeProvider)
+    }
+
+    async fn bind_links(&self, address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
+        tokio::net::TcpListener::bind(address).await.map_err(|error| {
+            let why = if error.kind() == io::ErrorKind::AddrInUse {
+                "the address is in use; stop the process that listens there, or change listen in [cluster]"
+                    .to_owned()
+            } else {
+                error.to_string()
+            };
+            io::Error::new(error.kind(), format!("can't listen for other nodes on {address}: {why}"))
+        })
+    }
+
+    /// The runtime would wait for a thread of its own pool when the node stops, for as long as the resolver takes.
+    async fn look_up(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        let (name, (result, answer)) = (name.to_owned(), oneshot::channel());
+        let work = move || drop(result.send(name.to_socket_addrs().map(Iterator::collect)));
+        std::thread::Builder::new().name("look-up".to_owned()).spawn(work)?;
+        answer.await.map_err(io::Error::other)?
+    }
+
+    async fn dial(&self, address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
+        let stream = tokio::net::TcpStream::connect(address).await?;
+        // Heartbeats are small and must not be delayed.
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+
+    async fn bind_admin(&self, address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
+        tokio::net::TcpListener::bind(address).await.map_err(|error| {
+            let why = if error.kind() == io::ErrorKind::AddrInUse {
+                "the address is in use; stop the process that listens there, or choose another with --admin"
+                    .to_owned()
+            } else {
+                error.to_string()
+            };
+            io::Error::new(error.kind(), format!("the admin server can't listen on {address}: {why}"))
+        })
+    }
+
+    fn connector(&self) -> impl Connector + Clone + use<> {
+        TcpConnector
+    }
+
+    fn spawn_admin<F>(&self, listener: tokio::net::TcpListener, serve: F) -> io::Result<()>
+    where
+        F: AsyncFnOnce(tokio::net::TcpListener) + Send + 'static,
+    {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let listener = {
+            let _entered = runtime.enter();
+            tokio::net::TcpListener::from_std(listener.into_std()?)?
+        };
+        let work = move || LocalSet::new().block_on(&runtime, serve(listener));
+        std::thread::Builder::new().name("admin".to_owned()).spawn(work)?;
+        Ok(())
+    }
+
+    fn spawn_links<F>(&self, mailbox: RingMailbox, serve: F) -> io::Result<()>
+    where
+        F: AsyncFnOnce(OsLinkThread, RingMailbox) + Send + 'static,
+    {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let thread = OsLinkThread(self.inner.clock);
+        let work = move || LocalSet::new().block_on(&runtime, serve(thread, mailbox));
+        std::thread::Builder::new().name("links".to_owned()).spawn(work)?;
+        Ok(())
+    }
+
+    async fn start_shards<F>(
+        &self,
+        setup: &ShardsSetup,
+        make: F,
+    ) -> io::Result<Started<Self::RuntimeMailbox, Self::Ended>>
+    where
+        F: Fn(usize, Self::Kernel) -> Loop<Self::Kernel> + Clone + Send + 'static,
+    {
+        shards::start((self.inner.clock, &self.inner.profile), setup, self.inner.sockets_max.get(), make)
+    }
+
+    fn start_monitor(&self, setup: MonitorSetup) -> io::Result<Option<Monitor>> {
+        let profile = Arc::clone(&self.inner.profile);
+        let tracker = Tracker::start(setup, Arc::clone(&profile), self.inner.clock)?;
+        Ok(Some(Monitor { tracker, profile }))
+    }
+
+    fn shutdown(&self) -> impl Future<Output = ()> {
+        let signals = self.inner.signals.borrow_mut().take();
+        let stop = Arc::clone(&self.inner.stop);
+        async move {
+            let signalled = async {
+                match signals {
+                    Some(signals) => signals.first().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = signalled => {}
+                () = stop.notified() => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! What the link thread uses of the system.
+
+use crate::linux::epoll::Clock;
+use crate::platform::LinkThread;
+use multibeam_proto::Time;
+use std::io;
+use std::os::fd::AsFd;
+use std::time::Duration;
+use tokio::net::TcpStream;
+
+#[derive(Clone, Copy, Debug)]
+pub struct OsLinkThread(pub(super) Clock);
+
+impl LinkThread for OsLinkThread {
+    type Stream = TcpStream;
+
+    fn now(&self) -> Time {
+        self.0.now()
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
+    }
+
+    /// A socket of tokio belongs to the runtime in which it was created, so this creates another one for the same
+    /// connection.
+    fn adopt(&self, stream: &mut TcpStream) -> io::Result<()> {
+        let descriptor = stream.as_fd().try_clone_to_owned()?;
+        *stream = TcpStream::from_std(descriptor.into())?;
+        // Messages are written in batches already.
+        stream.set_nodelay(true)
+    }
+}

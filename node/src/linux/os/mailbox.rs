@@ -1,0 +1,144 @@
+//! Mailboxes of a node's threads, made of a mesh of rings.
+
+use crate::linux::epoll::Doorbell;
+use crate::platform::RuntimeMailbox;
+use crate::shard::kernel::Mailbox;
+use multibeam_proto::Command;
+use multibeam_rings::{Endpoint, Lane, Quota, Wake, mesh};
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+/// Wakes a thread of the node.
+#[derive(Debug)]
+pub enum Bell {
+    /// For a shard, which waits in epoll.
+    Shard(Doorbell),
+    /// For a task, on the runtime or the link thread.
+    Task(Arc<Notify>),
+}
+
+impl Wake for Bell {
+    fn wake(&self) {
+        match self {
+            Self::Shard(doorbell) => doorbell.ring(),
+            Self::Task(notify) => notify.notify_one(),
+        }
+    }
+}
+
+/// The mailboxes of a node.
+#[derive(Debug)]
+pub struct Mailboxes {
+    pub shards: Vec<RingMailbox>,
+    pub runtime: RingMailbox,
+    pub links: RingMailbox,
+}
+
+impl Mailboxes {
+    /// Creates one for each shard, in the order of `doorbells`, and those of the runtime and the link thread.
+    /// `commands` and `replies` are the ring quota of each producer.
+    #[must_use]
+    pub fn new(doorbells: Vec<Doorbell>, commands: usize, replies: usize) -> Self {
+        let task = || Bell::Task(Arc::new(Notify::new()));
+        let bells = doorbells.into_iter().map(Bell::Shard).chain([task(), task()]).collect();
+        let quota = |_from, _to| Quota { commands, replies };
+        let mut shards: Vec<_> = mesh(quota, bells).into_iter().map(RingMailbox).collect();
+        let (Some(links), Some(runtime)) = (shards.pop(), shards.pop()) else {
+            unreachable!("the mesh has as many endpoints as bells")
+        };
+        Self { shards, runtime, links }
+    }
+}
+
+/// The mailbox of one thread.
+#[derive(Debug)]
+pub struct RingMailbox(Endpoint<Command, Bell>);
+
+/// The mesh has at most 2^16 threads, so every valid number fits.
+fn index(to: usize) -> u16 {
+    u16::try_from(to).unwrap_or(u16::MAX)
+}
+
+impl Mailbox for RingMailbox {
+    fn room(&mut self, to: usize) -> usize {
+        self.0.room(index(to))
+    }
+
+    fn want_room(&mut self, to: usize) -> bool {
+        self.0.want_room(index(to))
+    }
+
+    #[inline]
+    fn push(&mut self, to: usize, command: Command) {
+        let lane = if command.is_reply() { Lane::Reply } else { Lane::Command };
+        self.0.push(index(to), lane, command);
+    }
+
+    fn flush(&mut self) {
+        self.0.flush();
+    }
+
+    #[inline]
+    fn pop(&mut self) -> Option<(usize, Command)> {
+        self.0.pop().map(|(from, command)| (usize::from(from), command))
+    }
+
+    fn drained(&mut self) {
+        self.0.released();
+    }
+
+    fn is_empty(&mut self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn arm(&mut self) {
+        self.0.arm();
+    }
+
+    /// Also clears notifications of free room, since an awake thread checks the room itself.
+    fn disarm(&mut self) {
+        self.0.disarm();
+        while self.0.granted().is_some() {}
+    }
+}
+
+impl RuntimeMailbox for RingMailbox {
+    async fn rung(&mut self) {
+        match self.0.wake() {
+            Bell::Task(notify) => notify.notified().await,
+            Bell::Shard(_) => unreachable!("shards wait in epoll"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notification_of_free_room_prevents_sleep_once() {
+        let doorbells = vec![Doorbell::new().expect("a descriptor")];
+        let Mailboxes { mut shards, mut runtime, .. } = Mailboxes::new(doorbells, 1, 1);
+        let shard = &mut shards[0];
+        assert_eq!(runtime.room(0), 1);
+        runtime.push(0, Command::Probe { id: 1 });
+        runtime.flush();
+        assert_eq!(runtime.room(0), 0);
+        assert!(!runtime.want_room(0));
+        runtime.arm();
+        assert!(runtime.is_empty());
+
+        assert_eq!(shard.pop(), Some((1, Command::Probe { id: 1 })));
+        shard.push(1, Command::Probed { id: 1 });
+        shard.drained();
+        assert!(!runtime.is_empty());
+        runtime.disarm();
+        assert_eq!((runtime.room(0), runtime.pop()), (1, None));
+        runtime.arm();
+        assert!(runtime.is_empty(), "the notification was not cleared");
+        runtime.disarm();
+
+        shard.flush();
+        assert_eq!(runtime.pop(), Some((0, Command::Probed { id: 1 })));
+    }
+}

@@ -1,0 +1,248 @@
+//! Task of one data connection: writes what its port has to send, and reads messages for the shards.
+//!
+//! It reads only while all messages that it has read were passed on, so that a slow shard holds back the peer through
+//! the window of TCP, and no other connection.
+
+use super::framing::{self, KEEP_ALIVE_PARTITION, MessageTooLong, Splitter};
+use super::port::{Outgoing, Port};
+use super::{LinkEnd, Shared};
+use crate::peer::link_tls::MaybeTls;
+use crate::platform::LinkThread;
+use multibeam_proto::PartitionId;
+use std::future::poll_fn;
+use std::io::IoSlice;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// Buffers of one write: enough for a full socket buffer of small ones.
+const SLICES_MAX: usize = 16;
+
+/// A connection without messages for this many heartbeat intervals is *quiet*: both sides then send keep-alives
+/// [`QUIET_HEARTBEATS`] apart. The first message makes it busy again on both sides, so that its sender soon notices if the peer is
+/// gone.
+const BUSY_INTERVALS: u32 = 10;
+
+/// In a cluster of 60 nodes, keep-alives of all connections would otherwise take more processor time than all else. This has to
+/// be well below `exclude_after_ms`: a keep-alive is what tells the dialler that the other side has closed a quiet connection.
+const QUIET_HEARTBEATS: u32 = 15;
+
+pub(super) struct Connection<T: LinkThread> {
+    thread: T,
+    stream: MaybeTls<T::Stream>,
+    port: Rc<Port>,
+    shared: Rc<Shared>,
+    splitter: Splitter,
+    /// Written bytes of the first entry in the port's queue.
+    written: usize,
+    /// Nothing written waits in the buffer of TLS.
+    flushed: bool,
+    /// Nothing was written since the last heartbeat interval began.
+    idle: bool,
+    /// Intervals that began since the peer was heard.
+    silent_intervals: u32,
+    /// Intervals until the connection is quiet.
+    busy_intervals: u32,
+}
+
+impl<T: LinkThread> Connection<T> {
+    pub(super) fn new(thread: T, stream: MaybeTls<T::Stream>, port: Rc<Port>, shared: Rc<Shared>) -> Self {
+        Self {
+            thread,
+            stream,
+            port,
+            shared,
+            splitter: Splitter::default(),
+            written: 0,
+            flushed: true,
+            idle: true,
+            silent_intervals: 0,
+            busy_intervals: BUSY_INTERVALS,
+        }
+    }
+
+    /// Exchanges messages until the connection ends. `input` was received with the handshake.
+    pub(super) async fn run(mut self, input: &[u8]) -> LinkEnd {
+        let end = match self.take_input(input) {
+            Ok(()) => self.exchange().await,
+            Err(end) => end,
+        };
+        self.end(end)
+    }
+
+    pub(super) fn end(self, end: LinkEnd) -> LinkEnd {
+        self.port.has_ended.set(true);
+        self.shared.news.add(&self.port);
+        end
+    }
+
+    async fn exchange(&mut self) -> LinkEnd {
+        let (thread, port) = (self.thread.clone(), Rc::clone(&self.port));
+        loop {
+            let was_quiet = self.busy_intervals == 0;
+            let mut interval = pin!(thread.sleep(self.interval(was_quiet)));
+            let is_over = loop {
+                // The timer comes first: a connection that is never idle must not starve it.
+                let moved = tokio::select! {
+                    biased;
+                    () = &mut interval => break true,
+                    () = port.changed.notified() => Ok(()),
+                    moved = self.transfer() => moved,
+                };
+                if port.is_closed.get() {
+                    return LinkEnd::Replaced;
+                }
+                if let Err(end) = moved {
+                    return end;
+                }
+                if was_quiet && self.busy_intervals > 0 {
+                    break false;
+                }
+            };
+            if !is_over {
+                // Silence counts from the first message.
+                self.silent_intervals = 0;
+            } else if let Err(end) = self.begin_interval() {
+                return end;
+            }
+        }
+    }
+
+    /// Time until the next interval begins. All quiet connections begin theirs together, in one wake-up of the thread.
+    fn interval(&self, is_quiet: bool) -> Duration {
+        let heartbeat = self.shared.setup.heartbeat;
+        if !is_quiet {
+            return heartbeat;
+        }
+        // A timer that expires a moment early must not begin two intervals.
+        let now = self.thread.now();
+        (now + heartbeat).next_multiple(heartbeat * QUIET_HEARTBEATS).since(now)
+    }
+
+    /// Keeps an idle connection alive, and closes that of a silent peer. Silence is counted in intervals, so that a
+    /// process that stood still reads what has arrived before it judges.
+    fn begin_interval(&mut self) -> Result<(), LinkEnd> {
+        let setup = &self.shared.setup;
+        let mut to_send = self.port.to_send.borrow_mut();
+        if std::mem::replace(&mut self.idle, true) && to_send.is_empty() {
+            to_send.push_back(Outgoing::KeepAlive);
+        }
+        let is_reading = self.port.received.borrow().is_empty();
+        self.silent_intervals = if is_reading { self.silent_intervals + 1 } else { 0 };
+        let has_waiting = !is_reading || to_send.iter().any(|next| matches!(next, Outgoing::Messages(..)));
+        match self.busy_intervals {
+            _ if has_waiting => self.busy_intervals = BUSY_INTERVALS,
+            0 => {}
+            1 => (self.busy_intervals, self.silent_intervals) = (0, 0),
+            _ => self.busy_intervals -= 1,
+        }
+        if setup.heartbeat * self.silent_intervals > setup.silent_after {
+            return Err(LinkEnd::Silent(setup.silent_after));
+        }
+        Ok(())
+    }
+
+    /// Waits until bytes were read or written.
+    async fn transfer(&mut self) -> Result<(), LinkEnd> {
+        poll_fn(|cx| {
+            let (sent, received) = (self.poll_send(cx)?, self.poll_receive(cx)?);
+            if sent || received { Poll::Ready(Ok(())) } else { Poll::Pending }
+        })
+        .await
+    }
+
+    /// Writes once. Returns whether bytes were written.
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Result<bool, LinkEnd> {
+        let mut to_send = self.port.to_send.borrow_mut();
+        if to_send.is_empty() {
+            if !self.flushed
+                && let Poll::Ready(flushed) = Pin::new(&mut self.stream).poll_flush(cx)
+            {
+                flushed?;
+                self.flushed = true;
+            }
+            return Ok(false);
+        }
+        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+        let mut skipped = self.written;
+        let count = to_send.len().min(SLICES_MAX);
+        for (slice, outgoing) in slices.iter_mut().zip(&*to_send) {
+            *slice = IoSlice::new(&outgoing.bytes()[std::mem::take(&mut skipped)..]);
+        }
+        let written = match Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..count]) {
+            Poll::Ready(Ok(0)) => return Err(LinkEnd::Closed),
+            Poll::Ready(written) => written?,
+            Poll::Pending => return Ok(false),
+        };
+        (self.flushed, self.idle) = (false, false);
+        self.written += written;
+        while let Some(bytes) = to_send.front().map(|first| first.bytes().len())
+            && self.written >= bytes
+        {
+            self.written -= bytes;
+            if let Some(Outgoing::Messages(from, messages)) = to_send.pop_front() {
+                self.busy_intervals = BUSY_INTERVALS;
+                self.shared.counters.sent(framing::count(&messages.bytes), bytes as u64);
+                self.port.sent.borrow_mut().push((from, messages));
+                self.shared.news.add(&self.port);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads what has arrived, unless earlier messages wait for their shards. Returns whether bytes were read.
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Result<bool, LinkEnd> {
+        if !self.port.received.borrow().is_empty() {
+            return Ok(false);
+        }
+        let shared = Rc::clone(&self.shared);
+        let mut buffer = shared.read_buffer.borrow_mut();
+        let mut input = ReadBuf::new(&mut buffer);
+        // TLS returns one record at a time.
+        while input.remaining() > 0 {
+            let before = input.filled().len();
+            match Pin::new(&mut self.stream).poll_read(cx, &mut input) {
+                Poll::Ready(Ok(())) if input.filled().len() > before => {}
+                // The next read reports the end again, once the messages before it were passed on.
+                Poll::Ready(_) if before > 0 => break,
+                Poll::Ready(Ok(())) => return Err(LinkEnd::Closed),
+                Poll::Ready(Err(error)) => return Err(error.into()),
+                Poll::Pending => break,
+            }
+        }
+        self.take_input(input.filled())?;
+        Ok(!input.filled().is_empty())
+    }
+
+    /// Collects the messages for each shard.
+    fn take_input(&mut self, input: &[u8]) -> Result<(), LinkEnd> {
+        if input.is_empty() {
+            return Ok(());
+        }
+        self.silent_intervals = 0;
+        let (port, shared) = (&self.port, &self.shared);
+        let mut received = port.received.borrow_mut();
+        let split = self.splitter.split(input, |partition, message| {
+            if partition == KEEP_ALIVE_PARTITION {
+                return;
+            }
+            shared.counters.received(message.len() as u64);
+            let home = PartitionId::from_number(partition).home(shared.setup.shards);
+            match received.iter_mut().find(|(to, _)| *to == home) {
+                Some((_, messages)) => messages.bytes.extend_from_slice(message),
+                None => {
+                    let mut messages = shared.buffer_for(port);
+                    messages.bytes.extend_from_slice(message);
+                    received.push((home, messages));
+                }
+            }
+        });
+        if !received.is_empty() {
+            self.busy_intervals = BUSY_INTERVALS;
+            shared.news.add(port);
+        }
+        split.map_err(|MessageTooLong(bytes)| LinkEnd::MessageTooLong(bytes))
+    }
+}

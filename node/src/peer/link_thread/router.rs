@@ -1,0 +1,292 @@
+//! Router of the link thread: moves messages between the mailbox and the ports of the connections.
+//!
+//! ```text
+//!  SendToPeer ──────► Port::to_send    written, or link gone ──► SentToPeer
+//!  FromPeer ◄──────── Port::received   HandledFromPeer ──► the next one; the connection is read again
+//!  PeerLink ◄──────── number of the present link, a latest value for each node and shard
+//! ```
+//!
+//! Nothing here waits: what a shard can't take stays in its port, and only the connection of that port remains
+//! unread (R-flow).
+
+use super::Shared;
+use super::port::{Outgoing, Port};
+use crate::platform::RuntimeMailbox;
+use crate::shard::kernel::Mailbox;
+use multibeam_proto::{Command, NodeId, PeerMessages, Replica, ShardId};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+
+/// Unanswered [`Command::FromPeer`] for each shard and peer: the shard handles one while the next one is under way.
+pub(super) const UNANSWERED_MAX: usize = 2;
+
+/// Commands that are handled before the connections get their turn.
+const COMMANDS_MAX: usize = 256;
+
+/// State of one node towards one shard.
+#[derive(Clone, Copy, Debug, Default)]
+struct Side {
+    /// The link that the shard knows.
+    told: Option<u64>,
+    /// Unanswered [`Command::FromPeer`], also those of earlier links.
+    unanswered: usize,
+}
+
+/// A node that has a link, or had one that the shards still know.
+#[derive(Debug)]
+struct Peer {
+    replica: Replica,
+    port: Option<Rc<Port>>,
+    /// By shard.
+    sides: Vec<Side>,
+}
+
+impl Peer {
+    fn link(&self) -> Option<u64> {
+        self.port.as_ref().map(|port| port.number)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Router<M> {
+    mailbox: M,
+    shared: Rc<Shared>,
+    peers: BTreeMap<NodeId, Peer>,
+    /// Number of the newest link.
+    last_link: u64,
+    /// By shard: unanswered [`Command::FromPeer`] of all peers.
+    unanswered: Vec<usize>,
+    /// Nodes with received messages that wait for a shard, in the order in which they came.
+    waiting: VecDeque<NodeId>,
+    /// Nodes whose present link is not known to all shards.
+    untold: BTreeSet<NodeId>,
+}
+
+impl<M: Mailbox> Router<M> {
+    pub(super) fn new(mailbox: M, shared: Rc<Shared>) -> Self {
+        Self {
+            mailbox,
+            unanswered: vec![0; shared.setup.shards.into()],
+            shared,
+            peers: BTreeMap::new(),
+            last_link: 0,
+            waiting: VecDeque::new(),
+            untold: BTreeSet::new(),
+        }
+    }
+
+    /// Opens a link in place of any earlier one to the same node. `None`: there is one to a later incarnation.
+    pub(super) fn open(&mut self, replica: Replica) -> Option<Rc<Port>> {
+        let sides = vec![Side::default(); self.unanswered.len()];
+        let peer = self.peers.entry(replica.node).or_insert(Peer { replica, port: None, sides });
+        if peer.port.is_some() && peer.replica.incarnation > replica.incarnation {
+            return None;
+        }
+        self.last_link += 1;
+        let port = Port::new(replica, self.last_link);
+        peer.replica = replica;
+        let earlier = peer.port.replace(Rc::clone(&port));
+        self.untold.insert(replica.node);
+        if let Some(earlier) = earlier {
+            self.close(&earlier);
+        }
+        Some(port)
+    }
+
+    /// Handles commands and news of the ports, sends what the shards can take, and arms the doorbell. Returns whether the
+    /// thread can wait now.
+    pub(super) fn settle(&mut self) -> bool {
+        self.mailbox.disarm();
+        for _ in 0..COMMANDS_MAX {
+            let Some((from, command)) = self.mailbox.pop() else { break };
+            self.handle_command(ShardId(from as u16), command);
+        }
+        self.mailbox.drained();
+        while let Some(port) = self.shared.news.take() {
+            self.handle_port(&port);
+        }
+        self.tell_links();
+        for _ in 0..self.waiting.len() {
+            let Some(node) = self.waiting.pop_front() else { break };
+            if !self.pass_on(node) {
+                self.waiting.push_back(node);
+            }
+        }
+        self.mailbox.flush();
+        #[cfg(debug_assertions)]
+        self.invariants();
+        self.mailbox.arm();
+        self.mailbox.is_empty()
+    }
+
+    fn handle_command(&mut self, from: ShardId, command: Command) {
+        match command {
+            Command::SendToPeer(messages) => {
+                let port = self.peers.get(&messages.peer.node).and_then(|peer| peer.port.as_ref());
+                let is_present =
+                    |port: &&Rc<Port>| (port.number, port.peer) == (messages.link, messages.peer);
+                match port.filter(is_present).filter(|_| !messages.bytes.is_empty()) {
+                    Some(port) => {
+                        port.to_send.borrow_mut().push_back(Outgoing::Messages(from, messages));
+                        port.changed.notify_one();
+                    }
+                    None => self.return_sent(from, messages),
+                }
+            }
+            Command::HandledFromPeer(messages) => {
+                self.unanswered[usize::from(from.0)] -= 1;
+                let node = messages.peer.node;
+                if let Some(peer) = self.peers.get_mut(&node) {
+                    peer.sides[usize::from(from.0)].unanswered -= 1;
+                }
+                self.forget_if_gone(node);
+                self.shared.reuse(messages);
+            }
+            command @ (Command::Publish(_)
+            | Command::Published(_)
+            | Command::PublishWaits
+            | Command::PublishedLate(_)
+            | Command::Follow { .. }
+            | Command::Followed { .. }
+            | Command::Append { .. }
+            | Command::UseTurns { .. }
+            | Command::Unfollow { .. }
+            | Command::Reachable { .. }
+            | Command::BorrowAdmission
+            | Command::LentAdmission(_)
+            | Command::SentToPeer(_)
+            | Command::FromPeer(_)
+            | Command::PeerLink { .. }
+            | Command::Lost { .. }
+            | Command::Routes(_)
+            | Command::RoutesApplied { .. }
+            | Command::Propose(_)
+            | Command::SlowReplica { .. }
+            | Command::Probe { .. }
+            | Command::Probed { .. }
+            | Command::Redirect(_)
+            | Command::Balance { .. }
+            | Command::Access(_)
+            | Command::Room(_)
+            | Command::Configure(_)
+            | Command::Ask(..)
+            | Command::Answer(..)
+            | Command::Stop) => debug_assert!(false, "{from:?} sent {command:?} to the link thread"),
+        }
+    }
+
+    fn return_sent(&mut self, to: ShardId, messages: Box<PeerMessages>) {
+        self.mailbox.push(to.0.into(), Command::SentToPeer(messages));
+    }
+
+    fn handle_port(&mut self, port: &Rc<Port>) {
+        let node = port.peer.node;
+        for (to, messages) in std::mem::take(&mut *port.sent.borrow_mut()) {
+            self.return_sent(to, messages);
+        }
+        let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.link() == Some(port.number)) else {
+            return;
+        };
+        if port.has_ended.get() {
+            peer.port = None;
+            self.untold.insert(node);
+            self.close(port);
+        } else if !port.received.borrow().is_empty() && !self.waiting.contains(&node) {
+            self.waiting.push_back(node);
+        }
+    }
+
+    /// Ends a link. Messages that were not written or not passed on are lost, as they may be in the network.
+    fn close(&mut self, port: &Port) {
+        port.is_closed.set(true);
+        port.changed.notify_one();
+        port.received.borrow_mut().clear();
+        for outgoing in std::mem::take(&mut *port.to_send.borrow_mut()) {
+            if let Outgoing::Messages(from, messages) = outgoing {
+                self.return_sent(from, messages);
+            }
+        }
+    }
+
+    /// Tells the shards about new and ended links.
+    fn tell_links(&mut self) {
+        for node in std::mem::take(&mut self.untold) {
+            let Some(peer) = self.peers.get_mut(&node) else { continue };
+            let (link, replica) = (peer.link(), peer.replica);
+            for (to, side) in peer.sides.iter_mut().enumerate().filter(|(_, side)| side.told != link) {
+                if has_room(&mut self.mailbox, to) {
+                    side.told = link;
+                    self.mailbox.push(to, Command::PeerLink { peer: replica, link });
+                } else {
+                    self.untold.insert(node);
+                }
+            }
+            self.forget_if_gone(node);
+        }
+    }
+
+    /// Passes received messages on to the shards. Returns whether none are left.
+    fn pass_on(&mut self, node: NodeId) -> bool {
+        let Some(Peer { port: Some(port), sides, .. }) = self.peers.get_mut(&node) else { return true };
+        let mut received = port.received.borrow_mut();
+        for (to, messages) in std::mem::take(&mut *received) {
+            let index = usize::from(to.0);
+            let (side, unanswered) = (&mut sides[index], &mut self.unanswered[index]);
+            let may_ask = side.unanswered < UNANSWERED_MAX && *unanswered < self.shared.setup.ring_replies;
+            if side.told == Some(port.number) && may_ask && has_room(&mut self.mailbox, index) {
+                side.unanswered += 1;
+                *unanswered += 1;
+                self.mailbox.push(index, Command::FromPeer(messages));
+            } else {
+                received.push((to, messages));
+            }
+        }
+        if received.is_empty() {
+            port.changed.notify_one();
+        }
+        received.is_empty()
+    }
+
+    /// Forgets a node without a link once no shard knows one and all answers have come.
+    fn forget_if_gone(&mut self, node: NodeId) {
+        let is_idle = |side: &Side| side.told.is_none() && side.unanswered == 0;
+        if self.peers.get(&node).is_some_and(|peer| peer.port.is_none() && peer.sides.iter().all(is_idle)) {
+            self.peers.remove(&node);
+        }
+    }
+
+    #[cfg(debug_assertions)]
+    fn invariants(&self) {
+        for (shard, unanswered) in self.unanswered.iter().enumerate() {
+            let sum: usize = self.peers.values().map(|peer| peer.sides[shard].unanswered).sum();
+            assert_eq!(*unanswered, sum, "unanswered requests to shard {shard}");
+        }
+        for (node, peer) in &self.peers {
+            let is_told = peer.sides.iter().all(|side| side.told == peer.link());
+            assert!(is_told || self.untold.contains(node), "a shard does not know the link to {node:?}");
+            let has_received = peer.port.as_ref().is_some_and(|port| !port.received.borrow().is_empty());
+            assert!(!has_received || self.waiting.contains(node), "messages of {node:?} are forgotten");
+        }
+    }
+}
+
+impl<M: RuntimeMailbox> Router<M> {
+    /// Waits until the mailbox has a command, or room that was asked for.
+    pub(super) async fn rung(&mut self) {
+        self.mailbox.rung().await;
+    }
+}
+
+/// Whether a command can be pushed to shard `to`. If not, the shard wakes this thread when there is room.
+fn has_room(mailbox: &mut impl Mailbox, to: usize) -> bool {
+    loop {
+        if mailbox.room(to) > 0 {
+            return true;
+        }
+        // Commands that are collected but not flushed take up room as well.
+        mailbox.flush();
+        if !mailbox.want_room(to) {
+            return false;
+        }
+    }
+}

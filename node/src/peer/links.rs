@@ -1,0 +1,293 @@
+//! Links of this node: established connections, dial targets, and the outbox of each peer.
+
+pub(crate) mod accept;
+mod connection;
+mod data;
+pub(crate) mod dial;
+mod handshake;
+mod names;
+pub(crate) mod outbox;
+mod parts;
+
+pub(crate) use connection::Reply;
+
+use connection::Established;
+use multibeam_consensus::Unreachable;
+use multibeam_proto::Time;
+use multibeam_wire::link::{DiskId, Identity, LinkPayload, LinkPurpose, NodeId};
+use names::{Name, Names};
+use outbox::Outbox;
+use smol_str::SmolStr;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
+
+/// Accepted connections: two from each of a hundred members, and as many again while connections are
+/// replaced.
+const ACCEPTED_MAX: usize = 4 * multibeam_proto::cluster::MEMBERS_MAX;
+
+/// Pending inbound handshakes. A member completes its handshake within a few round trips, but anybody can
+/// open a connection: beyond this number the oldest handshake is dropped. Each may take 64 KiB.
+const HANDSHAKES_MAX: usize = 64;
+
+/// How long the status shows the last rejected peer.
+const REJECTED_SHOWN: Duration = Duration::from_secs(60);
+
+/// Addresses that are dialled at the same time.
+const DIALS_MAX: usize = 2 * multibeam_proto::cluster::MEMBERS_MAX;
+
+/// An established control connection.
+struct EstablishedLink {
+    outbox: Rc<Outbox>,
+    peer: Identity,
+}
+
+/// An address that this node keeps a link to.
+#[derive(Debug, Default)]
+struct DialTarget {
+    name: Rc<Name>,
+    /// Where the control connection leads, while it is established.
+    connected_to: Cell<Option<SocketAddr>>,
+    wanted: Cell<bool>,
+    /// The disk that answered last. Kept after the connection closes: two addresses may lead to one node,
+    /// which gets one connection for each purpose.
+    disk: Cell<Option<DiskId>>,
+    /// The disks that peers or the metadata place at this address.
+    expected: RefCell<Vec<DiskId>>,
+    /// Why there is no connection, for the status.
+    last_error: RefCell<Option<String>>,
+    /// Notified when the task of the data connection should check again whether to dial.
+    changed: Notify,
+    /// Notified when the address should be dialled at once.
+    due: Notify,
+}
+
+/// A peer that dialled this node and was rejected.
+struct RejectedPeer {
+    from: IpAddr,
+    /// `None` if the peer did not get as far as naming itself.
+    peer: Option<NodeId>,
+    reason: String,
+    at: Time,
+}
+
+/// A connection's peer, and whether this node dialled.
+type Key = (DiskId, bool);
+
+#[derive(Default)]
+pub(crate) struct Links {
+    /// Control connections.
+    established: BTreeMap<Key, EstablishedLink>,
+    /// Data connections, which run on the link thread. One that replaces another is listed beside it for a moment.
+    data: Vec<Key>,
+    targets: BTreeMap<String, Rc<DialTarget>>,
+    pub(crate) names: Names,
+    /// Addresses that turned out to lead to this node.
+    own: BTreeSet<String>,
+    accepted: usize,
+    /// Addresses at which peers of pending inbound handshakes have to prove their identity.
+    proofs: Vec<SmolStr>,
+    /// Pending inbound handshakes, oldest first. Notifying one ends it.
+    handshakes: VecDeque<Rc<Notify>>,
+    /// [`HANDSHAKES_MAX`] was reached, and more than half of them are still pending.
+    handshakes_limited: bool,
+    last_rejected: Option<RejectedPeer>,
+    /// Epoch and number of linked peers for which the targets were last chosen.
+    targets_version: (u64, usize),
+}
+
+impl Links {
+    pub(crate) const fn targets_version(&self) -> (u64, usize) {
+        self.targets_version
+    }
+
+    pub(crate) const fn set_targets_version(&mut self, version: (u64, usize)) {
+        self.targets_version = version;
+    }
+
+    /// Number of established connections that this node dialled, or accepted.
+    pub(crate) fn count(&self, purpose: LinkPurpose, dialled: bool) -> usize {
+        match purpose {
+            LinkPurpose::Control => self.established.keys().filter(|key| key.1 == dialled).count(),
+            LinkPurpose::Data => self.data.iter().filter(|key| key.1 == dialled).count(),
+        }
+    }
+
+    /// The outbox of the control connection to a peer that this node dialled, or accepted.
+    pub(crate) fn outbox(&self, peer: DiskId, dialled: bool) -> Option<&Rc<Outbox>> {
+        self.established.get(&(peer, dialled)).map(|link| &link.outbox)
+    }
+
+    /// Queues an urgent frame, such as a heartbeat.
+    pub(crate) fn send(&self, to: DiskId, payload: &LinkPayload<'_>) {
+        if let Some(outbox) = self.outbox(to, true) {
+            outbox.send_urgent(outbox.frame(payload));
+        }
+    }
+
+    /// Queues the newest metadata for a peer that dialled this node.
+    pub(crate) fn send_state(&self, to: DiskId, state: &outbox::StateToSend) {
+        if let Some(outbox) = self.outbox(to, false) {
+            outbox.send_state(state.clone());
+        }
+    }
+
+    /// Sends a request to a peer.
+    pub(crate) fn request(
+        &self,
+        to: DiskId,
+        kind: u16,
+        bytes: Vec<u8>,
+        response: oneshot::Sender<Result<Vec<u8>, Unreachable>>,
+    ) {
+        match self.outbox(to, true) {
+            Some(outbox) => outbox.request(kind, bytes, response),
+            None => {
+                let _ = response.send(Err(Unreachable));
+            }
+        }
+    }
+
+    /// Registers an established control connection. Closes an earlier one of the same kind, and one to an earlier
+    /// incarnation.
+    fn register(&mut self, established: &Established, outbox: &Rc<Outbox>) {
+        let Established { peer, dialled, .. } = established;
+        // While nodes find each other, a peer may be rejected first and accepted a moment later.
+        self.last_rejected.take_if(|last| last.peer == Some(peer.node));
+        let link = EstablishedLink { outbox: Rc::clone(outbox), peer: *peer };
+        if let Some(before) = self.established.insert((peer.disk, *dialled), link) {
+            before.outbox.close();
+        }
+        let other = self.established.get(&(peer.disk, !dialled));
+        if let Some(earlier) = other.filter(|other| other.peer.incarnation != peer.incarnation) {
+            earlier.outbox.close();
+        }
+        // A peer that dials is up, and gets heartbeats only on a connection that this node has dialled.
+        if !dialled && !self.established.contains_key(&(peer.disk, true)) {
+            self.dial_now(&established.address);
+        }
+    }
+
+    /// Ends the pause before the next dial.
+    fn dial_now(&self, address: &str) {
+        if let Some(target) = self.targets.get(address) {
+            target.due.notify_one();
+        }
+    }
+
+    /// Removes a closed connection. Returns `false` if a newer one had replaced it.
+    fn unregister(&mut self, established: &Established, outbox: &Rc<Outbox>) -> bool {
+        let key = (established.peer.disk, established.dialled);
+        let was_registered = self.established.get(&key).is_some_and(|link| Rc::ptr_eq(&link.outbox, outbox));
+        if was_registered {
+            self.established.remove(&key);
+        }
+        if was_registered && established.dialled {
+            self.other_targets(established.peer.disk, &established.address)
+                .for_each(|target| target.due.notify_one());
+        }
+        was_registered
+    }
+
+    /// Other addresses at which a node has answered. They are not dialled while a connection by `address` is open.
+    fn other_targets(&self, disk: DiskId, address: &str) -> impl Iterator<Item = &Rc<DialTarget>> {
+        let others =
+            self.targets.iter().filter(move |(other, _)| *other != address).map(|(_, target)| target);
+        others.filter(move |target| target.disk.get() == Some(disk))
+    }
+
+    pub(crate) fn close_all(&self) {
+        self.established.values().for_each(|link| link.outbox.close());
+    }
+
+    /// The node at `address`, if a control connection to it is established, by this or another address.
+    pub(crate) fn at(&self, address: &str) -> Option<Identity> {
+        let disk = self.targets.get(address)?.disk.get()?;
+        self.established.get(&(disk, true)).map(|link| link.peer)
+    }
+
+    /// Whether a dial would only replace a connection to the same node by another address.
+    fn has_other_link(&self, target: &DialTarget, purpose: LinkPurpose) -> bool {
+        let Some(disk) = target.disk.get() else { return false };
+        let has_link = match purpose {
+            LinkPurpose::Control => self.established.contains_key(&(disk, true)),
+            LinkPurpose::Data => self.data.contains(&(disk, true)),
+        };
+        // Another node may have taken over the address.
+        has_link && target.expected.borrow().iter().all(|expected| *expected == disk)
+    }
+
+    pub(crate) fn is_own(&self, address: &str) -> bool {
+        self.own.contains(address)
+    }
+
+    /// Registers an inbound handshake, which must end when the returned value is notified. Also returns whether
+    /// the limit was reached just now.
+    fn start_handshake(&mut self) -> (Rc<Notify>, bool) {
+        let displaced = Rc::new(Notify::new());
+        if self.handshakes.len() >= HANDSHAKES_MAX
+            && let Some(oldest) = self.handshakes.pop_front()
+        {
+            oldest.notify_one();
+        }
+        self.handshakes.push_back(Rc::clone(&displaced));
+        let limit_reached = self.handshakes.len() == HANDSHAKES_MAX && !self.handshakes_limited;
+        self.handshakes_limited |= limit_reached;
+        (displaced, limit_reached)
+    }
+
+    fn end_handshake(&mut self, displaced: &Rc<Notify>) {
+        self.handshakes.retain(|handshake| !Rc::ptr_eq(handshake, displaced));
+        self.handshakes_limited &= self.handshakes.len() > HANDSHAKES_MAX / 2;
+    }
+
+    /// The last rejected peer and the reason, if that was within [`REJECTED_SHOWN`].
+    pub(crate) fn last_rejected(&self, now: Time) -> Option<(String, String)> {
+        let last = self.last_rejected.as_ref()?;
+        (now.since(last.at) < REJECTED_SHOWN).then(|| (last.from.to_string(), last.reason.clone()))
+    }
+
+    /// Dialled addresses and why there is no connection.
+    pub(crate) fn connection_errors(&self) -> impl Iterator<Item = (&String, Option<String>)> {
+        self.targets.iter().map(|(address, target)| (address, target.last_error.borrow().clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use multibeam_wire::link::{ClusterId, Epoch, Incarnation};
+
+    #[test]
+    fn rejected_peer_is_not_shown_after_it_was_linked() {
+        let mut links = Links::default();
+        let from = IpAddr::from([127, 0, 0, 1]);
+        let now = Time(0);
+        let (peer, reason) = (Some(NodeId(2)), "a reason".to_owned());
+        links.last_rejected = Some(RejectedPeer { from, peer, reason, at: now });
+        let established = |disk| Established {
+            peer: Identity {
+                feature_level: 1,
+                cluster: ClusterId(1),
+                node: NodeId(disk),
+                disk: DiskId(disk),
+                incarnation: Incarnation(1),
+                epoch: Epoch(0),
+            },
+            purpose: LinkPurpose::Control,
+            dialled: true,
+            address: String::new(),
+            clients: String::new(),
+            weight: 1,
+            zone: String::new(),
+            input: Vec::new(),
+        };
+        links.register(&established(3), &Outbox::new(now));
+        assert!(links.last_rejected(now).is_some(), "another one");
+        links.register(&established(2), &Outbox::new(now));
+        assert_eq!(links.last_rejected(now), None);
+    }
+}

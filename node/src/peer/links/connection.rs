@@ -1,0 +1,497 @@
+//! An established control connection: the task that owns its stream.
+
+use super::outbox::Outbox;
+use super::parts::Parts;
+use super::{data, handshake};
+use crate::control::Cluster;
+use crate::control::handlers::handle_request;
+use crate::control::status::hex;
+use crate::peer::link_thread::LinkEnd;
+use crate::peer::link_tls::MaybeTls;
+use crate::platform::Platform;
+use multibeam_proto::cluster::metadata::{ClusterMetadata, Undecodable};
+use multibeam_proto::cluster::{LinkCheck, PeerLink};
+use multibeam_wire::link::{
+    ClusterId, Epoch, Identity, LinkDecoder, LinkDirection, LinkFrame, LinkHello, LinkPayload, LinkPurpose,
+    State,
+};
+use multibeam_wire::{Bye, CloseCode, Step};
+use std::cell::Cell;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+
+const READ_BYTES: usize = 16 * 1024;
+
+/// Requests of a peer that are being answered or whose responses wait to be sent. Further ones get no response and
+/// time out: the heartbeats behind them must not wait for a slow disk.
+pub(super) const REQUESTS_MAX: usize = 32;
+
+/// Bytes of encoded metadata that arrives in parts.
+const STATE_BYTES_MAX: usize = multibeam_consensus::RPC_BYTES_MAX;
+
+/// Time to answer a request, unless `consensus_timeout_ms` is longer. The peer stops waiting sooner.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time to send a BYE and close. It is short because the connection keeps its place until then.
+const BYE_MAX: Duration = Duration::from_millis(100);
+
+/// Result of a handshake.
+#[derive(Debug)]
+pub(super) struct Established {
+    pub(super) peer: Identity,
+    pub(super) purpose: LinkPurpose,
+    pub(super) dialled: bool,
+    /// Where this node dialled the peer, or where the peer says that other nodes reach it.
+    pub(super) address: String,
+    pub(super) clients: String,
+    pub(super) weight: u16,
+    pub(super) zone: String,
+    /// Bytes received after the handshake frame.
+    pub(super) input: Vec<u8>,
+}
+
+impl Established {
+    pub(super) fn link<P: Platform>(&self, cluster: &Cluster<P>) -> PeerLink<'_> {
+        PeerLink {
+            peer: &self.peer,
+            address: &self.address,
+            dialled: self.dialled,
+            certified: cluster.inner.tls.is_some(),
+            configured: cluster.inner.settings.names(&self.address),
+        }
+    }
+}
+
+/// Why a connection ended.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Ended {
+    #[error("the connection failed: {0}")]
+    Io(#[from] io::Error),
+    #[error("closed by the peer")]
+    Closed,
+    #[error("closed by this node (silent peer, newer connection or new cluster id)")]
+    ByThisNode,
+    #[error("closed by the peer: {0}")]
+    Bye(String),
+    #[error("protocol violation: {1}")]
+    Violation(CloseCode, String),
+    #[error("incompatible metadata: {0}")]
+    LaterVersion(Undecodable),
+    #[error("data connection: {0}")]
+    Data(LinkEnd),
+}
+
+impl Ended {
+    fn violation(code: CloseCode, reason: impl ToString) -> Self {
+        Self::Violation(code, reason.to_string())
+    }
+
+    /// Code and text of the BYE to send; `None` if the peer gets none.
+    fn bye(&self) -> Option<(CloseCode, String)> {
+        match self {
+            Self::Violation(code, reason) => Some((*code, reason.clone())),
+            Self::LaterVersion(error) => Some((CloseCode::BadVersion, error.to_string())),
+            Self::Io(_) | Self::Closed | Self::ByThisNode | Self::Bye(_) | Self::Data(_) => None,
+        }
+    }
+
+    /// Whether a new connection would end the same way until an operator intervenes.
+    pub(super) const fn is_lasting(&self) -> bool {
+        match self {
+            Self::Violation(..) | Self::LaterVersion(_) | Self::Bye(_) => true,
+            Self::Data(end) => end.is_violation(),
+            Self::Io(_) | Self::Closed | Self::ByThisNode => false,
+        }
+    }
+}
+
+struct Connection<P: Platform> {
+    cluster: Cluster<P>,
+    stream: MaybeTls<P::LinkStream>,
+    established: Established,
+    outbox: Rc<Outbox>,
+    decoder: LinkDecoder,
+    input: Vec<u8>,
+    output: Vec<u8>,
+    written: usize,
+    flushed: bool,
+    requests: Parts,
+    /// Kind of each request that has arrived in part.
+    kinds: std::collections::BTreeMap<u64, u16>,
+    responses: Parts,
+    state: Vec<u8>,
+    /// The number of disk writes that the peer was told last.
+    disk_writes: u64,
+    in_progress: Rc<Cell<usize>>,
+}
+
+/// Runs a connection for either purpose until it ends.
+pub(super) async fn run<P: Platform>(
+    cluster: &Cluster<P>,
+    stream: MaybeTls<P::LinkStream>,
+    established: Established,
+) -> Ended {
+    let checked = cluster.inner.agent.borrow().check_link(&established.link(cluster));
+    let has_moved = cluster.own().cluster.succeeds(established.peer.cluster) || cluster.is_withdrawn();
+    if has_moved || !matches!(checked, LinkCheck::Accepted(_)) {
+        // During this handshake the peer has restarted, or this node has left the peer's cluster.
+        return Ended::ByThisNode;
+    }
+    match established.purpose {
+        LinkPurpose::Control => run_control(cluster, stream, established).await,
+        LinkPurpose::Data => data::run(cluster, stream, established).await,
+    }
+}
+
+async fn run_control<P: Platform>(
+    cluster: &Cluster<P>,
+    stream: MaybeTls<P::LinkStream>,
+    mut established: Established,
+) -> Ended {
+    let now = cluster.now();
+    let outbox = Outbox::new(now);
+    let direction = if established.dialled { LinkDirection::ToDialler } else { LinkDirection::ToAcceptor };
+    let mut decoder = LinkDecoder::new(direction);
+    decoder.established();
+    cluster.inner.links.borrow_mut().register(&established, &outbox);
+    let hello = LinkHello {
+        identity: established.peer,
+        purpose: established.purpose,
+        address: &established.address,
+        clients: &established.clients,
+        weight: established.weight,
+        zone: &established.zone,
+    };
+    let hello = (!established.dialled).then_some(&hello);
+    cluster.inner.agent.borrow_mut().handle_link_opened(&established.link(cluster), hello, now);
+    let (node, peer, dialled) = (cluster.id(), hex(established.peer.node.0), established.dialled);
+    tracing::info!(%node, %peer, address = %established.address, dialled, "link established");
+    cluster.process_outputs();
+    // Connections that the peer dialled may wait for this one.
+    cluster.inner.progress.notify_waiters();
+    let input = std::mem::take(&mut established.input);
+    let mut connection = Connection {
+        cluster: cluster.clone(),
+        stream,
+        established,
+        outbox,
+        decoder,
+        input,
+        output: Vec::new(),
+        written: 0,
+        flushed: true,
+        requests: Parts::default(),
+        kinds: std::collections::BTreeMap::new(),
+        responses: Parts::default(),
+        state: Vec::new(),
+        disk_writes: 0,
+        in_progress: Rc::default(),
+    };
+    let ended = connection.exchange_frames().await;
+    let Connection { ref established, ref outbox, .. } = connection;
+    let was_registered = cluster.inner.links.borrow_mut().unregister(established, outbox);
+    outbox.close();
+    tracing::info!(%node, %peer, address = %established.address, dialled, reason = %ended, "link closed");
+    if was_registered {
+        let Identity { disk, incarnation, .. } = established.peer;
+        cluster.inner.agent.borrow_mut().handle_link_closed(
+            disk,
+            incarnation,
+            established.dialled,
+            cluster.now(),
+        );
+        cluster.process_outputs();
+    }
+    if let Some((code, detail)) = ended.bye() {
+        connection.send_bye(code, &detail).await;
+    }
+    ended
+}
+
+impl<P: Platform> Connection<P> {
+    async fn exchange_frames(&mut self) -> Ended {
+        loop {
+            if let Err(ended) = self.handle_frames() {
+                return ended;
+            }
+            if self.outbox.is_closed() {
+                return Ended::ByThisNode;
+            }
+            if self.written == self.output.len() {
+                (self.written, self.flushed) = (0, self.flushed && self.output.is_empty());
+                self.output.clear();
+                self.outbox.fill(&mut self.output);
+                self.tell_disk_writes();
+                if self.output.is_empty() && !self.outbox.is_empty() {
+                    continue;
+                }
+            }
+            let outbox = Rc::clone(&self.outbox);
+            let moved = tokio::select! {
+                biased;
+                moved = self.transfer() => moved,
+                // The next round sends what was queued.
+                () = outbox.changed() => Ok(()),
+            };
+            if let Err(ended) = moved {
+                return ended;
+            }
+        }
+    }
+
+    /// Puts the number of disk writes before the output, which may depend on them.
+    fn tell_disk_writes(&mut self) {
+        let writes = self.cluster.inner.store.writes();
+        if !self.output.is_empty() && std::mem::replace(&mut self.disk_writes, writes) != writes {
+            self.output.splice(..0, self.outbox.frame(&LinkPayload::DiskWrites(writes)));
+        }
+    }
+
+    /// Sends a BYE after the frame that is partly written, and reads what still arrives: closing a socket
+    /// with unread bytes resets the connection, and the peer would lose the BYE.
+    async fn send_bye(&mut self, code: CloseCode, detail: &str) {
+        let bye = LinkPayload::Bye(Bye { code: code as u16, detail: handshake::truncate_detail(detail) });
+        self.output.drain(..self.written);
+        self.output.extend_from_slice(&self.outbox.frame(&bye));
+        let (stream, output) = (&mut self.stream, &self.output);
+        let send = async {
+            stream.write_all(output).await?;
+            stream.shutdown().await?;
+            while stream.read(&mut [0; READ_BYTES]).await? > 0 {}
+            Ok::<_, io::Error>(())
+        };
+        tokio::select! {
+            biased;
+            // The peer may have closed already.
+            _ = send => {}
+            () = self.cluster.inner.platform.sleep(BYE_MAX) => {}
+        }
+    }
+
+    /// Waits until bytes were read or written. Polls both directions, so that neither can block the other.
+    async fn transfer(&mut self) -> Result<(), Ended> {
+        std::future::poll_fn(|cx| {
+            let mut moved = false;
+            if self.written < self.output.len() {
+                match Pin::new(&mut self.stream).poll_write(cx, &self.output[self.written..]) {
+                    Poll::Ready(Ok(0)) => return Poll::Ready(Err(Ended::Closed)),
+                    Poll::Ready(Ok(bytes)) => {
+                        self.written += bytes;
+                        moved = true;
+                    }
+                    Poll::Ready(Err(error)) => return Poll::Ready(Err(error.into())),
+                    Poll::Pending => {}
+                }
+            } else if !self.flushed {
+                match Pin::new(&mut self.stream).poll_flush(cx) {
+                    Poll::Ready(Ok(())) => self.flushed = true,
+                    Poll::Ready(Err(error)) => return Poll::Ready(Err(error.into())),
+                    Poll::Pending => {}
+                }
+            }
+            let mut bytes = [const { MaybeUninit::uninit() }; READ_BYTES];
+            let mut buffer = ReadBuf::uninit(&mut bytes);
+            match Pin::new(&mut self.stream).poll_read(cx, &mut buffer) {
+                Poll::Ready(Ok(())) if buffer.filled().is_empty() => {
+                    return Poll::Ready(Err(Ended::Closed));
+                }
+                Poll::Ready(Ok(())) => {
+                    self.input.extend_from_slice(buffer.filled());
+                    moved = true;
+                }
+                Poll::Ready(Err(error)) => return Poll::Ready(Err(error.into())),
+                Poll::Pending => {}
+            }
+            if moved { Poll::Ready(Ok(())) } else { Poll::Pending }
+        })
+        .await
+    }
+
+    fn is_busy(&self) -> bool {
+        self.in_progress.get() + self.outbox.queued_responses() >= REQUESTS_MAX
+    }
+
+    fn handle_frames(&mut self) -> Result<(), Ended> {
+        let input = std::mem::take(&mut self.input);
+        let mut at = 0;
+        let result = loop {
+            match self.decoder.step(&input[at..]) {
+                Err(rejection) => break Err(Ended::violation(rejection.close_code(), rejection)),
+                Ok(Step::Partial(_)) => break Ok(()),
+                Ok(Step::Frame(frame, taken)) => {
+                    if let Err(ended) = self.handle_frame(&frame) {
+                        break Err(ended);
+                    }
+                    at += taken;
+                }
+            }
+        };
+        self.input = input;
+        self.input.drain(..at);
+        result
+    }
+
+    fn handle_frame(&mut self, frame: &LinkFrame<'_>) -> Result<(), Ended> {
+        let (cluster, peer) = (self.cluster.clone(), self.established.peer.disk);
+        let now = cluster.now();
+        self.outbox.heard.set(now);
+        let ack = frame.header.ack_seq;
+        if (self.outbox.sent().0.wrapping_sub(ack.0)) as i32 >= 0 {
+            self.outbox.acked(ack);
+        } else {
+            return Err(Ended::violation(CloseCode::AckInvalid, "acknowledged an unsent frame"));
+        }
+        cluster.inner.agent.borrow_mut().mark_heard(peer, now);
+        match &frame.payload {
+            LinkPayload::Bye(bye) => return Err(Ended::Bye(bye.detail.to_owned())),
+            LinkPayload::Hello(_) | LinkPayload::Welcome(_) => {
+                return Err(Ended::violation(CloseCode::HelloTwice, "second handshake"));
+            }
+            LinkPayload::Heartbeat(heartbeat) if !self.established.dialled => {
+                let lease = cluster.inner.agent.borrow_mut().handle_heartbeat(peer, heartbeat, now);
+                self.outbox.send_urgent(self.outbox.frame(&LinkPayload::Lease(lease)));
+                cluster.process_outputs();
+            }
+            LinkPayload::Heartbeat(_) => {
+                return Err(Ended::violation(CloseCode::WrongDirection, "heartbeat instead of a lease"));
+            }
+            LinkPayload::Lease(lease) if self.established.dialled => {
+                cluster.inner.agent.borrow_mut().handle_lease(peer, lease, now);
+                cluster.process_outputs();
+            }
+            // Only the accepting side sends metadata, so a node takes it only from peers that it chose to
+            // dial.
+            LinkPayload::State(state) if self.established.dialled => {
+                self.handle_state(frame.header.seq, state)?;
+            }
+            LinkPayload::DiskWrites(writes) => cluster.record_disk_writes(peer, *writes),
+            LinkPayload::Request(request) => {
+                if self.kinds.len() > REQUESTS_MAX * 2 {
+                    return Err(Ended::violation(CloseCode::WindowExceeded, "too many concurrent requests"));
+                }
+                cluster.inner.agent.borrow_mut().mark_active();
+                cluster.inner.platform.defer_input(None);
+                self.kinds.insert(request.number, request.kind);
+                let whole = self.requests.add(request.number, &request.part);
+                if let Some(bytes) = whole
+                    .map_err(|_| Ended::violation(CloseCode::WindowExceeded, "request exceeds the limits"))?
+                {
+                    let kind = self.kinds.remove(&request.number).unwrap_or(request.kind);
+                    self.respond(request.number, kind, bytes);
+                }
+            }
+            LinkPayload::Response(response) => {
+                let whole = self.responses.add(response.number, &response.part);
+                if let Some(bytes) = whole
+                    .map_err(|_| Ended::violation(CloseCode::WindowExceeded, "response exceeds the limits"))?
+                {
+                    self.outbox.handle_response(response.number, bytes);
+                }
+            }
+            LinkPayload::Lease(_) | LinkPayload::State(_) => {
+                return Err(Ended::violation(
+                    CloseCode::WrongDirection,
+                    "frame not allowed in this direction",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_state(&mut self, seq: multibeam_wire::Seq, state: &State<'_>) -> Result<(), Ended> {
+        if !self.outbox.receive_sequenced(seq) {
+            return Err(Ended::violation(CloseCode::SeqBroken, "metadata part out of order"));
+        }
+        if self.state.len() + state.part.bytes.len() > STATE_BYTES_MAX {
+            return Err(Ended::violation(CloseCode::BadPayload, "invalid metadata part"));
+        }
+        self.state.extend_from_slice(state.part.bytes);
+        // Acknowledges the part, which lets the peer send the next one. The last part is acknowledged with a
+        // later frame.
+        if state.part.more {
+            let epoch = Epoch(self.cluster.metadata().epoch());
+            let beat = multibeam_wire::link::LinkHeartbeat { number: 0, epoch };
+            self.outbox.send_urgent(self.outbox.frame(&LinkPayload::Heartbeat(beat)));
+        }
+        if !state.part.more {
+            let bytes = std::mem::take(&mut self.state);
+            let mut metadata = Arc::clone(self.cluster.inner.agent.borrow().metadata());
+            if !state.snapshot && metadata.epoch() >= state.to.0 {
+                return Ok(());
+            }
+            let decoded = if state.snapshot {
+                ClusterMetadata::decode(&bytes).map(|all| metadata = Arc::new(all))
+            } else {
+                Arc::make_mut(&mut metadata).apply_changes(&bytes)
+            };
+            decoded.map_err(|error| match error {
+                Undecodable::Version(_) => Ended::LaterVersion(error),
+                Undecodable::Damaged => Ended::violation(CloseCode::BadPayload, error),
+            })?;
+            if metadata.epoch() != state.to.0 {
+                return Err(Ended::violation(
+                    CloseCode::BadPayload,
+                    "metadata has another epoch than announced",
+                ));
+            }
+            if self.accepts_metadata() {
+                self.cluster.inner.agent.borrow_mut().handle_metadata(metadata, self.cluster.now());
+                self.cluster.process_outputs();
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether to apply metadata of this peer. Not without a common cluster. The controller has the newest metadata,
+    /// unless another voter has replaced it without its knowledge, as while its disk stalls.
+    fn accepts_metadata(&self) -> bool {
+        let agent = self.cluster.inner.agent.borrow();
+        let (cluster, facts) = (agent.node_identity().cluster, agent.facts());
+        let peer = &self.established.peer;
+        cluster != ClusterId::default()
+            && peer.cluster == cluster
+            && (!facts.is_controller || facts.voters.contains(peer.disk))
+    }
+
+    /// Answers a request in a task of its own.
+    fn respond(&self, number: u64, kind: u16, bytes: Vec<u8>) {
+        if self.is_busy() {
+            return;
+        }
+        let (cluster, outbox) = (self.cluster.clone(), Rc::clone(&self.outbox));
+        let (in_progress, peer) = (Rc::clone(&self.in_progress), self.established.peer);
+        in_progress.set(in_progress.get() + 1);
+        self.cluster.inner.platform.spawn(async move {
+            let reply = async {
+                tokio::select! {
+                    biased;
+                    reply = handle_request(&cluster, &peer, kind, &bytes) => reply,
+                    () = cluster.inner.platform.sleep(REQUEST_TIMEOUT.max(cluster.inner.settings.times.consensus_timeout)) => Reply::None,
+                }
+            };
+            match reply.await {
+                Reply::Bytes(bytes) => {
+                    outbox.respond(number, bytes);
+                }
+                Reply::None => {}
+                // The peer sent a malformed request.
+                Reply::Close => outbox.close(),
+            }
+            in_progress.set(in_progress.get() - 1);
+            outbox.wake();
+        });
+    }
+}
+
+pub(crate) enum Reply {
+    Bytes(Vec<u8>),
+    /// The peer's request times out.
+    None,
+    Close,
+}

@@ -1,0 +1,28 @@
+//! Data connections, which run on the link thread.
+
+use super::connection::{Ended, Established};
+use crate::control::Cluster;
+use crate::peer::link_tls::MaybeTls;
+use crate::platform::Platform;
+use multibeam_proto::Replica;
+
+/// Hands a connection over to the link thread, and waits until it has ended.
+pub(super) async fn run<P: Platform>(
+    cluster: &Cluster<P>,
+    stream: MaybeTls<P::LinkStream>,
+    established: Established,
+) -> Ended {
+    let Established { peer, dialled, address, input, .. } = established;
+    let key = (peer.disk, dialled);
+    cluster.inner.links.borrow_mut().data.push(key);
+    let replica = Replica { node: peer.node, incarnation: peer.incarnation };
+    cluster.inner.agent.borrow_mut().handle_data_link_opened(replica);
+    let end = cluster.inner.data_links.run(replica, stream, input).await;
+    cluster.inner.agent.borrow_mut().handle_data_link_closed(replica, cluster.now());
+    let mut links = cluster.inner.links.borrow_mut();
+    if let Some(at) = links.data.iter().position(|known| *known == key) {
+        links.data.swap_remove(at);
+    }
+    links.other_targets(peer.disk, &address).for_each(|target| target.changed.notify_one());
+    Ended::Data(end)
+}

@@ -1,0 +1,431 @@
+//! Dials other nodes: the addresses of the configuration, of all members and voters, and of linked peers.
+//! Each address has a task for the control connection and one for the data connection, and a third one that looks up
+//! its name.
+
+use super::connection::{self, Ended, Established};
+use super::handshake::{self, HandshakeError};
+use super::{DIALS_MAX, DialTarget, names};
+use crate::control::{Cluster, count, identity};
+use crate::peer::link_tls::MaybeTls;
+use crate::platform::Platform;
+use multibeam_wire::link::{DiskId, LinkPurpose};
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// Time to connect, and again for each half of the handshake. Each of them takes one round trip.
+const DIAL_MAX: Duration = Duration::from_secs(1);
+
+/// Time after which the next address of a name is tried beside one that does not answer, as in RFC 8305.
+const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
+
+/// First pause after a failed dial. It doubles up to [`PAUSE_MAX`], which lets a restarted node be linked
+/// again within a few heartbeats.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// Pause after either side rejected the other: an operator has to intervene.
+const PAUSE_REJECTED: Duration = Duration::from_secs(2);
+
+/// Dials addresses at which a peer has to prove its identity, until [`end_proof`].
+pub(super) fn start_proof<P: Platform>(cluster: &Cluster<P>, addresses: &BTreeSet<SmolStr>) {
+    cluster.inner.links.borrow_mut().proofs.extend(addresses.iter().cloned());
+    update_targets(cluster);
+    let links = cluster.inner.links.borrow();
+    addresses.iter().for_each(|address| links.dial_now(address));
+}
+
+pub(super) fn end_proof<P: Platform>(cluster: &Cluster<P>, addresses: &BTreeSet<SmolStr>) {
+    let mut links = cluster.inner.links.borrow_mut();
+    for address in addresses {
+        if let Some(at) = links.proofs.iter().position(|known| known == address) {
+            links.proofs.swap_remove(at);
+        }
+    }
+}
+
+/// Starts dialling addresses that are wanted now, and stops dialling those that are not any more.
+pub(crate) fn update_targets<P: Platform>(cluster: &Cluster<P>) {
+    if !cluster.inner.settings.is_configured() {
+        return;
+    }
+    let mut wanted = wanted(cluster);
+    let mut links = cluster.inner.links.borrow_mut();
+    links.targets.retain(|address, target| {
+        let expected = wanted.remove(address);
+        let Some(expected) = expected else {
+            target.stop();
+            return false;
+        };
+        *target.expected.borrow_mut() = expected;
+        if target.misdirected_to().is_some() {
+            target.name.refresh();
+        }
+        true
+    });
+    for (address, expected) in wanted {
+        if links.targets.len() >= DIALS_MAX {
+            break;
+        }
+        if expected.is_empty() && links.own.contains(&address) {
+            continue;
+        }
+        links.own.remove(&address);
+        let target = Rc::new(DialTarget { name: links.names.name(&address), ..DialTarget::default() });
+        if target.name.start_task() {
+            cluster.inner.platform.spawn(names::look_up(
+                cluster.clone(),
+                address.clone(),
+                Rc::clone(&target.name),
+            ));
+        }
+        target.wanted.set(true);
+        *target.expected.borrow_mut() = expected;
+        links.targets.insert(address.clone(), Rc::clone(&target));
+        for purpose in [LinkPurpose::Control, LinkPurpose::Data] {
+            let dialler = Dialler {
+                cluster: cluster.clone(),
+                address: address.clone(),
+                target: Rc::clone(&target),
+                purpose,
+            };
+            cluster.inner.platform.spawn(dialler.run());
+        }
+    }
+}
+
+/// Addresses to dial, each with the disks expected there.
+fn wanted<P: Platform>(cluster: &Cluster<P>) -> BTreeMap<String, Vec<DiskId>> {
+    let settings = &cluster.inner.settings;
+    let agent = cluster.inner.agent.borrow();
+    let own = agent.node_identity();
+    let configured = settings.initial_voters.iter().chain(&settings.join);
+    let mut wanted: BTreeMap<String, Vec<DiskId>> =
+        configured.map(|address| (address.clone(), Vec::new())).collect();
+    let mut add = |address: &str, disk| wanted.entry(address.to_owned()).or_default().push(disk);
+    for (_, member) in agent.metadata().members().iter().filter(|(node, _)| **node != own.node) {
+        add(&member.address, member.disk);
+    }
+    // Voters are dialled even if their nodes are not members: without a majority of them the cluster can't
+    // change.
+    for disk in agent.voters().all().filter(|disk| *disk != own.disk) {
+        if let Some(address) = agent.metadata().address_of(disk) {
+            add(address, disk);
+        }
+    }
+    for status in agent.peers(cluster.now()) {
+        if status.peer.is_linked() && !status.peer.address.is_empty() {
+            add(&status.peer.address, status.disk);
+        }
+    }
+    for address in &cluster.inner.links.borrow().proofs {
+        wanted.entry(address.to_string()).or_default();
+    }
+    wanted.remove(own.address.as_str());
+    wanted.retain(|address, _| settings.may_dial(address));
+    wanted
+}
+
+impl DialTarget {
+    fn stop(&self) {
+        self.wanted.set(false);
+        self.changed.notify_one();
+    }
+
+    /// Where the control connection leads, if another node answers there than the expected ones: it may have got the
+    /// former IP address of the name.
+    pub(super) fn misdirected_to(&self) -> Option<SocketAddr> {
+        let (disk, expected) = (self.disk.get()?, self.expected.borrow());
+        self.connected_to.get().filter(|_| !expected.is_empty() && !expected.contains(&disk))
+    }
+}
+
+/// Keeps one connection to an address.
+struct Dialler<P: Platform> {
+    cluster: Cluster<P>,
+    address: String,
+    target: Rc<DialTarget>,
+    purpose: LinkPurpose,
+}
+
+impl<P: Platform> Dialler<P> {
+    /// Dials again after each end of the connection, as long as the address is wanted.
+    async fn run(self) {
+        let mut pause = PAUSE_MIN;
+        while self.wait_until_due().await {
+            let (last_error, is_lasting) = match self.dial().await {
+                Ok((ended, lasted)) => {
+                    pause = self.pause_after(&ended, lasted, pause);
+                    (ended.to_string(), None)
+                }
+                // The name of another node may lead here for a while, if this node has got its former IP address.
+                Err(error) if error.is_itself() && self.target.expected.borrow().is_empty() => {
+                    let mut links = self.cluster.inner.links.borrow_mut();
+                    links.own.insert(self.address.clone());
+                    links.targets.remove(&self.address);
+                    self.target.stop();
+                    return;
+                }
+                Err(error) => {
+                    count(&self.cluster.inner.counters.dials_failed);
+                    let rejected = matches!(
+                        error,
+                        HandshakeError::RejectedByPeer(_)
+                            | HandshakeError::Rejected(_)
+                            | HandshakeError::Unproven(_)
+                    );
+                    pause = if rejected { PAUSE_REJECTED } else { (pause * 2).min(PAUSE_MAX) };
+                    (error.to_string(), Some(error.is_lasting()))
+                }
+            };
+            if self.purpose == LinkPurpose::Control {
+                self.log_failure(&last_error, is_lasting);
+                *self.target.last_error.borrow_mut() = Some(last_error);
+            }
+            self.pause(self.jittered(pause)).await;
+        }
+    }
+
+    /// Ends early, but not before [`PAUSE_MIN`], if the dial is due.
+    async fn pause(&self, pause: Duration) {
+        let platform = &self.cluster.inner.platform;
+        platform.sleep(pause.min(PAUSE_MIN)).await;
+        tokio::select! {
+            biased;
+            () = self.due() => {}
+            () = platform.sleep(pause.saturating_sub(PAUSE_MIN)) => {}
+        }
+    }
+
+    /// Ends when the connection should be dialled at once.
+    async fn due(&self) {
+        match self.purpose {
+            LinkPurpose::Control => self.target.due.notified().await,
+            LinkPurpose::Data => self.target.changed.notified().await,
+        }
+    }
+
+    /// Logs why a dial failed, unless the last one failed the same way. `is_lasting`: `None` if a connection was
+    /// established, which logs its own end.
+    fn log_failure(&self, error: &str, is_lasting: Option<bool>) {
+        if self.target.last_error.borrow().as_deref() == Some(error) {
+            return;
+        }
+        let (node, address) = (self.cluster.id(), &self.address);
+        match is_lasting {
+            Some(true) => tracing::warn!(%node, %address, error, "can't link with a node"),
+            Some(false) => tracing::info!(%node, %address, error, "can't reach a node"),
+            None => {}
+        }
+    }
+
+    /// A connection that ends soon counts like a failed dial.
+    fn pause_after(&self, ended: &Ended, lasted: Duration, pause: Duration) -> Duration {
+        if ended.is_lasting() {
+            PAUSE_REJECTED
+        } else if lasted >= self.cluster.inner.settings.times.silent_after {
+            PAUSE_MIN
+        } else {
+            (pause * 2).min(PAUSE_MAX)
+        }
+    }
+
+    /// Waits until a dial makes sense. `false`: the address is not wanted any more.
+    async fn wait_until_due(&self) -> bool {
+        while self.target.wanted.get() {
+            let (has_other, peer) = {
+                let links = self.cluster.inner.links.borrow();
+                (links.has_other_link(&self.target, self.purpose), links.at(&self.address))
+            };
+            let is_due = match self.purpose {
+                LinkPurpose::Control => true,
+                // It follows the control connection. Only the node with the lower id dials it, as one serves both.
+                LinkPurpose::Data => peer.is_some_and(|peer| self.cluster.own().node < peer.node),
+            };
+            if !has_other && is_due {
+                return true;
+            }
+            if has_other && self.purpose == LinkPurpose::Control {
+                *self.target.last_error.borrow_mut() = None;
+            }
+            tokio::select! {
+                biased;
+                () = self.due() => {}
+                // A change of the expected nodes is not notified.
+                () = self.cluster.inner.platform.sleep(PAUSE_REJECTED), if has_other => {}
+            }
+        }
+        false
+    }
+
+    /// Half of the pause to all of it, so that two nodes do not keep dialling each other at the same time.
+    fn jittered(&self, pause: Duration) -> Duration {
+        let part = (identity::random(&self.cluster.inner.platform) % 512) as u32;
+        pause * (512 + part) / 1024
+    }
+
+    /// Dials once. Returns how the connection ended and how long it was established.
+    async fn dial(&self) -> Result<(Ended, Duration), HandshakeError> {
+        let cluster = &self.cluster;
+        count(&cluster.inner.counters.dials);
+        if self.purpose == LinkPurpose::Control {
+            self.target.name.refresh();
+        }
+        let no_answer = |_| io::Error::other("the name server has not answered yet");
+        self.in_time(self.target.name.resolved()).await.map_err(no_answer)??;
+        let (stream, at) = self.connect().await?;
+        let result = self.secure_and_run(stream, at).await;
+        if result.is_err() {
+            self.target.name.failed_at(at);
+        }
+        result
+    }
+
+    async fn secure_and_run(
+        &self,
+        stream: P::LinkStream,
+        at: SocketAddr,
+    ) -> Result<(Ended, Duration), HandshakeError> {
+        let cluster = &self.cluster;
+        match cluster.inner.tls.clone() {
+            None => self.run_connection(MaybeTls::Plain(stream), at).await,
+            Some(tls) => {
+                // If the peer rejects this node's certificate, the first read reports it.
+                let host = self.address.rsplit_once(':').map_or(self.address.as_str(), |(host, _)| host);
+                let host = host.trim_start_matches('[').trim_end_matches(']');
+                let secured = self.in_time(tls.dial(stream, host)).await??;
+                cluster.inner.counters.count_tls_handshake(&secured);
+                let exchanged = self.run_connection(MaybeTls::Tls(Box::new(secured)), at).await;
+                exchanged.map_err(|error| error.of_tls(&format!("the node at {host}")))
+            }
+        }
+    }
+
+    /// Starts anew if the dial becomes due meanwhile: the system repeats a packet that was lost while the peer was down
+    /// only after a second. A forged LINK_HELLO also makes it due, so the second attempt gets its whole time, and further
+    /// ones run beside it.
+    async fn connect(&self) -> Result<(P::LinkStream, SocketAddr), HandshakeError> {
+        tokio::select! {
+            biased;
+            stream = self.in_time(self.connect_once()) => return Ok(stream??),
+            () = self.due() => {}
+        }
+        tokio::select! {
+            biased;
+            stream = self.in_time(self.connect_once()) => Ok(stream??),
+            stream = self.connect_when_due() => Ok(stream),
+        }
+    }
+
+    /// Makes an attempt each time the dial becomes due, in place of the last one, and at most each [`PAUSE_MIN`].
+    async fn connect_when_due(&self) -> (P::LinkStream, SocketAddr) {
+        let platform = &self.cluster.inner.platform;
+        let due_again = async || {
+            platform.sleep(PAUSE_MIN).await;
+            self.due().await;
+        };
+        due_again().await;
+        loop {
+            tokio::select! {
+                biased;
+                Ok(stream) = self.connect_once() => return stream,
+                () = due_again() => {}
+            }
+        }
+    }
+
+    async fn connect_once(&self) -> io::Result<(P::LinkStream, SocketAddr)> {
+        self.connect_to_any(&self.target.name.addresses()).await
+    }
+
+    /// Tries the addresses in their order, and returns the first connection.
+    async fn connect_to_any(&self, addresses: &[SocketAddr]) -> io::Result<(P::LinkStream, SocketAddr)> {
+        let platform = &self.cluster.inner.platform;
+        let [first, others @ ..] = addresses else { return Err(io::Error::other("the name has no address")) };
+        let mut attempt = pin!(async { Ok((platform.dial(*first).await?, *first)) });
+        if others.is_empty() {
+            return attempt.await;
+        }
+        let mut others = Box::pin(self.connect_to_any(others));
+        tokio::select! {
+            biased;
+            result = &mut attempt => return if result.is_ok() { result } else { others.await },
+            () = platform.sleep(NEXT_ADDRESS_AFTER) => {}
+        }
+        tokio::select! {
+            biased;
+            result = &mut attempt => if result.is_ok() { result } else { others.await },
+            result = &mut others => if result.is_ok() { result } else { attempt.await },
+        }
+    }
+
+    async fn run_connection(
+        &self,
+        mut stream: MaybeTls<P::LinkStream>,
+        at: SocketAddr,
+    ) -> Result<(Ended, Duration), HandshakeError> {
+        let cluster = &self.cluster;
+        let established =
+            self.in_time(handshake::dial(cluster, &mut stream, self.purpose, &self.address)).await??;
+        let began = cluster.now();
+        let ended = match self.purpose {
+            LinkPurpose::Control => self.run_control(stream, established, at).await,
+            LinkPurpose::Data => self.run_data(stream, established).await,
+        };
+        Ok((ended, cluster.now().since(began)))
+    }
+
+    async fn run_control(
+        &self,
+        stream: MaybeTls<P::LinkStream>,
+        established: Established,
+        at: SocketAddr,
+    ) -> Ended {
+        let target = &self.target;
+        target.disk.set(Some(established.peer.disk));
+        target.connected_to.set(Some(at));
+        target.name.worked_at(at);
+        if target.misdirected_to().is_some() {
+            target.name.refresh();
+        }
+        target.changed.notify_one();
+        *target.last_error.borrow_mut() = None;
+        let ended = connection::run(&self.cluster, stream, established).await;
+        target.connected_to.set(None);
+        ended
+    }
+
+    /// Also returns when the address has come to lead to another node. The connection then goes on by itself.
+    async fn run_data(&self, stream: MaybeTls<P::LinkStream>, established: Established) -> Ended {
+        let (cluster, peer, (end, ended)) = (self.cluster.clone(), established.peer.disk, oneshot::channel());
+        self.cluster.inner.platform.spawn(async move {
+            let _ = end.send(connection::run(&cluster, stream, established).await);
+        });
+        let moved = async {
+            while self.target.disk.get().is_none_or(|disk| disk == peer) {
+                self.target.changed.notified().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            ended = ended => ended.unwrap_or(Ended::ByThisNode),
+            () = moved => Ended::ByThisNode,
+        }
+    }
+
+    async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T, HandshakeError> {
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            () = self.cluster.inner.platform.sleep(DIAL_MAX) => {
+                let text = format!("no answer within {} ms", DIAL_MAX.as_millis());
+                Err(io::Error::new(io::ErrorKind::TimedOut, text).into())
+            }
+        }
+    }
+}

@@ -1,0 +1,336 @@
+//! Link handshake: LINK_HELLO and LINK_WELCOME, and the check whether to accept the peer.
+
+use super::ACCEPTED_MAX;
+use super::connection::Established;
+use crate::control::status::hex;
+use crate::control::{Cluster, count, identity};
+use crate::peer::link_tls::LinkTlsError;
+use crate::platform::Platform;
+use multibeam_proto::cluster::{HandshakeVerdict, LinkCheck, RefusedPeer, Witness};
+use multibeam_wire::link::{
+    ClusterId, Identity, LinkDecoder, LinkDirection, LinkHello, LinkPayload, LinkPurpose, LinkWelcome, NodeId,
+};
+use multibeam_wire::{Bye, CloseCode, HEADER_BYTES, Seq, Step};
+use std::io;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+/// Why a handshake failed. The texts follow the address of the peer and a colon.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HandshakeError {
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    #[error("closed during the handshake; is this a cluster port?")]
+    Closed,
+    #[error("closed by this node, which has left the cluster or has a new cluster id")]
+    Changed,
+    #[error("does not speak the link protocol; is this a cluster port?")]
+    NotALink,
+    #[error("rejected this node: {0}")]
+    RejectedByPeer(String),
+    #[error("{0}")]
+    Tls(#[from] LinkTlsError),
+    #[error("{0}")]
+    Rejected(RefusedPeer),
+    /// The cluster knows the node, and it has not answered with these ids at its address.
+    #[error(
+        "claims to be node {:016x}, but the node at its known address has another identity or does not answer; if the node has moved, \
+         list its new address in join on this node, or use TLS for links",
+        .0.0
+    )]
+    Unproven(NodeId),
+    #[error("this node has reached its limit of links")]
+    Full,
+    #[error("can't write the store of this node: {0}")]
+    Store(String),
+}
+
+/// A failed inbound handshake, with the peer's id if it was received.
+#[derive(Debug)]
+pub(super) struct Failed {
+    pub(super) peer: Option<NodeId>,
+    pub(super) error: HandshakeError,
+}
+
+impl<E: Into<HandshakeError>> From<E> for Failed {
+    fn from(error: E) -> Self {
+        Self { peer: None, error: error.into() }
+    }
+}
+
+impl HandshakeError {
+    pub(super) const fn is_itself(&self) -> bool {
+        matches!(self, Self::Rejected(RefusedPeer::SelfConnection))
+    }
+
+    /// Whether a dialler that is rejected for this gets LINK_WELCOME first: it recognises its own identity there, or
+    /// learns what it has to change.
+    const fn needs_welcome(&self) -> bool {
+        self.is_itself()
+            || matches!(self, Self::Rejected(RefusedPeer::StaleIncarnation(_) | RefusedPeer::Recovered))
+    }
+
+    /// Whether another attempt would fail the same way until an operator intervenes.
+    pub(super) const fn is_lasting(&self) -> bool {
+        match self {
+            Self::Tls(error) => error.is_lasting(),
+            Self::NotALink
+            | Self::RejectedByPeer(_)
+            | Self::Rejected(_)
+            | Self::Unproven(_)
+            | Self::Full
+            | Self::Store(_) => true,
+            Self::Io(_) | Self::Closed | Self::Changed => false,
+        }
+    }
+
+    /// Turns an I/O error that carries a TLS alert into a TLS error about `peer`.
+    pub(super) fn of_tls(self, peer: &str) -> Self {
+        let tls = if let Self::Io(error) = &self { LinkTlsError::of_stream(peer, error) } else { None };
+        tls.map_or(self, Self::Tls)
+    }
+}
+
+/// The decoded handshake frame of the peer.
+struct HandshakeFrame {
+    identity: Identity,
+    hello: Option<(LinkPurpose, String, String, u16, String)>,
+    welcome: Option<LinkWelcome>,
+}
+
+/// The dialling side.
+pub(super) async fn dial<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
+    cluster: &Cluster<P>,
+    stream: &mut S,
+    purpose: LinkPurpose,
+    address: &str,
+) -> Result<Established, HandshakeError> {
+    let (identity, own) = {
+        let agent = cluster.inner.agent.borrow();
+        (agent.handshake_identity(), agent.node_identity().clone())
+    };
+    let hello = LinkHello {
+        identity,
+        purpose,
+        address: &own.address,
+        clients: &own.clients,
+        weight: own.weight.into(),
+        zone: &own.zone,
+    };
+    // Later reports on other connections may overtake the answer.
+    let witness = cluster.inner.standing.witness.borrow().clone();
+    send(stream, &LinkPayload::Hello(hello)).await?;
+    let mut input = Vec::new();
+    let received = read_frame(stream, LinkDirection::ToDialler, &mut input).await?;
+    check_welcome(cluster, &received.welcome.ok_or(HandshakeError::NotALink)?, &witness, address)?;
+    let invited = cluster.inner.settings.names(address);
+    if let Some(cluster_id) = check_peer(cluster, &received.identity, invited)? {
+        join_cluster(cluster, &received.identity, cluster_id)?;
+    }
+    let established = Established {
+        peer: received.identity,
+        purpose,
+        dialled: true,
+        address: address.to_owned(),
+        clients: String::new(),
+        weight: 1,
+        zone: String::new(),
+        input,
+    };
+    let checked = cluster.inner.agent.borrow().check_link(&established.link(cluster));
+    if checked == LinkCheck::Unproven {
+        return Err(HandshakeError::Unproven(established.peer.node));
+    }
+    Ok(established)
+}
+
+/// The accepting side. A rejected peer is told the reason.
+pub(super) async fn accept<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
+    cluster: &Cluster<P>,
+    stream: &mut S,
+) -> Result<Established, Failed> {
+    let mut input = Vec::new();
+    let received = read_frame(stream, LinkDirection::ToAcceptor, &mut input).await?;
+    if cluster.is_withdrawn() {
+        return Err(HandshakeError::Closed.into());
+    }
+    let Some((purpose, address, clients, weight, zone)) = received.hello else {
+        return Err(HandshakeError::NotALink.into());
+    };
+    let invited = cluster.inner.settings.names(&address);
+    let full = cluster.inner.links.borrow().accepted >= ACCEPTED_MAX;
+    let checked =
+        if full { Err(HandshakeError::Full) } else { check_peer(cluster, &received.identity, invited) };
+    let joined = checked.and_then(|adopted| match adopted {
+        Some(cluster_id) if cluster.inner.tls.is_some() => {
+            join_cluster(cluster, &received.identity, cluster_id)
+        }
+        // Any process can claim an address of the configuration. This node dials it and asks there.
+        Some(_) | None => Ok(()),
+    });
+    if let Err(error) = joined {
+        if let Some(welcome) = cluster.welcome(&received.identity).filter(|_| error.needs_welcome()) {
+            send(stream, &LinkPayload::Welcome(welcome)).await?;
+        }
+        if error.is_itself() {
+            return Err(error.into());
+        }
+        let detail = error.to_string();
+        let bye = Bye { code: close_code(&error) as u16, detail: truncate_detail(&detail) };
+        // The peer may have closed already.
+        let _ = send(stream, &LinkPayload::Bye(bye)).await;
+        let _ = stream.shutdown().await;
+        return Err(Failed { peer: Some(received.identity.node), error });
+    }
+    let welcome = cluster.welcome(&received.identity).ok_or(HandshakeError::Closed)?;
+    send(stream, &LinkPayload::Welcome(welcome)).await?;
+    if cluster.own().cluster != welcome.identity.cluster {
+        // This node joined a cluster meanwhile. The peer dials again and learns that.
+        return Err(HandshakeError::Closed.into());
+    }
+    Ok(Established {
+        peer: received.identity,
+        purpose,
+        dialled: false,
+        address,
+        clients,
+        weight,
+        zone,
+        input,
+    })
+}
+
+/// Checks whether the disk of either node is out of date. `witness`: as it was before this node sent LINK_HELLO.
+fn check_welcome<P: Platform>(
+    cluster: &Cluster<P>,
+    welcome: &LinkWelcome,
+    witness: &Witness,
+    address: &str,
+) -> Result<(), HandshakeError> {
+    let Identity { node, disk, .. } = welcome.identity;
+    if disk == cluster.own().disk {
+        return Ok(());
+    }
+    if !cluster.handle_welcome(welcome, address).map_err(|error| HandshakeError::Store(error.to_string()))? {
+        return Err(HandshakeError::Changed);
+    }
+    if welcome.disk_writes < witness.writes(disk) {
+        count(&cluster.inner.counters.peers_rejected);
+        return Err(HandshakeError::Rejected(RefusedPeer::RolledBack(node)));
+    }
+    Ok(())
+}
+
+/// Checks the peer's identity. Returns the cluster that this node should join, if it has none.
+fn check_peer<P: Platform>(
+    cluster: &Cluster<P>,
+    peer: &Identity,
+    invited: bool,
+) -> Result<Option<ClusterId>, HandshakeError> {
+    let agent = cluster.inner.agent.borrow();
+    let adopted = match agent.check_peer(peer, invited) {
+        HandshakeVerdict::Accepted => None,
+        HandshakeVerdict::Adopt(adopted) => Some(adopted),
+        HandshakeVerdict::Refused(refused) => {
+            count(&cluster.inner.counters.peers_rejected);
+            return Err(HandshakeError::Rejected(refused));
+        }
+    };
+    if agent.has_room(peer.disk) { Ok(adopted) } else { Err(HandshakeError::Full) }
+}
+
+fn join_cluster<P: Platform>(
+    cluster: &Cluster<P>,
+    peer: &Identity,
+    adopted: ClusterId,
+) -> Result<(), HandshakeError> {
+    identity::store_cluster(&cluster.inner.store, adopted, None)
+        .map_err(|error| HandshakeError::Store(error.to_string()))?;
+    cluster.joined(adopted);
+    let (node, peer) = (cluster.id(), hex(peer.node.0));
+    tracing::info!(%node, %peer, cluster = %format_args!("{:032x}", adopted.0), "joined the cluster of a peer");
+    Ok(())
+}
+
+fn close_code(error: &HandshakeError) -> CloseCode {
+    match error {
+        HandshakeError::Rejected(RefusedPeer::StaleIncarnation(_)) => CloseCode::StaleIncarnation,
+        HandshakeError::Full => CloseCode::ConnectionsMax,
+        HandshakeError::Rejected(
+            RefusedPeer::OtherCluster { .. }
+            | RefusedPeer::SelfConnection
+            | RefusedPeer::NotConfigured
+            | RefusedPeer::Recovered
+            | RefusedPeer::RolledBack(_)
+            | RefusedPeer::DuplicateNodeId(_)
+            | RefusedPeer::DuplicateDiskId,
+        )
+        | HandshakeError::Io(_)
+        | HandshakeError::Tls(_)
+        | HandshakeError::Closed
+        | HandshakeError::Changed
+        | HandshakeError::NotALink
+        | HandshakeError::RejectedByPeer(_)
+        | HandshakeError::Unproven(_)
+        | HandshakeError::Store(_) => CloseCode::WrongCluster,
+    }
+}
+
+/// Shortens a text to the limit of a BYE.
+pub(super) fn truncate_detail(detail: &str) -> &str {
+    let mut end = detail.len().min(multibeam_wire::limits::DETAIL_BYTES_MAX);
+    while !detail.is_char_boundary(end) {
+        end -= 1;
+    }
+    &detail[..end]
+}
+
+async fn send<S: AsyncWrite + Unpin>(stream: &mut S, payload: &LinkPayload<'_>) -> io::Result<()> {
+    let mut frame = Vec::new();
+    payload.encode(Seq(0), Seq(0), super::outbox::WINDOW, &mut frame);
+    stream.write_all(&frame).await?;
+    stream.flush().await
+}
+
+/// Reads the handshake frame; `input` keeps the bytes after it.
+async fn read_frame<S: AsyncRead + Unpin>(
+    stream: &mut S,
+    direction: LinkDirection,
+    input: &mut Vec<u8>,
+) -> Result<HandshakeFrame, HandshakeError> {
+    let decoder = LinkDecoder::new(direction);
+    loop {
+        match decoder.step(input).map_err(|_| HandshakeError::NotALink)? {
+            Step::Frame(frame, taken) => {
+                let received = match frame.payload {
+                    LinkPayload::Welcome(welcome) => {
+                        HandshakeFrame { identity: welcome.identity, hello: None, welcome: Some(welcome) }
+                    }
+                    LinkPayload::Hello(LinkHello { identity, purpose, address, clients, weight, zone }) => {
+                        let hello =
+                            Some((purpose, address.to_owned(), clients.to_owned(), weight, zone.to_owned()));
+                        HandshakeFrame { identity, hello, welcome: None }
+                    }
+                    LinkPayload::Bye(bye) => {
+                        return Err(HandshakeError::RejectedByPeer(bye.detail.to_owned()));
+                    }
+                    LinkPayload::Heartbeat(_)
+                    | LinkPayload::Lease(_)
+                    | LinkPayload::Request(_)
+                    | LinkPayload::Response(_)
+                    | LinkPayload::DiskWrites(_)
+                    | LinkPayload::State(_) => return Err(HandshakeError::NotALink),
+                };
+                input.drain(..taken);
+                return Ok(received);
+            }
+            Step::Partial(_) => {
+                let mut chunk = [0; HEADER_BYTES + multibeam_wire::limits::LINK_HELLO_BYTES_MAX];
+                let read = stream.read(&mut chunk).await?;
+                if read == 0 {
+                    return Err(HandshakeError::Closed);
+                }
+                input.extend_from_slice(&chunk[..read]);
+            }
+        }
+    }
+}

@@ -1,0 +1,517 @@
+//! Event loop of one shard. It runs unchanged on every kernel.
+//!
+//! ```text
+//!  turn(now)     disarm ─► events ─► commands ─► accept ─► read ─► timers
+//!  release(now)  commit publishes ─► send commands ─► stage and send output ─► close ─► send commands ─► arm ─► Next
+//! ```
+//!
+//! A turn never blocks and never reads a clock; the driver does both between turns. All work has a budget,
+//! and a connection whose budget is used up stays queued for the next turn. `enqueue` decides whether a
+//! connection has work, `has_work` whether the loop has. A sleeping loop with pending work always has a
+//! registered wake-up source: an edge, the doorbell or a timer.
+
+mod accepting;
+mod closing;
+mod connections;
+mod inspect;
+mod memory;
+mod newcomers;
+mod opening;
+mod parked;
+mod reading;
+mod sending;
+mod timers;
+mod transporting;
+
+pub use connections::{Footprint, footprint};
+pub use inspect::{Asleep, Sleeper};
+
+use crate::config::LoopLimits;
+use crate::shard::close::CloseReason;
+use crate::shard::gateway::GatewaySecret;
+use crate::shard::kernel::{Event, Kernel};
+use crate::shard::lease::LeaseCell;
+use crate::shard::metrics::ShardMetrics;
+use crate::shard::refusal_log::RefusalLog;
+use accepting::LimitLog;
+use connections::{Connections, Flags};
+use memory::Peaks;
+use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::{
+    CACHE_LINE_BYTES, ClientAddress, Command, FrameRange, Needs, Redirect, Shard, ShardId, Staged, Stat,
+    Time, TurnQueue,
+};
+use multibeam_transport::HELD_BYTES_MAX;
+use multibeam_transport::websocket::Origins;
+use multibeam_wire::HEADER_BYTES;
+use multibeam_wire::limits::PAYLOAD_BYTES_MAX;
+use parked::ParkedInput;
+use smallvec::SmallVec;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use timers::Timers;
+use transporting::TransportBuffers;
+
+/// A command in a ring, with the word that publishes it.
+const SLOT_BYTES: usize = size_of::<Command>() + size_of::<u64>();
+
+/// Shared for each batch: the tail of the ring, the credit of the producer, and the doorbell.
+const BATCH_CACHE_LINES: usize = 3;
+
+/// Commands that are taken from the mailbox together, so that the memory which they need is loaded in parallel.
+const COMMANDS_AHEAD: usize = 32;
+
+/// What a reload changes in a loop.
+#[derive(Debug)]
+pub struct LoopSettings {
+    pub limits: LoopLimits,
+    pub origins: Origins,
+}
+
+/// What the driver does after a turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Next {
+    /// Collect events without waiting, then run the next turn.
+    Again,
+    /// Wait for an event, the doorbell, or this time.
+    Sleep(Option<Time>),
+    /// The shard has stopped.
+    Done,
+}
+
+/// Output staged for one connection in a turn.
+#[derive(Clone, Debug)]
+struct StagedSend {
+    slot: u32,
+    /// Range in `staged_bytes`.
+    bytes: std::ops::Range<usize>,
+    /// Frames sent directly from a topic log, after `bytes`.
+    range: Option<FrameRange>,
+    /// Range in `staged_frames`.
+    frames: std::ops::Range<usize>,
+}
+
+/// The event loop of one shard; see the module documentation.
+#[derive(Debug)]
+pub struct Loop<K: Kernel> {
+    kernel: K,
+    shard: Shard,
+    limits: LoopLimits,
+    metrics: Arc<ShardMetrics>,
+    lease: LeaseCell,
+    connections: Connections<K::Sock>,
+    timers: Timers,
+    /// Taken from the mailbox and not handled yet, with their senders.
+    commands: VecDeque<(usize, Command)>,
+    /// Slots queued for reading.
+    readers: VecDeque<u32>,
+    /// Those of them whose handshake is not done, instead of `readers`.
+    newcomers: TurnQueue<u32, Option<ClientAddress>>,
+    /// Slots queued for sending.
+    writers: VecDeque<u32>,
+    /// The listener may have pending connections. Cleared only by `Again`.
+    acceptable: bool,
+    /// End of the pause after a failed accept.
+    accept_at: Option<Time>,
+    /// While stopping: when the remaining connections are closed.
+    stop_at: Option<Time>,
+    /// When a sleeping loop checks for the lease that publishes wait for.
+    lease_at: Option<Time>,
+    sends: Vec<StagedSend>,
+    staged_bytes: Vec<u8>,
+    staged_frames: Vec<Staged>,
+    events: Vec<Event>,
+    due: Vec<u32>,
+    parked: ParkedInput,
+    /// Has room for an incomplete frame, what a transport holds, and one read behind them.
+    scratch: Vec<u8>,
+    transports: multibeam_transport::Settings,
+    buffers: TransportBuffers,
+    /// Slots with a transport for which nothing was staged after all.
+    unsent: Vec<u32>,
+    gateway: Option<GatewaySecret>,
+    refusals: RefusalLog,
+    /// Closed connections, by [`CloseReason::index`].
+    closed: Vec<u64>,
+    /// Turns since the loop last slept.
+    turns_awake: u64,
+    threads: usize,
+    peaks: Peaks,
+    trim_heap: bool,
+    connection_limit: LimitLog,
+    descriptor_limit: LimitLog,
+    /// Whether clients are being redirected, for the log.
+    redirect: Redirect,
+}
+
+impl<K: Kernel> Loop<K> {
+    /// Creates a loop without connections. It publishes its counters to `metrics`, and commits publishes while
+    /// `lease` holds.
+    ///
+    /// # Panics
+    /// If a budget is 0, or the kernel has less than two sockets.
+    #[must_use]
+    pub fn new(
+        kernel: K,
+        shard: Shard,
+        limits: LoopLimits,
+        metrics: Arc<ShardMetrics>,
+        lease: LeaseCell,
+    ) -> Self {
+        assert!(
+            limits.read_budget > 0
+                && limits.read_chunk > 0
+                && limits.send_bytes > 0
+                && limits.stage_bytes > 0
+        );
+        assert!(limits.accept_budget > 0 && limits.send_budget > 0 && limits.command_budget > 0);
+        let sockets_max =
+            if mutations::on(Mutation::DescriptorReserveTaken) { usize::MAX } else { kernel.sockets_max() };
+        let threads = shard.threads();
+        Self {
+            kernel,
+            shard,
+            metrics,
+            lease,
+            connections: Connections::new(),
+            timers: Timers::default(),
+            commands: VecDeque::with_capacity(COMMANDS_AHEAD),
+            readers: VecDeque::new(),
+            writers: VecDeque::new(),
+            acceptable: true,
+            accept_at: None,
+            stop_at: None,
+            lease_at: None,
+            sends: Vec::new(),
+            staged_bytes: Vec::new(),
+            staged_frames: Vec::new(),
+            events: Vec::new(),
+            due: Vec::new(),
+            parked: ParkedInput::new(limits.parked_bytes_max),
+            scratch: vec![0; HEADER_BYTES + PAYLOAD_BYTES_MAX + HELD_BYTES_MAX + limits.read_chunk],
+            transports: multibeam_transport::Settings::default(),
+            buffers: TransportBuffers::default(),
+            unsent: Vec::new(),
+            gateway: None,
+            newcomers: TurnQueue::default(),
+            refusals: RefusalLog::default(),
+            closed: vec![0; CloseReason::ALL.len()],
+            turns_awake: 0,
+            threads,
+            peaks: Peaks::default(),
+            trim_heap: false,
+            connection_limit: LimitLog::default(),
+            descriptor_limit: LimitLog::default(),
+            redirect: Redirect::None,
+            limits: limits.within(sockets_max),
+        }
+    }
+
+    /// Replaces the default, which is no TLS, and WebSocket for local pages only.
+    #[must_use]
+    pub fn with_transports(self, transports: multibeam_transport::Settings) -> Self {
+        Self { transports, ..self }
+    }
+
+    /// Accepts connections of the HTTP API that has this secret.
+    #[must_use]
+    pub fn with_gateway(self, secret: GatewaySecret) -> Self {
+        Self { gateway: Some(secret), ..self }
+    }
+
+    pub fn kernel(&mut self) -> &mut K {
+        &mut self.kernel
+    }
+
+    /// First half of a turn: handles input.
+    pub fn turn(&mut self, now: Time) {
+        self.shard.turn_started(now);
+        self.shard.stats().add(Stat::Turns, 1);
+        self.kernel.disarm();
+        for to in self.others() {
+            let room = self.kernel.room(usize::from(to.0));
+            self.shard.set_quota(to, room);
+        }
+        self.take_events();
+        self.take_commands(now);
+        self.accept(now);
+        self.refresh_touched(now);
+        self.read_newcomers(1, now);
+        self.read(now);
+        self.read_newcomers(self.newcomers.len(), now);
+        self.limit_newcomers(now);
+        self.run_timers(now);
+        self.log_denials(now);
+        self.peaks.record(self.connections.open().max(self.shard.topics()), self.parked.reserved());
+    }
+
+    /// Second half of a turn: commits publishes and sends output. `now` is read again for it: a commit needs a lease
+    /// after everything that it counts was received.
+    pub fn release(&mut self, now: Time) -> Next {
+        self.shard.commit_publishes(self.lease.holds(now), now);
+        self.refresh_touched(now);
+        // Other threads begin their part while this one sends, which can take milliseconds.
+        self.send_commands();
+        self.stage(now);
+        self.send(now);
+        self.refresh_touched(now);
+        self.stop(now);
+        self.send_commands();
+        let next = self.next_turn(now);
+        self.turns_awake = if next == Next::Again { self.turns_awake + 1 } else { 0 };
+        self.publish_stats();
+        next
+    }
+
+    fn take_events(&mut self) {
+        let mut events = std::mem::take(&mut self.events);
+        self.kernel.events(&mut events);
+        for event in events.drain(..) {
+            match event {
+                Event::Accept => self.acceptable = true,
+                // Each turn reads the mailbox anyway.
+                Event::Doorbell => {}
+                Event::Socket { token, readable, writable, ended } => match self.connections.find(token) {
+                    None => self.shard.stats().add(Stat::StaleEvents, 1),
+                    Some(slot) => {
+                        if let Some(connection) = self.connections.at_mut(slot) {
+                            if readable {
+                                connection.flags.set(Flags::READABLE);
+                            }
+                            if writable {
+                                connection.flags.set(Flags::WRITABLE);
+                            }
+                            if ended {
+                                connection.flags.set(Flags::ENDING);
+                            }
+                        }
+                        self.enqueue(slot, self.shard.needs(self.connections.id(slot)));
+                    }
+                },
+            }
+        }
+        self.events = events;
+    }
+
+    fn take_commands(&mut self, now: Time) {
+        let mut popped = false;
+        for left in (1..=self.limits.command_budget).rev() {
+            if self.shard.is_turn_full() {
+                break;
+            }
+            if self.commands.is_empty() {
+                self.commands.extend(std::iter::from_fn(|| self.kernel.pop()).take(left.min(COMMANDS_AHEAD)));
+                popped |= !self.commands.is_empty();
+                self.shard.prefetch_commands(self.commands.iter().map(|(_, command)| command));
+            }
+            let Some((from, command)) = self.commands.pop_front() else { break };
+            self.log_redirect(&command);
+            self.configure(&command);
+            self.shard.command(ShardId(from as u16), command, now);
+        }
+        if popped {
+            self.kernel.drained();
+        }
+    }
+
+    fn configure(&mut self, command: &Command) {
+        if let Command::Configure(settings) = command
+            && let Some(LoopSettings { limits, origins }) = settings.driver.downcast_ref()
+        {
+            self.limits = limits.clone().within(self.kernel.sockets_max());
+            self.transports.origins = origins.clone();
+        }
+    }
+
+    /// Logs when redirecting clients starts and ends.
+    fn log_redirect(&mut self, command: &Command) {
+        let Command::Redirect(redirect) = *command else { return };
+        if std::mem::replace(&mut self.redirect, redirect) != redirect {
+            let (shard, connections) = (self.shard.id().0, self.connections.open());
+            match redirect {
+                Redirect::Isolated => {
+                    tracing::warn!(shard, connections, "redirecting clients: the node is isolated");
+                }
+                Redirect::Closed => {
+                    tracing::warn!(
+                        shard,
+                        connections,
+                        "closing the connections of clients: the node is excluded"
+                    );
+                }
+                Redirect::Drain { .. } => {
+                    tracing::info!(shard, connections, "redirecting clients: the node stops");
+                }
+                Redirect::None => tracing::info!(shard, connections, "no longer redirecting clients"),
+            }
+        }
+    }
+
+    /// Publishes the commands of the shard, whenever the batch for one thread is full and at the end.
+    fn send_commands(&mut self) {
+        while let Some(first) = self.shard.poll_command() {
+            let (mut batches, mut lines) = (SmallVec::<[usize; 32]>::from_elem(0, self.threads), 0);
+            let mut next = Some(first);
+            while let Some((to, command)) = next {
+                let to = usize::from(to.0);
+                lines += command.cache_lines();
+                self.kernel.push(to, command);
+                batches[to] += 1;
+                let is_full = batches[to] >= self.shard.config().command_batch;
+                next = if is_full { None } else { self.shard.poll_command() };
+            }
+            self.kernel.flush();
+            let (commands, receivers) =
+                (batches.iter().sum::<usize>(), batches.iter().filter(|it| **it > 0).count());
+            lines += (commands * SLOT_BYTES).div_ceil(CACHE_LINE_BYTES) + receivers * BATCH_CACHE_LINES;
+            let stats = self.shard.stats();
+            stats.add(Stat::Commands, commands as u64);
+            stats.add(Stat::CommandBatches, receivers as u64);
+            stats.add(Stat::CommandCacheLines, lines as u64);
+        }
+    }
+
+    /// Queues a connection for reading and sending if it has such work. Must be called after each change of
+    /// what it checks.
+    #[inline]
+    fn enqueue(&mut self, slot: u32, needs: Needs) {
+        let Some(connection) = self.connections.at_mut(slot) else { return };
+        let has_parked_frame = connection.parked().is_some_and(|id| self.parked.is_ready(id));
+        let readable = connection.flags.has(Flags::READABLE) && !connection.flags.has(Flags::ENDED);
+        let output = !connection.tail().is_empty() || needs.wants_to_send;
+        if output && connection.flags.has(Flags::WRITABLE) && !connection.flags.has(Flags::WRITE_QUEUED) {
+            connection.flags.set(Flags::WRITE_QUEUED);
+            self.writers.push_back(slot);
+        }
+        if (readable || has_parked_frame) && !connection.flags.has(Flags::READ_QUEUED) && !needs.is_stalled {
+            connection.flags.set(Flags::READ_QUEUED);
+            // Behind a load balancer, the address is known after the PROXY header.
+            let is_newcomer =
+                connection.flags.has(Flags::NEWCOMER) && !connection.flags.has(Flags::PROXY_HEADER);
+            if is_newcomer && self.shard.awaits_hello(self.connections.id(slot)) {
+                self.queue_newcomer(slot);
+            } else {
+                self.readers.push_back(slot);
+            }
+        }
+    }
+
+    fn refresh_touched(&mut self, now: Time) {
+        while let Some(id) = self.shard.poll_touched() {
+            self.refresh(id.slot, now);
+        }
+    }
+
+    /// Updates queues, deadline and closing state of a connection whose session may have changed.
+    fn refresh(&mut self, slot: u32, now: Time) {
+        let needs = self.shard.needs(self.connections.id(slot));
+        if needs.is_ending && self.advance_close(slot, now) {
+            return;
+        }
+        self.enqueue(slot, needs);
+        let Some(connection) = self.connections.at(slot) else { return };
+        let linger = connection.closing().map(|closing| closing.deadline);
+        if let Some(deadline) = Time::earliest(Time::earliest(needs.deadline, linger), connection.retry_at())
+        {
+            self.timers.set(slot, deadline);
+        }
+    }
+
+    fn run_timers(&mut self, now: Time) {
+        let mut due = std::mem::take(&mut self.due);
+        self.timers.due(now, &mut due);
+        if self.shard.next_tick().is_some_and(|at| at <= now) {
+            self.shard.tick(now);
+        }
+        // Closing many connections at once, or those with many subscriptions, takes several turns.
+        let work_max = self.shard.turn_work() + self.shard.config().connection_work_max;
+        let mut checked = 0;
+        while checked < due.len() && self.shard.turn_work() < work_max {
+            let slot = due[checked];
+            checked += 1;
+            let id = self.connections.id(slot);
+            let Some(connection) = self.connections.at_mut(slot) else { continue };
+            if connection.flags.has(Flags::BROKEN) {
+                self.close(slot, CloseReason::PeerReset, false);
+                continue;
+            }
+            if connection.retry_at().is_some_and(|at| at <= now) {
+                connection.set_retry_at(None);
+                connection.flags.set(Flags::WRITABLE);
+            }
+            connection.free_unused();
+            let unread = connection.flags.has(Flags::READABLE) || self.shard.stalled(id).is_some();
+            if self.shard.timeout(id, unread, now) {
+                self.close(slot, CloseReason::PeerEnded, true);
+                continue;
+            }
+            self.refresh(slot, now);
+        }
+        due.drain(..checked);
+        self.due = due;
+    }
+
+    fn next_turn(&mut self, now: Time) -> Next {
+        if self.stop_at.is_some() && self.connections.open() == 0 {
+            assert_eq!(self.parked.reserved(), 0, "parked bytes without a connection");
+            return Next::Done;
+        }
+        if self.has_work(now) {
+            return Next::Again;
+        }
+        self.free_unused(now);
+        // Arm before the last check: a command that arrives after the check then rings the doorbell.
+        let looked_first = mutations::on(Mutation::LookBeforeArm).then(|| self.has_commands_or_room());
+        self.kernel.arm();
+        if looked_first.unwrap_or_else(|| self.has_commands_or_room()) {
+            return Next::Again;
+        }
+        self.lease_at = self.shard.awaits_lease().then(|| now + self.limits.lease_retry);
+        let own = [self.accept_at, self.stop_at, self.lease_at, self.peaks.next_trim()];
+        let shard = [self.timers.next(), self.shard.next_tick()];
+        Next::Sleep(own.into_iter().chain(shard).flatten().min())
+    }
+
+    fn has_work(&self, now: Time) -> bool {
+        !self.commands.is_empty()
+            || !self.readers.is_empty()
+            || !self.newcomers.is_empty()
+            || !self.writers.is_empty()
+            || !self.due.is_empty()
+            || self.shard.wants_turn()
+            || (self.acceptable && self.stop_at.is_none() && self.accept_at.is_none_or(|at| at <= now))
+    }
+
+    /// Whether commands have arrived, or a ring that work waits for has room. Otherwise both will ring the
+    /// doorbell.
+    fn has_commands_or_room(&mut self) -> bool {
+        for to in self.others() {
+            if self.shard.wants_ring(to)
+                && !mutations::on(Mutation::SpaceNotSignalled)
+                && self.kernel.want_room(usize::from(to.0))
+            {
+                return true;
+            }
+        }
+        !self.kernel.is_empty()
+    }
+
+    /// The other threads of this node.
+    fn others(&self) -> impl Iterator<Item = ShardId> + use<K> {
+        let own = self.shard.id();
+        (0..self.threads as u16).map(ShardId).filter(move |to| *to != own)
+    }
+
+    /// Publishes the metrics when the loop has slept, and at least every 64 turns.
+    fn publish_stats(&mut self) {
+        if self.turns_awake.is_multiple_of(64) {
+            let parked = self.parked.reserved() as u64;
+            let awake = self.turns_awake;
+            let stats = self.shard.refresh_stats();
+            stats.set(Stat::ParkedBytes, parked);
+            stats.set(Stat::ConnectionsMax, self.limits.connections_max as u64);
+            stats.set(Stat::TurnsAwakeMax, stats.load(Stat::TurnsAwakeMax).max(awake));
+            self.metrics.publish(stats, &self.closed);
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Accepts new connections within a budget, and marks those beyond the limit of connections, which get REJECT.
+
+use super::Loop;
+use super::connections::Flags;
+use crate::shard::close::CloseReason;
+use crate::shard::kernel::{Errno, Kernel};
+use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::{ClientAddress, Stat, Time};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// A limit counts as left when it was not reached for this long, so that a node at its limit does not log
+/// each connection that comes and goes.
+const LIMIT_QUIET: Duration = Duration::from_secs(10);
+
+/// Decides when to log that a limit was reached or left: once per change.
+#[derive(Debug, Default)]
+pub(super) struct LimitLog {
+    reached_at: Option<Time>,
+}
+
+impl LimitLog {
+    /// The limit was reached; returns whether to log it.
+    fn reached(&mut self, now: Time) -> bool {
+        self.reached_at.replace(now).is_none()
+    }
+
+    /// The limit was not reached this time; returns whether to log that it was left.
+    fn not_reached(&mut self, now: Time) -> bool {
+        self.reached_at.take_if(|at| now.since(*at) >= LIMIT_QUIET).is_some()
+    }
+}
+
+impl<K: Kernel> Loop<K> {
+    pub(super) fn accept(&mut self, now: Time) {
+        if self.stop_at.is_some() || !self.acceptable || self.accept_at.is_some_and(|at| now < at) {
+            return;
+        }
+        self.accept_at = None;
+        for _ in 0..self.limits.accept_budget {
+            if self.connections.open() >= self.limits.connections_max + self.limits.refusals_max {
+                // Tried again after a close or the pause.
+                self.accept_at = Some(now + self.limits.accept_retry);
+                return;
+            }
+            match self.kernel.accept() {
+                Ok((sock, address)) => self.open(sock, address, now),
+                Err(Errno::Again) => {
+                    self.acceptable = false;
+                    // Linux reserves a descriptor before it checks for connections, so there is one.
+                    if self.descriptor_limit.not_reached(now) {
+                        tracing::info!(shard = self.shard.id().0, "file descriptors available again");
+                    }
+                    return;
+                }
+                Err(Errno::Interrupted) => self.shard.stats().add(Stat::Interrupted, 1),
+                Err(Errno::Aborted | Errno::Reset | Errno::Pipe) => {}
+                // Connections may be pending without a further edge: tried again after a close or the pause.
+                Err(Errno::OutOfDescriptors) => {
+                    self.shard.stats().add(Stat::OutOfDescriptors, 1);
+                    // `connections_max` leaves enough descriptors in the process, so the system has none.
+                    if self.descriptor_limit.reached(now) {
+                        tracing::warn!(
+                            shard = self.shard.id().0,
+                            "out of file descriptors, new connections wait; raise the limit of the system \
+                             (sysctl fs.file-max)"
+                        );
+                    }
+                    if mutations::on(Mutation::OutOfDescriptorsAsEmpty) {
+                        self.acceptable = false;
+                    } else {
+                        self.accept_at = Some(now + self.limits.accept_retry);
+                    }
+                    return;
+                }
+                Err(Errno::OutOfBuffers | Errno::Other(_)) => {
+                    self.accept_at = Some(now + self.limits.accept_retry);
+                    return;
+                }
+            }
+        }
+        self.shard.stats().add(Stat::AcceptsLimited, 1);
+    }
+
+    fn open(&mut self, sock: K::Sock, address: Option<IpAddr>, now: Time) {
+        self.shard.stats().add(Stat::Accepted, 1);
+        let token = self.connections.vacancy();
+        if self.kernel.register(&sock, token).is_err() {
+            self.shard.stats().add(Stat::RegisterFailed, 1);
+            self.closed[CloseReason::RegisterFailed.index()] += 1;
+            if mutations::on(Mutation::RegisterLeaks) {
+                drop(sock);
+            } else {
+                self.kernel.close(sock);
+            }
+            return;
+        }
+        let full = self.connections.open() >= self.limits.connections_max;
+        let socket = self.kernel.socket_id(&sock);
+        let trusted = &self.limits.trusted_proxies;
+        let is_proxied =
+            address.is_some_and(|address| trusted.iter().any(|network| network.contains(address)));
+        let is_newcomer = self.has_costly_handshakes();
+        self.connections.occupy(token, sock);
+        if let Some(connection) = self.connections.at_mut(token.slot()) {
+            connection.flags.set(Flags::OPENING);
+            // The listener reports it with its first bytes, so it is read and answered in this turn.
+            connection.flags.set(Flags::READABLE);
+            connection.flags.set(Flags::WRITABLE);
+            if is_newcomer {
+                connection.flags.set(Flags::NEWCOMER);
+            }
+            if is_proxied {
+                connection.flags.set(Flags::PROXY_HEADER);
+            }
+        }
+        let id = self.connections.id(token.slot());
+        self.shard.opened(id, now);
+        self.shard.set_address(id, address.map_or(ClientAddress::UNKNOWN, ClientAddress::from));
+        if let Some(socket) = socket {
+            self.shard.set_socket(id, socket);
+        }
+        if full {
+            self.shard.mark_surplus(id);
+        }
+        self.log_connection_limit(full, now);
+        self.refresh(token.slot(), now);
+    }
+
+    fn log_connection_limit(&mut self, full: bool, now: Time) {
+        let (shard, connections_max) = (self.shard.id().0, self.limits.connections_max);
+        if full && self.connection_limit.reached(now) {
+            tracing::warn!(shard, connections_max, "connection limit reached, rejecting connections");
+        } else if !full && self.connection_limit.not_reached(now) {
+            tracing::info!(shard, connections_max, "below the connection limit again");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limit_is_logged_once_when_reached_and_once_when_left() {
+        let mut log = LimitLog::default();
+        assert!(!log.not_reached(Time(0)));
+        assert!(log.reached(Time(0)));
+        assert!(!log.not_reached(Time(9_000_000)) && !log.reached(Time(9_000_000)));
+        assert!(!log.not_reached(Time(18_999_999)));
+        assert!(log.not_reached(Time(19_000_000)) && !log.not_reached(Time(19_000_000)));
+        assert!(log.reached(Time(19_000_000)));
+    }
+}

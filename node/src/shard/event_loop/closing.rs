@@ -1,0 +1,80 @@
+//! Closes connections (BYE, shutdown, linger, close), and stops the loop.
+
+use super::Loop;
+use super::connections::{Closing, Flags};
+use crate::shard::close::CloseReason;
+use crate::shard::kernel::Kernel;
+use multibeam_proto::Time;
+use multibeam_proto::mutations::{self, Mutation};
+
+impl<K: Kernel> Loop<K> {
+    /// Advances the close of a connection. Returns whether it is closed now.
+    pub(super) fn advance_close(&mut self, slot: u32, now: Time) -> bool {
+        let id = self.connections.id(slot);
+        let flushed = self.connections.tail(slot).is_empty();
+        if let Some(code) = self.shard.closing(id) {
+            let deadline = now + self.limits.linger;
+            self.unpark(slot);
+            let bye_sent = flushed && self.shard.bye_sent(id);
+            let Some(connection) = self.connections.at_mut(slot) else { return true };
+            let closing = *connection.closing_mut().get_or_insert(Closing { deadline, discarded: 0 });
+            if bye_sent && !connection.flags.has(Flags::SHUT) {
+                connection.flags.set(Flags::SHUT);
+                if let Some(sock) = self.connections.sock(slot) {
+                    self.kernel.shutdown(sock);
+                }
+            }
+            let peer_ended =
+                self.connections.flags(slot).has(Flags::ENDED) || mutations::on(Mutation::NoLinger);
+            let overdue = now >= closing.deadline || closing.discarded >= self.limits.linger_bytes_max;
+            if (bye_sent && peer_ended) || overdue {
+                self.close(slot, CloseReason::Numbered(code), overdue);
+                return true;
+            }
+        } else if flushed && self.shard.finished(id) {
+            self.close(slot, CloseReason::PeerEnded, false);
+            return true;
+        }
+        false
+    }
+
+    /// Closes at once. Unsent output is a bug unless `overdue`, which means that the time to send it is over,
+    /// or unless the reason allows it.
+    pub(super) fn close(&mut self, slot: u32, reason: CloseReason, overdue: bool) {
+        let id = self.connections.id(slot);
+        let left = !self.connections.tail(slot).is_empty() || self.shard.wants_to_send(id);
+        assert!(!left || overdue || reason.may_lose_output(), "{} with unsent output", reason.label());
+        self.unpark(slot);
+        self.closed[reason.index()] += 1;
+        self.timers.clear(slot);
+        self.shard.closed(id);
+        match self.connections.vacate(slot) {
+            Some(sock) if !mutations::on(Mutation::CloseLeaks) => self.kernel.close(sock),
+            sock => std::mem::forget(sock),
+        }
+        // A descriptor is free now, so end the pause.
+        self.accept_at = None;
+    }
+
+    /// While the shard is stopping: closes the listener, and all remaining connections at the deadline.
+    pub(super) fn stop(&mut self, now: Time) {
+        if !self.shard.stopping() {
+            return;
+        }
+        match self.stop_at {
+            None => {
+                self.kernel.stop_listening();
+                (self.acceptable, self.accept_at) = (false, None);
+                self.stop_at = Some(now + self.limits.stop_deadline);
+            }
+            Some(at) if now >= at => {
+                let open: Vec<u32> = self.connections.slots().collect();
+                for slot in open {
+                    let code = multibeam_wire::CloseCode::Shutdown;
+                    self.close(slot, CloseReason::Numbered(code), true);
+                }
+            }
+            Some(_) => {}
+        }
+    }
+}

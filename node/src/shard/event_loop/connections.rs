@@ -1,0 +1,292 @@
+//! Connection table of the event loop. Slots are reused; a generation in each token tells connections apart.
+
+use super::parked::{ENTRY_BYTES, ParkedId};
+use crate::shard::kernel::Token;
+use multibeam_proto::{Column, ConnectionId, Table, Time};
+use multibeam_transport::Transport;
+
+/// State flags of a connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Flags(u16);
+
+impl Flags {
+    /// A read may return something. Cleared only by `Again` and by a drained read.
+    pub(super) const READABLE: Self = Self(1 << 1);
+    /// A send may make progress. Cleared only by `Again` and `OutOfBuffers`.
+    pub(super) const WRITABLE: Self = Self(1 << 2);
+    /// The end of the stream was read.
+    pub(super) const ENDED: Self = Self(1 << 3);
+    /// The slot is in `readers` or `newcomers`.
+    pub(super) const READ_QUEUED: Self = Self(1 << 4);
+    /// The slot is in `writers`.
+    pub(super) const WRITE_QUEUED: Self = Self(1 << 5);
+    /// BYE was sent and the sending half closed.
+    pub(super) const SHUT: Self = Self(1 << 6);
+    /// An edge reported the end of the stream or an error. The loop must read up to it, as no other edge may
+    /// follow.
+    pub(super) const ENDING: Self = Self(1 << 7);
+    /// The connection comes from a load balancer, whose PROXY header was not read yet.
+    pub(super) const PROXY_HEADER: Self = Self(1 << 8);
+    /// A send has failed. The slot is in `due`, and the connection is closed with the timers, which are limited.
+    pub(super) const BROKEN: Self = Self(1 << 9);
+    /// The first bytes, which tell the transport, have not arrived.
+    pub(super) const OPENING: Self = Self(1 << 10);
+    /// The connection has TLS or WebSocket.
+    pub(super) const TRANSPORT: Self = Self(1 << 11);
+    /// Until its TLS handshake is answered or its HELLO handled, it is read in the turns of its address.
+    pub(super) const NEWCOMER: Self = Self(1 << 12);
+
+    pub(super) const fn has(self, flag: Self) -> bool {
+        self.0 & flag.0 != 0
+    }
+
+    pub(super) const fn set(&mut self, flag: Self) {
+        self.0 |= flag.0;
+    }
+
+    /// Clears the flag; returns whether it was set.
+    pub(super) const fn take(&mut self, flag: Self) -> bool {
+        let was = self.has(flag);
+        self.clear(flag);
+        was
+    }
+
+    pub(super) const fn clear(&mut self, flag: Self) {
+        self.0 &= !flag.0;
+    }
+}
+
+/// A close in progress: queued output and BYE are sent, then input is discarded until the peer closes too.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Closing {
+    /// When the socket is closed even if the peer has not closed.
+    pub(super) deadline: Time,
+    /// Bytes discarded since the close began.
+    pub(super) discarded: usize,
+}
+
+/// The unsent rest of a half-written frame, or of what a transport has encoded: `bytes` from `at` on.
+#[derive(Debug)]
+struct Tail {
+    bytes: Box<[u8]>,
+    at: u32,
+}
+
+/// State that few connections have at a time.
+#[derive(Debug, Default)]
+struct Rare {
+    parked: Option<ParkedId>,
+    closing: Option<Closing>,
+    /// When to repeat a send that failed for lack of memory.
+    retry_at: Option<Time>,
+}
+
+/// One connection. An idle one owns no heap memory besides its slot.
+#[derive(Debug, Default)]
+pub(super) struct Connection {
+    pub(super) flags: Flags,
+    tail: Option<Box<Tail>>,
+    rare: Option<Box<Rare>>,
+}
+
+// There may be a million of these in a shard.
+const _: () = assert!(size_of::<Connection>() <= 24);
+
+/// Memory of the event loop per item, in bytes; used by docs/CAPACITY.md.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Footprint {
+    /// A connection in its table.
+    pub connection: usize,
+    /// Its descriptor.
+    pub socket: usize,
+    /// A half-written frame, without its bytes.
+    pub tail: usize,
+    /// A half-received frame, besides its buffer.
+    pub parked: usize,
+    /// Its WebSocket and TLS, without the state of rustls.
+    pub transport: usize,
+    /// A close in progress, or a send to be repeated.
+    pub rare: usize,
+    /// Its entries in the queues for reading, for sending, and of changed sessions.
+    pub lists: usize,
+}
+
+#[must_use]
+pub const fn footprint() -> Footprint {
+    Footprint {
+        connection: size_of::<Option<(std::num::NonZeroU32, Connection)>>(),
+        socket: size_of::<Option<std::os::fd::OwnedFd>>(),
+        tail: size_of::<Tail>(),
+        parked: ENTRY_BYTES,
+        transport: size_of::<Option<Transport>>(),
+        rare: size_of::<Rare>(),
+        lists: 2 * size_of::<u32>() + size_of::<ConnectionId>(),
+    }
+}
+
+impl Connection {
+    pub(super) fn tail(&self) -> &[u8] {
+        self.tail.as_ref().map_or(&[], |tail| &tail.bytes[tail.at as usize..])
+    }
+
+    /// Removes `count` sent bytes from the tail.
+    pub(super) fn tail_taken(&mut self, count: usize) {
+        if let Some(tail) = &mut self.tail {
+            tail.at += count as u32;
+            if tail.at as usize == tail.bytes.len() {
+                self.tail = None;
+            }
+        }
+        debug_assert!(count == 0 || self.tail.is_some() || self.tail().is_empty());
+    }
+
+    /// Stores the rest of a half-written frame.
+    pub(super) fn keep_tail(&mut self, bytes: Vec<u8>) {
+        assert!(self.tail.is_none(), "two half-written frames");
+        self.tail = Some(Box::new(Tail { bytes: bytes.into_boxed_slice(), at: 0 }));
+    }
+
+    /// Appends bytes that a transport has encoded.
+    pub(super) fn extend_tail(&mut self, bytes: &[u8]) {
+        if !bytes.is_empty() {
+            self.tail = Some(Box::new(Tail { bytes: [self.tail(), bytes].concat().into(), at: 0 }));
+        }
+    }
+
+    pub(super) fn parked(&self) -> Option<ParkedId> {
+        self.rare.as_ref().and_then(|rare| rare.parked)
+    }
+
+    pub(super) fn set_parked(&mut self, id: ParkedId) {
+        self.rare.get_or_insert_default().parked = Some(id);
+    }
+
+    pub(super) fn take_parked(&mut self) -> Option<ParkedId> {
+        self.rare.as_mut().and_then(|rare| rare.parked.take())
+    }
+
+    /// Frees memory that an idle connection does not need.
+    pub(super) fn free_unused(&mut self) {
+        let unused = |rare: &Rare| rare.parked.is_none() && rare.closing.is_none() && rare.retry_at.is_none();
+        if self.rare.as_deref().is_some_and(unused) {
+            self.rare = None;
+        }
+    }
+
+    pub(super) fn closing(&self) -> Option<Closing> {
+        self.rare.as_ref().and_then(|rare| rare.closing)
+    }
+
+    pub(super) fn closing_mut(&mut self) -> &mut Option<Closing> {
+        &mut self.rare.get_or_insert_default().closing
+    }
+
+    pub(super) fn retry_at(&self) -> Option<Time> {
+        self.rare.as_ref().and_then(|rare| rare.retry_at)
+    }
+
+    pub(super) fn set_retry_at(&mut self, at: Option<Time>) {
+        if at.is_some() || self.rare.is_some() {
+            self.rare.get_or_insert_default().retry_at = at;
+        }
+    }
+}
+
+/// All connections of one shard, with their sockets in a separate column.
+#[derive(Debug)]
+pub(super) struct Connections<S> {
+    table: Table<Connection>,
+    socks: Column<S>,
+    transports: Column<Transport>,
+}
+
+impl<S> Connections<S> {
+    pub(super) fn new() -> Self {
+        Self { table: Table::default(), socks: Column::default(), transports: Column::default() }
+    }
+
+    /// Number of open connections.
+    pub(super) fn open(&self) -> usize {
+        self.table.len()
+    }
+
+    /// Slots of the open connections.
+    pub(super) fn slots(&self) -> impl Iterator<Item = u32> {
+        self.table.iter().map(|(slot, _, _)| slot)
+    }
+
+    /// The token that [`Connections::occupy`] will use next.
+    pub(super) fn vacancy(&self) -> Token {
+        let (slot, generation) = self.table.vacancy();
+        Token::new(slot, generation)
+    }
+
+    /// Adds a connection with the token of [`Connections::vacancy`].
+    pub(super) fn occupy(&mut self, token: Token, sock: S) {
+        let taken = self.table.insert(Connection::default());
+        assert_eq!(taken, (token.slot(), token.generation()), "not the vacant slot");
+        self.socks.put(token.slot(), sock);
+    }
+
+    /// Removes the connection and returns its socket.
+    pub(super) fn vacate(&mut self, slot: u32) -> Option<S> {
+        self.table.remove(slot)?;
+        self.transports.take(slot);
+        self.socks.take(slot)
+    }
+
+    pub(super) fn set_transport(&mut self, slot: u32, transport: Transport) {
+        let Some(connection) = self.table.at_mut(slot) else { return };
+        connection.flags.set(Flags::TRANSPORT);
+        self.transports.put(slot, transport);
+    }
+
+    pub(super) fn transport(&mut self, slot: u32) -> Option<&mut Transport> {
+        self.transports.at_mut(slot)
+    }
+
+    pub(super) fn at(&self, slot: u32) -> Option<&Connection> {
+        self.table.at(slot)
+    }
+
+    pub(super) fn at_mut(&mut self, slot: u32) -> Option<&mut Connection> {
+        self.table.at_mut(slot)
+    }
+
+    pub(super) fn sock(&self, slot: u32) -> Option<&S> {
+        self.socks.at(slot)
+    }
+
+    pub(super) fn is_open(&self, slot: u32) -> bool {
+        self.table.at(slot).is_some()
+    }
+
+    /// Flags of the connection in `slot`; none are set if the slot is free.
+    pub(super) fn flags(&self, slot: u32) -> Flags {
+        self.table.at(slot).map_or(Flags::default(), |connection| connection.flags)
+    }
+
+    /// The unsent rest of a half-written frame; empty if there is none.
+    pub(super) fn tail(&self, slot: u32) -> &[u8] {
+        self.table.at(slot).map_or(&[], Connection::tail)
+    }
+
+    pub(super) fn parked(&self, slot: u32) -> Option<ParkedId> {
+        self.table.at(slot).and_then(Connection::parked)
+    }
+
+    /// The slot of a token, if its connection is still open.
+    pub(super) fn find(&self, token: Token) -> Option<u32> {
+        (self.table.used(token.slot()) == Some(token.generation())).then_some(token.slot())
+    }
+
+    /// Identifies the connection in `slot` towards the shard.
+    pub(super) fn id(&self, slot: u32) -> ConnectionId {
+        ConnectionId { slot, generation: self.table.used(slot).unwrap_or_default() }
+    }
+
+    /// Identifies the connection in `slot` towards the kernel.
+    pub(super) fn token(&self, slot: u32) -> Token {
+        Token::new(slot, self.table.used(slot).unwrap_or_default())
+    }
+}

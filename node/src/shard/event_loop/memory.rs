@@ -1,0 +1,115 @@
+//! Returns memory to the system after a peak of connections, topics or parked bytes.
+//!
+//! The allocator keeps much of it, so the driver has to trim the heap. That takes time in proportion to the heap, and
+//! other threads wait for it when they allocate. A client can cause a peak, so it is done at intervals.
+
+use super::Loop;
+use crate::shard::kernel::Kernel;
+use multibeam_proto::Time;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The heap is trimmed only after at least this many connections or topics are gone.
+const ITEMS_MIN: usize = 1024;
+
+/// The heap is trimmed only after the parked bytes have fallen by this much, and to less than half.
+const PARKED_BYTES_MIN: usize = 4 << 20;
+
+/// Least time between two requests to trim the heap.
+const TRIM_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct Peaks {
+    /// Most connections or topics since the shard was last empty.
+    items: usize,
+    /// Most parked bytes since they last fell.
+    parked_bytes: usize,
+    /// A peak is over, and the heap was not trimmed since.
+    trim_due: bool,
+    /// Earliest time to trim the heap again.
+    trim_from: Time,
+}
+
+impl Peaks {
+    pub(super) fn record(&mut self, items: usize, parked_bytes: usize) {
+        self.items = self.items.max(items);
+        self.parked_bytes = self.parked_bytes.max(parked_bytes);
+    }
+
+    /// The loop is about to sleep with this many parked bytes.
+    fn compare_parked(&mut self, parked_bytes: usize) {
+        if self.parked_bytes - parked_bytes >= PARKED_BYTES_MIN && parked_bytes < self.parked_bytes / 2 {
+            self.parked_bytes = parked_bytes;
+            self.trim_due = true;
+        }
+    }
+
+    /// Whether to trim the heap now.
+    fn take_trim(&mut self, now: Time) -> bool {
+        let trims = self.trim_due && now >= self.trim_from;
+        if trims {
+            self.trim_due = false;
+            self.trim_from = now + TRIM_INTERVAL;
+        }
+        trims
+    }
+
+    /// When to trim the heap.
+    pub(super) fn next_trim(&self) -> Option<Time> {
+        self.trim_due.then_some(self.trim_from)
+    }
+}
+
+impl<K: Kernel> Loop<K> {
+    /// Whether a peak of connections, topics or parked bytes is over, so that the driver should trim the heap. True
+    /// only once for each call of [`Loop::release`].
+    pub fn should_trim_heap(&mut self) -> bool {
+        std::mem::take(&mut self.trim_heap)
+    }
+
+    /// Frees memory that was sized for a peak. Runs before the loop goes to sleep.
+    pub(super) fn free_unused(&mut self, now: Time) {
+        if self.connections.open() == 0 {
+            self.free_items();
+        }
+        self.peaks.compare_parked(self.parked.reserved());
+        self.trim_heap |= self.peaks.take_trim(now);
+    }
+
+    /// Frees what was sized for the peak of connections and topics, once all connections are closed. Topics that other
+    /// shards follow remain until those unsubscribe, so this may run again later.
+    fn free_items(&mut self) {
+        let left = self.shard.topics();
+        let gone = self.peaks.items.saturating_sub(left);
+        if gone == 0 || (gone < ITEMS_MIN && left > 0) {
+            return;
+        }
+        (self.readers, self.writers) = (VecDeque::new(), VecDeque::new());
+        (self.events, self.due, self.sends) = (Vec::new(), Vec::new(), Vec::new());
+        (self.staged_bytes, self.staged_frames) = (Vec::new(), Vec::new());
+        self.shard.release_memory();
+        self.peaks.items = left;
+        self.peaks.trim_due |= gone >= ITEMS_MIN;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heap_is_trimmed_after_a_peak_of_parked_bytes_but_not_more_often_than_the_interval() {
+        let mut peaks = Peaks::default();
+        let mut fill_and_drain = |now: Time, bytes: usize| {
+            peaks.record(0, bytes);
+            peaks.compare_parked(bytes);
+            peaks.compare_parked(bytes / 4);
+            (peaks.take_trim(now), peaks.next_trim())
+        };
+        assert_eq!(fill_and_drain(Time(5), PARKED_BYTES_MIN), (false, None), "too small");
+        assert_eq!(fill_and_drain(Time(5), 2 * PARKED_BYTES_MIN), (true, None));
+        let next = Time(5) + TRIM_INTERVAL;
+        assert_eq!(fill_and_drain(Time(6), 2 * PARKED_BYTES_MIN), (false, Some(next)));
+        assert_eq!(fill_and_drain(next, 0), (true, None));
+    }
+}

@@ -1,0 +1,91 @@
+//! Start of a connection: the header of a load balancer or of the HTTP API, and the choice of the transport by the first bytes.
+
+use super::Loop;
+use super::connections::Flags;
+use crate::shard::gateway::{self, Start};
+use crate::shard::kernel::Kernel;
+use multibeam_proto::{Denial, Received, Time};
+use multibeam_transport::{Kind, Transport, sniff};
+use multibeam_wire::{CloseCode, Rejection, Step, proxy_header};
+use std::net::IpAddr;
+use std::ops::ControlFlow;
+
+impl<K: Kernel> Loop<K> {
+    /// Looks at the first `end` bytes of the scratch buffer. Continues with the length of the header once the
+    /// transport is chosen; until then it breaks with what was used of the bytes.
+    pub(super) fn choose_transport(
+        &mut self,
+        slot: u32,
+        end: usize,
+        now: Time,
+    ) -> ControlFlow<Received, usize> {
+        let mut header = 0;
+        let flags = self.connections.flags(slot);
+        match self.gateway.map_or(Start::Other, |secret| secret.check(&self.scratch[..end])) {
+            Start::Other => {}
+            Start::Incomplete => return ControlFlow::Break(Received { used: 0, needed: end + 1 }),
+            Start::Gateway(client) => {
+                self.handle_proxy_header(slot, Some(client));
+                if let Some(connection) = self.connections.at_mut(slot) {
+                    connection.flags.clear(Flags::OPENING);
+                }
+                return ControlFlow::Continue(gateway::HEADER_BYTES);
+            }
+        }
+        if flags.has(Flags::PROXY_HEADER) {
+            match proxy_header(&self.scratch[..end]) {
+                Ok(Step::Partial(needed)) => return ControlFlow::Break(Received { used: 0, needed }),
+                Ok(Step::Frame(client, length)) => {
+                    header = length;
+                    self.handle_proxy_header(slot, client);
+                    if flags.has(Flags::NEWCOMER) {
+                        // The rest waits for the turn of that address.
+                        return ControlFlow::Break(Received { used: header, needed: 1 });
+                    }
+                }
+                Err(error) => self.refuse(slot, Rejection::from(error).close_code(), now),
+            }
+        }
+        match sniff(&self.scratch[header..end]) {
+            _ if self.shard.closing(self.connections.id(slot)).is_some() => {}
+            None => return ControlFlow::Break(Received { used: header, needed: end - header + 1 }),
+            Some(Kind::Frames) if self.transports.requires_tls => {
+                self.refuse(slot, CloseCode::TlsRequired, now)
+            }
+            Some(Kind::Frames) => {}
+            Some(kind) => self.connections.set_transport(slot, Transport::new(kind, &self.transports)),
+        }
+        if let Some(connection) = self.connections.at_mut(slot) {
+            connection.flags.clear(Flags::OPENING);
+        }
+        ControlFlow::Continue(header)
+    }
+
+    /// A load balancer or the HTTP API has sent its header, maybe with the address of the client.
+    fn handle_proxy_header(&mut self, slot: u32, client: Option<IpAddr>) {
+        if let Some(connection) = self.connections.at_mut(slot) {
+            connection.flags.clear(Flags::PROXY_HEADER);
+        }
+        if let Some(client) = client {
+            self.shard.set_address(self.connections.id(slot), client.into());
+        }
+    }
+
+    pub(super) fn refuse(&mut self, slot: u32, code: CloseCode, now: Time) {
+        self.log_refusal(slot, (code as u16, code.label()), code.sentence(), now);
+        self.shard.close(self.connections.id(slot), code);
+    }
+
+    pub(super) fn log_denials(&mut self, now: Time) {
+        while let Some(Denial { connection, code, detail }) = self.shard.poll_denial() {
+            self.log_refusal(connection.slot, code, &detail, now);
+        }
+    }
+
+    pub(super) fn log_refusal(&mut self, slot: u32, (code, reason): (u16, &str), detail: &str, now: Time) {
+        if let Some(omitted) = self.refusals.count(now) {
+            let (shard, client) = (self.shard.id().0, self.client_address(slot));
+            tracing::warn!(shard, %client, code, reason, detail, omitted, "client refused");
+        }
+    }
+}

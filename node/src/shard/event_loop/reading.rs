@@ -1,0 +1,257 @@
+//! Reads sockets into a shared scratch buffer and passes the bytes to sessions. Incomplete frames are parked.
+
+use super::Loop;
+use super::connections::{Connection, Flags};
+use super::parked::{ParkedId, Progress};
+use super::transporting;
+use crate::shard::close::CloseReason;
+use crate::shard::kernel::{Errno, Kernel, Read};
+use multibeam_proto::ClientAddress;
+use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::{Received, Stat, Time};
+use multibeam_wire::CloseCode;
+use std::ops::{ControlFlow, Range};
+
+/// Whether to go on reading from a connection in this turn.
+enum Visit {
+    More,
+    Over,
+}
+
+impl<K: Kernel> Loop<K> {
+    /// Reads from the connections that are queued now; those queued meanwhile wait for the next turn, as do all
+    /// once the turn is full.
+    pub(super) fn read(&mut self, now: Time) {
+        for _ in 0..self.readers.len() {
+            if self.shard.is_turn_full() {
+                return;
+            }
+            let Some(slot) = self.readers.pop_front() else { break };
+            self.read_queued(slot, now);
+        }
+    }
+
+    pub(super) fn read_queued(&mut self, slot: u32, now: Time) {
+        // Without the flag the entry belongs to an earlier connection in this slot.
+        if self.connections.at_mut(slot).is_some_and(|known| known.flags.take(Flags::READ_QUEUED)) {
+            self.read_one(slot, now);
+        }
+    }
+
+    fn read_one(&mut self, slot: u32, now: Time) {
+        let mut budget = self.limits.read_budget;
+        if self.connections.flags(slot).has(Flags::TRANSPORT) {
+            budget = budget.min(transporting::READ_BYTES_MAX);
+        }
+        let flags = self.connections.flags(slot);
+        let is_out_of_turn = flags.has(Flags::NEWCOMER) && flags.has(Flags::PROXY_HEADER);
+        loop {
+            let knows_address = !self.connections.flags(slot).has(Flags::PROXY_HEADER);
+            if (is_out_of_turn && knows_address) || self.shard.stalled(self.connections.id(slot)).is_some() {
+                break;
+            }
+            if self.connections.parked(slot).is_some_and(|id| self.parked.is_ready(id)) {
+                self.hand_over(slot, 0, now);
+                if !self.connections.is_open(slot) {
+                    return;
+                }
+                continue;
+            }
+            let flags = self.connections.flags(slot);
+            if !flags.has(Flags::READABLE) || flags.has(Flags::ENDED) {
+                break;
+            }
+            if budget == 0 {
+                self.shard.stats().add(Stat::ReadsLimited, 1);
+                if mutations::on(Mutation::NoRequeueAfterReadBudget) {
+                    return;
+                }
+                break;
+            }
+            match self.read_chunk(slot, &mut budget, now) {
+                Visit::More => {}
+                Visit::Over => break,
+            }
+            if !self.connections.is_open(slot) {
+                return;
+            }
+        }
+        self.refresh(slot, now);
+    }
+
+    fn read_chunk(&mut self, slot: u32, budget: &mut usize, now: Time) -> Visit {
+        let parked = self.connections.parked(slot).map_or(0, |id| self.parked.bytes(id).len());
+        let chunk = self.limits.read_chunk.min(*budget);
+        let Some(sock) = self.connections.sock(slot) else { return Visit::Over };
+        // It fits: parked bytes are always less than a frame and what a transport holds.
+        let result = self.kernel.read(sock, &mut self.scratch[parked..parked + chunk]);
+        let Some(connection) = self.connections.at_mut(slot) else { return Visit::Over };
+        let flags = &mut connection.flags;
+        match result {
+            Ok(Read { bytes: 0, .. }) => {
+                flags.set(Flags::ENDED);
+                self.peer_ended(slot, now);
+                Visit::Over
+            }
+            Ok(Read { bytes, drained }) => {
+                *budget -= bytes;
+                let over = drained && (!flags.has(Flags::ENDING) || mutations::on(Mutation::DrainedHidesEnd));
+                if over {
+                    flags.clear(Flags::READABLE);
+                }
+                self.shard.stats().add(Stat::BytesIn, bytes as u64);
+                self.hand_over(slot, bytes, now);
+                if over { Visit::Over } else { Visit::More }
+            }
+            Err(Errno::Again) => {
+                flags.clear(Flags::READABLE);
+                Visit::Over
+            }
+            // Counts as a byte, so that repeated interruptions use up the budget.
+            Err(Errno::Interrupted) => {
+                *budget -= 1;
+                if mutations::on(Mutation::InterruptedAsAgain) {
+                    flags.clear(Flags::READABLE);
+                }
+                self.shard.stats().add(Stat::Interrupted, 1);
+                Visit::More
+            }
+            // A stream is broken after any other error.
+            Err(
+                Errno::Reset
+                | Errno::Pipe
+                | Errno::Aborted
+                | Errno::OutOfBuffers
+                | Errno::OutOfDescriptors
+                | Errno::Other(_),
+            ) => {
+                self.close(slot, CloseReason::PeerReset, false);
+                Visit::Over
+            }
+        }
+    }
+
+    /// Handles the parked bytes and `count` new ones, which are behind their place in the scratch buffer.
+    fn hand_over(&mut self, slot: u32, mut count: usize, now: Time) {
+        let Some(connection) = self.connections.at_mut(slot) else { return };
+        if connection.closing().is_some()
+            && let Some(closing) = connection.closing_mut()
+        {
+            closing.discarded += count;
+        }
+        let (mut parked, flags) = (connection.parked(), connection.flags);
+        if self.shard.closing(self.connections.id(slot)).is_some() {
+            return self.unpark(slot);
+        }
+        if flags.has(Flags::OPENING) {
+            let start = parked.map_or(&[][..], |id| self.parked.bytes(id));
+            self.scratch[..start.len()].copy_from_slice(start);
+            let (start, end) = (start.len(), start.len() + count);
+            match self.choose_transport(slot, end, now) {
+                ControlFlow::Break(received) => return self.keep(slot, parked, start..end, 0, received),
+                ControlFlow::Continue(header) => {
+                    self.unpark(slot);
+                    self.scratch.copy_within(header..end, 0);
+                    (parked, count) = (None, end - header);
+                }
+            }
+        }
+        self.receive(slot, parked, count, now);
+    }
+
+    /// Passes input through the transport, if there is one, and to the session.
+    fn receive(&mut self, slot: u32, parked: Option<ParkedId>, count: usize, now: Time) {
+        let Progress { held, needed } = parked.map_or_else(Progress::default, |id| self.parked.progress(id));
+        let (mut held, needed) = (held as usize, needed as usize);
+        let start = parked.map_or(0, |id| self.parked.bytes(id).len()) - held;
+        let mut end = start + count;
+        let has_transport = self.connections.flags(slot).has(Flags::TRANSPORT);
+        if has_transport {
+            if let Some(id) = parked {
+                self.scratch[start..start + held].copy_from_slice(&self.parked.bytes(id)[start..]);
+            }
+            if count > 0 {
+                let decoded = self.decode(slot, start..end + held, now);
+                (end, held) = (start + decoded.frames, decoded.held);
+            }
+        }
+        let received = if end < needed {
+            Received { used: 0, needed }
+        } else {
+            if let Some(id) = parked {
+                self.scratch[..start].copy_from_slice(&self.parked.bytes(id)[..start]);
+            }
+            self.shard.received(self.connections.id(slot), &self.scratch[..end], now)
+        };
+        if received.used < end && mutations::on(Mutation::HeldInputDropped) {
+            held = 0;
+        }
+        self.keep(slot, parked, start..end, held, received);
+        if has_transport {
+            self.close_if_ended(slot);
+        }
+    }
+
+    /// Parks what was not used of the scratch buffer up to the end of the `new` bytes, and the `held` ones behind them.
+    fn keep(
+        &mut self,
+        slot: u32,
+        parked: Option<ParkedId>,
+        new: Range<usize>,
+        held: usize,
+        received: Received,
+    ) {
+        // Held bytes alone are nothing that the session could handle.
+        let needed = received.needed.max((received.used == new.end).into());
+        let (end, progress) = (new.end + held, Progress { held: held as u32, needed: needed as u32 });
+        match parked {
+            Some(id) if received.used == 0 && end > 0 => {
+                self.parked.append(id, &self.scratch[new.start..end], progress)
+            }
+            Some(_) | None => self.park(slot, received.used..end, progress),
+        }
+        // Displaces the oldest input.
+        while let Some(slot) = self.parked.excess() {
+            self.unpark(slot);
+            self.shard.close(self.connections.id(slot), CloseCode::MemoryMax);
+        }
+    }
+
+    /// Parks a range of the scratch buffer in place of the connection's parked bytes.
+    fn park(&mut self, slot: u32, rest: Range<usize>, progress: Progress) {
+        self.unpark(slot);
+        // An idle connection owns no buffer.
+        if rest.is_empty() {
+            return;
+        }
+        let address = self.client_address(slot);
+        let id = self.parked.insert(slot, address, &self.scratch[rest], progress);
+        if let Some(connection) = self.connections.at_mut(slot) {
+            connection.set_parked(id);
+        }
+    }
+
+    /// Discards the parked bytes.
+    pub(super) fn unpark(&mut self, slot: u32) {
+        if let Some(id) = self.connections.at_mut(slot).and_then(Connection::take_parked) {
+            self.parked.remove(id);
+        }
+    }
+
+    pub(super) fn client_address(&self, slot: u32) -> ClientAddress {
+        self.shard.address(self.connections.id(slot))
+    }
+
+    fn peer_ended(&mut self, slot: u32, now: Time) {
+        let id = self.connections.id(slot);
+        self.unpark(slot);
+        self.shard.peer_ended(id, now);
+        let output = !self.connections.tail(slot).is_empty() || self.shard.wants_to_send(id);
+        if output {
+            self.shard.stats().add(Stat::HalfClosed, 1);
+        }
+        if mutations::on(Mutation::EndCutsOutput) {
+            self.close(slot, CloseReason::PeerEnded, false);
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Stages output for writable connections, sends it in batches, and commits what the sockets accepted.
+
+use super::connections::Flags;
+use super::{Loop, StagedSend};
+use crate::shard::kernel::{Errno, Kernel, SEND_BATCH_MAX, Send};
+use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::{Stat, Time};
+use smallvec::SmallVec;
+use std::io::IoSlice;
+
+/// Ranges of a topic log up to this length are copied while they are in the caches. The sends before would displace them.
+const COPIED_BYTES_MAX: usize = 256;
+
+impl<K: Kernel> Loop<K> {
+    /// Stages output for queued connections, within the budgets of a turn.
+    pub(super) fn stage(&mut self, now: Time) {
+        while let Some(slot) = self.writers.pop_front() {
+            if self.sends.len() >= self.limits.send_budget
+                || self.staged_bytes.len() >= self.limits.stage_bytes
+            {
+                self.writers.push_front(slot);
+                self.shard.stats().add(Stat::SendsLimited, 1);
+                break;
+            }
+            // Without the flag the entry belongs to an earlier connection in this slot.
+            let Some(connection) = self.connections.at_mut(slot) else { continue };
+            let queued = connection.flags.take(Flags::WRITE_QUEUED);
+            if !queued || !connection.flags.has(Flags::WRITABLE) {
+                continue;
+            }
+            let tail = connection.tail().len();
+            if connection.flags.has(Flags::TRANSPORT) {
+                self.stage_encoded(slot, tail, now);
+                continue;
+            }
+            let (bytes, frames) = (self.staged_bytes.len(), self.staged_frames.len());
+            let mut range = None;
+            if tail < self.limits.send_bytes {
+                let room = self.limits.send_bytes - tail;
+                let id = self.connections.id(slot);
+                // A send has two buffers: the tail and copied frames, or copied frames and a range of a topic
+                // log.
+                let direct = tail == 0;
+                let (out, staged) = (&mut self.staged_bytes, &mut self.staged_frames);
+                range = self.shard.stage(id, room, direct, out, staged, now).range;
+                if let Some(short) = range.take_if(|range| range.bytes <= COPIED_BYTES_MAX) {
+                    self.staged_bytes.extend_from_slice(self.shard.range_bytes(&short));
+                }
+            }
+            if tail > 0 || range.is_some() || self.staged_bytes.len() > bytes {
+                let (bytes, frames) = (bytes..self.staged_bytes.len(), frames..self.staged_frames.len());
+                self.sends.push(StagedSend { slot, bytes, range, frames });
+            }
+        }
+    }
+
+    /// Sends the staged output. Session state changes only by what the sockets accepted.
+    pub(super) fn send(&mut self, now: Time) {
+        let sends = std::mem::take(&mut self.sends);
+        for batch in sends.chunks(SEND_BATCH_MAX) {
+            let mut entries: SmallVec<[Send<'_, K::Sock>; SEND_BATCH_MAX]> = SmallVec::new();
+            for send in batch {
+                let Some(sock) = self.connections.sock(send.slot) else {
+                    unreachable!("staged for a closed slot")
+                };
+                let tail = self.connections.tail(send.slot);
+                let fresh = &self.staged_bytes[send.bytes.clone()];
+                let range = send.range.as_ref().map(|range| self.shard.range_bytes(range));
+                debug_assert!(tail.is_empty() || range.is_none());
+                let bufs = match range {
+                    Some(range) => [IoSlice::new(fresh), IoSlice::new(range)],
+                    None => [IoSlice::new(tail), IoSlice::new(fresh)],
+                };
+                let token = self.connections.token(send.slot);
+                entries.push(Send { token, sock, bufs, done: None });
+            }
+            self.kernel.send(&mut entries);
+            let done = entries.iter().map(|entry| {
+                entry.done.unwrap_or_else(|| unreachable!("the kernel did not set the result of a send"))
+            });
+            let done: SmallVec<[Result<usize, Errno>; SEND_BATCH_MAX]> = done.collect();
+            drop(entries);
+            for (send, done) in batch.iter().zip(done) {
+                self.sent(send, done, now);
+            }
+        }
+        while let Some(slot) = self.unsent.pop() {
+            self.refresh(slot, now);
+        }
+        self.sends = sends;
+        self.sends.clear();
+        self.staged_bytes.clear();
+        self.staged_frames.clear();
+    }
+
+    fn sent(&mut self, send: &StagedSend, done: Result<usize, Errno>, now: Time) {
+        let slot = send.slot;
+        let Some(connection) = self.connections.at_mut(slot) else { return };
+        let has_transport = connection.flags.has(Flags::TRANSPORT);
+        match done {
+            Ok(count) => {
+                let range = send.range.map_or(0, |range| range.bytes);
+                let total = connection.tail().len() + send.bytes.len() + range;
+                assert!(0 < count && count <= total, "the kernel sent {count} of {total} bytes");
+                self.shard.stats().add(Stat::BytesOut, count as u64);
+                let count = if mutations::on(Mutation::ShortWriteWhole) { total } else { count };
+                if has_transport {
+                    self.advance_encoded(send, count);
+                } else {
+                    self.advance(send, count, now);
+                }
+            }
+            Err(Errno::Again) => connection.flags.clear(Flags::WRITABLE),
+            // `refresh` queues it again.
+            Err(Errno::Interrupted) => {
+                if mutations::on(Mutation::InterruptedAsAgain) {
+                    connection.flags.clear(Flags::WRITABLE);
+                }
+                self.shard.stats().add(Stat::Interrupted, 1);
+            }
+            // No edge will follow, so a timer is set.
+            Err(Errno::OutOfBuffers) => {
+                connection.flags.clear(Flags::WRITABLE);
+                if !mutations::on(Mutation::NoBuffersWaitsForEdge) {
+                    connection.set_retry_at(Some(now + self.limits.send_retry));
+                }
+                self.shard.stats().add(Stat::OutOfBuffers, 1);
+            }
+            Err(Errno::Reset | Errno::Pipe | Errno::Aborted | Errno::OutOfDescriptors | Errno::Other(_)) => {
+                connection.flags.clear(Flags::WRITABLE);
+                connection.flags.set(Flags::BROKEN);
+                self.due.push(slot);
+                return;
+            }
+        }
+        if has_transport && done.is_err() {
+            self.advance_encoded(send, 0);
+        }
+        self.refresh(slot, now);
+    }
+
+    /// Applies that the socket accepted `count` bytes of the tail and the staged output, and keeps the rest
+    /// of a half-written frame as the new tail.
+    fn advance(&mut self, send: &StagedSend, count: usize, now: Time) {
+        let id = self.connections.id(send.slot);
+        let Some(connection) = self.connections.at_mut(send.slot) else { return };
+        let of_tail = count.min(connection.tail().len());
+        connection.tail_taken(of_tail);
+        if !connection.tail().is_empty() {
+            return;
+        }
+        let taken = count - of_tail;
+        let end = self.shard.commit(id, taken, &self.staged_frames[send.frames.clone()], now);
+        if end > taken {
+            let fresh = &self.staged_bytes[send.bytes.clone()];
+            let range = send.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
+            let mut owed = Vec::with_capacity(end - taken);
+            owed.extend_from_slice(fresh.get(taken..end.min(fresh.len())).unwrap_or_default());
+            let (from, to) = (taken.saturating_sub(fresh.len()), end.saturating_sub(fresh.len()));
+            owed.extend_from_slice(&range[from..to]);
+            if let Some(connection) = self.connections.at_mut(send.slot) {
+                connection.keep_tail(owed);
+            }
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Passes the bytes of connections with TLS or WebSocket through their transports.
+//!
+//! Encoded bytes can't be taken back. So the frames of such a connection count as sent once they are encoded, and what
+//! the socket does not accept waits in the tail. That is why they are staged in smaller amounts.
+
+use super::connections::Flags;
+use super::{Loop, StagedSend};
+use crate::shard::kernel::Kernel;
+use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::{Stat, Time};
+use multibeam_transport::{Decoded, Output};
+use multibeam_wire::CloseCode;
+use rustls::HandshakeKind;
+use std::ops::Range;
+
+/// Bytes that are staged for a connection at once: one TLS record, with the header of a WebSocket frame.
+const STAGED_BYTES_MAX: usize = 16 * 1024 - 4;
+
+/// Bytes that are read from a connection in a turn: one TLS record. As a thousand tiny records they take about a third
+/// of a millisecond, which is a connection's share of a turn.
+pub(super) const READ_BYTES_MAX: usize = 17 * 1024;
+
+/// Buffers that all transports of a shard share.
+#[derive(Debug, Default)]
+pub(super) struct TransportBuffers {
+    frames: Vec<u8>,
+    answers: Vec<u8>,
+    scratch: Vec<u8>,
+}
+
+impl<K: Kernel> Loop<K> {
+    /// Decodes a range of the scratch buffer in place, and queues what the transport answers.
+    pub(super) fn decode(&mut self, slot: u32, input: Range<usize>, now: Time) -> Decoded {
+        let Some(transport) = self.connections.transport(slot) else { return Decoded::default() };
+        let TransportBuffers { answers, scratch, .. } = &mut self.buffers;
+        answers.clear();
+        let mut output = Output { bytes: answers, scratch };
+        let decoded = transport.decode(&mut self.scratch[input], &self.transports, &mut output);
+        if let Some(connection) = self.connections.at_mut(slot) {
+            connection.extend_tail(answers);
+            if decoded.handshake.is_some() {
+                connection.flags.clear(Flags::NEWCOMER);
+            }
+        }
+        self.shard.add_transport_work(decoded.pieces, decoded.handshake.is_some());
+        let stats = self.shard.stats();
+        stats.add(Stat::WebSockets, decoded.is_upgraded.into());
+        stats.add(Stat::TlsHandshakes, decoded.handshake.is_some().into());
+        stats.add(Stat::TlsResumed, (decoded.handshake == Some(HandshakeKind::Resumed)).into());
+        if let Some(end) = decoded.end.as_ref().filter(|end| end.code != CloseCode::Normal) {
+            self.log_refusal(slot, (end.code as u16, end.code.label()), &end.detail, now);
+        }
+        decoded
+    }
+
+    /// Closes the session if the input of its transport has ended, and all frames before that were handled.
+    pub(super) fn close_if_ended(&mut self, slot: u32) {
+        let id = self.connections.id(slot);
+        if let Some(code) = self.connections.transport(slot).and_then(|transport| transport.end())
+            && (self.shard.stalled(id).is_none() || mutations::on(Mutation::CloseOvertakesFrames))
+        {
+            self.shard.close(id, code);
+        }
+    }
+
+    /// Stages output behind a tail of that length, and commits it.
+    pub(super) fn stage_encoded(&mut self, slot: u32, tail: usize, now: Time) {
+        let (start, id) = (self.staged_bytes.len(), self.connections.id(slot));
+        let room = self.limits.send_bytes.min(STAGED_BYTES_MAX).saturating_sub(tail);
+        let mut uncopied = None;
+        if room > 0
+            && self.shard.wants_to_send(id)
+            && let Some(transport) = self.connections.transport(slot)
+        {
+            let TransportBuffers { frames, scratch, .. } = &mut self.buffers;
+            frames.clear();
+            let first = self.staged_frames.len();
+            let range = self.shard.stage(id, room, true, frames, &mut self.staged_frames, now).range;
+            let stored = range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
+            let (bytes, mut output) =
+                (frames.len() + stored.len(), Output { bytes: &mut self.staged_bytes, scratch });
+            if bytes > 0 {
+                // A send has two buffers, and a tail takes one.
+                uncopied =
+                    range.filter(|_| tail == 0 && transport.encode_start(frames, stored.len(), output.bytes));
+                if uncopied.is_none() {
+                    transport.encode([frames, stored], &mut output);
+                }
+                self.shard.commit(id, bytes, &self.staged_frames[first..], now);
+            }
+            if let Some(code) = self.shard.closing(id).filter(|_| self.shard.bye_sent(id)) {
+                transport.close(code, &mut output);
+            }
+        }
+        if tail > 0 || self.staged_bytes.len() > start {
+            self.sends.push(StagedSend {
+                slot,
+                bytes: start..self.staged_bytes.len(),
+                range: uncopied,
+                frames: 0..0,
+            });
+        } else {
+            // The transport may have dropped a BYE, and no send follows that would continue the close.
+            self.unsent.push(slot);
+        }
+    }
+
+    /// Keeps what the socket did not accept of the tail and the encoded bytes.
+    pub(super) fn advance_encoded(&mut self, send: &StagedSend, count: usize) {
+        let Some(connection) = self.connections.at_mut(send.slot) else { return };
+        debug_assert!(connection.flags.has(Flags::TRANSPORT));
+        let of_tail = count.min(connection.tail().len());
+        connection.tail_taken(of_tail);
+        if count > 0 || !mutations::on(Mutation::UnsentRecordsDropped) {
+            let (encoded, taken) = (&self.staged_bytes[send.bytes.clone()], count - of_tail);
+            let range = send.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
+            connection.extend_tail(encoded.get(taken..).unwrap_or_default());
+            connection.extend_tail(&range[taken.saturating_sub(encoded.len())..]);
+        }
+        if connection.tail().is_empty()
+            && let Some(transport) = self.connections.transport(send.slot)
+        {
+            transport.handle_flushed();
+        }
+    }
+}

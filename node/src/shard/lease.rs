@@ -1,0 +1,71 @@
+//! Lease cell: until when this node may act as leader. The cluster task writes it, every shard reads it.
+//!
+//! A shard reads it once a turn, before it commits ([`crate::shard::event_loop::Loop::release`]); a change wakes no shard.
+//! [`multibeam_proto::cluster::Agent`] decides about leases.
+
+use multibeam_proto::Time;
+use multibeam_rings::Counter;
+use std::sync::Arc;
+
+/// End of the lease: microseconds of this node's monotonic clock.
+///
+/// One clone writes, the others read. A reader may see an old value for a moment, in no order with other
+/// memory. After an extension that only delays commits. If the lease is revoked before its end, as at a
+/// sign-off or when newer voters are known, other nodes must still wait until that end: a shard may not have
+/// seen the change.
+#[derive(Clone, Debug)]
+pub struct LeaseCell(Arc<Counter>);
+
+impl LeaseCell {
+    /// A lease that never ends, for a node without a cluster.
+    #[must_use]
+    pub fn unlimited() -> Self {
+        Self::until_time(Time(u64::MAX))
+    }
+
+    #[must_use]
+    pub fn none() -> Self {
+        Self::until_time(Time(0))
+    }
+
+    fn until_time(until: Time) -> Self {
+        let cell = Self(Arc::new(Counter::new()));
+        cell.set(until);
+        cell
+    }
+
+    /// Only one thread may call this.
+    pub fn set(&self, until: Time) {
+        self.0.set(until.0);
+    }
+
+    /// The first moment at which the lease does not hold.
+    #[must_use]
+    pub fn until(&self) -> Time {
+        Time(self.0.load())
+    }
+
+    #[must_use]
+    pub fn holds(&self, now: Time) -> bool {
+        now < self.until()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_ends_at_the_same_time_for_all_clones() {
+        let (writer, reader) = {
+            let cell = LeaseCell::none();
+            (cell.clone(), cell)
+        };
+        assert!(!reader.holds(Time(0)));
+        writer.set(Time(10));
+        assert!(reader.holds(Time(9)) && !reader.holds(Time(10)));
+        writer.set(Time(0));
+        assert!(!reader.holds(Time(0)));
+        assert!(LeaseCell::unlimited().holds(Time(u64::MAX - 1)));
+    }
+}
