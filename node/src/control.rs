@@ -21,9 +21,9 @@ mod drain;
 mod drive;
 mod events;
 mod fences;
-pub(crate) mod handlers;
+mod handlers;
 mod health;
-pub(crate) mod identity;
+mod identity;
 mod leadership;
 mod overview;
 mod readings;
@@ -34,7 +34,7 @@ mod revocations;
 mod routes;
 pub mod runtime;
 mod standing;
-pub(crate) mod status;
+mod status;
 mod survey;
 mod tickets;
 
@@ -61,8 +61,9 @@ use crate::control::certificates::Certificates;
 use crate::control::client_tls::ClientTls;
 use crate::control::runtime::{Control, Proposals};
 use crate::linux::monitor::Monitor;
+use crate::peer::hex;
 use crate::peer::link_thread::DataLinks;
-use crate::peer::link_tls::{self, LinkTls};
+use crate::peer::link_tls::LinkTls;
 use crate::peer::links::outbox::StateToSend;
 use crate::peer::links::{self, Links};
 use crate::platform::Platform;
@@ -87,7 +88,7 @@ const RPCS_MAX: usize = 64;
 
 /// A node in its cluster. Clones share their state.
 pub struct Cluster<P: Platform> {
-    pub(crate) inner: Rc<Inner<P>>,
+    inner: Rc<Inner<P>>,
 }
 
 impl<P: Platform> Clone for Cluster<P> {
@@ -96,20 +97,18 @@ impl<P: Platform> Clone for Cluster<P> {
     }
 }
 
-pub(crate) struct Inner<P: Platform> {
-    pub(crate) platform: P,
+struct Inner<P: Platform> {
+    platform: P,
     /// Id of this node for logs, 16 hexadecimal digits.
     id: String,
-    pub(crate) settings: ClusterSettings,
-    pub(crate) tls: Option<LinkTls>,
+    settings: ClusterSettings,
     client_tls: Option<ClientTls>,
     certificates: Certificates,
-    pub(crate) agent: RefCell<Agent>,
+    agent: RefCell<Agent>,
     consensus: Consensus,
-    pub(crate) store: Store,
+    store: Store,
     fences: Fences,
     lease: LeaseCell,
-    pub(crate) data_links: DataLinks<P::LinkStream>,
     /// When the lease last held; the start of the node before the first lease.
     lease_ended: Cell<Time>,
     /// Leads to the shards.
@@ -127,40 +126,29 @@ pub(crate) struct Inner<P: Platform> {
     metrics: Arc<[Arc<ShardMetrics>]>,
     monitor: Option<Monitor>,
     leadership: RefCell<LeaderWatch>,
-    pub(crate) links: RefCell<Links>,
+    links: Links<P>,
     /// The newest metadata that was sent to a peer, encoded.
     state: RefCell<Option<StateToSend>>,
     /// Why the node has to stop.
     failure: RefCell<Option<String>>,
     failed: Notify,
     /// Notified when the lease, the metadata, the consensus or a link has changed.
-    pub(crate) progress: Notify,
-    pub(crate) counters: Counters,
-    pub(crate) events: RefCell<EventLog>,
+    progress: Notify,
+    counters: Counters,
+    events: RefCell<EventLog>,
     wrong_clock: clock::WrongClock,
-    pub(crate) standing: standing::StandingState,
+    standing: standing::StandingState,
 }
 
 /// Counters since the start.
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
-    pub(crate) dials: Cell<u64>,
-    pub(crate) dials_failed: Cell<u64>,
-    pub(crate) peers_rejected: Cell<u64>,
+struct Counters {
     proposals: Cell<u64>,
     leases_lost: Cell<u64>,
     times_isolated: Cell<u64>,
-    tls_full: Cell<u64>,
-    tls_resumed: Cell<u64>,
 }
 
-impl Counters {
-    pub(crate) fn count_tls_handshake<S>(&self, stream: &tokio_rustls::TlsStream<S>) {
-        count(if link_tls::is_resumed(stream) { &self.tls_resumed } else { &self.tls_full });
-    }
-}
-
-pub(crate) fn count(counter: &Cell<u64>) {
+fn count(counter: &Cell<u64>) {
     counter.set(counter.get() + 1);
 }
 
@@ -230,13 +218,21 @@ impl<P: Platform> Cluster<P> {
         let stored_fences = agent.fences();
         identity::store_fences(&store, fences, &stored_fences)?;
         let lease_ended = Cell::new(platform.now());
-        let id = status::hex(identity.node.0);
+        let id = hex(identity.node.0);
         let events = RefCell::new(EventLog::new(id.clone(), classes));
+        let links = Links {
+            platform: platform.clone(),
+            node: id.clone(),
+            settings: settings.clone(),
+            tls,
+            data_links: threads.data_links,
+            table: RefCell::default(),
+            counters: RefCell::default(),
+        };
         let inner = Inner {
             platform,
             id,
             settings,
-            tls,
             client_tls: threads.client_tls,
             certificates: threads.certificates,
             agent: RefCell::new(agent),
@@ -244,7 +240,6 @@ impl<P: Platform> Cluster<P> {
             store,
             fences: Fences::new(stored_fences),
             lease: threads.lease,
-            data_links: threads.data_links,
             lease_ended,
             control: threads.control,
             routed: Cell::default(),
@@ -256,7 +251,7 @@ impl<P: Platform> Cluster<P> {
             metrics: threads.metrics,
             monitor: threads.monitor,
             leadership: RefCell::default(),
-            links: RefCell::default(),
+            links,
             state: RefCell::default(),
             failure: RefCell::default(),
             failed: Notify::new(),
@@ -366,11 +361,11 @@ impl<P: Platform> Cluster<P> {
         }
     }
 
-    pub(crate) fn id(&self) -> &str {
+    fn id(&self) -> &str {
         &self.inner.id
     }
 
-    pub(crate) fn now(&self) -> Time {
+    fn now(&self) -> Time {
         self.inner.platform.now()
     }
 }
@@ -403,7 +398,7 @@ impl Opened {
     /// Id of this node for logs, 16 hexadecimal digits.
     #[must_use]
     pub fn node(&self) -> String {
-        status::hex(self.identity.node.0)
+        hex(self.identity.node.0)
     }
 
     /// This process, as the owner of replicas.

@@ -4,3 +4,8 @@
 pub mod link_thread;
 pub mod link_tls;
 pub(crate) mod links;
+
+/// Formats the id of a node or disk for logs and output.
+pub(crate) fn hex(id: u64) -> String {
+    format!("{id:016x}")
+}

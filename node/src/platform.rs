@@ -11,10 +11,10 @@ use multibeam_client::Connector;
 use multibeam_consensus::Disk;
 use multibeam_proto::Time;
 use rustls::time_provider::TimeProvider;
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Settings that the shards of a node share when they start.
@@ -58,7 +58,7 @@ pub trait LinkThread: Clone + 'static {
     /// The clock of [`Platform::now`].
     fn now(&self) -> Time;
 
-    fn sleep(&self, duration: std::time::Duration) -> impl Future<Output = ()>;
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
 
     /// Takes over a connection that was opened on the runtime thread, which its traffic wakes no more.
     ///
@@ -76,7 +76,7 @@ pub trait Platform: Clone + 'static {
     /// A durable random-access file.
     type Disk: Disk;
     /// A connection between two nodes.
-    type LinkStream: AsyncRead + AsyncWrite + Unpin + std::marker::Send + 'static;
+    type LinkStream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
     type LinkThread: LinkThread<Stream = Self::LinkStream>;
     type LinkListener: axum::serve::Listener<Io = Self::LinkStream, Addr = SocketAddr>;
     type AdminListener: axum::serve::Listener<Addr = SocketAddr>;
@@ -91,7 +91,33 @@ pub trait Platform: Clone + 'static {
     /// Fills `out` with random bytes.
     fn entropy(&self, out: &mut [u8]);
 
-    fn sleep(&self, duration: std::time::Duration) -> impl Future<Output = ()>;
+    /// A random number other than 0.
+    fn random(&self) -> u64 {
+        loop {
+            let mut bytes = [0; 8];
+            self.entropy(&mut bytes);
+            if bytes != [0; 8] {
+                return u64::from_be_bytes(bytes);
+            }
+        }
+    }
+
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
+
+    /// Returns the result of `work`, or `None` if it takes longer than `duration`.
+    fn timeout<T>(
+        &self,
+        duration: Duration,
+        work: impl Future<Output = T>,
+    ) -> impl Future<Output = Option<T>> {
+        async move {
+            tokio::select! {
+                biased;
+                done = work => Some(done),
+                () = self.sleep(duration) => None,
+            }
+        }
+    }
 
     /// Creates a function that waits until a time, for a task that does so all the time. Each wait wakes the thread
     /// once; [`Platform::sleep`] may wake it twice.
@@ -143,7 +169,7 @@ pub trait Platform: Clone + 'static {
     /// The system has no room for another thread.
     fn spawn_admin<F>(&self, listener: Self::AdminListener, serve: F) -> io::Result<()>
     where
-        F: AsyncFnOnce(Self::AdminListener) + std::marker::Send + 'static;
+        F: AsyncFnOnce(Self::AdminListener) + Send + 'static;
 
     /// Runs the link thread, where messages between nodes delay no heartbeat and no lease.
     ///
@@ -151,7 +177,7 @@ pub trait Platform: Clone + 'static {
     /// The system has no room for another thread.
     fn spawn_links<F>(&self, mailbox: Self::RuntimeMailbox, serve: F) -> io::Result<()>
     where
-        F: AsyncFnOnce(Self::LinkThread, Self::RuntimeMailbox) + std::marker::Send + 'static;
+        F: AsyncFnOnce(Self::LinkThread, Self::RuntimeMailbox) + Send + 'static;
 
     /// Starts the shards. `make` runs on the thread or task of each shard, with the kernel that was created
     /// there.
@@ -164,7 +190,7 @@ pub trait Platform: Clone + 'static {
         make: F,
     ) -> impl Future<Output = io::Result<Started<Self::RuntimeMailbox, Self::Ended>>>
     where
-        F: Fn(usize, Self::Kernel) -> Loop<Self::Kernel> + Clone + std::marker::Send + 'static;
+        F: Fn(usize, Self::Kernel) -> Loop<Self::Kernel> + Clone + Send + 'static;
 
     /// Starts to watch the node through the operating system, if there is one.
     ///

@@ -125,9 +125,10 @@ pub async fn run<P: Platform>(
     let (control, requests, proposals) = runtime::control(config.shard.access.clone());
     platform.spawn(runtime::serve_mailbox(platform.clone(), mailbox, config.shards, requests));
     let settings = watch::Sender::new(Arc::new(config.clone()));
+    let shards = control.clone();
     let watched = MonitorSetup {
         listening,
-        control: control.clone(),
+        ask: Box::new(move |question| Box::pin(shards.ask(question))),
         metrics: Arc::clone(&metrics),
         config: settings.subscribe(),
     };

@@ -1,6 +1,7 @@
 //! Tests the epoll kernel with real sockets: behaviour that the event loop relies on.
 
-use multibeam_node::linux::epoll::{Clock, EpollIo, EpollKernel, ShardSockets, defer_accept, listen_shards};
+use multibeam_node::linux::clock::Clock;
+use multibeam_node::linux::epoll::{EpollIo, EpollKernel, ShardSockets, defer_accept, listen_shards};
 use multibeam_node::shard::kernel::{self, Errno, Event, Io, Mailbox, Send, Token};
 use multibeam_proto::Command;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

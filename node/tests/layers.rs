@@ -165,7 +165,7 @@ fn unsafe_code_is_only_in_the_listed_files() {
         "crates/rings/src/",
         "loom-tests/src/",
         "loom-tests/snapshot/src/",
-        "node/src/linux/epoll/heap.rs",
+        "node/src/linux/heap.rs",
         "node/src/linux/epoll/listen.rs",
         "sim/src/entropy.rs",
     ];
@@ -290,6 +290,45 @@ fn proto_and_wire_use_no_clocks_threads_sockets_or_files() {
             {
                 assert!(!code.contains(word), "{name} uses {word}");
             }
+        }
+    }
+}
+
+/// The modules of `node/src`. Each one imports only itself and those that are listed before it.
+const NODE_MODULES: [&str; 11] = [
+    "config",
+    "shard",
+    "linux::clock",
+    "linux::heap",
+    "linux::monitor",
+    "linux::epoll",
+    "platform",
+    "peer",
+    "control",
+    "http",
+    "run",
+];
+
+#[test]
+fn modules_of_the_node_import_in_one_direction() {
+    // `linux::os` implements the platform and calls `run`, so it comes last.
+    let rank = |path: &str| NODE_MODULES.iter().chain(&["linux::os"]).position(|name| path.starts_with(name));
+    for path in sources("node/src") {
+        let name = path.strip_prefix(root().join("node/src")).unwrap().display().to_string();
+        if ["lib.rs", "linux.rs"].contains(&name.as_str()) {
+            continue;
+        }
+        let own = rank(&name.replace('/', "::")).unwrap_or_else(|| panic!("{name} is in no listed module"));
+        let code = code(&path);
+        let code = code.split("#[cfg(test)]").next().unwrap();
+        // `super` must not lead to the root of the crate, where it would hide an import from this test.
+        assert!(
+            !code.contains(&"super::".repeat(name.split('/').count())),
+            "{name} leaves its folder by super"
+        );
+        for import in code.split("crate::").skip(1) {
+            let line = import.lines().next().unwrap_or_default();
+            assert!(rank(import).is_some_and(|other| other <= own), "{name} imports crate::{line}");
         }
     }
 }

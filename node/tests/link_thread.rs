@@ -1,6 +1,7 @@
 //! Link threads of two nodes with real mailboxes between them and their shards. The connections are in memory.
 
-use multibeam_node::linux::epoll::{Clock, Doorbell};
+use multibeam_node::linux::clock::Clock;
+use multibeam_node::linux::epoll::Doorbell;
 use multibeam_node::linux::os::{Mailboxes, RingMailbox};
 use multibeam_node::peer::link_thread::{DataLinks, LinkEnd, LinkSetup, data_links, serve};
 use multibeam_node::peer::link_tls::MaybeTls;

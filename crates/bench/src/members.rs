@@ -16,7 +16,7 @@ use multibeam::Failure;
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{FEW_SHARDS, Layout, Nodes, begin};
 use multibeam_node::control::{ClusterStatus, MemberStatus};
-use multibeam_node::linux::epoll::Clock;
+use multibeam_node::linux::clock::Clock;
 use multibeam_proto::cluster::{ClusterConfig, MEMBERS_MAX};
 use serde::Serialize;
 use std::time::Duration;

@@ -7,7 +7,7 @@
 
 use super::{Cluster, identity};
 use crate::config::can_vote;
-use crate::peer::links::Links;
+use crate::peer::links::LinkTable;
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_wire::limits::VOTERS_MAX;
@@ -109,9 +109,9 @@ async fn initialize<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Res
 impl<P: Platform> Cluster<P> {
     /// Records that the node belongs to cluster `id`, which is durable already. Closes all links: their
     /// handshakes named no cluster, or the one before a recovery.
-    pub(crate) fn joined(&self, id: ClusterId) {
+    pub(super) fn joined(&self, id: ClusterId) {
         self.inner.agent.borrow_mut().set_cluster(id);
-        self.inner.links.borrow().close_all();
+        self.inner.links.table.borrow().close_all();
     }
 
     /// Creates the cluster of the configured initial voters and returns its id. Has no effect if this node
@@ -175,7 +175,7 @@ impl<P: Platform> Cluster<P> {
     /// The disks of the configured initial voters, none of which belongs to a cluster.
     fn first_voters(&self) -> Result<Vec<DiskId>, BootstrapError> {
         let own = self.own();
-        let links = self.inner.links.borrow();
+        let links = self.inner.links.table.borrow();
         let mut voters: BTreeMap<DiskId, &String> = BTreeMap::new();
         for address in &self.inner.settings.initial_voters {
             let store =
@@ -190,7 +190,7 @@ impl<P: Platform> Cluster<P> {
         Ok(voters.into_keys().collect())
     }
 
-    fn clusterless_disk_at(&self, address: &str, links: &Links) -> Result<DiskId, BootstrapError> {
+    fn clusterless_disk_at(&self, address: &str, links: &LinkTable) -> Result<DiskId, BootstrapError> {
         let Some(peer) = links.at(address) else {
             let reason =
                 links.connection_errors().find(|(known, _)| *known == address).and_then(|(_, why)| why);
@@ -206,7 +206,7 @@ impl<P: Platform> Cluster<P> {
 
     fn is_own(&self, address: &str) -> bool {
         self.inner.agent.borrow().node_identity().address == address
-            || self.inner.links.borrow().is_own(address)
+            || self.inner.links.table.borrow().is_own(address)
     }
 }
 

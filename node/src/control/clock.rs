@@ -1,7 +1,7 @@
 //! Wall clocks in the cluster: the agreed time for batches, and reports about clocks that are wrong.
 
 use super::Cluster;
-use super::status::hex;
+use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_consensus::ProposeError;
 use multibeam_proto::cluster::CLOCK_DIFFERENCE_MAX_MS;

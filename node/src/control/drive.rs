@@ -109,7 +109,7 @@ async fn watch_consensus<P: Platform>(cluster: Cluster<P>) {
 /// Hands RPCs of the consensus to the links.
 async fn send_rpcs<P: Platform>(cluster: Cluster<P>, mut rpcs: mpsc::Receiver<Rpc>) {
     while let Some(Rpc { to, kind, bytes, response }) = rpcs.recv().await {
-        cluster.inner.links.borrow().request(to, kind, bytes, response);
+        cluster.inner.links.table.borrow().request(to, kind, bytes, response);
     }
 }
 
@@ -131,14 +131,14 @@ impl<P: Platform> Cluster<P> {
     }
 
     /// Carries out the agent's outputs until there are none.
-    pub(crate) fn process_outputs(&self) {
+    pub(super) fn process_outputs(&self) {
         let before = self.inner.agent.borrow().metadata().epoch();
         loop {
             let output = self.inner.agent.borrow_mut().poll_output();
             match output {
                 None => break,
                 Some(Output::Heartbeat { to, heartbeat }) => {
-                    self.inner.links.borrow().send(to, &LinkPayload::Heartbeat(heartbeat));
+                    self.inner.links.table.borrow().send(to, &LinkPayload::Heartbeat(heartbeat));
                 }
                 Some(Output::State { to, since }) => self.send_state(to, since),
                 Some(Output::LinkReport { to, report }) => self.send_link_report(to, &report),
@@ -157,8 +157,8 @@ impl<P: Platform> Cluster<P> {
             self.update_ticket_keys(agent.metadata());
         }
         let version = (epoch, self.inner.agent.borrow().linked());
-        if epoch != before || version != self.inner.links.borrow().targets_version() {
-            self.inner.links.borrow_mut().set_targets_version(version);
+        if epoch != before || version != self.inner.links.table.borrow().targets_version {
+            self.inner.links.table.borrow_mut().targets_version = version;
             dial::update_targets(self);
             self.inner.progress.notify_waiters();
         }
@@ -225,7 +225,7 @@ impl<P: Platform> Cluster<P> {
     fn send_state(&self, to: DiskId, since: Epoch) {
         if let Some((epoch, changes)) = self.inner.consensus.changes_since(since.0) {
             let state = StateToSend { since: Some(since), epoch: Epoch(epoch), bytes: Rc::new(changes) };
-            return self.inner.links.borrow().send_state(to, &state);
+            return self.inner.links.table.borrow().send_state(to, &state);
         }
         let metadata = self.metadata();
         let epoch = Epoch(metadata.epoch());
@@ -235,7 +235,7 @@ impl<P: Platform> Cluster<P> {
             Some(state) if state.epoch == epoch => state,
             Some(_) | None => StateToSend { since: None, epoch, bytes: Rc::new(metadata.encode()) },
         };
-        self.inner.links.borrow().send_state(to, last.insert(state));
+        self.inner.links.table.borrow().send_state(to, last.insert(state));
     }
 
     /// Closes control connections of silent peers.
@@ -243,7 +243,7 @@ impl<P: Platform> Cluster<P> {
         if mutations::on(Mutation::SilenceNeverNoticed) {
             return;
         }
-        let (agent, links) = (self.inner.agent.borrow(), self.inner.links.borrow());
+        let (agent, links) = (self.inner.agent.borrow(), self.inner.links.table.borrow());
         for (disk, dialled) in agent.watched().iter().flat_map(|disk| [(*disk, false), (*disk, true)]) {
             if let Some(outbox) = links.outbox(disk, dialled)
                 && agent.is_silent(disk, dialled, outbox.heard.get(), now)
@@ -315,7 +315,7 @@ impl<P: Platform> Cluster<P> {
         within: Duration,
     ) -> Option<Vec<u8>> {
         let (response, receiver) = oneshot::channel();
-        self.inner.links.borrow().request(to, kind, bytes, response);
+        self.inner.links.table.borrow().request(to, kind, bytes, response);
         tokio::select! {
             biased;
             response = receiver => response.ok().and_then(Result::ok),
@@ -332,7 +332,7 @@ impl<P: Platform> Cluster<P> {
         let bytes = requests::encode(&SignOff { node: own.node, incarnation: own.incarnation });
         let send = |voter| {
             let (response, receiver) = oneshot::channel();
-            self.inner.links.borrow().request(voter, requests::SIGN_OFF, bytes.clone(), response);
+            self.inner.links.table.borrow().request(voter, requests::SIGN_OFF, bytes.clone(), response);
             receiver
         };
         let responses: Vec<_> = voters.all().filter(|voter| *voter != own.disk).map(send).collect();

@@ -2,25 +2,16 @@
 //!
 //! It compares the state with that of the last call. Events that happen at one place in the code are logged there.
 
-use super::status::hex;
+use crate::peer::hex;
 use multibeam_proto::cluster::ConsensusFacts;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, Refusal};
-use multibeam_proto::{Class, Replica, Time};
+use multibeam_proto::{Class, Replica};
 use multibeam_wire::link::{DiskId, VoterSet};
-use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// Interval in which the same rejection of the same address is logged once: peers retry every few seconds.
-const REJECTION_INTERVAL: Duration = Duration::from_secs(600);
-
-/// Addresses whose last rejection is remembered.
-const REJECTIONS_MAX: usize = 256;
 
 /// The state that was logged last.
 #[derive(Debug)]
-pub(crate) struct EventLog {
+pub(super) struct EventLog {
     /// Id of this node, 16 hexadecimal digits.
     node: String,
     /// Topic classes of the configuration file of this node, unless it is alone.
@@ -34,7 +25,6 @@ pub(crate) struct EventLog {
     slow_replicas: Vec<Replica>,
     /// Times that a replica became slow.
     slow_replicas_found: u64,
-    rejections: BTreeMap<IpAddr, (String, Time)>,
 }
 
 impl EventLog {
@@ -49,7 +39,6 @@ impl EventLog {
             refusal: None,
             slow_replicas: Vec::new(),
             slow_replicas_found: 0,
-            rejections: BTreeMap::new(),
         }
     }
 
@@ -153,20 +142,5 @@ impl EventLog {
 
     pub(super) const fn slow_replicas_found(&self) -> u64 {
         self.slow_replicas_found
-    }
-
-    pub(crate) fn peer_rejected(&mut self, address: IpAddr, error: &str, now: Time) {
-        let repeated = self
-            .rejections
-            .get(&address)
-            .is_some_and(|(last, at)| last == error && now.since(*at) < REJECTION_INTERVAL);
-        if repeated {
-            return;
-        }
-        if self.rejections.len() >= REJECTIONS_MAX {
-            self.rejections.clear();
-        }
-        self.rejections.insert(address, (error.to_owned(), now));
-        tracing::warn!(node = %self.node, %address, error, "peer rejected");
     }
 }

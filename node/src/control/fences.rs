@@ -1,8 +1,8 @@
 //! Fencing votes: the controller's requests for them, and their way to this voter's disk.
 
 use super::requests::{self, FenceVotes, RequestFences};
-use super::status::hex;
 use super::{Cluster, identity};
+use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_consensus::Store;
 use multibeam_proto::cluster::FenceRequest;

@@ -1,7 +1,8 @@
 //! Puts the health of the cluster into words: absent nodes, missing voters, and what the next failure would do.
 
 use super::Cluster;
-use super::status::{hex, millis};
+use super::status::millis;
+use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::{Departed, Departure};

@@ -101,17 +101,17 @@ fn identify<P: Platform>(
         return Err(IdentityError::Renamed { stored, configured, name: name.to_owned() });
     }
     // A node that ran without a name keeps its id: other nodes may know it.
-    let node = NodeId(
-        read_u64(store, NODE)?
-            .unwrap_or_else(|| settings.node_name().map_or_else(|| random(platform), |name| hash_of(&name))),
-    );
+    let node =
+        NodeId(read_u64(store, NODE)?.unwrap_or_else(|| {
+            settings.node_name().map_or_else(|| platform.random(), |name| hash_of(&name))
+        }));
     let disk = match read_u64(store, DISK)? {
         Some(stored) => DiskId(stored),
         None if mutations::on(Mutation::WipedDiskKeepsItsVote) => DiskId(node.0),
-        None => DiskId(random(platform)),
+        None => DiskId(platform.random()),
     };
     let incarnation =
-        next_incarnation(read_u64(store, INCARNATION)?, platform.wall_ms(), || random(platform));
+        next_incarnation(read_u64(store, INCARNATION)?, platform.wall_ms(), || platform.random());
     let cluster = read_cluster(store, CLUSTER)?.unwrap_or_default();
     let name_hash = name_hash.or(configured).map(u64::to_be_bytes);
     store.put_properties(&[
@@ -125,7 +125,7 @@ fn identify<P: Platform>(
 
 /// Stores the cluster that this node belongs to and, on the node that bootstraps it, the first voters. Waits for the
 /// disk, once in the life of a node and before it is a member.
-pub(crate) fn store_cluster(
+pub(super) fn store_cluster(
     store: &Store,
     cluster: ClusterId,
     first_voters: Option<&[DiskId]>,
@@ -231,18 +231,6 @@ fn next_incarnation(last: Option<u64>, wall_ms: u64, random: impl FnOnce() -> u6
         Some(last) if last >= wall_ms => last.saturating_add(1 + random() % INCARNATION_STEP_MAX),
         Some(_) | None => wall_ms.max(1),
     })
-}
-
-/// A random number other than 0.
-pub(crate) fn random<P: Platform>(platform: &P) -> u64 {
-    loop {
-        let mut bytes = [0; 8];
-        platform.entropy(&mut bytes);
-        let number = u64::from_be_bytes(bytes);
-        if number != 0 {
-            return number;
-        }
-    }
 }
 
 /// Hash of a name, never 0.

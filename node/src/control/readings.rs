@@ -2,7 +2,9 @@
 
 use super::Cluster;
 use super::status::{PartitionCounts, role};
+use crate::peer::hex;
 use crate::peer::link_thread::LinkTraffic;
+use crate::peer::links::DialCounters;
 use crate::platform::Platform;
 use multibeam_consensus::Role;
 use multibeam_proto::StatKind;
@@ -83,11 +85,7 @@ pub struct ClusterReadings {
     /// By purpose and direction.
     links: [(&'static str, u64); 4],
     traffic: LinkTraffic,
-    dials: u64,
-    dials_failed: u64,
-    tls_full: u64,
-    tls_resumed: u64,
-    peers_rejected: u64,
+    dials: DialCounters,
     proposals: u64,
     partitions: PartitionCounts,
     slow_replicas: usize,
@@ -226,16 +224,18 @@ impl ClusterMetric {
         counter("message_bytes", "Bytes of these messages, with their prefixes.", |now| {
             directions(now.traffic.bytes_sent, now.traffic.bytes_received)
         }),
-        counter("dials", "Attempts to connect to other nodes.", |now| one(now.dials)),
-        counter("dials_failed", "Failed attempts to connect to other nodes.", |now| one(now.dials_failed)),
+        counter("dials", "Attempts to connect to other nodes.", |now| one(now.dials.dials)),
+        counter("dials_failed", "Failed attempts to connect to other nodes.", |now| {
+            one(now.dials.dials_failed)
+        }),
         counter("tls_handshakes", "TLS handshakes on links in both directions, by kind.", |now| {
             vec![
-                (Some(("kind", "full".to_owned())), now.tls_full),
-                (Some(("kind", "resumed".to_owned())), now.tls_resumed),
+                (Some(("kind", "full".to_owned())), now.dials.tls_full),
+                (Some(("kind", "resumed".to_owned())), now.dials.tls_resumed),
             ]
         }),
         counter("peers_rejected", "Handshakes in which this node rejected the peer.", |now| {
-            one(now.peers_rejected)
+            one(now.dials.peers_rejected)
         }),
         counter("proposals", "Batches that this node proposed as controller.", |now| one(now.proposals)),
         gauge("partitions", "Partitions with a record.", |now| one(now.partitions.total as u64)),
@@ -305,7 +305,7 @@ impl<P: Platform> Cluster<P> {
     }
 
     fn count_links(&self) -> [(&'static str, u64); 4] {
-        let links = self.inner.links.borrow();
+        let links = self.inner.links.table.borrow();
         let count = |purpose, dialled| links.count(purpose, dialled) as u64;
         [
             ("control_dialled", count(LinkPurpose::Control, true)),
@@ -338,18 +338,14 @@ impl<P: Platform> Cluster<P> {
             times_isolated: counters.times_isolated.get(),
             peers: peers
                 .map(|peer| PeerReading {
-                    node: super::status::hex(peer.peer.node.0),
+                    node: hex(peer.peer.node.0),
                     contact: peer.contact,
                     round_trip: peer.peer.round_trip,
                 })
                 .collect(),
             links: self.count_links(),
-            traffic: self.inner.data_links.traffic(),
-            dials: counters.dials.get(),
-            dials_failed: counters.dials_failed.get(),
-            tls_full: counters.tls_full.get(),
-            tls_resumed: counters.tls_resumed.get(),
-            peers_rejected: counters.peers_rejected.get(),
+            traffic: self.inner.links.data_links.traffic(),
+            dials: *self.inner.links.counters.borrow(),
             proposals: counters.proposals.get(),
             partitions: self.partition_counts(),
             slow_replicas: self.inner.control.slow_replicas(now).len(),
@@ -410,11 +406,13 @@ impl ClusterReadings {
                 messages_received: 42,
                 bytes_received: 4200,
             },
-            dials: 12,
-            dials_failed: 7,
-            tls_full: 14,
-            tls_resumed: 13,
-            peers_rejected: 4,
+            dials: DialCounters {
+                dials: 12,
+                dials_failed: 7,
+                peers_rejected: 4,
+                tls_full: 14,
+                tls_resumed: 13,
+            },
             proposals: 9,
             partitions: PartitionCounts {
                 total: 210,

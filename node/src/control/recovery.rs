@@ -3,8 +3,8 @@
 //! The new id keeps the former majority out. Other survivors take it when they dial this node (`standing.rs`), and the
 //! controller adds voters as usual.
 
-use super::status::hex;
-use super::{Cluster, identity};
+use super::Cluster;
+use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_proto::cluster::NotRecoverable;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, PartitionRecord, Recovery};
@@ -81,7 +81,7 @@ impl<P: Platform> Cluster<P> {
         let own = self.own();
         let others = self.inner.agent.borrow().survivors(&before, options.trust_clock, self.now())?;
         let recovery = Recovery {
-            cluster: own.cluster.recovered(identity::random(&self.inner.platform)),
+            cluster: own.cluster.recovered(self.inner.platform.random()),
             survivors: others.into_iter().chain([own.disk]).collect(),
             discards_messages: options.discard_messages,
             time_ms: self.agreed_ms().unwrap_or_else(|| self.inner.platform.wall_ms()),

@@ -1,8 +1,8 @@
 //! Commands that give something up: `cluster remove` a node, and `cluster abandon` the messages of offline partitions.
 //! Both work at every node.
 
-use super::status::hex;
 use super::{Cluster, requests};
+use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_proto::cluster::Contact;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, Op};

@@ -4,12 +4,12 @@
 //! starts again.
 
 use super::identity::IdentityError;
-use super::status::hex;
 use super::{Cluster, identity, requests};
+use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_consensus::{Store, StoreError};
 use multibeam_proto::cluster::{Agent, OwnState, Standing, Witness};
-use multibeam_wire::link::{ClusterId, DiskId, Identity, LinkWelcome};
+use multibeam_wire::link::{ClusterId, LinkWelcome};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
@@ -23,16 +23,16 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// Why a node takes no part in its cluster any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Withdrawal {
+pub(super) enum Withdrawal {
     Restart,
     /// The cluster was recovered as this one.
     Superseded(ClusterId),
 }
 
 #[derive(Debug)]
-pub(crate) struct StandingState {
-    pub(crate) witness: RefCell<Witness>,
-    withdrawal: Cell<Option<Withdrawal>>,
+pub(super) struct StandingState {
+    pub(super) witness: RefCell<Witness>,
+    pub(super) withdrawal: Cell<Option<Withdrawal>>,
 }
 
 impl StandingState {
@@ -53,18 +53,6 @@ impl StandingState {
 }
 
 impl<P: Platform> Cluster<P> {
-    /// The answer to the LINK_HELLO of `peer`; see [`Witness::known`] for `None`.
-    pub(crate) fn welcome(&self, peer: &Identity) -> Option<LinkWelcome> {
-        let agent = self.inner.agent.borrow();
-        let identity = agent.handshake_identity();
-        let dialler = self.inner.standing.witness.borrow().known(identity.cluster, peer, agent.metadata())?;
-        Some(LinkWelcome { identity, disk_writes: self.inner.store.writes(), dialler })
-    }
-
-    pub(crate) fn record_disk_writes(&self, disk: DiskId, writes: u64) {
-        self.inner.standing.witness.borrow_mut().record(disk, writes, self.inner.agent.borrow().metadata());
-    }
-
     /// Runs as long as the node.
     pub(super) async fn store_witness(self) {
         let mut stored = self.inner.standing.witness.borrow().clone();
@@ -91,8 +79,8 @@ impl<P: Platform> Cluster<P> {
     }
 
     /// Acts on the LINK_WELCOME of the node at `address`. Returns whether the connection may go on.
-    pub(crate) fn handle_welcome(&self, welcome: &LinkWelcome, address: &str) -> Result<bool, StoreError> {
-        if self.is_withdrawn() {
+    pub(super) fn update_standing(&self, welcome: &LinkWelcome, address: &str) -> Result<bool, StoreError> {
+        if self.inner.standing.withdrawal.get().is_some() {
             return Ok(false);
         }
         let (store, node, peer) = (&self.inner.store, self.id(), hex(welcome.identity.node.0));
@@ -141,7 +129,7 @@ impl<P: Platform> Cluster<P> {
         let agent = self.inner.agent.borrow();
         let metadata = agent.metadata();
         // Without TLS, any process can have itself dialled.
-        let is_trusted = self.inner.tls.is_some()
+        let is_trusted = self.inner.links.tls.is_some()
             || self.inner.settings.names(address)
             || metadata.members().values().any(|member| member.address == address);
         let own = OwnState {
@@ -170,13 +158,8 @@ impl<P: Platform> Cluster<P> {
     fn withdraw(&self, withdrawal: Withdrawal) {
         self.inner.standing.withdrawal.set(Some(withdrawal));
         self.inner.agent.borrow_mut().sign_off();
-        self.inner.links.borrow().close_all();
+        self.inner.links.table.borrow().close_all();
         self.process_outputs();
-    }
-
-    /// Whether this node has given up its lease and takes no links any more.
-    pub(crate) fn is_withdrawn(&self) -> bool {
-        self.inner.standing.withdrawal.get().is_some()
     }
 
     /// Whether the node has to start again once [`Cluster::failure`] has returned.

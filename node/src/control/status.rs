@@ -2,6 +2,7 @@
 
 use super::Cluster;
 use super::health::{self, AbsentStatus};
+use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_consensus::{Role, Status};
 use multibeam_proto::cluster::Contact;
@@ -209,10 +210,6 @@ pub struct LinkStatus {
     pub epoch: u64,
 }
 
-pub(crate) fn hex(id: u64) -> String {
-    format!("{id:016x}")
-}
-
 pub(super) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
@@ -300,7 +297,7 @@ impl<P: Platform> Cluster<P> {
                 })
                 .collect(),
             link_errors: {
-                let links = self.inner.links.borrow();
+                let links = self.inner.links.table.borrow();
                 let dialled =
                     links.connection_errors().filter_map(|(address, error)| Some((address.clone(), error?)));
                 // The configuration may still name a node that has left for good.
@@ -328,7 +325,7 @@ impl<P: Platform> Cluster<P> {
         let mut warnings =
             health::warnings(&self.inner.agent.borrow(), &self.inner.settings.times, self.now());
         warnings.extend(self.inner.certificates.warnings());
-        warnings.extend(self.inner.links.borrow().names.warning());
+        warnings.extend(self.inner.links.table.borrow().names.warning());
         warnings.extend(
             self.inner.control.slow_replicas(self.now()).iter().filter_map(|slow| self.slow_warning(slow)),
         );

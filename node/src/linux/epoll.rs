@@ -8,22 +8,20 @@
 //!       └────────► EpollKernel::wait_until (epoll_pwait2)     └─► Mailbox    (rings)
 //! ```
 
-mod clock;
 mod doorbell;
 mod driver;
 mod errno;
-pub(crate) mod heap;
 mod io;
 mod listen;
 mod timer;
 
-pub use clock::Clock;
 pub use doorbell::Doorbell;
 pub use driver::drive_epoll;
 pub use io::{EpollIo, LINUX_MIN, ShardSockets};
 pub use listen::{BACKLOG, defer_accept, listen_shards};
 pub(crate) use timer::Timer;
 
+use super::clock::Clock;
 use crate::shard::kernel::Joined;
 use multibeam_proto::Time;
 use std::time::Duration;

@@ -21,18 +21,21 @@ pub use sampler::Sampler;
 pub use tracker::{Source, Tracked, Tracker, Trouble, Troubled};
 
 use crate::config::NodeConfig;
-use crate::control::runtime::Control;
 use crate::shard::metrics::ShardMetrics;
+use multibeam_proto::{Finding, Question};
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
+type Answer = Pin<Box<dyn Future<Output = Option<Finding>>>>;
+
 /// What a monitor needs of its node.
-#[derive(Debug)]
 pub struct MonitorSetup {
     /// The bound client address.
     pub listening: SocketAddr,
-    pub control: Control,
+    /// Asks all shards.
+    pub ask: Box<dyn Fn(Question) -> Answer + Send>,
     pub metrics: Arc<[Arc<ShardMetrics>]>,
     /// The monitor ends when its sender is dropped.
     pub config: watch::Receiver<Arc<NodeConfig>>,

@@ -19,12 +19,12 @@ pub use shards::{ShardsEnded, is_shard};
 pub use signals::Signals;
 
 use crate::config::NodeConfig;
-use crate::linux::epoll::{Clock, EpollKernel, Timer};
+use crate::linux::clock::Clock;
+use crate::linux::epoll::{EpollKernel, Timer};
 use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker};
 use crate::platform::{Platform, ShardsSetup, Started};
-use crate::run::RunError;
+use crate::run::{Ready, RunError, run};
 use crate::shard::event_loop::Loop;
-use crate::{Ready, run};
 use input_pause::InputPause;
 use multibeam_client::{Connector, TcpConnector};
 use multibeam_proto::Time;

@@ -1,4 +1,6 @@
-//! Links of this node: established connections, dial targets, and the outbox of each peer.
+//! Links of this node: dials and accepts connections to other nodes, and keeps the table of those that are established.
+//!
+//! Each connection has a task on the runtime thread. The tasks reach the rest of the node through [`ControlPlane`].
 
 pub(crate) mod accept;
 mod connection;
@@ -9,12 +11,15 @@ mod names;
 pub(crate) mod outbox;
 mod parts;
 
-pub(crate) use connection::Reply;
-
+use super::link_thread::DataLinks;
+use super::link_tls::{self, LinkTls};
+use crate::config::ClusterSettings;
+use crate::platform::Platform;
 use connection::Established;
-use multibeam_consensus::Unreachable;
+use multibeam_consensus::{StoreError, Unreachable};
 use multibeam_proto::Time;
-use multibeam_wire::link::{DiskId, Identity, LinkPayload, LinkPurpose, NodeId};
+use multibeam_proto::cluster::{Agent, Witness};
+use multibeam_wire::link::{ClusterId, DiskId, Identity, LinkPayload, LinkPurpose, LinkWelcome, NodeId};
 use names::{Name, Names};
 use outbox::Outbox;
 use smol_str::SmolStr;
@@ -36,8 +41,86 @@ const HANDSHAKES_MAX: usize = 64;
 /// How long the status shows the last rejected peer.
 const REJECTED_SHOWN: Duration = Duration::from_secs(60);
 
+/// Interval in which the same rejection of the same address is logged once: peers retry every few seconds.
+const REJECTION_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Addresses whose last rejection is remembered.
+const REJECTIONS_MAX: usize = 256;
+
 /// Addresses that are dialled at the same time.
 const DIALS_MAX: usize = 2 * multibeam_proto::cluster::MEMBERS_MAX;
+
+/// What the tasks of links need from the control plane.
+pub(crate) trait ControlPlane: Clone + 'static {
+    type Platform: Platform;
+
+    fn links(&self) -> &Links<Self::Platform>;
+
+    /// The state machine that gets heartbeats, leases and metadata. Call [`ControlPlane::process_outputs`] after each input.
+    fn agent(&self) -> &RefCell<Agent>;
+
+    fn process_outputs(&self);
+
+    /// Notified when the lease, the metadata, the consensus or a link has changed.
+    fn progress(&self) -> &Notify;
+
+    /// Whether this node has given up its lease and accepts no more links.
+    fn is_withdrawn(&self) -> bool;
+
+    /// Number of durable writes of this node.
+    fn disk_writes(&self) -> u64;
+
+    /// The numbers of durable writes that other nodes have reported.
+    fn witness(&self) -> &RefCell<Witness>;
+
+    /// Acts on the LINK_WELCOME of the node at `address`. Returns whether the connection may continue.
+    fn handle_welcome(&self, welcome: &LinkWelcome, address: &str) -> Result<bool, StoreError>;
+
+    /// Makes this node, which has no cluster yet, a part of `cluster`.
+    fn join(&self, cluster: ClusterId) -> Result<(), StoreError>;
+
+    async fn handle_request(&self, peer: &Identity, kind: u16, bytes: &[u8]) -> Reply;
+}
+
+/// The stream of a connection between two nodes.
+type Stream<C> = <<C as ControlPlane>::Platform as Platform>::LinkStream;
+
+/// The result of a peer's request.
+pub(crate) enum Reply {
+    Bytes(Vec<u8>),
+    /// No response is sent, and the request times out.
+    None,
+    /// The request was malformed, so the connection is closed.
+    Close,
+}
+
+/// State that the tasks of all links share.
+pub(crate) struct Links<P: Platform> {
+    pub(crate) platform: P,
+    /// Id of this node for logs.
+    pub(crate) node: String,
+    pub(crate) settings: ClusterSettings,
+    pub(crate) tls: Option<LinkTls>,
+    pub(crate) data_links: DataLinks<P::LinkStream>,
+    pub(crate) table: RefCell<LinkTable>,
+    pub(crate) counters: RefCell<DialCounters>,
+}
+
+/// Attempts to connect and handshakes since the start.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DialCounters {
+    pub(crate) dials: u64,
+    pub(crate) dials_failed: u64,
+    pub(crate) peers_rejected: u64,
+    pub(crate) tls_full: u64,
+    pub(crate) tls_resumed: u64,
+}
+
+impl DialCounters {
+    fn count_tls_handshake<S>(&mut self, stream: &tokio_rustls::TlsStream<S>) {
+        *(if link_tls::is_resumed(stream) { &mut self.tls_resumed } else { &mut self.tls_full }) += 1;
+    }
+}
 
 /// An established control connection.
 struct EstablishedLink {
@@ -78,7 +161,7 @@ struct RejectedPeer {
 type Key = (DiskId, bool);
 
 #[derive(Default)]
-pub(crate) struct Links {
+pub(crate) struct LinkTable {
     /// Control connections.
     established: BTreeMap<Key, EstablishedLink>,
     /// Data connections, which run on the link thread. One that replaces another is listed beside it for a moment.
@@ -95,19 +178,13 @@ pub(crate) struct Links {
     /// [`HANDSHAKES_MAX`] was reached, and more than half of them are still pending.
     handshakes_limited: bool,
     last_rejected: Option<RejectedPeer>,
+    /// The rejection of each address that was logged last, and its time.
+    logged_rejections: BTreeMap<IpAddr, (String, Time)>,
     /// Epoch and number of linked peers for which the targets were last chosen.
-    targets_version: (u64, usize),
+    pub(crate) targets_version: (u64, usize),
 }
 
-impl Links {
-    pub(crate) const fn targets_version(&self) -> (u64, usize) {
-        self.targets_version
-    }
-
-    pub(crate) const fn set_targets_version(&mut self, version: (u64, usize)) {
-        self.targets_version = version;
-    }
-
+impl LinkTable {
     /// Number of established connections that this node dialled, or accepted.
     pub(crate) fn count(&self, purpose: LinkPurpose, dialled: bool) -> usize {
         match purpose {
@@ -244,6 +321,21 @@ impl Links {
         self.handshakes_limited &= self.handshakes.len() > HANDSHAKES_MAX / 2;
     }
 
+    /// Remembers a rejected peer for the status. Returns whether the rejection should be logged.
+    fn record_rejection(&mut self, rejected: RejectedPeer) -> bool {
+        let RejectedPeer { from, reason, at, .. } = self.last_rejected.insert(rejected);
+        let logged = &mut self.logged_rejections;
+        if logged.get(from).is_some_and(|(last, then)| last == reason && at.since(*then) < REJECTION_INTERVAL)
+        {
+            return false;
+        }
+        if logged.len() >= REJECTIONS_MAX {
+            logged.clear();
+        }
+        logged.insert(*from, (reason.clone(), *at));
+        true
+    }
+
     /// The last rejected peer and the reason, if that was within [`REJECTED_SHOWN`].
     pub(crate) fn last_rejected(&self, now: Time) -> Option<(String, String)> {
         let last = self.last_rejected.as_ref()?;
@@ -259,11 +351,11 @@ impl Links {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_wire::link::{ClusterId, Epoch, Incarnation};
+    use multibeam_wire::link::{Epoch, Incarnation};
 
     #[test]
     fn rejected_peer_is_not_shown_after_it_was_linked() {
-        let mut links = Links::default();
+        let mut links = LinkTable::default();
         let from = IpAddr::from([127, 0, 0, 1]);
         let now = Time(0);
         let (peer, reason) = (Some(NodeId(2)), "a reason".to_owned());

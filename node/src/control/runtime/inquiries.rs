@@ -19,11 +19,14 @@ pub(crate) struct Inquiry {
 
 impl Control {
     /// The answer of all shards; `None` if too many questions are open or the node stops. The caller needs a deadline.
-    pub async fn ask(&self, question: Question) -> Option<Finding> {
+    pub fn ask(&self, question: Question) -> impl Future<Output = Option<Finding>> + use<> {
         let (reply, replied) = oneshot::channel();
         let inquiry = Inquiry { question: Arc::new(question), finding: None, answers: 0, reply };
-        self.requests.try_send(Request::Inquiry(inquiry)).ok()?;
-        replied.await.ok()
+        let requests = self.requests.clone();
+        async move {
+            requests.try_send(Request::Inquiry(inquiry)).ok()?;
+            replied.await.ok()
+        }
     }
 }
 

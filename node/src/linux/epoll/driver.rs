@@ -1,8 +1,8 @@
 //! Driver of the event loop on epoll: reads the clock and waits for events between turns.
 
 use super::EpollKernel;
-use super::clock::Clock;
-use super::heap;
+use crate::linux::clock::Clock;
+use crate::linux::heap;
 use crate::linux::monitor::Sampler;
 use crate::shard::event_loop::{Loop, Next};
 use crate::shard::kernel::Mailbox;

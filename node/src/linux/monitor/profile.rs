@@ -5,7 +5,7 @@
 
 use super::lock;
 use crate::config::MonitorSettings;
-use crate::linux::epoll::Clock;
+use crate::linux::clock::Clock;
 use multibeam_proto::Time;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;

@@ -1,7 +1,7 @@
 //! Sampler: reads the perf events of a shard's thread after each turn, so that it knows the turn of each sample.
 
 use super::profile::{Orders, Place, Profile, Sample, Sampling, Stack, Turns};
-use crate::linux::epoll::Clock;
+use crate::linux::clock::Clock;
 use multibeam_proto::Time;
 use perf_event::data::Record;
 use perf_event::events::Software;

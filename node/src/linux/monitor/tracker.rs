@@ -6,7 +6,7 @@
 use super::ebpf::{Ebpf, KernelCounts};
 use super::sock_diag::{self, Socket};
 use super::{MonitorSetup, Profile, lock};
-use crate::linux::epoll::Clock;
+use crate::linux::clock::Clock;
 use crate::shard::refusal_log::RefusalLog;
 use multibeam_proto::{
     ClientInfo, ConnectionFilter, ConnectionList, Finding, Question, SocketId, Stat, Time,
@@ -223,7 +223,7 @@ impl Task {
             Ok(ebpf) => {
                 *lock(&self.tracker.ebpf) = Some(ebpf);
                 // The types of the kernel have taken tens of megabytes.
-                crate::linux::epoll::heap::trim();
+                crate::linux::heap::trim();
                 tracing::info!("tracking connections by eBPF");
                 Source::Ebpf
             }
@@ -326,8 +326,7 @@ impl Task {
     }
 
     async fn ask(&self, filter: ConnectionFilter) -> Option<ConnectionList> {
-        let finding =
-            tokio::time::timeout(ANSWER_MAX, self.setup.control.ask(Question::Connections(filter))).await;
+        let finding = tokio::time::timeout(ANSWER_MAX, (self.setup.ask)(Question::Connections(filter))).await;
         if let Ok(Some(Finding::Connections(list))) = finding { Some(list) } else { None }
     }
 }

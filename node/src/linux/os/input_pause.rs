@@ -3,7 +3,7 @@
 //! Tokio calls [`InputPause::wait`] when the thread has nothing to do, before it waits in epoll. Another thread that wakes
 //! a task, such as a shard or the admin server, ends that wait at once.
 
-use crate::linux::epoll::Clock;
+use crate::linux::clock::Clock;
 use multibeam_proto::Time;
 use std::future::{Future, poll_fn};
 use std::pin::pin;

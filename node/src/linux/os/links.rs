@@ -1,6 +1,6 @@
 //! What the link thread uses of the system.
 
-use crate::linux::epoll::Clock;
+use crate::linux::clock::Clock;
 use crate::platform::LinkThread;
 use multibeam_proto::Time;
 use std::io;

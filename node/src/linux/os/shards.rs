@@ -1,9 +1,8 @@
 //! Threads of the shards.
 
 use super::mailbox::{Mailboxes, RingMailbox};
-use crate::linux::epoll::{
-    Clock, EpollIo, EpollKernel, ShardSockets, defer_accept, drive_epoll, listen_shards,
-};
+use crate::linux::clock::Clock;
+use crate::linux::epoll::{EpollIo, EpollKernel, ShardSockets, defer_accept, drive_epoll, listen_shards};
 use crate::linux::monitor::{Profile, Sampler};
 use crate::platform::{ShardsSetup, Started};
 use crate::shard::event_loop::Loop;

@@ -2,8 +2,7 @@
 
 use super::connection::{self, Established};
 use super::handshake::{self, Failed, HandshakeError};
-use super::{HANDSHAKES_MAX, RejectedPeer, dial};
-use crate::control::Cluster;
+use super::{ControlPlane, HANDSHAKES_MAX, RejectedPeer, Stream, dial};
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::Platform;
 use axum::serve::Listener;
@@ -17,41 +16,41 @@ use tokio::sync::Notify;
 const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
 
 /// Starts the task that accepts connections as long as the node runs.
-pub(crate) fn spawn<P: Platform>(cluster: &Cluster<P>, mut listener: P::LinkListener) {
-    let cluster = cluster.clone();
-    let platform = cluster.inner.platform.clone();
+pub(crate) fn spawn<C: ControlPlane>(control: &C, mut listener: <C::Platform as Platform>::LinkListener) {
+    let control = control.clone();
+    let platform = control.links().platform.clone();
     platform.spawn(async move {
         loop {
             let (stream, from): (_, SocketAddr) = listener.accept().await;
-            let (displaced, limit_reached) = cluster.inner.links.borrow_mut().start_handshake();
+            let (displaced, limit_reached) = control.links().table.borrow_mut().start_handshake();
             if limit_reached {
                 tracing::warn!(
-                    node = %cluster.id(),
+                    node = %control.links().node,
                     limit = HANDSHAKES_MAX,
                     "too many pending handshakes, the oldest are dropped"
                 );
             }
-            let accept = Accept { cluster: cluster.clone(), from: from.ip(), displaced };
-            cluster.inner.platform.spawn(accept.serve(stream));
+            let accept = Accept { control: control.clone(), from: from.ip(), displaced };
+            control.links().platform.spawn(accept.serve(stream));
         }
     });
 }
 
 /// An inbound connection.
-struct Accept<P: Platform> {
-    cluster: Cluster<P>,
+struct Accept<C: ControlPlane> {
+    control: C,
     from: IpAddr,
     /// Notified when newer handshakes need the place of this one.
     displaced: Rc<Notify>,
 }
 
-impl<P: Platform> Accept<P> {
-    async fn serve(self, stream: P::LinkStream) {
-        match self.cluster.inner.tls.clone() {
+impl<C: ControlPlane> Accept<C> {
+    async fn serve(self, stream: Stream<C>) {
+        match self.control.links().tls.clone() {
             None => self.run(MaybeTls::Plain(stream)).await,
             Some(tls) => match self.in_time(tls.accept(stream)).await {
                 Some(Ok(stream)) => {
-                    self.cluster.inner.counters.count_tls_handshake(&stream);
+                    self.control.links().counters.borrow_mut().count_tls_handshake(&stream);
                     self.run(MaybeTls::Tls(Box::new(stream))).await;
                 }
                 Some(Err(error)) => self.reject(&error.into()),
@@ -60,9 +59,9 @@ impl<P: Platform> Accept<P> {
         }
     }
 
-    async fn run(&self, mut stream: MaybeTls<P::LinkStream>) {
-        let cluster = &self.cluster;
-        let established = match self.in_time(handshake::accept(cluster, &mut stream)).await {
+    async fn run(&self, mut stream: MaybeTls<Stream<C>>) {
+        let control = &self.control;
+        let established = match self.in_time(handshake::accept(control, &mut stream)).await {
             Some(Ok(established)) => established,
             Some(Err(error)) => return self.reject(&error),
             None => return self.end_handshake(),
@@ -72,30 +71,30 @@ impl<P: Platform> Accept<P> {
         }
         self.end_handshake();
         // Without TLS the address is the proof of a node's identity, so only the resolver may tell it.
-        if cluster.inner.tls.is_some() {
-            cluster.inner.links.borrow().names.seen_at(&established.address, self.from);
+        if control.links().tls.is_some() {
+            control.links().table.borrow().names.seen_at(&established.address, self.from);
         }
-        cluster.inner.links.borrow_mut().accepted += 1;
-        connection::run(cluster, stream, established).await;
-        cluster.inner.links.borrow_mut().accepted -= 1;
+        control.links().table.borrow_mut().accepted += 1;
+        connection::run(control, stream, established).await;
+        control.links().table.borrow_mut().accepted -= 1;
     }
 
     /// Waits until it is shown that the peer is the node that it says it is. For that, this node dials the
     /// known address of the peer. The peer has its answer already: it may wait for this node in the same way.
     async fn prove(&self, established: &Established) -> Result<(), Failed> {
-        let cluster = &self.cluster;
+        let control = &self.control;
         let is_unproven = || {
-            let agent = cluster.inner.agent.borrow();
-            agent.check_link(&established.link(cluster)) == LinkCheck::Unproven
+            let agent = control.agent().borrow();
+            agent.check_link(&established.link(control)) == LinkCheck::Unproven
         };
         if !is_unproven() {
             return Ok(());
         }
-        let addresses = cluster.inner.agent.borrow().known_addresses(&established.peer);
-        dial::start_proof(cluster, &addresses);
+        let addresses = control.agent().borrow().known_addresses(&established.peer);
+        dial::start_proof(control, &addresses);
         let proven = async {
             loop {
-                let progress = cluster.inner.progress.notified();
+                let progress = control.progress().notified();
                 if !is_unproven() {
                     break;
                 }
@@ -103,24 +102,26 @@ impl<P: Platform> Accept<P> {
             }
         };
         let proven = self.in_time(proven).await;
-        dial::end_proof(cluster, &addresses);
+        dial::end_proof(control, &addresses);
         let error = HandshakeError::Unproven(established.peer.node);
         proven.ok_or(Failed { peer: Some(established.peer.node), error })
     }
 
     fn end_handshake(&self) {
-        self.cluster.inner.links.borrow_mut().end_handshake(&self.displaced);
+        self.control.links().table.borrow_mut().end_handshake(&self.displaced);
     }
 
     fn reject(&self, Failed { peer, error }: &Failed) {
         self.end_handshake();
         if error.is_lasting() && !error.is_itself() {
-            let (from, peer, reason, at) = (self.from, *peer, error.to_string(), self.cluster.now());
-            self.cluster.inner.events.borrow_mut().peer_rejected(from, &reason, at);
-            self.cluster.inner.links.borrow_mut().last_rejected =
-                Some(RejectedPeer { from, peer, reason, at });
+            let (links, address, error) = (self.control.links(), self.from, error.to_string());
+            let rejected =
+                RejectedPeer { from: address, peer: *peer, reason: error.clone(), at: links.platform.now() };
+            if links.table.borrow_mut().record_rejection(rejected) {
+                tracing::warn!(node = %links.node, %address, error, "peer rejected");
+            }
         } else {
-            tracing::debug!(node = %self.cluster.id(), address = %self.from, %error, "inbound handshake failed");
+            tracing::debug!(node = %self.control.links().node, address = %self.from, %error, "inbound handshake failed");
         }
     }
 
@@ -130,7 +131,7 @@ impl<P: Platform> Accept<P> {
             biased;
             done = work => Some(done),
             () = self.displaced.notified() => None,
-            () = self.cluster.inner.platform.sleep(HANDSHAKE_MAX) => None,
+            () = self.control.links().platform.sleep(HANDSHAKE_MAX) => None,
         }
     }
 }

@@ -2,10 +2,8 @@
 
 use super::outbox::Outbox;
 use super::parts::Parts;
-use super::{data, handshake};
-use crate::control::Cluster;
-use crate::control::handlers::handle_request;
-use crate::control::status::hex;
+use super::{ControlPlane, Links, Reply, Stream, data, handshake};
+use crate::peer::hex;
 use crate::peer::link_thread::LinkEnd;
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::Platform;
@@ -57,13 +55,13 @@ pub(super) struct Established {
 }
 
 impl Established {
-    pub(super) fn link<P: Platform>(&self, cluster: &Cluster<P>) -> PeerLink<'_> {
+    pub(super) fn link<C: ControlPlane>(&self, control: &C) -> PeerLink<'_> {
         PeerLink {
             peer: &self.peer,
             address: &self.address,
             dialled: self.dialled,
-            certified: cluster.inner.tls.is_some(),
-            configured: cluster.inner.settings.names(&self.address),
+            certified: control.links().tls.is_some(),
+            configured: control.links().settings.names(&self.address),
         }
     }
 }
@@ -111,9 +109,9 @@ impl Ended {
     }
 }
 
-struct Connection<P: Platform> {
-    cluster: Cluster<P>,
-    stream: MaybeTls<P::LinkStream>,
+struct Connection<C: ControlPlane> {
+    control: C,
+    stream: MaybeTls<Stream<C>>,
     established: Established,
     outbox: Rc<Outbox>,
     decoder: LinkDecoder,
@@ -132,34 +130,35 @@ struct Connection<P: Platform> {
 }
 
 /// Runs a connection for either purpose until it ends.
-pub(super) async fn run<P: Platform>(
-    cluster: &Cluster<P>,
-    stream: MaybeTls<P::LinkStream>,
+pub(super) async fn run<C: ControlPlane>(
+    control: &C,
+    stream: MaybeTls<Stream<C>>,
     established: Established,
 ) -> Ended {
-    let checked = cluster.inner.agent.borrow().check_link(&established.link(cluster));
-    let has_moved = cluster.own().cluster.succeeds(established.peer.cluster) || cluster.is_withdrawn();
+    let checked = control.agent().borrow().check_link(&established.link(control));
+    let has_moved = control.agent().borrow().node_identity().cluster.succeeds(established.peer.cluster)
+        || control.is_withdrawn();
     if has_moved || !matches!(checked, LinkCheck::Accepted(_)) {
         // During this handshake the peer has restarted, or this node has left the peer's cluster.
         return Ended::ByThisNode;
     }
     match established.purpose {
-        LinkPurpose::Control => run_control(cluster, stream, established).await,
-        LinkPurpose::Data => data::run(cluster, stream, established).await,
+        LinkPurpose::Control => run_control(control, stream, established).await,
+        LinkPurpose::Data => data::run(control, stream, established).await,
     }
 }
 
-async fn run_control<P: Platform>(
-    cluster: &Cluster<P>,
-    stream: MaybeTls<P::LinkStream>,
+async fn run_control<C: ControlPlane>(
+    control: &C,
+    stream: MaybeTls<Stream<C>>,
     mut established: Established,
 ) -> Ended {
-    let now = cluster.now();
+    let now = control.links().platform.now();
     let outbox = Outbox::new(now);
     let direction = if established.dialled { LinkDirection::ToDialler } else { LinkDirection::ToAcceptor };
     let mut decoder = LinkDecoder::new(direction);
     decoder.established();
-    cluster.inner.links.borrow_mut().register(&established, &outbox);
+    control.links().table.borrow_mut().register(&established, &outbox);
     let hello = LinkHello {
         identity: established.peer,
         purpose: established.purpose,
@@ -169,15 +168,15 @@ async fn run_control<P: Platform>(
         zone: &established.zone,
     };
     let hello = (!established.dialled).then_some(&hello);
-    cluster.inner.agent.borrow_mut().handle_link_opened(&established.link(cluster), hello, now);
-    let (node, peer, dialled) = (cluster.id(), hex(established.peer.node.0), established.dialled);
+    control.agent().borrow_mut().handle_link_opened(&established.link(control), hello, now);
+    let (node, peer, dialled) = (&control.links().node, hex(established.peer.node.0), established.dialled);
     tracing::info!(%node, %peer, address = %established.address, dialled, "link established");
-    cluster.process_outputs();
+    control.process_outputs();
     // Connections that the peer dialled may wait for this one.
-    cluster.inner.progress.notify_waiters();
+    control.progress().notify_waiters();
     let input = std::mem::take(&mut established.input);
     let mut connection = Connection {
-        cluster: cluster.clone(),
+        control: control.clone(),
         stream,
         established,
         outbox,
@@ -195,18 +194,18 @@ async fn run_control<P: Platform>(
     };
     let ended = connection.exchange_frames().await;
     let Connection { ref established, ref outbox, .. } = connection;
-    let was_registered = cluster.inner.links.borrow_mut().unregister(established, outbox);
+    let was_registered = control.links().table.borrow_mut().unregister(established, outbox);
     outbox.close();
     tracing::info!(%node, %peer, address = %established.address, dialled, reason = %ended, "link closed");
     if was_registered {
         let Identity { disk, incarnation, .. } = established.peer;
-        cluster.inner.agent.borrow_mut().handle_link_closed(
+        control.agent().borrow_mut().handle_link_closed(
             disk,
             incarnation,
             established.dialled,
-            cluster.now(),
+            control.links().platform.now(),
         );
-        cluster.process_outputs();
+        control.process_outputs();
     }
     if let Some((code, detail)) = ended.bye() {
         connection.send_bye(code, &detail).await;
@@ -214,7 +213,7 @@ async fn run_control<P: Platform>(
     ended
 }
 
-impl<P: Platform> Connection<P> {
+impl<C: ControlPlane> Connection<C> {
     async fn exchange_frames(&mut self) -> Ended {
         loop {
             if let Err(ended) = self.handle_frames() {
@@ -247,7 +246,7 @@ impl<P: Platform> Connection<P> {
 
     /// Puts the number of disk writes before the output, which may depend on them.
     fn tell_disk_writes(&mut self) {
-        let writes = self.cluster.inner.store.writes();
+        let writes = self.control.disk_writes();
         if !self.output.is_empty() && std::mem::replace(&mut self.disk_writes, writes) != writes {
             self.output.splice(..0, self.outbox.frame(&LinkPayload::DiskWrites(writes)));
         }
@@ -266,12 +265,8 @@ impl<P: Platform> Connection<P> {
             while stream.read(&mut [0; READ_BYTES]).await? > 0 {}
             Ok::<_, io::Error>(())
         };
-        tokio::select! {
-            biased;
-            // The peer may have closed already.
-            _ = send => {}
-            () = self.cluster.inner.platform.sleep(BYE_MAX) => {}
-        }
+        // The peer may have closed already.
+        self.control.links().platform.timeout(BYE_MAX, send).await;
     }
 
     /// Waits until bytes were read or written. Polls both directions, so that neither can block the other.
@@ -338,8 +333,8 @@ impl<P: Platform> Connection<P> {
     }
 
     fn handle_frame(&mut self, frame: &LinkFrame<'_>) -> Result<(), Ended> {
-        let (cluster, peer) = (self.cluster.clone(), self.established.peer.disk);
-        let now = cluster.now();
+        let (control, peer) = (self.control.clone(), self.established.peer.disk);
+        let now = control.links().platform.now();
         self.outbox.heard.set(now);
         let ack = frame.header.ack_seq;
         if (self.outbox.sent().0.wrapping_sub(ack.0)) as i32 >= 0 {
@@ -347,36 +342,38 @@ impl<P: Platform> Connection<P> {
         } else {
             return Err(Ended::violation(CloseCode::AckInvalid, "acknowledged an unsent frame"));
         }
-        cluster.inner.agent.borrow_mut().mark_heard(peer, now);
+        control.agent().borrow_mut().mark_heard(peer, now);
         match &frame.payload {
             LinkPayload::Bye(bye) => return Err(Ended::Bye(bye.detail.to_owned())),
             LinkPayload::Hello(_) | LinkPayload::Welcome(_) => {
                 return Err(Ended::violation(CloseCode::HelloTwice, "second handshake"));
             }
             LinkPayload::Heartbeat(heartbeat) if !self.established.dialled => {
-                let lease = cluster.inner.agent.borrow_mut().handle_heartbeat(peer, heartbeat, now);
+                let lease = control.agent().borrow_mut().handle_heartbeat(peer, heartbeat, now);
                 self.outbox.send_urgent(self.outbox.frame(&LinkPayload::Lease(lease)));
-                cluster.process_outputs();
+                control.process_outputs();
             }
             LinkPayload::Heartbeat(_) => {
                 return Err(Ended::violation(CloseCode::WrongDirection, "heartbeat instead of a lease"));
             }
             LinkPayload::Lease(lease) if self.established.dialled => {
-                cluster.inner.agent.borrow_mut().handle_lease(peer, lease, now);
-                cluster.process_outputs();
+                control.agent().borrow_mut().handle_lease(peer, lease, now);
+                control.process_outputs();
             }
             // Only the accepting side sends metadata, so a node takes it only from peers that it chose to
             // dial.
             LinkPayload::State(state) if self.established.dialled => {
                 self.handle_state(frame.header.seq, state)?;
             }
-            LinkPayload::DiskWrites(writes) => cluster.record_disk_writes(peer, *writes),
+            LinkPayload::DiskWrites(writes) => {
+                control.witness().borrow_mut().record(peer, *writes, control.agent().borrow().metadata());
+            }
             LinkPayload::Request(request) => {
                 if self.kinds.len() > REQUESTS_MAX * 2 {
                     return Err(Ended::violation(CloseCode::WindowExceeded, "too many concurrent requests"));
                 }
-                cluster.inner.agent.borrow_mut().mark_active();
-                cluster.inner.platform.defer_input(None);
+                control.agent().borrow_mut().mark_active();
+                control.links().platform.defer_input(None);
                 self.kinds.insert(request.number, request.kind);
                 let whole = self.requests.add(request.number, &request.part);
                 if let Some(bytes) = whole
@@ -415,13 +412,13 @@ impl<P: Platform> Connection<P> {
         // Acknowledges the part, which lets the peer send the next one. The last part is acknowledged with a
         // later frame.
         if state.part.more {
-            let epoch = Epoch(self.cluster.metadata().epoch());
+            let epoch = Epoch(self.control.agent().borrow().metadata().epoch());
             let beat = multibeam_wire::link::LinkHeartbeat { number: 0, epoch };
             self.outbox.send_urgent(self.outbox.frame(&LinkPayload::Heartbeat(beat)));
         }
         if !state.part.more {
             let bytes = std::mem::take(&mut self.state);
-            let mut metadata = Arc::clone(self.cluster.inner.agent.borrow().metadata());
+            let mut metadata = Arc::clone(self.control.agent().borrow().metadata());
             if !state.snapshot && metadata.epoch() >= state.to.0 {
                 return Ok(());
             }
@@ -441,8 +438,11 @@ impl<P: Platform> Connection<P> {
                 ));
             }
             if self.accepts_metadata() {
-                self.cluster.inner.agent.borrow_mut().handle_metadata(metadata, self.cluster.now());
-                self.cluster.process_outputs();
+                self.control
+                    .agent()
+                    .borrow_mut()
+                    .handle_metadata(metadata, self.control.links().platform.now());
+                self.control.process_outputs();
             }
         }
         Ok(())
@@ -451,7 +451,7 @@ impl<P: Platform> Connection<P> {
     /// Whether to apply metadata of this peer. Not without a common cluster. The controller has the newest metadata,
     /// unless another voter has replaced it without its knowledge, as while its disk stalls.
     fn accepts_metadata(&self) -> bool {
-        let agent = self.cluster.inner.agent.borrow();
+        let agent = self.control.agent().borrow();
         let (cluster, facts) = (agent.node_identity().cluster, agent.facts());
         let peer = &self.established.peer;
         cluster != ClusterId::default()
@@ -464,34 +464,25 @@ impl<P: Platform> Connection<P> {
         if self.is_busy() {
             return;
         }
-        let (cluster, outbox) = (self.cluster.clone(), Rc::clone(&self.outbox));
+        let (control, outbox) = (self.control.clone(), Rc::clone(&self.outbox));
         let (in_progress, peer) = (Rc::clone(&self.in_progress), self.established.peer);
         in_progress.set(in_progress.get() + 1);
-        self.cluster.inner.platform.spawn(async move {
-            let reply = async {
-                tokio::select! {
-                    biased;
-                    reply = handle_request(&cluster, &peer, kind, &bytes) => reply,
-                    () = cluster.inner.platform.sleep(REQUEST_TIMEOUT.max(cluster.inner.settings.times.consensus_timeout)) => Reply::None,
-                }
-            };
-            match reply.await {
+        self.control.links().platform.spawn(async move {
+            let Links { platform, settings, .. } = control.links();
+            let timeout = REQUEST_TIMEOUT.max(settings.times.consensus_timeout);
+            match platform
+                .timeout(timeout, control.handle_request(&peer, kind, &bytes))
+                .await
+                .unwrap_or(Reply::None)
+            {
                 Reply::Bytes(bytes) => {
                     outbox.respond(number, bytes);
                 }
                 Reply::None => {}
-                // The peer sent a malformed request.
                 Reply::Close => outbox.close(),
             }
             in_progress.set(in_progress.get() - 1);
             outbox.wake();
         });
     }
-}
-
-pub(crate) enum Reply {
-    Bytes(Vec<u8>),
-    /// The peer's request times out.
-    None,
-    Close,
 }

@@ -1,25 +1,25 @@
 //! Data connections, which run on the link thread.
 
 use super::connection::{Ended, Established};
-use crate::control::Cluster;
+use super::{ControlPlane, Stream};
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::Platform;
 use multibeam_proto::Replica;
 
 /// Hands a connection over to the link thread, and waits until it has ended.
-pub(super) async fn run<P: Platform>(
-    cluster: &Cluster<P>,
-    stream: MaybeTls<P::LinkStream>,
+pub(super) async fn run<C: ControlPlane>(
+    control: &C,
+    stream: MaybeTls<Stream<C>>,
     established: Established,
 ) -> Ended {
     let Established { peer, dialled, address, input, .. } = established;
     let key = (peer.disk, dialled);
-    cluster.inner.links.borrow_mut().data.push(key);
+    control.links().table.borrow_mut().data.push(key);
     let replica = Replica { node: peer.node, incarnation: peer.incarnation };
-    cluster.inner.agent.borrow_mut().handle_data_link_opened(replica);
-    let end = cluster.inner.data_links.run(replica, stream, input).await;
-    cluster.inner.agent.borrow_mut().handle_data_link_closed(replica, cluster.now());
-    let mut links = cluster.inner.links.borrow_mut();
+    control.agent().borrow_mut().handle_data_link_opened(replica);
+    let end = control.links().data_links.run(replica, stream, input).await;
+    control.agent().borrow_mut().handle_data_link_closed(replica, control.links().platform.now());
+    let mut links = control.links().table.borrow_mut();
     if let Some(at) = links.data.iter().position(|known| *known == key) {
         links.data.swap_remove(at);
     }

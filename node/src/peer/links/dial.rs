@@ -4,8 +4,7 @@
 
 use super::connection::{self, Ended, Established};
 use super::handshake::{self, HandshakeError};
-use super::{DIALS_MAX, DialTarget, names};
-use crate::control::{Cluster, count, identity};
+use super::{ControlPlane, DIALS_MAX, DialTarget, Stream, names};
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::Platform;
 use multibeam_wire::link::{DiskId, LinkPurpose};
@@ -33,15 +32,15 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 const PAUSE_REJECTED: Duration = Duration::from_secs(2);
 
 /// Dials addresses at which a peer has to prove its identity, until [`end_proof`].
-pub(super) fn start_proof<P: Platform>(cluster: &Cluster<P>, addresses: &BTreeSet<SmolStr>) {
-    cluster.inner.links.borrow_mut().proofs.extend(addresses.iter().cloned());
-    update_targets(cluster);
-    let links = cluster.inner.links.borrow();
+pub(super) fn start_proof<C: ControlPlane>(control: &C, addresses: &BTreeSet<SmolStr>) {
+    control.links().table.borrow_mut().proofs.extend(addresses.iter().cloned());
+    update_targets(control);
+    let links = control.links().table.borrow();
     addresses.iter().for_each(|address| links.dial_now(address));
 }
 
-pub(super) fn end_proof<P: Platform>(cluster: &Cluster<P>, addresses: &BTreeSet<SmolStr>) {
-    let mut links = cluster.inner.links.borrow_mut();
+pub(super) fn end_proof<C: ControlPlane>(control: &C, addresses: &BTreeSet<SmolStr>) {
+    let mut links = control.links().table.borrow_mut();
     for address in addresses {
         if let Some(at) = links.proofs.iter().position(|known| known == address) {
             links.proofs.swap_remove(at);
@@ -50,12 +49,12 @@ pub(super) fn end_proof<P: Platform>(cluster: &Cluster<P>, addresses: &BTreeSet<
 }
 
 /// Starts dialling addresses that are wanted now, and stops dialling those that are not any more.
-pub(crate) fn update_targets<P: Platform>(cluster: &Cluster<P>) {
-    if !cluster.inner.settings.is_configured() {
+pub(crate) fn update_targets<C: ControlPlane>(control: &C) {
+    if !control.links().settings.is_configured() {
         return;
     }
-    let mut wanted = wanted(cluster);
-    let mut links = cluster.inner.links.borrow_mut();
+    let mut wanted = wanted(control);
+    let mut links = control.links().table.borrow_mut();
     links.targets.retain(|address, target| {
         let expected = wanted.remove(address);
         let Some(expected) = expected else {
@@ -78,8 +77,8 @@ pub(crate) fn update_targets<P: Platform>(cluster: &Cluster<P>) {
         links.own.remove(&address);
         let target = Rc::new(DialTarget { name: links.names.name(&address), ..DialTarget::default() });
         if target.name.start_task() {
-            cluster.inner.platform.spawn(names::look_up(
-                cluster.clone(),
+            control.links().platform.spawn(names::look_up(
+                control.clone(),
                 address.clone(),
                 Rc::clone(&target.name),
             ));
@@ -89,20 +88,20 @@ pub(crate) fn update_targets<P: Platform>(cluster: &Cluster<P>) {
         links.targets.insert(address.clone(), Rc::clone(&target));
         for purpose in [LinkPurpose::Control, LinkPurpose::Data] {
             let dialler = Dialler {
-                cluster: cluster.clone(),
+                control: control.clone(),
                 address: address.clone(),
                 target: Rc::clone(&target),
                 purpose,
             };
-            cluster.inner.platform.spawn(dialler.run());
+            control.links().platform.spawn(dialler.run());
         }
     }
 }
 
 /// Addresses to dial, each with the disks expected there.
-fn wanted<P: Platform>(cluster: &Cluster<P>) -> BTreeMap<String, Vec<DiskId>> {
-    let settings = &cluster.inner.settings;
-    let agent = cluster.inner.agent.borrow();
+fn wanted<C: ControlPlane>(control: &C) -> BTreeMap<String, Vec<DiskId>> {
+    let settings = &control.links().settings;
+    let agent = control.agent().borrow();
     let own = agent.node_identity();
     let configured = settings.initial_voters.iter().chain(&settings.join);
     let mut wanted: BTreeMap<String, Vec<DiskId>> =
@@ -118,12 +117,12 @@ fn wanted<P: Platform>(cluster: &Cluster<P>) -> BTreeMap<String, Vec<DiskId>> {
             add(address, disk);
         }
     }
-    for status in agent.peers(cluster.now()) {
+    for status in agent.peers(control.links().platform.now()) {
         if status.peer.is_linked() && !status.peer.address.is_empty() {
             add(&status.peer.address, status.disk);
         }
     }
-    for address in &cluster.inner.links.borrow().proofs {
+    for address in &control.links().table.borrow().proofs {
         wanted.entry(address.to_string()).or_default();
     }
     wanted.remove(own.address.as_str());
@@ -146,14 +145,14 @@ impl DialTarget {
 }
 
 /// Keeps one connection to an address.
-struct Dialler<P: Platform> {
-    cluster: Cluster<P>,
+struct Dialler<C: ControlPlane> {
+    control: C,
     address: String,
     target: Rc<DialTarget>,
     purpose: LinkPurpose,
 }
 
-impl<P: Platform> Dialler<P> {
+impl<C: ControlPlane> Dialler<C> {
     /// Dials again after each end of the connection, as long as the address is wanted.
     async fn run(self) {
         let mut pause = PAUSE_MIN;
@@ -165,14 +164,14 @@ impl<P: Platform> Dialler<P> {
                 }
                 // The name of another node may lead here for a while, if this node has got its former IP address.
                 Err(error) if error.is_itself() && self.target.expected.borrow().is_empty() => {
-                    let mut links = self.cluster.inner.links.borrow_mut();
+                    let mut links = self.control.links().table.borrow_mut();
                     links.own.insert(self.address.clone());
                     links.targets.remove(&self.address);
                     self.target.stop();
                     return;
                 }
                 Err(error) => {
-                    count(&self.cluster.inner.counters.dials_failed);
+                    self.control.links().counters.borrow_mut().dials_failed += 1;
                     let rejected = matches!(
                         error,
                         HandshakeError::RejectedByPeer(_)
@@ -193,7 +192,7 @@ impl<P: Platform> Dialler<P> {
 
     /// Ends early, but not before [`PAUSE_MIN`], if the dial is due.
     async fn pause(&self, pause: Duration) {
-        let platform = &self.cluster.inner.platform;
+        let platform = &self.control.links().platform;
         platform.sleep(pause.min(PAUSE_MIN)).await;
         tokio::select! {
             biased;
@@ -216,7 +215,7 @@ impl<P: Platform> Dialler<P> {
         if self.target.last_error.borrow().as_deref() == Some(error) {
             return;
         }
-        let (node, address) = (self.cluster.id(), &self.address);
+        let (node, address) = (&self.control.links().node, &self.address);
         match is_lasting {
             Some(true) => tracing::warn!(%node, %address, error, "can't link with a node"),
             Some(false) => tracing::info!(%node, %address, error, "can't reach a node"),
@@ -228,7 +227,7 @@ impl<P: Platform> Dialler<P> {
     fn pause_after(&self, ended: &Ended, lasted: Duration, pause: Duration) -> Duration {
         if ended.is_lasting() {
             PAUSE_REJECTED
-        } else if lasted >= self.cluster.inner.settings.times.silent_after {
+        } else if lasted >= self.control.links().settings.times.silent_after {
             PAUSE_MIN
         } else {
             (pause * 2).min(PAUSE_MAX)
@@ -239,13 +238,15 @@ impl<P: Platform> Dialler<P> {
     async fn wait_until_due(&self) -> bool {
         while self.target.wanted.get() {
             let (has_other, peer) = {
-                let links = self.cluster.inner.links.borrow();
+                let links = self.control.links().table.borrow();
                 (links.has_other_link(&self.target, self.purpose), links.at(&self.address))
             };
             let is_due = match self.purpose {
                 LinkPurpose::Control => true,
                 // It follows the control connection. Only the node with the lower id dials it, as one serves both.
-                LinkPurpose::Data => peer.is_some_and(|peer| self.cluster.own().node < peer.node),
+                LinkPurpose::Data => {
+                    peer.is_some_and(|peer| self.control.agent().borrow().node_identity().node < peer.node)
+                }
             };
             if !has_other && is_due {
                 return true;
@@ -257,7 +258,7 @@ impl<P: Platform> Dialler<P> {
                 biased;
                 () = self.due() => {}
                 // A change of the expected nodes is not notified.
-                () = self.cluster.inner.platform.sleep(PAUSE_REJECTED), if has_other => {}
+                () = self.control.links().platform.sleep(PAUSE_REJECTED), if has_other => {}
             }
         }
         false
@@ -265,14 +266,14 @@ impl<P: Platform> Dialler<P> {
 
     /// Half of the pause to all of it, so that two nodes do not keep dialling each other at the same time.
     fn jittered(&self, pause: Duration) -> Duration {
-        let part = (identity::random(&self.cluster.inner.platform) % 512) as u32;
+        let part = (self.control.links().platform.random() % 512) as u32;
         pause * (512 + part) / 1024
     }
 
     /// Dials once. Returns how the connection ended and how long it was established.
     async fn dial(&self) -> Result<(Ended, Duration), HandshakeError> {
-        let cluster = &self.cluster;
-        count(&cluster.inner.counters.dials);
+        let control = &self.control;
+        control.links().counters.borrow_mut().dials += 1;
         if self.purpose == LinkPurpose::Control {
             self.target.name.refresh();
         }
@@ -288,18 +289,18 @@ impl<P: Platform> Dialler<P> {
 
     async fn secure_and_run(
         &self,
-        stream: P::LinkStream,
+        stream: Stream<C>,
         at: SocketAddr,
     ) -> Result<(Ended, Duration), HandshakeError> {
-        let cluster = &self.cluster;
-        match cluster.inner.tls.clone() {
+        let control = &self.control;
+        match control.links().tls.clone() {
             None => self.run_connection(MaybeTls::Plain(stream), at).await,
             Some(tls) => {
                 // If the peer rejects this node's certificate, the first read reports it.
                 let host = self.address.rsplit_once(':').map_or(self.address.as_str(), |(host, _)| host);
                 let host = host.trim_start_matches('[').trim_end_matches(']');
                 let secured = self.in_time(tls.dial(stream, host)).await??;
-                cluster.inner.counters.count_tls_handshake(&secured);
+                control.links().counters.borrow_mut().count_tls_handshake(&secured);
                 let exchanged = self.run_connection(MaybeTls::Tls(Box::new(secured)), at).await;
                 exchanged.map_err(|error| error.of_tls(&format!("the node at {host}")))
             }
@@ -309,7 +310,7 @@ impl<P: Platform> Dialler<P> {
     /// Starts anew if the dial becomes due meanwhile: the system repeats a packet that was lost while the peer was down
     /// only after a second. A forged LINK_HELLO also makes it due, so the second attempt gets its whole time, and further
     /// ones run beside it.
-    async fn connect(&self) -> Result<(P::LinkStream, SocketAddr), HandshakeError> {
+    async fn connect(&self) -> Result<(Stream<C>, SocketAddr), HandshakeError> {
         tokio::select! {
             biased;
             stream = self.in_time(self.connect_once()) => return Ok(stream??),
@@ -323,8 +324,8 @@ impl<P: Platform> Dialler<P> {
     }
 
     /// Makes an attempt each time the dial becomes due, in place of the last one, and at most each [`PAUSE_MIN`].
-    async fn connect_when_due(&self) -> (P::LinkStream, SocketAddr) {
-        let platform = &self.cluster.inner.platform;
+    async fn connect_when_due(&self) -> (Stream<C>, SocketAddr) {
+        let platform = &self.control.links().platform;
         let due_again = async || {
             platform.sleep(PAUSE_MIN).await;
             self.due().await;
@@ -339,13 +340,13 @@ impl<P: Platform> Dialler<P> {
         }
     }
 
-    async fn connect_once(&self) -> io::Result<(P::LinkStream, SocketAddr)> {
+    async fn connect_once(&self) -> io::Result<(Stream<C>, SocketAddr)> {
         self.connect_to_any(&self.target.name.addresses()).await
     }
 
     /// Tries the addresses in their order, and returns the first connection.
-    async fn connect_to_any(&self, addresses: &[SocketAddr]) -> io::Result<(P::LinkStream, SocketAddr)> {
-        let platform = &self.cluster.inner.platform;
+    async fn connect_to_any(&self, addresses: &[SocketAddr]) -> io::Result<(Stream<C>, SocketAddr)> {
+        let platform = &self.control.links().platform;
         let [first, others @ ..] = addresses else { return Err(io::Error::other("the name has no address")) };
         let mut attempt = pin!(async { Ok((platform.dial(*first).await?, *first)) });
         if others.is_empty() {
@@ -366,23 +367,23 @@ impl<P: Platform> Dialler<P> {
 
     async fn run_connection(
         &self,
-        mut stream: MaybeTls<P::LinkStream>,
+        mut stream: MaybeTls<Stream<C>>,
         at: SocketAddr,
     ) -> Result<(Ended, Duration), HandshakeError> {
-        let cluster = &self.cluster;
+        let control = &self.control;
         let established =
-            self.in_time(handshake::dial(cluster, &mut stream, self.purpose, &self.address)).await??;
-        let began = cluster.now();
+            self.in_time(handshake::dial(control, &mut stream, self.purpose, &self.address)).await??;
+        let began = control.links().platform.now();
         let ended = match self.purpose {
             LinkPurpose::Control => self.run_control(stream, established, at).await,
             LinkPurpose::Data => self.run_data(stream, established).await,
         };
-        Ok((ended, cluster.now().since(began)))
+        Ok((ended, control.links().platform.now().since(began)))
     }
 
     async fn run_control(
         &self,
-        stream: MaybeTls<P::LinkStream>,
+        stream: MaybeTls<Stream<C>>,
         established: Established,
         at: SocketAddr,
     ) -> Ended {
@@ -395,16 +396,16 @@ impl<P: Platform> Dialler<P> {
         }
         target.changed.notify_one();
         *target.last_error.borrow_mut() = None;
-        let ended = connection::run(&self.cluster, stream, established).await;
+        let ended = connection::run(&self.control, stream, established).await;
         target.connected_to.set(None);
         ended
     }
 
     /// Also returns when the address has come to lead to another node. The connection then goes on by itself.
-    async fn run_data(&self, stream: MaybeTls<P::LinkStream>, established: Established) -> Ended {
-        let (cluster, peer, (end, ended)) = (self.cluster.clone(), established.peer.disk, oneshot::channel());
-        self.cluster.inner.platform.spawn(async move {
-            let _ = end.send(connection::run(&cluster, stream, established).await);
+    async fn run_data(&self, stream: MaybeTls<Stream<C>>, established: Established) -> Ended {
+        let (control, peer, (end, ended)) = (self.control.clone(), established.peer.disk, oneshot::channel());
+        self.control.links().platform.spawn(async move {
+            let _ = end.send(connection::run(&control, stream, established).await);
         });
         let moved = async {
             while self.target.disk.get().is_none_or(|disk| disk == peer) {
@@ -419,13 +420,9 @@ impl<P: Platform> Dialler<P> {
     }
 
     async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T, HandshakeError> {
-        tokio::select! {
-            biased;
-            done = work => Ok(done),
-            () = self.cluster.inner.platform.sleep(DIAL_MAX) => {
-                let text = format!("no answer within {} ms", DIAL_MAX.as_millis());
-                Err(io::Error::new(io::ErrorKind::TimedOut, text).into())
-            }
-        }
+        let late = || {
+            io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {} ms", DIAL_MAX.as_millis()))
+        };
+        self.control.links().platform.timeout(DIAL_MAX, work).await.ok_or_else(|| late().into())
     }
 }

@@ -1,11 +1,9 @@
 //! Link handshake: LINK_HELLO and LINK_WELCOME, and the check whether to accept the peer.
 
-use super::ACCEPTED_MAX;
 use super::connection::Established;
-use crate::control::status::hex;
-use crate::control::{Cluster, count, identity};
+use super::{ACCEPTED_MAX, ControlPlane};
+use crate::peer::hex;
 use crate::peer::link_tls::LinkTlsError;
-use crate::platform::Platform;
 use multibeam_proto::cluster::{HandshakeVerdict, LinkCheck, RefusedPeer, Witness};
 use multibeam_wire::link::{
     ClusterId, Identity, LinkDecoder, LinkDirection, LinkHello, LinkPayload, LinkPurpose, LinkWelcome, NodeId,
@@ -98,14 +96,14 @@ struct HandshakeFrame {
 }
 
 /// The dialling side.
-pub(super) async fn dial<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
-    cluster: &Cluster<P>,
+pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
+    control: &C,
     stream: &mut S,
     purpose: LinkPurpose,
     address: &str,
 ) -> Result<Established, HandshakeError> {
     let (identity, own) = {
-        let agent = cluster.inner.agent.borrow();
+        let agent = control.agent().borrow();
         (agent.handshake_identity(), agent.node_identity().clone())
     };
     let hello = LinkHello {
@@ -117,14 +115,14 @@ pub(super) async fn dial<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
         zone: &own.zone,
     };
     // Later reports on other connections may overtake the answer.
-    let witness = cluster.inner.standing.witness.borrow().clone();
+    let witness = control.witness().borrow().clone();
     send(stream, &LinkPayload::Hello(hello)).await?;
     let mut input = Vec::new();
     let received = read_frame(stream, LinkDirection::ToDialler, &mut input).await?;
-    check_welcome(cluster, &received.welcome.ok_or(HandshakeError::NotALink)?, &witness, address)?;
-    let invited = cluster.inner.settings.names(address);
-    if let Some(cluster_id) = check_peer(cluster, &received.identity, invited)? {
-        join_cluster(cluster, &received.identity, cluster_id)?;
+    check_welcome(control, &received.welcome.ok_or(HandshakeError::NotALink)?, &witness, address)?;
+    let invited = control.links().settings.names(address);
+    if let Some(cluster_id) = check_peer(control, &received.identity, invited)? {
+        join_cluster(control, &received.identity, cluster_id)?;
     }
     let established = Established {
         peer: received.identity,
@@ -136,7 +134,7 @@ pub(super) async fn dial<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
         zone: String::new(),
         input,
     };
-    let checked = cluster.inner.agent.borrow().check_link(&established.link(cluster));
+    let checked = control.agent().borrow().check_link(&established.link(control));
     if checked == LinkCheck::Unproven {
         return Err(HandshakeError::Unproven(established.peer.node));
     }
@@ -144,31 +142,31 @@ pub(super) async fn dial<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// The accepting side. A rejected peer is told the reason.
-pub(super) async fn accept<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
-    cluster: &Cluster<P>,
+pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
+    control: &C,
     stream: &mut S,
 ) -> Result<Established, Failed> {
     let mut input = Vec::new();
     let received = read_frame(stream, LinkDirection::ToAcceptor, &mut input).await?;
-    if cluster.is_withdrawn() {
+    if control.is_withdrawn() {
         return Err(HandshakeError::Closed.into());
     }
     let Some((purpose, address, clients, weight, zone)) = received.hello else {
         return Err(HandshakeError::NotALink.into());
     };
-    let invited = cluster.inner.settings.names(&address);
-    let full = cluster.inner.links.borrow().accepted >= ACCEPTED_MAX;
+    let invited = control.links().settings.names(&address);
+    let full = control.links().table.borrow().accepted >= ACCEPTED_MAX;
     let checked =
-        if full { Err(HandshakeError::Full) } else { check_peer(cluster, &received.identity, invited) };
+        if full { Err(HandshakeError::Full) } else { check_peer(control, &received.identity, invited) };
     let joined = checked.and_then(|adopted| match adopted {
-        Some(cluster_id) if cluster.inner.tls.is_some() => {
-            join_cluster(cluster, &received.identity, cluster_id)
+        Some(cluster_id) if control.links().tls.is_some() => {
+            join_cluster(control, &received.identity, cluster_id)
         }
         // Any process can claim an address of the configuration. This node dials it and asks there.
         Some(_) | None => Ok(()),
     });
     if let Err(error) = joined {
-        if let Some(welcome) = cluster.welcome(&received.identity).filter(|_| error.needs_welcome()) {
+        if let Some(welcome) = welcome(control, &received.identity).filter(|_| error.needs_welcome()) {
             send(stream, &LinkPayload::Welcome(welcome)).await?;
         }
         if error.is_itself() {
@@ -181,9 +179,9 @@ pub(super) async fn accept<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
         let _ = stream.shutdown().await;
         return Err(Failed { peer: Some(received.identity.node), error });
     }
-    let welcome = cluster.welcome(&received.identity).ok_or(HandshakeError::Closed)?;
+    let welcome = welcome(control, &received.identity).ok_or(HandshakeError::Closed)?;
     send(stream, &LinkPayload::Welcome(welcome)).await?;
-    if cluster.own().cluster != welcome.identity.cluster {
+    if control.agent().borrow().node_identity().cluster != welcome.identity.cluster {
         // This node joined a cluster meanwhile. The peer dials again and learns that.
         return Err(HandshakeError::Closed.into());
     }
@@ -199,54 +197,60 @@ pub(super) async fn accept<P: Platform, S: AsyncRead + AsyncWrite + Unpin>(
     })
 }
 
+/// The answer to the LINK_HELLO of `peer`; see [`Witness::known`] for `None`.
+fn welcome<C: ControlPlane>(control: &C, peer: &Identity) -> Option<LinkWelcome> {
+    let agent = control.agent().borrow();
+    let identity = agent.handshake_identity();
+    let dialler = control.witness().borrow().known(identity.cluster, peer, agent.metadata())?;
+    Some(LinkWelcome { identity, disk_writes: control.disk_writes(), dialler })
+}
+
 /// Checks whether the disk of either node is out of date. `witness`: as it was before this node sent LINK_HELLO.
-fn check_welcome<P: Platform>(
-    cluster: &Cluster<P>,
+fn check_welcome<C: ControlPlane>(
+    control: &C,
     welcome: &LinkWelcome,
     witness: &Witness,
     address: &str,
 ) -> Result<(), HandshakeError> {
     let Identity { node, disk, .. } = welcome.identity;
-    if disk == cluster.own().disk {
+    if disk == control.agent().borrow().node_identity().disk {
         return Ok(());
     }
-    if !cluster.handle_welcome(welcome, address).map_err(|error| HandshakeError::Store(error.to_string()))? {
+    if !control.handle_welcome(welcome, address).map_err(|error| HandshakeError::Store(error.to_string()))? {
         return Err(HandshakeError::Changed);
     }
     if welcome.disk_writes < witness.writes(disk) {
-        count(&cluster.inner.counters.peers_rejected);
+        control.links().counters.borrow_mut().peers_rejected += 1;
         return Err(HandshakeError::Rejected(RefusedPeer::RolledBack(node)));
     }
     Ok(())
 }
 
 /// Checks the peer's identity. Returns the cluster that this node should join, if it has none.
-fn check_peer<P: Platform>(
-    cluster: &Cluster<P>,
+fn check_peer<C: ControlPlane>(
+    control: &C,
     peer: &Identity,
     invited: bool,
 ) -> Result<Option<ClusterId>, HandshakeError> {
-    let agent = cluster.inner.agent.borrow();
+    let agent = control.agent().borrow();
     let adopted = match agent.check_peer(peer, invited) {
         HandshakeVerdict::Accepted => None,
         HandshakeVerdict::Adopt(adopted) => Some(adopted),
         HandshakeVerdict::Refused(refused) => {
-            count(&cluster.inner.counters.peers_rejected);
+            control.links().counters.borrow_mut().peers_rejected += 1;
             return Err(HandshakeError::Rejected(refused));
         }
     };
     if agent.has_room(peer.disk) { Ok(adopted) } else { Err(HandshakeError::Full) }
 }
 
-fn join_cluster<P: Platform>(
-    cluster: &Cluster<P>,
+fn join_cluster<C: ControlPlane>(
+    control: &C,
     peer: &Identity,
     adopted: ClusterId,
 ) -> Result<(), HandshakeError> {
-    identity::store_cluster(&cluster.inner.store, adopted, None)
-        .map_err(|error| HandshakeError::Store(error.to_string()))?;
-    cluster.joined(adopted);
-    let (node, peer) = (cluster.id(), hex(peer.node.0));
+    control.join(adopted).map_err(|error| HandshakeError::Store(error.to_string()))?;
+    let (node, peer) = (&control.links().node, hex(peer.node.0));
     tracing::info!(%node, %peer, cluster = %format_args!("{:032x}", adopted.0), "joined the cluster of a peer");
     Ok(())
 }

@@ -3,8 +3,7 @@
 //! Only the first dial of a name waits for the resolver. Each later one uses the known addresses at once and requests a
 //! look-up beside it, whose answer starts another dial if the name has moved. A failed look-up changes no address.
 
-use super::DIALS_MAX;
-use crate::control::Cluster;
+use super::{ControlPlane, DIALS_MAX};
 use crate::platform::Platform;
 use multibeam_proto::mutations::{self, Mutation};
 use std::cell::{Cell, RefCell};
@@ -182,12 +181,12 @@ impl Addresses {
 }
 
 /// Looks up a name whenever that is requested, until it is forgotten.
-pub(super) async fn look_up<P: Platform>(cluster: Cluster<P>, text: String, name: Rc<Name>) {
-    let platform = &cluster.inner.platform;
-    let look_ups = Rc::clone(&cluster.inner.links.borrow().names.look_ups);
+pub(super) async fn look_up<C: ControlPlane>(control: C, text: String, name: Rc<Name>) {
+    let platform = &control.links().platform;
+    let look_ups = Rc::clone(&control.links().table.borrow().names.look_ups);
     loop {
         let has_failed =
-            name.error.borrow().is_some() && cluster.inner.links.borrow().targets.contains_key(&text);
+            name.error.borrow().is_some() && control.links().table.borrow().targets.contains_key(&text);
         tokio::select! {
             biased;
             () = name.requested.notified() => {}
@@ -204,19 +203,19 @@ pub(super) async fn look_up<P: Platform>(cluster: Cluster<P>, text: String, name
             // The first dial is waiting for this answer.
             let is_first = name.addresses.borrow().order.is_empty();
             if name.addresses.borrow_mut().found(&found) && !is_first {
-                tracing::info!(node = %cluster.id(), address = %text, ?found, "name has a new address");
-                cluster.inner.links.borrow().dial_now(&text);
+                tracing::info!(node = %control.links().node, address = %text, ?found, "name has a new address");
+                control.links().table.borrow().dial_now(&text);
             }
         }
         name.answered.notify_waiters();
-        leave_former_address(&cluster, &text);
+        leave_former_address(&control, &text);
         platform.sleep(LOOK_UP_PAUSE).await;
     }
 }
 
 /// If the link of a name leads to an unexpected node: closes it once the name has moved, and looks it up again until then.
-fn leave_former_address<P: Platform>(cluster: &Cluster<P>, text: &str) {
-    let links = cluster.inner.links.borrow();
+fn leave_former_address<C: ControlPlane>(control: &C, text: &str) {
+    let links = control.links().table.borrow();
     let Some(target) = links.targets.get(text) else { return };
     let Some(address) = target.misdirected_to() else { return };
     let mut addresses = target.name.addresses.borrow_mut();
