@@ -127,8 +127,7 @@ pub fn tls_records(bytes: &[u8]) {
 
 /// Connects a client that has had a session with the node.
 fn connect(choices: u8) -> (Client, Server) {
-    let tickets = Tickets::new(Duration::from_secs(60));
-    tickets.set_keys([(1, &[7; 32])].into_iter());
+    let tickets = Tickets::new(Duration::from_secs(60), [(1, &[7; 32])]);
     let resumption =
         if choices & 2 == 0 { Resumption::Tickets(Arc::new(tickets)) } else { Resumption::EarlyData };
     let tls = Some(server_config(client::certificate(), resumption, Arc::new(DefaultTimeProvider)));

@@ -8,6 +8,7 @@ pub mod capacity;
 mod cgroup;
 mod classes;
 mod cluster;
+mod current;
 mod file;
 mod keys;
 mod layers;
@@ -23,6 +24,7 @@ pub use auth::Auth;
 pub use cgroup::{Cgroup, installed_bytes};
 pub use classes::{ClassSetting, class_settings, overflow_word, route_word};
 pub use cluster::{ClusterSetting, ClusterSettings, LinkTlsFiles, SEEDS_MAX, can_vote, cluster_settings};
+pub use current::{Current, CurrentPublisher, CurrentReader, CurrentReaders};
 pub use keys::{Key, keys};
 pub use layers::{Origin, Overrides, unknown_variables};
 pub use limits::{Limit, LimitsFile};
@@ -90,8 +92,6 @@ pub struct NodeConfig {
     pub sources: BTreeMap<String, Origin>,
     /// `None` if the settings can't be read again.
     pub reload: Option<Reload>,
-    /// Reloads since the start.
-    pub reloads: u64,
 }
 
 /// Settings of connection tracking and stack sampling.
@@ -216,7 +216,6 @@ impl NodeConfig {
             cluster: ClusterSettings::default(),
             sources: BTreeMap::new(),
             reload: None,
-            reloads: 0,
         }
     }
 }

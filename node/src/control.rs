@@ -14,7 +14,6 @@ mod balance;
 mod bootstrap;
 pub mod certificates;
 mod classes;
-pub mod client_tls;
 mod clock;
 mod commands;
 mod drain;
@@ -28,6 +27,7 @@ mod leadership;
 mod overview;
 mod readings;
 mod recovery;
+mod reload;
 mod removal;
 mod requests;
 mod revocations;
@@ -56,14 +56,12 @@ pub use revocations::RevokeError;
 pub use status::{ClusterStatus, LinkStatus, MemberStatus, PartitionCounts, PartitionStatus, VoterStatus};
 pub use survey::Survey;
 
-use crate::config::ClusterSettings;
+use crate::config::{ClusterSettings, CurrentPublisher};
 use crate::control::certificates::Certificates;
-use crate::control::client_tls::ClientTls;
 use crate::control::runtime::{Control, Proposals};
 use crate::linux::monitor::Monitor;
 use crate::peer::hex;
 use crate::peer::link_thread::DataLinks;
-use crate::peer::link_tls::LinkTls;
 use crate::peer::links::outbox::StateToSend;
 use crate::peer::links::{self, Links};
 use crate::platform::Platform;
@@ -73,15 +71,15 @@ use events::EventLog;
 use fences::Fences;
 use leadership::LeaderWatch;
 use multibeam_consensus::{Consensus, Rpc, Settings, Setup, Store};
-use multibeam_proto::cluster::metadata::ClusterMetadata;
-use multibeam_proto::cluster::{Agent, Balance, ClusterConfig, FenceTarget, NodeIdentity};
+use multibeam_proto::cluster::metadata::{ClusterMetadata, TicketKey};
+use multibeam_proto::cluster::{Agent, Balance, FenceTarget, NodeIdentity};
 use multibeam_proto::{Replica, Time};
 use routes::WaitingChanges;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Mutex, Notify, Semaphore, mpsc};
 
 /// RPCs of the consensus that wait for the link task: up to seven voters with a few each.
 const RPCS_MAX: usize = 64;
@@ -102,8 +100,12 @@ struct Inner<P: Platform> {
     /// Id of this node for logs, 16 hexadecimal digits.
     id: String,
     settings: ClusterSettings,
-    client_tls: Option<ClientTls>,
-    certificates: Certificates,
+    current: RefCell<CurrentPublisher>,
+    certificates: RefCell<Certificates>,
+    /// Locked from the reading of files until their contents are in force.
+    reloading: Arc<Mutex<()>>,
+    /// The keys of session tickets that were published last.
+    ticket_keys: RefCell<Vec<TicketKey>>,
     agent: RefCell<Agent>,
     consensus: Consensus,
     store: Store,
@@ -173,14 +175,15 @@ impl<P: Platform> Cluster<P> {
     /// See [`ClusterError`].
     pub async fn start(
         platform: P,
-        settings: ClusterSettings,
-        config: ClusterConfig,
         opened: Opened,
-        tls: Option<LinkTls>,
+        certificates: Certificates,
         threads: OtherThreads<P::LinkStream>,
         addresses: Addresses,
     ) -> Result<(Self, mpsc::Receiver<Rpc>), ClusterError> {
         let Opened { store, identity } = opened;
+        let node_config = &threads.current.current().config;
+        let (settings, config) =
+            (node_config.cluster.clone(), node_config.cluster.cluster_config(&node_config.shard));
         let mut seed = [0; 8];
         platform.entropy(&mut seed);
         let (rpcs, rpcs_receiver) = mpsc::channel(RPCS_MAX);
@@ -224,7 +227,7 @@ impl<P: Platform> Cluster<P> {
             platform: platform.clone(),
             node: id.clone(),
             settings: settings.clone(),
-            tls,
+            tls: RefCell::new(certificates.links().cloned()),
             data_links: threads.data_links,
             table: RefCell::default(),
             counters: RefCell::default(),
@@ -233,8 +236,10 @@ impl<P: Platform> Cluster<P> {
             platform,
             id,
             settings,
-            client_tls: threads.client_tls,
-            certificates: threads.certificates,
+            current: RefCell::new(threads.current),
+            certificates: RefCell::new(certificates),
+            reloading: Arc::default(),
+            ticket_keys: RefCell::default(),
             agent: RefCell::new(agent),
             consensus,
             store,
@@ -277,6 +282,7 @@ impl<P: Platform> Cluster<P> {
         self.read_wall_clock();
         bootstrap::resume(self).await.map_err(|error| ClusterError::Consensus(error.to_string()))?;
         drive::spawn(self, rpcs_receiver);
+        self.inner.platform.spawn(self.clone().watch_files());
         self.inner.platform.spawn(self.clone().pass_on_proposals(proposals));
         if let Some(listener) = listener {
             links::accept::spawn(self, listener);
@@ -381,10 +387,8 @@ pub struct OtherThreads<S> {
     pub control: Control,
     pub metrics: Arc<[Arc<ShardMetrics>]>,
     pub monitor: Option<Monitor>,
-    /// Gets the keys of session tickets, which the shards use.
-    pub client_tls: Option<ClientTls>,
-    /// Kept up to date by the admin thread.
-    pub certificates: Certificates,
+    /// Publishes the settings for all threads.
+    pub current: CurrentPublisher,
 }
 
 /// The open store of a node and the identity that was read from it.

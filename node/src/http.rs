@@ -27,9 +27,7 @@ pub use audit::TARGET as AUDIT_TARGET;
 pub use console::Console;
 pub use exposition::Exposition;
 
-use crate::config::NodeConfig;
-use crate::control::certificates::Certificates;
-use crate::control::client_tls::ClientTls;
+use crate::config::CurrentReader;
 use crate::control::runtime::{Control, Health, PROBE_TIMEOUT};
 use crate::control::{ClusterControl, ControlError, LeaseStatus};
 use crate::linux::monitor::Monitor;
@@ -50,7 +48,7 @@ use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 const INDEX: &str = "Multibeam node
@@ -94,17 +92,11 @@ pub struct Admin {
     pub control: Control,
     pub cluster: ClusterControl,
     pub exposition: Arc<Exposition>,
-    /// For HTTPS.
-    pub client_tls: Option<ClientTls>,
-    /// Their files are watched here, where a slow disk delays no heartbeat.
-    pub certificates: Certificates,
     /// Advertised address of the client port, to which the page connects.
     pub clients: String,
     /// Number of shards over which partitions are spread.
     pub shards: u16,
     pub api: Arc<Api>,
-    /// The settings in force. The files of the keys are watched here, too.
-    pub config: watch::Sender<Arc<NodeConfig>>,
     pub monitor: Option<Monitor>,
     pub console: Arc<Console>,
     /// Held during work that would stall the server.
@@ -112,7 +104,6 @@ pub struct Admin {
     pub(crate) probed: Arc<tokio::sync::Mutex<LastProbe>>,
     /// The server has a loopback address.
     pub is_local: bool,
-    pub connections_max: usize,
     /// For the expiry of tokens.
     pub clock: Arc<dyn TimeProvider>,
     pub(crate) refusals: Arc<Mutex<RefusalLog>>,
@@ -125,10 +116,6 @@ type LastProbe = Option<(Instant, Option<Probed>)>;
 const PROBE_KEPT: Duration = Duration::from_millis(250);
 
 impl Admin {
-    fn config(&self) -> Arc<NodeConfig> {
-        Arc::clone(&self.config.borrow())
-    }
-
     /// `None` if a shard did not answer.
     async fn probe(&self) -> Option<Probed> {
         let mut last = self.probed.lock().await;
@@ -168,10 +155,15 @@ impl Admin {
 }
 
 /// Serves until `stop` is sent or dropped, then finishes the responses in progress.
-pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, stop: oneshot::Receiver<()>) {
-    tokio::task::spawn_local(admin.certificates.clone().watch());
-    tokio::task::spawn_local(reload::watch_keys(admin.config.subscribe(), admin.control.clone()));
-    tokio::task::spawn_local(reload::on_signal(admin.clone()));
+pub async fn serve<L: Listener<Addr = SocketAddr>>(
+    listener: L,
+    admin: Admin,
+    settings: CurrentReader,
+    stop: oneshot::Receiver<()>,
+) {
+    if let Some(source) = &settings.load().config.reload {
+        tokio::task::spawn_local(reload::on_signal(admin.clone(), Arc::clone(&source.requested)));
+    }
     tokio::task::spawn_local(console::feed(admin.clone()));
     let readings = Router::new()
         .route("/metrics", get(metrics))
@@ -197,8 +189,8 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, st
         .route("/reload", post(reload::reload))
         .route_layer(middleware::from_fn(origin::check_command))
         .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Admin), audit::record));
-    let tls = admin.client_tls.as_ref().map(ClientTls::acceptor);
-    let limits = server::Limits { connections: admin.connections_max, ..server::LIMITS };
+    let limits =
+        server::Limits { connections: settings.load().config.http_connections_max, ..server::LIMITS };
     let router = page::routes()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
@@ -207,7 +199,7 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, st
         .merge(api::routes(&admin))
         .layer(middleware::from_fn_with_state(admin.clone(), origin::check_host))
         .with_state(admin);
-    server::serve(listener, router, tls, limits, stop).await;
+    server::serve(listener, router, settings, limits, stop).await;
 }
 
 /// Only the admin thread takes these locks; axum needs state that other threads could share.

@@ -132,6 +132,13 @@ pub trait Platform: Clone + 'static {
     /// Starts a task on the current thread.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
 
+    /// Runs `work`, which may block, on a new thread with this name. It continues if the future is dropped.
+    fn run_blocking<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = io::Result<T>>;
+
     /// Opens a durable random-access file; a new one is empty.
     ///
     /// # Errors

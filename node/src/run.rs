@@ -8,15 +8,13 @@
 //!
 //! All I/O goes through [`Platform`]. Nothing here handles clients, topics or messages.
 
-use crate::config::NodeConfig;
+use crate::config::{Current, CurrentReaders, NodeConfig};
 use crate::control::certificates::Certificates;
-use crate::control::client_tls::ClientTls;
 use crate::control::runtime::{self, Control, Proposals};
 use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
 use crate::http::{self, Admin, Api, Console, Exposition};
 use crate::linux::monitor::MonitorSetup;
 use crate::peer::link_thread::{self, DataLinks, LinkSetup};
-use crate::peer::link_tls::LinkTls;
 use crate::platform::{Platform, ShardsSetup, Started};
 use crate::shard::event_loop::Loop;
 use crate::shard::gateway::GatewaySecret;
@@ -32,7 +30,7 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 /// Time for a shard to end after `stop_deadline`, before the node exits without it.
 const STOP_GRACE: Duration = Duration::from_secs(5);
@@ -98,14 +96,10 @@ pub async fn run<P: Platform>(
 ) -> Result<(), RunError> {
     // Before anything else, so that no shutdown request is missed.
     let shutdown = platform.shutdown();
-    let client_tls = config.tls.as_ref().map(|tls| ClientTls::load(tls, platform.certificate_clock()));
-    let client_tls = client_tls.transpose().map_err(RunError::Keys)?;
-    let link_tls =
-        config.cluster.tls.as_ref().map(|files| LinkTls::load(files, platform.certificate_clock()));
-    let link_tls = link_tls.transpose().map_err(|error| RunError::Keys(error.to_string()))?;
-    let certificates = Certificates::new(client_tls.clone(), link_tls.clone(), platform.certificate_clock());
+    let certificates = Certificates::load(&config, platform.certificate_clock()).map_err(RunError::Keys)?;
     let policy = config.auth.load().map_err(RunError::Keys)?;
     config.shard.access = Access::new(policy, platform.wall_ms(), platform.now());
+    let (current, settings) = Current::cell(config.clone(), certificates.transports(&config));
     let mut secret = [0; 16];
     platform.entropy(&mut secret);
     let gateway = GatewaySecret(u128::from_le_bytes(secret));
@@ -119,18 +113,17 @@ pub async fn run<P: Platform>(
     let metrics: Arc<[Arc<ShardMetrics>]> = (0..config.shards).map(|_| ShardMetrics::new()).collect();
     let lease = LeaseCell::none();
     let Started { listening, mailbox, links_mailbox, ended } =
-        start(&platform, &config, opened.replica(), &metrics, &lease, (client_tls.as_ref(), gateway)).await?;
+        start(&platform, &config, opened.replica(), &metrics, &lease, (settings.clone(), gateway)).await?;
     let data_links =
         spawn_links(&platform, &config, opened.node(), links_mailbox).map_err(RunError::Links)?;
-    let (control, requests, proposals) = runtime::control(config.shard.access.clone());
+    let (control, requests, proposals) = runtime::control();
     platform.spawn(runtime::serve_mailbox(platform.clone(), mailbox, config.shards, requests));
-    let settings = watch::Sender::new(Arc::new(config.clone()));
     let shards = control.clone();
     let watched = MonitorSetup {
         listening,
         ask: Box::new(move |question| Box::pin(shards.ask(question))),
         metrics: Arc::clone(&metrics),
-        config: settings.subscribe(),
+        settings: settings.clone(),
     };
     let monitor = platform.start_monitor(watched).map_err(RunError::Admin)?;
     let threads = OtherThreads {
@@ -139,10 +132,10 @@ pub async fn run<P: Platform>(
         data_links,
         control: control.clone(),
         metrics: Arc::clone(&metrics),
-        client_tls: client_tls.clone(),
-        certificates: certificates.clone(),
+        current,
     };
-    let cluster = join(&platform, &config, opened, (links, link_tls, proposals), threads, listening).await?;
+    let cluster =
+        join(&platform, &config, opened, (links, certificates, proposals), threads, listening).await?;
     let (cluster_control, cluster_requests) = control::cluster_control();
     platform.spawn(control::serve_cluster(cluster.clone(), cluster_requests));
 
@@ -151,11 +144,8 @@ pub async fn run<P: Platform>(
         cluster: cluster_control,
         exposition: Arc::new(
             Exposition::new(metrics, platform.wall_ms())
-                .with_certificates(certificates.clone())
                 .with_tracker(monitor.as_ref().map(|it| Arc::clone(&it.tracker))),
         ),
-        client_tls,
-        certificates,
         clients: cluster.own().clients.to_string(),
         shards: shard_count(&config),
         api: Arc::new(Api::new(
@@ -164,17 +154,16 @@ pub async fn run<P: Platform>(
             gateway,
             config.http_connections_max,
         )),
-        config: settings,
         monitor,
         console: Arc::new(Console::new(gateway)),
         background: Arc::default(),
         probed: Arc::default(),
         is_local: admin.ip().is_loopback(),
-        connections_max: config.http_connections_max,
         clock: platform.certificate_clock(),
         refusals: Arc::default(),
     };
-    let admin_server = spawn_admin(&platform, admin_listener, admin_state).map_err(RunError::Admin)?;
+    let admin_server =
+        spawn_admin(&platform, admin_listener, admin_state, settings).map_err(RunError::Admin)?;
     let own = cluster.own();
     let node = format!("{:016x}", own.node.0);
     tracing::info!(%node, address = %listening, %admin, "node started");
@@ -245,7 +234,7 @@ async fn start<P: Platform>(
     own: Replica,
     metrics: &Arc<[Arc<ShardMetrics>]>,
     lease: &LeaseCell,
-    (tls, gateway): (Option<&ClientTls>, GatewaySecret),
+    (settings, gateway): (CurrentReaders, GatewaySecret),
 ) -> Result<Started<P::RuntimeMailbox, P::Ended>, RunError> {
     let mut entropy = [0; 8];
     platform.entropy(&mut entropy);
@@ -257,22 +246,18 @@ async fn start<P: Platform>(
         ring_commands: config.ring_commands,
         ring_replies: config.shard.ring_replies,
     };
-    let (shard_config, limits, metrics) = (config.shard.clone(), config.limits.clone(), Arc::clone(metrics));
-    let lease = lease.clone();
+    let (metrics, lease) = (Arc::clone(metrics), lease.clone());
     let routes = Arc::new(Routes::new(own, 0, None, BTreeMap::new()));
-    let transports = multibeam_transport::Settings {
-        tls: tls.map(|tls| Arc::clone(&tls.config)),
-        requires_tls: tls.is_some_and(|tls| tls.settings.is_required),
-        origins: config.origins.clone(),
-    };
     let make = move |index: usize, kernel: P::Kernel| {
         let id = ShardId(u16::try_from(index).unwrap_or(u16::MAX));
         // A different seed for each shard.
         let seed = seed ^ (u64::from(id.0) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let routes = Arc::clone(&routes);
-        let shard = Shard::new(shard_config.clone(), ShardSetup { id, shards, routes, seed });
-        Loop::new(kernel, shard, limits.clone(), Arc::clone(&metrics[index]), lease.clone())
-            .with_transports(transports.clone())
+        let reader = settings.register();
+        let NodeConfig { shard, limits, .. } = reader.load().config.clone();
+        let shard = Shard::new(shard, ShardSetup { id, shards, routes, seed });
+        Loop::new(kernel, shard, limits, Arc::clone(&metrics[index]), lease.clone())
+            .with_settings(reader)
             .with_gateway(gateway)
     };
     platform.start_shards(&setup, make).await.map_err(RunError::Listen)
@@ -303,11 +288,11 @@ async fn join<P: Platform>(
     platform: &P,
     config: &NodeConfig,
     opened: Opened,
-    (links, tls, proposals): (Option<P::LinkListener>, Option<LinkTls>, Proposals),
+    (links, certificates, proposals): (Option<P::LinkListener>, Certificates, Proposals),
     threads: OtherThreads<P::LinkStream>,
     listening: SocketAddr,
 ) -> Result<Cluster<P>, RunError> {
-    let settings = config.cluster.clone();
+    let settings = &config.cluster;
     let at = match &links {
         Some(links) => Some(links.local_addr().map_err(RunError::Links)?.to_string()),
         None => None,
@@ -316,11 +301,8 @@ async fn join<P: Platform>(
         links: settings.advertise.clone().or(at).unwrap_or_else(|| NO_LINKS.to_owned()),
         clients: settings.advertise_clients.clone().unwrap_or_else(|| listening.to_string()),
     };
-    let cluster_config = settings.cluster_config(&config.shard);
     let single_node = !settings.is_configured();
-    let classes = cluster_config.classes.clone();
-    let started =
-        Cluster::start(platform.clone(), settings, cluster_config, opened, tls, threads, addresses).await;
+    let started = Cluster::start(platform.clone(), opened, certificates, threads, addresses).await;
     let (cluster, asked) = started.map_err(cluster_error)?;
     cluster.spawn(asked, proposals, links).await.map_err(cluster_error)?;
     if single_node && !cluster.wait_for_lease(SINGLE_NODE_START_MAX).await {
@@ -330,6 +312,7 @@ async fn join<P: Platform>(
         )));
     }
     if single_node {
+        let classes = settings.cluster_config(&config.shard).classes;
         cluster.apply_classes(classes).await.map_err(|error| RunError::Cluster(error.to_string()))?;
     }
     Ok(cluster)
@@ -379,11 +362,12 @@ fn spawn_admin<P: Platform>(
     platform: &P,
     listener: P::AdminListener,
     admin: Admin,
+    settings: CurrentReaders,
 ) -> io::Result<AdminServer> {
     let (stop, stopped) = oneshot::channel();
     let (end, ended) = oneshot::channel();
     platform.spawn_admin(listener, async move |listener| {
-        http::serve(listener, admin, stopped).await;
+        http::serve(listener, admin, settings.register(), stopped).await;
         let _ = end.send(());
     })?;
     Ok(AdminServer { stop, ended })

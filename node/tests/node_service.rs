@@ -3,14 +3,14 @@
 use multibeam_client::{
     Client, Config, ConnectionError, Event, GapReason, Position, Start, State, Subscription, TcpConnector,
 };
-use multibeam_node::config::NodeConfig;
+use multibeam_node::config::{NodeConfig, Reload};
 use multibeam_node::linux::os::{OsPlatform, StopHandle};
 use multibeam_node::{Ready, RunError, run};
 use multibeam_wire::{CloseCode, Generation};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
+use std::sync::{Arc, Barrier, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -25,10 +25,12 @@ struct Node {
 
 impl Node {
     fn start(data_dir: &Path, shards: usize) -> Self {
-        let mut config = NodeConfig::with_data_dir(data_dir.to_owned());
+        Self::with_config(NodeConfig { shards, ..NodeConfig::with_data_dir(data_dir.to_owned()) })
+    }
+
+    fn with_config(mut config: NodeConfig) -> Self {
         config.listen.set_port(0);
         config.admin.set_port(0);
-        config.shards = shards;
         let (started_in, started) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -297,6 +299,86 @@ fn notice_reaches_all_connected_clients() {
     });
     let (status, answer) = node.post("/publish", r#"{"topic": "alarm.fire", "text": "x"}"#);
     assert!(status == 400 && answer.contains("class sys."), "{status} {answer}");
+    node.stop();
+    std::fs::remove_dir_all(&dir).unwrap();
+}
+
+/// A node with four shards whose reloads read the settings that `change` makes.
+fn reloading_node(dir: &Path, change: impl Fn(&mut NodeConfig) + Send + Sync + 'static) -> Node {
+    let mut config = NodeConfig { shards: 4, ..NodeConfig::with_data_dir(dir.to_owned()) };
+    // No timer of a connection wakes a shard during a test.
+    config.shard.heartbeat_interval = Duration::from_secs(600);
+    config.shard.hello_timeout = Duration::from_secs(600);
+    let first = config.clone();
+    let load = move || {
+        let mut next = first.clone();
+        change(&mut next);
+        Ok(next)
+    };
+    config.reload = Some(Reload { load: Arc::new(load), requested: Arc::default() });
+    Node::with_config(config)
+}
+
+#[test]
+fn reload_reaches_sleeping_shards_and_the_admin_server() {
+    let dir = scratch("reload-rights");
+    let node = reloading_node(&dir, |config| config.auth.policy.anonymous = None);
+    block_on(async {
+        let clients: Vec<Client> = (1..=32).map(|seed| node.client(seed)).collect();
+        for client in &clients {
+            client.wait_connected().await.unwrap();
+        }
+        assert_eq!(node.post("/reload", "{}").0, 200);
+        for client in &clients {
+            let mut status = client.status();
+            while status.state == State::Connected {
+                status = client.status_after(status.version).await;
+            }
+        }
+    });
+    assert_eq!(node.get("/cluster").0, 401);
+    node.stop();
+    std::fs::remove_dir_all(&dir).unwrap();
+}
+
+#[test]
+fn reload_reaches_the_tracker_and_the_sampler() {
+    let dir = scratch("reload-monitor");
+    let node = reloading_node(&dir, |config| {
+        (config.monitor.trouble_after, config.monitor.sample_interval) = (None, None)
+    });
+    let wait_until_off = |is_off: bool| {
+        block_on(async {
+            // Each request for metrics makes the shards run a turn.
+            while node.get("/metrics").1.contains("tcp_tracking{source=\"off\"} 1") != is_off
+                || node.get("/flame?seconds=0").1.contains("stacks are not sampled") != is_off
+            {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        });
+    };
+    wait_until_off(false);
+    assert_eq!(node.post("/reload", "{}").0, 200);
+    wait_until_off(true);
+    node.stop();
+    std::fs::remove_dir_all(&dir).unwrap();
+}
+
+#[test]
+fn node_answers_while_a_reload_waits_for_the_file_system() {
+    let (dir, barrier) = (scratch("reload-slow"), Arc::new(Barrier::new(2)));
+    let reading = Arc::clone(&barrier);
+    let node = reloading_node(&dir, move |_| {
+        reading.wait();
+        reading.wait();
+    });
+    std::thread::scope(|scope| {
+        let reload = scope.spawn(|| node.post("/reload", "{}").0);
+        barrier.wait();
+        assert_eq!([node.get("/healthz").0, node.get("/cluster").0], [200; 2]);
+        barrier.wait();
+        assert_eq!(reload.join().unwrap(), 200);
+    });
     node.stop();
     std::fs::remove_dir_all(&dir).unwrap();
 }

@@ -1,7 +1,7 @@
 //! Tests the replacement of the files of links while a node runs, and the warnings before certificates expire.
 
 use crate::certificates::{Cluster, ManualClock, NOW, YEAR};
-use multibeam_node::config::LinkTlsFiles;
+use multibeam_node::config::{LinkTlsFiles, NodeConfig};
 use multibeam_node::control::certificates::{Certificates, Purpose};
 use multibeam_node::peer::link_tls::LinkTls;
 use multibeam_node::peer::link_tls::authority::Validity;
@@ -16,7 +16,7 @@ const DAY: u64 = 86_400;
 /// A node whose certificate comes from files.
 struct Node {
     files: LinkTlsFiles,
-    tls: LinkTls,
+    config: NodeConfig,
     certificates: Certificates,
     clock: Arc<ManualClock>,
 }
@@ -41,8 +41,14 @@ impl Node {
         fs::write(&files.ca, &cluster.ca).unwrap();
         issue(cluster, &files, NOW, NOW + days * DAY);
         let clock = ManualClock::at(NOW);
-        let tls = LinkTls::load(&files, clock.clone()).unwrap();
-        Self { certificates: Certificates::new(None, Some(tls.clone()), clock.clone()), files, tls, clock }
+        let mut config = NodeConfig::with_data_dir(folder);
+        config.cluster.tls = Some(files.clone());
+        Self { certificates: Certificates::load(&config, clock.clone()).unwrap(), files, config, clock }
+    }
+
+    fn reload(&mut self) -> Result<(), String> {
+        self.certificates = self.certificates.reloaded(&self.config);
+        self.certificates.errors().find_map(|(_, error)| error.cloned()).map_or(Ok(()), Err)
     }
 
     /// Whether this node can dial the peer, and whether the peer can dial it.
@@ -52,7 +58,8 @@ impl Node {
             let (dialled, accepted) = tokio::join!(dialler.dial(near, host), acceptor.accept(far));
             dialled.is_ok() && accepted.is_ok()
         };
-        [works(&self.tls, "node-b", peer).await, works(peer, "node-a", &self.tls).await]
+        let tls = self.certificates.links().unwrap();
+        [works(tls, "node-b", peer).await, works(peer, "node-a", tls).await]
     }
 
     /// The first sentence of each warning.
@@ -69,21 +76,21 @@ impl Node {
 #[tokio::test]
 async fn renewed_certificate_is_used_once_it_is_valid() {
     let cluster = Cluster::new();
-    let (node, peer) = (Node::new("renewed", &cluster, 1), cluster.node(&["node-b"]));
+    let (mut node, peer) = (Node::new("renewed", &cluster, 1), cluster.node(&["node-b"]));
     peer.clock.set(NOW + 2 * DAY);
     assert_eq!(node.links_with(&peer.tls).await, [false; 2]);
     issue(&cluster, &node.files, NOW + 60, NOW + YEAR);
-    assert!(node.certificates.reload().is_err());
+    assert!(node.reload().is_err());
     node.clock.set(NOW + 60);
-    node.certificates.reload().unwrap();
+    node.reload().unwrap();
     assert_eq!(node.links_with(&peer.tls).await, [true; 2]);
 }
 
 #[tokio::test]
 async fn unusable_files_are_reported_and_the_last_ones_stay() {
     let cluster = Cluster::new();
-    let (node, peer) = (Node::new("unusable", &cluster, 90), cluster.node(&["node-b"]));
-    let LinkTlsFiles { ca, certificate, key } = &node.files;
+    let (mut node, peer) = (Node::new("unusable", &cluster, 90), cluster.node(&["node-b"]));
+    let LinkTlsFiles { ca, certificate, key } = &node.files.clone();
     let other = Cluster::new();
     for (path, content, reason) in [
         (key, &*peer.key, "must be a pair"),
@@ -93,12 +100,12 @@ async fn unusable_files_are_reported_and_the_last_ones_stay() {
     ] {
         let before = fs::read(path).unwrap();
         fs::write(path, content).unwrap();
-        assert!(node.certificates.reload().unwrap_err().contains(reason), "{reason}");
+        assert!(node.reload().unwrap_err().contains(reason), "{reason}");
         let warnings = node.certificates.warnings();
         assert!(warnings.len() == 1 && warnings[0].contains(reason), "{warnings:?}");
         assert_eq!(node.links_with(&peer.tls).await, [true; 2]);
         fs::write(path, before).unwrap();
-        node.certificates.reload().unwrap();
+        node.reload().unwrap();
         assert_eq!(node.certificates.warnings(), [""; 0]);
     }
 }
@@ -107,10 +114,10 @@ async fn unusable_files_are_reported_and_the_last_ones_stay() {
 async fn ca_is_added_and_removed_without_a_restart() {
     let (old, new) = (Cluster::new(), Cluster::new());
     let both = Cluster::trusting(&[&old, &new]);
-    let (node, peer) = (Node::new("ca", &old, 90), new.node_of("node-b", &both));
+    let (mut node, peer) = (Node::new("ca", &old, 90), new.node_of("node-b", &both));
     for (ca, works) in [(&old.ca, false), (&both, true), (&old.ca, false)] {
         fs::write(&node.files.ca, ca).unwrap();
-        node.certificates.reload().unwrap();
+        node.reload().unwrap();
         assert_eq!(node.links_with(&peer).await, [works; 2]);
     }
 }
@@ -130,11 +137,11 @@ fn warnings_begin_30_days_or_a_quarter_of_the_validity_before_the_end() {
 #[test]
 fn only_the_ca_that_has_issued_the_certificate_counts() {
     let (cluster, other) = (Cluster::new(), Cluster::new());
-    let node = Node::new("issuer", &cluster, 90);
+    let mut node = Node::new("issuer", &cluster, 90);
     let [ending, lasting] =
         [1, 900].map(|days| other.authority.certificate(validity(NOW, NOW + days * DAY)).unwrap());
     fs::write(&node.files.ca, format!("{ending}{}{lasting}", cluster.ca)).unwrap();
-    node.certificates.reload().unwrap();
+    node.reload().unwrap();
     let expiries = node.certificates.expiries();
     let days: Vec<_> = expiries.iter().map(|expiry| (expiry.purpose, expiry.left_seconds / 86_400)).collect();
     assert_eq!(days, [(Purpose::Links, 90), (Purpose::LinkCa, 365)]);

@@ -219,6 +219,14 @@ impl Platform for SimPlatform {
         tokio::task::spawn_local(task);
     }
 
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        _: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        Ok(work())
+    }
+
     fn open_disk(&self, name: &str) -> io::Result<OpenDisk> {
         let (disk, fails_percent) = (self.node().disk(name), self.world.plan.host.disk_fails_percent);
         disk.set_sync_time(Duration::from_millis(self.world.plan.cluster.sync_ms));

@@ -7,8 +7,6 @@ use super::table::table;
 use clap::Args;
 use multibeam_node::config::{NodeConfig, keys, unknown_variables};
 use multibeam_node::control::certificates::Certificates;
-use multibeam_node::control::client_tls::ClientTls;
-use multibeam_node::peer::link_tls::LinkTls;
 use rustls::time_provider::DefaultTimeProvider;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -38,13 +36,10 @@ pub(super) struct ReloadArgs {
 pub(super) fn check_config(args: &CheckConfigArgs) -> Result<(), Failure> {
     let config = args.node.settings()?;
     config.auth.load()?;
-    let clock = Arc::new(DefaultTimeProvider);
-    let links = config.cluster.tls.as_ref().map(|files| LinkTls::load(files, clock.clone()));
-    let links = links.transpose().map_err(|error| error.to_string())?;
-    let clients = config.tls.as_ref().map(|tls| ClientTls::load(tls, clock.clone())).transpose()?;
+    let certificates = Certificates::load(&config, Arc::new(DefaultTimeProvider))?;
     let cores = std::thread::available_parallelism().map_or(usize::MAX, std::num::NonZero::get);
     let mut warnings = warnings(&config, cores);
-    warnings.extend(Certificates::new(clients, links, clock).warnings());
+    warnings.extend(certificates.warnings());
     warnings.extend(unknown_variables(std::env::vars_os().map(|(name, _)| name)));
     let setting = |key: multibeam_node::config::Key| {
         let source = config.sources.get(&key.name).map_or("default".to_owned(), ToString::to_string);

@@ -2,7 +2,7 @@
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{Access, ClassSet, Command, Overflow, ShardConfig, Stat, Time, built_in};
+use multibeam_proto::{Access, ClassSet, Overflow, ShardConfig, Stat, Time, built_in};
 use multibeam_testkit::sockets::Caps;
 use multibeam_token::Policy;
 use multibeam_wire::{
@@ -291,7 +291,7 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
     (ErrorCode::TopicReserved, |node, peer| peer.send(node, &publish(1, "sys.news", b""))),
     (ErrorCode::Forbidden, |node, peer| {
         let policy = Policy { anonymous: "subscribe a".parse().ok(), ..Policy::default() };
-        node.command(Command::Access(Access { policy: Arc::new(policy), wall_offset_ms: 0 }));
+        node.set_access(Access { policy: Arc::new(policy), wall_offset_ms: 0 });
         peer.send(node, &publish(1, "a", b""));
     }),
     (ErrorCode::GroupInvalid, |node, peer| peer.send(node, &subscribe(1, "a", Start::Group("a.b")))),

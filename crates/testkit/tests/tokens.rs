@@ -153,7 +153,7 @@ fn session_ends_with_its_token_unless_that_is_renewed() {
     node.advance(Duration::from_millis(200));
     assert_eq!([renewing.bye(&mut node), other.bye(&mut node)], [None, Some(CloseCode::TokenExpired as u16)]);
     // The wall clock is set, and a publish comes before the timer.
-    node.command(Command::Access(access(SECRET, START_S + 3)));
+    node.set_access(access(SECRET, START_S + 3));
     renewing.send(&mut node, &publish(1, "chat.42.a", b""));
     assert_eq!((renewing.bye(&mut node), node.stat(Stat::Stored)), (Some(CloseCode::TokenExpired as u16), 0));
 }
@@ -185,7 +185,7 @@ fn revocation_ends_all_sessions_of_its_subject_and_refuses_its_earlier_tokens() 
     assert!(closed.eq((0..2500).map(|n| n % 2 == 0)) && received.iter().all(|bye| bye.contains("code: 603")));
     assert_eq!(connect(&mut node, &sign(&claims("42"))).bye(&mut node), revoked);
     let mut back = client(&mut node, &Claims { iat: Some(START_S + 1), ..claims("44") });
-    node.command(Command::Access(access(&[b'x'; 32], START_S)));
+    node.set_access(access(&[b'x'; 32], START_S));
     assert_eq!([back.bye(&mut node), peers[1].bye(&mut node)], [revoked; 2], "their key was removed");
 }
 

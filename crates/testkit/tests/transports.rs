@@ -24,8 +24,7 @@ fn settings(resumption: Resumption) -> Settings {
 }
 
 fn with_tickets() -> Settings {
-    let tickets = Tickets::new(Duration::from_secs(60));
-    tickets.set_keys([(1, &[7; 32])].into_iter());
+    let tickets = Tickets::new(Duration::from_secs(60), [(1, &[7; 32])]);
     settings(Resumption::Tickets(Arc::new(tickets)))
 }
 

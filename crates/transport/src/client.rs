@@ -2,7 +2,7 @@
 //!
 //! Its WebSocket shares no code with that of the node, so that a bug is not repeated in the checks.
 
-use crate::tls::{Certificate, CurrentCertificate};
+use crate::tls::Certificate;
 use rcgen::{CertificateParams, KeyPair, PKCS_ED25519};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -31,10 +31,8 @@ pub static PEM: LazyLock<[String; 2]> = LazyLock::new(|| {
 /// # Panics
 /// If the node can't read it.
 #[must_use]
-pub fn certificate() -> Arc<CurrentCertificate> {
-    Arc::new(CurrentCertificate::new(
-        Certificate::from_pem(PEM[0].as_bytes(), PEM[1].as_bytes()).expect("a valid pair"),
-    ))
+pub fn certificate() -> Arc<Certificate> {
+    Arc::new(Certificate::from_pem(PEM[0].as_bytes(), PEM[1].as_bytes()).expect("a valid pair"))
 }
 
 /// Settings of a client that trusts [`PEM`]. Connections that share them resume their sessions.

@@ -4,7 +4,7 @@ mod certificate;
 mod records;
 mod tickets;
 
-pub use certificate::{Certificate, CertificateError, CurrentCertificate, Validity};
+pub use certificate::{Certificate, CertificateError, Validity};
 pub(crate) use records::{HELD_BYTES_MAX, Records};
 pub use tickets::Tickets;
 
@@ -37,7 +37,7 @@ pub enum Resumption {
 /// If rustls was built without cipher suites for TLS 1.3.
 #[must_use]
 pub fn server_config(
-    certificate: Arc<CurrentCertificate>,
+    certificate: Arc<Certificate>,
     resumption: Resumption,
     clock: Arc<dyn TimeProvider>,
 ) -> Arc<ServerConfig> {

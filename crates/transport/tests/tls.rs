@@ -21,7 +21,7 @@ struct Server {
 
 impl Server {
     fn new() -> Self {
-        let tickets = Resumption::Tickets(Arc::new(Tickets::new(Duration::from_secs(60))));
+        let tickets = Resumption::Tickets(Arc::new(Tickets::new(Duration::from_secs(60), [])));
         let tls = Some(server_config(client::certificate(), tickets, Arc::new(DefaultTimeProvider)));
         let (bytes, scratch) = (Vec::with_capacity(1 << 20), Vec::with_capacity(1 << 20));
         Self { settings: Settings { tls, ..Settings::default() }, bytes, scratch }

@@ -7,13 +7,20 @@ use std::path::Path;
 /// Bytes of one file: about 50 certificates. A wrong path, such as a log or a device, can't fill the memory.
 const PEM_BYTES_MAX: u64 = 64 * 1024;
 
-/// Contents of the files of one section.
+/// Contents of the files of `[tls]` or `[cluster.tls]`.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Pem {
     pub(crate) certificate: Vec<u8>,
     pub(crate) key: Vec<u8>,
     /// Empty for clients.
     pub(crate) ca: Vec<u8>,
+}
+
+impl std::fmt::Debug for Pem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // The key is secret.
+        f.write_str("Pem")
+    }
 }
 
 pub(crate) fn read_pem(path: &Path) -> io::Result<Vec<u8>> {

@@ -50,12 +50,7 @@ impl NodeConfig {
             (from != to).then_some(Change { key: key.name, from, to, restart: key.restart })
         };
         let changes: Vec<Change> = keys().into_iter().filter_map(change).collect();
-        let mut config = Self {
-            auth: new.auth.clone(),
-            origins: new.origins.clone(),
-            reloads: self.reloads + 1,
-            ..self.clone()
-        };
+        let mut config = Self { auth: new.auth.clone(), origins: new.origins.clone(), ..self.clone() };
         config.limits.trusted_proxies.clone_from(&new.limits.trusted_proxies);
         config.shard.presence = Arc::clone(&new.shard.presence);
         for limit in LimitsFile::ALL {

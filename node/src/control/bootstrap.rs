@@ -213,14 +213,14 @@ impl<P: Platform> Cluster<P> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ClusterSettings;
-    use crate::control::{Addresses, OtherThreads, open};
+    use crate::config::{ClusterSettings, Current, NodeConfig};
+    use crate::control::{Addresses, Certificates, OtherThreads, open};
     use crate::linux::os::OsPlatform;
     use crate::peer::link_thread::data_links;
     use crate::shard::lease::LeaseCell;
     use multibeam_proto::built_in;
-    use multibeam_proto::cluster::ClusterConfig;
     use multibeam_proto::cluster::metadata::{Batch, Op};
+    use std::sync::Arc;
     use tokio::task::LocalSet;
 
     /// Runs `test` with a node that is the only initial voter and has no cluster yet.
@@ -239,23 +239,19 @@ mod tests {
             let opened = open(&platform, &settings).unwrap();
             let addresses = Addresses { links: address, clients: "127.0.0.1:7400".to_owned() };
             let (data_links, _new_links) = data_links();
-            let (control, _requests, _proposals) =
-                crate::control::runtime::control(multibeam_proto::Access::default());
+            let (control, _requests, _proposals) = crate::control::runtime::control();
+            let config = NodeConfig { cluster: settings, ..NodeConfig::with_data_dir(dir.clone()) };
+            let certificates = Certificates::load(&config, platform.certificate_clock()).unwrap();
+            let (current, _) = Current::cell(config, Default::default());
             let threads = OtherThreads {
-                client_tls: None,
-                certificates: crate::control::certificates::Certificates::new(
-                    None,
-                    None,
-                    platform.certificate_clock(),
-                ),
+                current,
                 monitor: None,
                 lease: LeaseCell::none(),
                 data_links,
                 control,
-                metrics: std::sync::Arc::default(),
+                metrics: Arc::default(),
             };
-            let config = ClusterConfig::default();
-            let started = Cluster::start(platform, settings, config, opened, None, threads, addresses).await;
+            let started = Cluster::start(platform, opened, certificates, threads, addresses).await;
             let (cluster, _rpcs) = started.unwrap();
             test(&cluster).await;
             cluster.shutdown().await;

@@ -1,24 +1,11 @@
-//! Certificates of a node, for clients and for links: loads them again when their files change, and warns before they expire.
-//!
-//! ```text
-//!  files ─► Certificates::watch, reload (admin thread) ─► ClientTls, LinkTls ─► new handshakes
-//!                         └─► log, metrics, warnings of the status
-//! ```
-//!
-//! Tools such as cert-manager replace the files one after the other and send no signal. So the files are read periodically, and
-//! a set that can't be used leaves the last one in force.
+//! Certificates of a node, for clients and for links: loads them, loads them again when their files change, and tells when they
+//! expire.
 
-use crate::config::Pem;
-use crate::control::client_tls::ClientTls;
+use crate::config::{NodeConfig, Pem};
 use crate::peer::link_tls::LinkTls;
-use multibeam_transport::tls::Validity;
+use multibeam_transport::tls::{Certificate, Resumption, Tickets, Validity, server_config};
 use rustls::time_provider::TimeProvider;
-use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
-
-/// Interval at which the files are read again.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+use std::sync::Arc;
 
 const SECONDS_PER_DAY: i64 = 86_400;
 
@@ -62,23 +49,6 @@ impl Purpose {
     }
 }
 
-/// Puts checked files in force.
-pub(crate) type Install<'a> = Box<dyn FnOnce() + 'a>;
-
-/// TLS settings whose files can be replaced.
-pub(crate) trait Renewable: fmt::Debug + Send + Sync {
-    fn purpose(&self) -> Purpose;
-
-    /// May wait for a disk.
-    fn read(&self) -> Result<Pem, String>;
-
-    /// Checks what [`Renewable::read`] has returned, and changes nothing.
-    fn check(&self, pem: &Pem) -> Result<Install<'_>, String>;
-
-    /// Of the certificates in force.
-    fn validities(&self) -> Vec<(Purpose, Validity)>;
-}
-
 /// The end of a certificate in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expiry {
@@ -109,120 +79,144 @@ impl Expiry {
     }
 }
 
-#[derive(Debug)]
-struct Watched {
-    tls: Box<dyn Renewable>,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
-    /// `None` before the first look at the files.
-    in_force: Option<Pem>,
-    /// Why the present files are not in force.
+/// What was made of one set of files.
+#[derive(Clone, Debug)]
+struct Loaded<T> {
+    tls: T,
+    pem: Pem,
+    /// Why newer files were rejected.
     error: Option<String>,
 }
 
-impl fmt::Debug for State {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Leaves out the key.
-        f.debug_struct("State").field("error", &self.error).finish_non_exhaustive()
-    }
-}
-
-impl Watched {
-    /// Never held while a file is read, since the runtime thread takes it too.
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Reads and checks the files. Those that were refused are checked each time: a certificate may not have been valid yet.
-    fn prepare(&self) -> Result<Install<'_>, String> {
-        let prepared = self.tls.read().and_then(|pem| {
-            let is_in_force = self.state().in_force.as_ref() == Some(&pem);
-            Ok(if is_in_force { None } else { Some((self.tls.check(&pem)?, pem)) })
+impl<T: Clone> Loaded<T> {
+    /// Parses `pem`, unless `before` was made of the same bytes. Keeps `before` if the files can't be used. Rejected files
+    /// are checked again each time, because a certificate may not have been valid yet.
+    fn new(
+        before: Option<&Self>,
+        pem: Result<Pem, String>,
+        parse: impl FnOnce(&Pem) -> Result<T, String>,
+    ) -> Result<Self, String> {
+        let loaded = pem.and_then(|pem| {
+            let same = before.filter(|before| before.pem == pem);
+            Ok(Self { tls: same.map_or_else(|| parse(&pem), |same| Ok(same.tls.clone()))?, pem, error: None })
         });
-        let (subject, error) = (self.tls.purpose().subject(), prepared.as_ref().err());
-        let before = std::mem::replace(&mut self.state().error, error.cloned());
-        if let Some(error) = error.filter(|error| before.as_ref() != Some(error)) {
-            tracing::warn!(error, "{subject} not reloaded, the last one stays");
+        match (loaded, before) {
+            (Err(error), Some(before)) => Ok(Self { error: Some(error), ..before.clone() }),
+            (loaded, _) => loaded,
         }
-        let prepared = prepared?;
-        Ok(Box::new(move || {
-            if let Some((install, pem)) = prepared {
-                install();
-                self.state().in_force = Some(pem);
-                tracing::info!("{subject} loaded");
-            }
-        }))
+    }
+
+    fn log_change(&self, before: &Self, purpose: Purpose) {
+        if self.pem != before.pem {
+            tracing::info!("{} loaded", purpose.subject());
+        } else if let Some(error) = self.error.as_ref().filter(|_| self.error != before.error) {
+            tracing::warn!(error, "{} not reloaded, the previous one stays in use", purpose.subject());
+        }
     }
 }
 
-/// See the module's documentation. Clones share their state.
+/// One version of the certificates of a node.
 #[derive(Clone, Debug)]
 pub struct Certificates {
-    watched: Arc<[Watched]>,
+    clients: Option<Loaded<Arc<Certificate>>>,
+    links: Option<Loaded<LinkTls>>,
     clock: Arc<dyn TimeProvider>,
 }
 
 impl Certificates {
-    #[must_use]
-    pub fn new(clients: Option<ClientTls>, links: Option<LinkTls>, clock: Arc<dyn TimeProvider>) -> Self {
-        let clients = clients.map(|tls| Box::new(tls) as Box<dyn Renewable>);
-        let links = links.map(|tls| Box::new(tls) as Box<dyn Renewable>);
-        let watched = clients.into_iter().chain(links).map(|tls| Watched { tls, state: Mutex::default() });
-        Self { watched: watched.collect(), clock }
-    }
-
-    /// Reads all files again at once.
+    /// Reads the files that `config` names.
     ///
     /// # Errors
-    /// Names the unusable file, the reason and the remedy. No certificate has changed.
-    pub fn reload(&self) -> Result<(), String> {
-        let prepared: Result<Vec<_>, _> = self.watched.iter().map(Watched::prepare).collect();
-        prepared?.into_iter().for_each(|install| install());
-        Ok(())
+    /// Names the unusable file, the reason and the remedy.
+    pub fn load(config: &NodeConfig, clock: Arc<dyn TimeProvider>) -> Result<Self, String> {
+        Self { clients: None, links: None, clock }.read(config)
     }
 
-    /// Runs as long as the node, on a thread that may wait for a disk.
-    pub(crate) async fn watch(self) {
-        let mut warned = Vec::new();
-        while !self.watched.is_empty() {
-            self.watched.iter().filter_map(|watched| watched.prepare().ok()).for_each(|install| install());
-            let days = |expiry: Expiry| Some((expiry.purpose, expiry.days_to_warn_of()?));
-            let due: Vec<_> = self.expiries().into_iter().filter_map(days).collect();
-            for (purpose, days_left) in due.iter().filter(|due| !warned.contains(*due)) {
-                tracing::warn!(
-                    days_left,
-                    "{} expires soon or has expired; replace its files",
-                    purpose.subject()
-                );
-            }
-            warned = due;
-            tokio::time::sleep(RELOAD_INTERVAL).await;
-        }
+    /// Reads the files again. If those of a certificate can't be used, it stays and [`Certificates::errors`] tells why.
+    #[must_use]
+    pub fn reloaded(&self, config: &NodeConfig) -> Self {
+        self.read(config).unwrap_or_else(|error| unreachable!("a reload has added a certificate: {error}"))
+    }
+
+    fn read(&self, config: &NodeConfig) -> Result<Self, String> {
+        let clients = config.tls.as_ref().map(|tls| {
+            Loaded::new(self.clients.as_ref(), tls.source.read(), |pem| tls.source.parse(pem).map(Arc::new))
+        });
+        let links = config.cluster.tls.as_ref().map(|files| {
+            let parse =
+                |pem: &Pem| LinkTls::parse(files, pem, &self.clock).map_err(|error| error.to_string());
+            Loaded::new(self.links.as_ref(), LinkTls::read(files).map_err(|error| error.to_string()), parse)
+        });
+        Ok(Self { clients: clients.transpose()?, links: links.transpose()?, clock: Arc::clone(&self.clock) })
+    }
+
+    pub(super) fn log_changes(&self, before: &Self) {
+        self.clients.iter().zip(&before.clients).for_each(|(new, old)| new.log_change(old, Purpose::Clients));
+        self.links.iter().zip(&before.links).for_each(|(new, old)| new.log_change(old, Purpose::Links));
+    }
+
+    pub(super) fn clients(&self) -> Option<&Arc<Certificate>> {
+        self.clients.as_ref().map(|loaded| &loaded.tls)
+    }
+
+    #[must_use]
+    pub fn links(&self) -> Option<&LinkTls> {
+        self.links.as_ref().map(|loaded| &loaded.tls)
+    }
+
+    /// TLS and WebSocket for clients at the start of a node, which has no keys for session tickets yet.
+    pub(crate) fn transports(&self, config: &NodeConfig) -> multibeam_transport::Settings {
+        let tls = config.tls.as_ref().zip(self.clients()).map(|(tls, certificate)| {
+            let tickets = Resumption::Tickets(Arc::new(Tickets::new(tls.ticket_rotation, [])));
+            let resumption = if tls.early_data { Resumption::EarlyData } else { tickets };
+            server_config(Arc::clone(certificate), resumption, Arc::clone(&self.clock))
+        });
+        let requires_tls = config.tls.as_ref().is_some_and(|tls| tls.is_required);
+        multibeam_transport::Settings { tls, requires_tls, origins: config.origins.clone() }
     }
 
     #[must_use]
     pub fn expiries(&self) -> Vec<Expiry> {
-        let expiry = |(purpose, Validity { from, until })| Expiry {
-            purpose,
-            left_seconds: until - self.clock.current_time().map_or(0, |now| now.as_secs().cast_signed()),
-            warning_seconds: ((until - from) / 4).min(WARNING_SECONDS_MAX),
+        let expiry = |(purpose, validity): (Purpose, Option<Validity>)| {
+            validity.map(|Validity { from, until }| Expiry {
+                purpose,
+                left_seconds: until - self.clock.current_time().map_or(0, |now| now.as_secs().cast_signed()),
+                warning_seconds: ((until - from) / 4).min(WARNING_SECONDS_MAX),
+            })
         };
-        self.watched.iter().flat_map(|watched| watched.tls.validities()).map(expiry).collect()
+        let validities = [
+            (Purpose::Clients, self.clients().map(|certificate| certificate.validity())),
+            (Purpose::Links, self.links().and_then(|tls| tls.validity)),
+            (Purpose::LinkCa, self.links().and_then(|tls| tls.ca_validity)),
+        ];
+        validities.into_iter().filter_map(expiry).collect()
     }
 
-    /// For each set of files, why it is not in force.
-    pub fn errors(&self) -> impl Iterator<Item = (Purpose, Option<String>)> {
-        self.watched.iter().map(|watched| (watched.tls.purpose(), watched.state().error.clone()))
+    /// Logs each expiry that is near once per day. `logged`: the result of the last call.
+    pub(super) fn log_expiries(&self, logged: &[(Purpose, i64)]) -> Vec<(Purpose, i64)> {
+        let days = |expiry: Expiry| Some((expiry.purpose, expiry.days_to_warn_of()?));
+        let due: Vec<_> = self.expiries().into_iter().filter_map(days).collect();
+        for (purpose, days_left) in due.iter().filter(|due| !logged.contains(due)) {
+            tracing::warn!(days_left, "{} expires soon or has expired; replace its files", purpose.subject());
+        }
+        due
+    }
+
+    /// For each set of files, why its newest version was rejected.
+    pub fn errors(&self) -> impl Iterator<Item = (Purpose, Option<&String>)> {
+        let clients = self.clients.iter().map(|loaded| (Purpose::Clients, loaded.error.as_ref()));
+        clients.chain(self.links.iter().map(|loaded| (Purpose::Links, loaded.error.as_ref())))
     }
 
     /// Sentences for the status.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let refused = self.errors().filter_map(|(purpose, error)| {
-            Some(format!("The {} was not reloaded, and the last one stays: {}.", purpose.subject(), error?))
+            Some(format!(
+                "The {} was not reloaded, and the previous one stays in use: {}.",
+                purpose.subject(),
+                error?
+            ))
         });
         self.expiries().iter().filter_map(Expiry::warning).chain(refused).collect()
     }

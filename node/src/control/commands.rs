@@ -14,6 +14,7 @@ use super::{
     DrainError, LeaseStatus, RecoverError, RecoverOptions, RecoveryReport, RemoveError, RestoreError,
     RestoreReport, RevokeError,
 };
+use crate::config::Change;
 use crate::platform::Platform;
 use multibeam_proto::Question;
 use multibeam_proto::cluster::metadata::Backup;
@@ -68,6 +69,7 @@ enum Request {
     ClusterId(oneshot::Sender<ClusterId>),
     Survey(Question, oneshot::Sender<Survey>),
     Overviews(oneshot::Sender<super::Overviews>),
+    Reload(oneshot::Sender<Result<Vec<Change>, String>>),
 }
 
 /// Sends requests to the cluster of this process, from any thread.
@@ -191,6 +193,14 @@ impl ClusterControl {
         self.request(Request::Overviews).await
     }
 
+    /// Reads the settings again.
+    ///
+    /// # Errors
+    /// [`ControlError::Overloaded`]; the inner error says why nothing has changed.
+    pub async fn reload(&self) -> ChangeResult<Vec<Change>, String> {
+        self.request(Request::Reload).await
+    }
+
     /// 0 while the node belongs to no cluster.
     ///
     /// # Errors
@@ -231,6 +241,10 @@ pub async fn serve_cluster<P: Platform>(cluster: Cluster<P>, requests: ClusterRe
             Request::Overviews(reply) => {
                 let own = cluster.clone();
                 answer_later(&cluster, async move { own.overviews().await }, reply);
+            }
+            Request::Reload(reply) => {
+                let own = cluster.clone();
+                answer_later(&cluster, async move { own.reload().await }, reply);
             }
             Request::Backup(reply) => drop(reply.send(cluster.backup())),
             Request::Restore(backup, reply) => {

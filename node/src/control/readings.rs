@@ -1,6 +1,7 @@
 //! Metrics of the cluster for `/metrics`, and the lease status for `/readyz`.
 
 use super::Cluster;
+use super::certificates::Certificates;
 use super::status::{PartitionCounts, role};
 use crate::peer::hex;
 use crate::peer::link_thread::LinkTraffic;
@@ -70,6 +71,7 @@ struct PeerReading {
 /// Values of all cluster metrics at one moment.
 #[derive(Clone, Debug)]
 pub struct ClusterReadings {
+    pub(crate) certificates: Option<Certificates>,
     epoch: u64,
     members: usize,
     voters: usize,
@@ -325,6 +327,7 @@ impl<P: Platform> Cluster<P> {
         let peers =
             peers.filter(|peer| peer.peer.is_linked() || metadata.members().contains_key(&peer.peer.node));
         ClusterReadings {
+            certificates: Some(self.inner.certificates.borrow().clone()),
             epoch: metadata.epoch(),
             members: metadata.members().len(),
             voters: agent.voters().all().count(),
@@ -374,6 +377,7 @@ impl ClusterReadings {
             draining: false,
         };
         Self {
+            certificates: None,
             epoch: 17,
             members: 3,
             voters: 5,

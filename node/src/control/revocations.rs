@@ -35,7 +35,7 @@ impl<P: Platform> Cluster<P> {
     /// # Errors
     /// See [`RevokeError`]. With [`RevokeError::NotAgreed`] the revocation may still follow.
     pub async fn revoke(&self, subject: &str) -> Result<(), RevokeError> {
-        let lifetime_max = self.inner.control.policy().lifetime_max;
+        let lifetime_max = self.current().policy().lifetime_max;
         let deadline = self.now() + APPLIED_MAX;
         let revocation = loop {
             let agreed_ms = self.inner.agent.borrow().clocks().revocation_ms(self.now());

@@ -1,5 +1,5 @@
 //! Mailbox task of the runtime thread: probes the shards for `/healthz`, publishes for the admin server, passes on the
-//! cluster metadata and the keys for tokens, tells the shards to redirect clients, and tells them to stop.
+//! cluster metadata, wakes the shards after a reload, tells the shards to redirect clients, and tells them to stop.
 //!
 //! One task owns the mailbox ([`serve_mailbox`]); the admin server, [`crate::run()`] and the cluster tasks
 //! call it through [`Control`]. A probe uses the same ring and doorbell as all commands, so an answer shows
@@ -13,10 +13,9 @@ use inquiries::Inquiry;
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::replication::{PROBATION_MAX, Proposal};
 use multibeam_proto::{
-    Access, ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Replica, Room, Routes,
-    Settings, ShardId, Stored, Time,
+    ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Replica, Room, Routes, ShardId,
+    Stored, Time,
 };
-use multibeam_token::Policy;
 use multibeam_wire::ProducerId;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::discriminant;
@@ -27,9 +26,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// A shard that does not answer a probe within this time is reported as silent. A turn takes milliseconds;
 /// the rest is tolerance for a machine that stalls briefly.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Shards are told when the wall clock has moved by more than this against the monotonic clock.
-const CLOCK_STEP_MS: u64 = 50;
 
 /// Queued requests to the mailbox task.
 const REQUESTS_MAX: usize = 64;
@@ -86,9 +82,8 @@ pub struct Control {
     redirect: watch::Sender<Redirect>,
     balance: watch::Sender<Surplus>,
     routes: watch::Sender<Arc<Routes>>,
-    policy: watch::Sender<Arc<Policy>>,
     room: watch::Sender<Room>,
-    settings: watch::Sender<Option<Arc<Settings>>>,
+    settings_changed: watch::Sender<()>,
     served: watch::Receiver<u64>,
     slow: watch::Receiver<SlowUntil>,
     stop: mpsc::Sender<()>,
@@ -111,29 +106,24 @@ pub struct Requests {
     redirect: watch::Receiver<Redirect>,
     balance: watch::Receiver<Surplus>,
     routes: watch::Receiver<Arc<Routes>>,
-    policy: watch::Receiver<Arc<Policy>>,
     room: watch::Receiver<Room>,
-    settings: watch::Receiver<Option<Arc<Settings>>>,
-    /// What the shards have.
-    access: Access,
+    settings_changed: watch::Receiver<()>,
     served: watch::Sender<u64>,
     slow: watch::Sender<SlowUntil>,
     proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
     stop: mpsc::Receiver<()>,
 }
 
-/// `access`: what the shards start with.
 #[must_use]
-pub fn control(access: Access) -> (Control, Requests, Proposals) {
+pub fn control() -> (Control, Requests, Proposals) {
     let (requests, requests_out) = mpsc::channel(REQUESTS_MAX);
     let (publishes, publishes_out) = mpsc::channel(PUBLISHES_MAX);
     let (stop, stop_out) = mpsc::channel(1);
     let (redirect, redirect_out) = watch::channel(Redirect::None);
     let (balance, balance_out) = watch::channel(Surplus::default());
     let (routes, routes_out) = watch::channel(Arc::default());
-    let (policy, policy_out) = watch::channel(Arc::clone(&access.policy));
     let (room, room_out) = watch::channel(Room::default());
-    let (settings, settings_out) = watch::channel(None);
+    let (settings_changed, settings_out) = watch::channel(());
     let (served, served_out) = watch::channel(0);
     let (slow, slow_out) = watch::channel(SlowUntil::new());
     let (proposals, proposals_out) = mpsc::channel(PROPOSALS_MAX);
@@ -143,10 +133,8 @@ pub fn control(access: Access) -> (Control, Requests, Proposals) {
         redirect: redirect_out,
         balance: balance_out,
         routes: routes_out,
-        policy: policy_out,
         room: room_out,
-        settings: settings_out,
-        access,
+        settings_changed: settings_out,
         served,
         slow,
         proposals,
@@ -158,9 +146,8 @@ pub fn control(access: Access) -> (Control, Requests, Proposals) {
         redirect,
         balance,
         routes,
-        policy,
         room,
-        settings,
+        settings_changed,
         served: served_out,
         slow: slow_out,
         stop,
@@ -208,23 +195,14 @@ impl Control {
         self.room.send_if_modified(|known| std::mem::replace(known, Arc::clone(&room)) != room);
     }
 
-    pub fn configure(&self, settings: Settings) {
-        self.settings.send_replace(Some(Arc::new(settings)));
+    /// Wakes every shard, so that it reads the new version of the settings.
+    pub fn settings_changed(&self) {
+        self.settings_changed.send_replace(());
     }
 
     /// Gives every shard the newest cluster metadata.
     pub fn set_routes(&self, routes: Arc<Routes>) {
         self.routes.send_replace(routes);
-    }
-
-    /// Gives every shard the keys for tokens, and the time of the wall clock.
-    pub fn set_policy(&self, policy: Arc<Policy>) {
-        self.policy.send_replace(policy);
-    }
-
-    #[must_use]
-    pub fn policy(&self) -> Arc<Policy> {
-        Arc::clone(&self.policy.borrow())
     }
 
     /// The topic classes of the cluster; `None` before this node knows them.
@@ -264,10 +242,8 @@ pub async fn serve_mailbox<P: Platform>(
         mut redirect,
         mut balance,
         mut routes,
-        mut policy,
         mut room,
-        mut settings,
-        access,
+        mut settings_changed,
         served,
         slow,
         proposals,
@@ -277,7 +253,7 @@ pub async fn serve_mailbox<P: Platform>(
     platform.entropy(&mut producer);
     let producer = ProducerId(u128::from_le_bytes(producer));
     let mut task = MailboxTask::new(mailbox, shards, producer, served, proposals);
-    (task.access, task.slow) = (access, slow);
+    task.slow = slow;
     let mut timeout = None;
     loop {
         if !task.settle() {
@@ -297,41 +273,34 @@ pub async fn serve_mailbox<P: Platform>(
             }
         };
         tokio::select! {
-            biased;
-            () = task.mailbox.rung() => {}
-            Some(()) = stop.recv() => task.stop(),
-            Ok(()) = redirect.changed() => {
-                let redirect = *redirect.borrow_and_update();
-                task.set_redirect(redirect);
-            }
-            Ok(()) = balance.changed() => {
-                let surplus = balance.borrow_and_update().clone();
-                task.balance(surplus);
-            }
-            Ok(()) = routes.changed() => {
-                let routes = Arc::clone(&routes.borrow_and_update());
-                task.set_routes(routes);
-            }
-            Ok(()) = policy.changed() => {
-                let policy = Arc::clone(&policy.borrow_and_update());
-                task.set_access(Access::new(policy, platform.wall_ms(), platform.now()));
-            }
-            Ok(()) = room.changed() => {
-                let room = Arc::clone(&room.borrow_and_update());
-                task.tell_all(&Command::Room(room));
-            }
-            Ok(()) = settings.changed() => {
-                let settings = settings.borrow_and_update().clone();
-                settings.into_iter().for_each(|settings| task.tell_all(&Command::Configure(settings)));
-            }
-            () = timed_out => task.end_round(),
-            Some(publish) = publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
-            request = requests.recv() => match request {
-                Some(Request::Health(answer)) => task.enqueue(answer),
-                Some(Request::Inquiry(inquiry)) => task.begin_inquiry(inquiry),
-                None => return,
-            },
-        }
+                    biased;
+                    () = task.mailbox.rung() => {}
+                    Some(()) = stop.recv() => task.stop(),
+                    Ok(()) = redirect.changed() => {
+                        let redirect = *redirect.borrow_and_update();
+                        task.set_redirect(redirect);
+                    }
+                    Ok(()) = balance.changed() => {
+                        let surplus = balance.borrow_and_update().clone();
+                        task.balance(surplus);
+                    }
+                    Ok(()) = routes.changed() => {
+                        let routes = Arc::clone(&routes.borrow_and_update());
+                        task.set_routes(routes);
+                    }
+                    Ok(()) = room.changed() => {
+                        let room = Arc::clone(&room.borrow_and_update());
+                        task.tell_all(&Command::Room(room));
+                    }
+                    Ok(()) = settings_changed.changed() => task.tell_all(&Command::Configure(Arc::new(multibeam_proto::Settings { version: 0, shard: Default::default(), driver: Box::new(()) }))),
+        () = timed_out => task.end_round(),
+                    Some(publish) = publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
+                    request = requests.recv() => match request {
+                        Some(Request::Health(answer)) => task.enqueue(answer),
+                        Some(Request::Inquiry(inquiry)) => task.begin_inquiry(inquiry),
+                        None => return,
+                    },
+                }
     }
 }
 
@@ -371,7 +340,6 @@ struct MailboxTask<M> {
     /// By their numbers.
     inquiries: BTreeMap<u64, Inquiry>,
     inquiries_begun: u64,
-    access: Access,
     routes: Arc<Routes>,
     served: watch::Sender<u64>,
     slow: watch::Sender<SlowUntil>,
@@ -402,7 +370,6 @@ impl<M: Mailbox> MailboxTask<M> {
             redirect: Redirect::None,
             inquiries: BTreeMap::new(),
             inquiries_begun: 0,
-            access: Access::default(),
             routes: Arc::default(),
             served,
             slow: watch::Sender::default(),
@@ -550,14 +517,6 @@ impl<M: Mailbox> MailboxTask<M> {
     fn balance(&mut self, surplus: Surplus) {
         let clients = surplus.clients.div_ceil(u32::try_from(self.shards.len()).unwrap_or(u32::MAX));
         self.tell_all(&Command::Balance { clients, to: surplus.to_nodes });
-    }
-
-    fn set_access(&mut self, access: Access) {
-        let is_stepped = access.wall_offset_ms.abs_diff(self.access.wall_offset_ms) > CLOCK_STEP_MS;
-        if is_stepped || access.policy != self.access.policy {
-            self.access = access;
-            self.tell_all(&Command::Access(self.access.clone()));
-        }
     }
 
     fn set_routes(&mut self, routes: Arc<Routes>) {

@@ -129,7 +129,7 @@ impl<P: Platform> Cluster<P> {
         let agent = self.inner.agent.borrow();
         let metadata = agent.metadata();
         // Without TLS, any process can have itself dialled.
-        let is_trusted = self.inner.links.tls.is_some()
+        let is_trusted = self.inner.links.tls().is_some()
             || self.inner.settings.names(address)
             || metadata.members().values().any(|member| member.address == address);
         let own = OwnState {

@@ -324,7 +324,7 @@ impl<P: Platform> Cluster<P> {
         }
         let mut warnings =
             health::warnings(&self.inner.agent.borrow(), &self.inner.settings.times, self.now());
-        warnings.extend(self.inner.certificates.warnings());
+        warnings.extend(self.inner.certificates.borrow().warnings());
         warnings.extend(self.inner.links.table.borrow().names.warning());
         warnings.extend(
             self.inner.control.slow_replicas(self.now()).iter().filter_map(|slow| self.slow_warning(slow)),

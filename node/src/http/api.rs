@@ -65,7 +65,7 @@ async fn check_origin(
     let Some(origin) = request.headers().get(header::ORIGIN).cloned() else {
         return Ok(next.run(request).await);
     };
-    if !admin.config().origins.allow(origin.as_bytes()) {
+    if !peer.current.transports.origins.allow(origin.as_bytes()) {
         let detail = multibeam_transport::websocket::Origins::refusal(origin.as_bytes());
         return Err(admin.log_refusal(peer.address, Problem::closed(CloseCode::OriginRefused, detail)));
     }

@@ -10,9 +10,10 @@ use axum::middleware::Next;
 use axum::response::Response;
 use multibeam_proto::ClientAddress;
 use multibeam_proto::Time;
-use multibeam_token::{Authorization, Manage, Token, TokenError};
+use multibeam_token::{Authorization, Manage, Policy, Token, TokenError};
 use multibeam_wire::{CloseCode, ErrorCode};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 /// `EventSource` can't set headers, so GET requests of the API may have their token in this cookie.
 const COOKIE: &str = "multibeam_token=";
@@ -22,34 +23,34 @@ pub(super) struct Caller {
     pub(super) address: IpAddr,
     /// The token and its authorization; `None` for an anonymous caller.
     pub(super) token: Option<(String, Authorization)>,
+    pub(super) policy: Arc<Policy>,
 }
 
 impl FromRequestParts<Admin> for Caller {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, Problem> {
-        let peer = parts.extensions.get::<Peer>().copied();
+        let peer = parts.extensions.get::<Peer>();
         let peer = peer.ok_or_else(|| Problem::unavailable("the request has no connection"))?;
         let token =
             authenticate(parts, admin, peer).map_err(|problem| admin.log_refusal(peer.address, problem))?;
-        Ok(Self { address: peer.address, token })
+        Ok(Self { address: peer.address, token, policy: Arc::clone(peer.current.policy()) })
     }
 }
 
 fn authenticate(
     parts: &Parts,
     admin: &Admin,
-    peer: Peer,
+    peer: &Peer,
 ) -> Result<Option<(String, Authorization)>, Problem> {
-    let requires_tls = admin.client_tls.as_ref().is_some_and(|tls| tls.settings.is_required);
-    if requires_tls && !peer.has_tls && !peer.address.is_loopback() {
+    if peer.current.transports.requires_tls && !peer.has_tls && !peer.address.is_loopback() {
         return Err(Problem::closed(CloseCode::TlsRequired, "this node needs TLS; use https://"));
     }
-    let policy = admin.control.policy();
+    let policy = peer.current.policy();
     // A browser sends cookies for any page. With `*`, the list of origins does not tell which of them may use one.
     let takes_cookie = parts.method == Method::GET
         && parts.uri.path().starts_with("/v1/")
-        && !(admin.config().origins.allow_all() && parts.headers.contains_key(header::ORIGIN));
+        && !(peer.current.transports.origins.allow_all() && parts.headers.contains_key(header::ORIGIN));
     let text = bearer(&parts.headers).or_else(|| cookie(&parts.headers).filter(|_| takes_cookie));
     let Some(text) = text.filter(|_| !policy.keys.is_empty()) else {
         return if policy.anonymous.is_some() { Ok(None) } else { Err(TokenError::Missing.into()) };
@@ -83,7 +84,7 @@ impl Caller {
     /// # Errors
     /// The caller lacks the right. One without a token is asked for one.
     pub(super) fn require(&self, admin: &Admin, right: Manage) -> Result<(), Problem> {
-        if admin.control.policy().allows(self.authorization(), |rights| rights.may(right)) {
+        if self.policy.allows(self.authorization(), |rights| rights.may(right)) {
             return Ok(());
         }
         let problem = match self.authorization() {

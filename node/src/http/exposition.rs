@@ -41,12 +41,6 @@ impl Exposition {
     }
 
     #[must_use]
-    pub fn with_certificates(mut self, certificates: Certificates) -> Self {
-        self.0.register_collector(Box::new(certificates));
-        self
-    }
-
-    #[must_use]
     pub fn with_tracker(mut self, tracker: Option<Arc<Tracker>>) -> Self {
         if let Some(tracker) = tracker {
             self.0.register_collector(Box::new(Tcp(tracker)));
@@ -54,26 +48,26 @@ impl Exposition {
         self
     }
 
-    /// The current values. Those of the cluster and the latencies are left out if their threads did not answer.
+    /// The current values. Those of the cluster, the certificates and the latencies are left out if their threads did not answer.
     #[must_use]
     pub fn text(
         &self,
         cluster: Option<ClusterReadings>,
         latencies: Option<(LatencyReport, Arc<ClassSet>)>,
     ) -> String {
+        let mut registry = Registry::with_prefix("multibeam");
+        if let Some((report, classes)) = latencies {
+            registry.register_collector(Box::new(Latencies(report, classes)));
+        }
+        if let Some(mut readings) = cluster {
+            readings.certificates.take().into_iter().for_each(|it| registry.register_collector(Box::new(it)));
+            registry
+                .sub_registry_with_prefix("cluster")
+                .register_collector(Box::new(ClusterMetrics(readings)));
+        }
         let mut out = String::new();
         // Writing to a string can't fail.
-        let mut written = text::encode_registry(&mut out, &self.0);
-        if let Some((report, classes)) = latencies {
-            let mut registry = Registry::with_prefix("multibeam");
-            registry.register_collector(Box::new(Latencies(report, classes)));
-            written = written.and_then(|()| text::encode_registry(&mut out, &registry));
-        }
-        if let Some(readings) = cluster {
-            let mut registry = Registry::with_prefix("multibeam_cluster");
-            registry.register_collector(Box::new(ClusterMetrics(readings)));
-            written = written.and_then(|()| text::encode_registry(&mut out, &registry));
-        }
+        let written = [&self.0, &registry].into_iter().try_for_each(|it| text::encode_registry(&mut out, it));
         let written = written.and_then(|()| text::encode_eof(&mut out));
         debug_assert!(written.is_ok());
         out

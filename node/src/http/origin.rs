@@ -10,7 +10,9 @@
 //!   server does not answer. So a command needs that content type and no `Origin` ([`check_command`]).
 
 use super::caller::bearer;
+use super::server::Peer;
 use super::{Admin, JSON, failed};
+use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -19,8 +21,13 @@ use axum::response::Response;
 use std::net::IpAddr;
 
 /// Middleware for all requests. One with a token may have come through a reverse proxy, and is judged by that.
-pub(super) async fn check_host(State(admin): State<Admin>, request: Request, next: Next) -> Response {
-    let has_token = admin.config().auth.has_keys() && bearer(request.headers()).is_some();
+pub(super) async fn check_host(
+    State(admin): State<Admin>,
+    Extension(peer): Extension<Peer>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let has_token = peer.current.config.auth.has_keys() && bearer(request.headers()).is_some();
     if !admin.is_local || has_token || is_local(request.headers()) {
         return next.run(request).await;
     }

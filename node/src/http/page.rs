@@ -3,12 +3,13 @@
 //! Its files are part of the binary. `multibeam.min.js` is the bundle of `clients/js`, whose tests check that the copy
 //! is current. The page only reads from the admin server; for messages it is a client like any other.
 
+use super::server::Peer;
 use super::{Admin, INDEX, json};
-use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 
 const HTML: &str = "text/html";
 const SCRIPT: &str = "text/javascript";
@@ -58,10 +59,9 @@ async fn sdk() -> impl IntoResponse {
     ([(header::ACCESS_CONTROL_ALLOW_ORIGIN, "*")], file(SCRIPT, include_str!("page/multibeam.min.js")))
 }
 
-async fn settings(State(admin): State<Admin>) -> Response {
+async fn settings(State(admin): State<Admin>, Extension(peer): Extension<Peer>) -> Response {
     // Optional TLS is not used: browsers reject a self-signed certificate without asking.
-    let requires_tls = admin.client_tls.is_some_and(|tls| tls.settings.is_required);
-    let scheme = if requires_tls { "wss" } else { "ws" };
+    let scheme = if peer.current.transports.requires_tls { "wss" } else { "ws" };
     json(StatusCode::OK, &serde_json::json!({ "url": format!("{scheme}://{}", admin.clients) }))
 }
 

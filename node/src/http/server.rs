@@ -12,6 +12,7 @@
 //! is closed to make room. So a health check is answered while other connections are stuck. A [`Streaming`]
 //! response has no time limit while the client reads it. With a certificate, the first byte tells HTTPS from HTTP.
 
+use crate::config::{Current, CurrentReader};
 use axum::Router;
 use axum::serve::Listener;
 use hyper::Request;
@@ -20,11 +21,13 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use rustls::ServerConfig;
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
@@ -62,11 +65,12 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// First byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Extension of each request: where it comes from.
-#[derive(Clone, Copy, Debug)]
+/// Extension of each request: where it comes from, and the settings that apply to it.
+#[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) address: IpAddr,
     pub(super) has_tls: bool,
+    pub(super) current: Arc<Current>,
 }
 
 /// Extension of a response whose body goes on for long.
@@ -103,11 +107,11 @@ struct Connection {
 pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
     mut listener: L,
     router: Router,
-    tls: Option<TlsAcceptor>,
+    settings: CurrentReader,
     limits: Limits,
     mut stop: oneshot::Receiver<()>,
 ) {
-    let (stopping, stopped) = watch::channel(());
+    let ((stopping, stopped), settings) = (watch::channel(()), Rc::new(settings));
     let mut connections: Vec<Connection> = Vec::new();
     let mut was_full = false;
     loop {
@@ -129,10 +133,10 @@ pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
             close_one(&mut connections);
         }
         let activity = Rc::new(Cell::new(Activity::Waiting(Instant::now())));
-        let (router, stopped) = (router.clone(), stopped.clone());
-        let peer = Peer { address: from.ip().to_canonical(), has_tls: false };
+        let (router, stopped, settings) = (router.clone(), stopped.clone(), Rc::clone(&settings));
+        let address = from.ip().to_canonical();
         let task =
-            Served { router, limits, activity: Rc::clone(&activity), stopped, peer }.open(io, tls.clone());
+            Served { router, limits, activity: Rc::clone(&activity), stopped, settings, address }.open(io);
         connections.push(Connection { activity, task: spawn_local(task) });
         // The new connection reads its request before further ones are accepted, which could displace it.
         yield_now().await;
@@ -156,33 +160,36 @@ struct Served {
     limits: Limits,
     activity: Rc<Cell<Activity>>,
     stopped: watch::Receiver<()>,
-    peer: Peer,
+    settings: Rc<CurrentReader>,
+    address: IpAddr,
 }
 
 impl Served {
-    async fn open(mut self, io: impl AsyncRead + AsyncWrite + Unpin + 'static, tls: Option<TlsAcceptor>) {
-        let Some(tls) = tls else { return self.serve(io).await };
+    async fn open(mut self, io: impl AsyncRead + AsyncWrite + Unpin + 'static) {
+        let Some(tls) = self.settings.load().transports.tls.clone() else {
+            return self.serve(io, false).await;
+        };
         let (mut io, deadline) = (BufReader::with_capacity(1, io), self.activity.get().deadline(self.limits));
-        self.peer.has_tls = tokio::select! {
+        let has_tls = tokio::select! {
             biased;
             first = timeout_at(deadline, io.fill_buf()) => matches!(first, Ok(Ok([TLS_HANDSHAKE]))),
             _ = self.stopped.changed() => return,
         };
-        if !self.peer.has_tls {
-            self.serve(io).await;
-        } else if let Ok(Ok(io)) = timeout_at(deadline, tls.accept(io)).await {
-            self.serve(io).await;
+        if !has_tls {
+            self.serve(io, false).await;
+        } else if let Ok(Ok(io)) = timeout_at(deadline, acceptor(&tls).accept(io)).await {
+            self.serve(io, true).await;
         }
     }
 
     /// Serves until the connection ends, exceeds a limit, or `stopped` is closed and the last response is sent.
-    async fn serve(self, io: impl AsyncRead + AsyncWrite + Unpin + 'static) {
-        let Self { router, limits, activity, mut stopped, peer } = self;
+    async fn serve(self, io: impl AsyncRead + AsyncWrite + Unpin + 'static, has_tls: bool) {
+        let Self { router, limits, activity, mut stopped, settings, address } = self;
         let router = TowerToHyperService::new(router);
         let answering = Rc::clone(&activity);
         let answer = service_fn(move |mut request: Request<Incoming>| {
             answering.set(Activity::Answering(Instant::now()));
-            request.extensions_mut().insert(peer);
+            request.extensions_mut().insert(Peer { address, has_tls, current: Arc::clone(&settings.load()) });
             let (response, activity) = (router.call(request), Rc::clone(&answering));
             async move {
                 let response = response.await;
@@ -217,6 +224,15 @@ impl Served {
             }
         }
     }
+}
+
+/// Adapts the TLS settings of the client port to HTTPS.
+fn acceptor(clients: &ServerConfig) -> TlsAcceptor {
+    let mut config = clients.clone();
+    // An attacker could repeat a request in early data.
+    config.max_early_data_size = 0;
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Arc::new(config).into()
 }
 
 /// Body of a response. That of a stream renews the activity of its connection; hyper asks for more only while it can write.
@@ -255,7 +271,6 @@ mod tests {
     use super::*;
     use axum::routing::get;
     use std::io::Write;
-    use std::sync::Arc;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::Notify;
@@ -287,7 +302,9 @@ mod tests {
             };
             let router = Router::new().route("/", get("fine")).route("/slow", get(slow));
             let (stop, stopped) = oneshot::channel();
-            let task = spawn_local(serve(listener, router, None, limits, stopped));
+            let config = crate::config::NodeConfig::with_data_dir("x".into());
+            let settings = Current::cell(config, Default::default()).1.register();
+            let task = spawn_local(serve(listener, router, settings, limits, stopped));
             Self { address, asked, finish, stop, task }
         }
 

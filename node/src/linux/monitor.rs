@@ -20,13 +20,12 @@ pub use profile::{OFF_CPU_MAX, Profile, Sampling, WINDOW, Window};
 pub use sampler::Sampler;
 pub use tracker::{Source, Tracked, Tracker, Trouble, Troubled};
 
-use crate::config::NodeConfig;
+use crate::config::CurrentReaders;
 use crate::shard::metrics::ShardMetrics;
 use multibeam_proto::{Finding, Question};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::watch;
 
 type Answer = Pin<Box<dyn Future<Output = Option<Finding>>>>;
 
@@ -37,8 +36,7 @@ pub struct MonitorSetup {
     /// Asks all shards.
     pub ask: Box<dyn Fn(Question) -> Answer + Send>,
     pub metrics: Arc<[Arc<ShardMetrics>]>,
-    /// The monitor ends when its sender is dropped.
-    pub config: watch::Receiver<Arc<NodeConfig>>,
+    pub settings: CurrentReaders,
 }
 
 #[derive(Clone, Debug)]

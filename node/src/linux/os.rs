@@ -254,12 +254,20 @@ impl Platform for OsPlatform {
         })
     }
 
-    /// The runtime would wait for a thread of its own pool when the node stops, for as long as the resolver takes.
     async fn look_up(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
-        let (name, (result, answer)) = (name.to_owned(), oneshot::channel());
-        let work = move || drop(result.send(name.to_socket_addrs().map(Iterator::collect)));
-        std::thread::Builder::new().name("look-up".to_owned()).spawn(work)?;
-        answer.await.map_err(io::Error::other)?
+        let name = name.to_owned();
+        self.run_blocking("look-up", move || name.to_socket_addrs().map(Iterator::collect)).await?
+    }
+
+    /// This does not use the pool of tokio, whose runtime would wait for the work when the node stops.
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let (result, answer) = oneshot::channel();
+        std::thread::Builder::new().name(name.to_owned()).spawn(move || drop(result.send(work())))?;
+        answer.await.map_err(io::Error::other)
     }
 
     async fn dial(&self, address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
@@ -322,9 +330,8 @@ impl Platform for OsPlatform {
     }
 
     fn start_monitor(&self, setup: MonitorSetup) -> io::Result<Option<Monitor>> {
-        let profile = Arc::clone(&self.inner.profile);
-        let tracker = Tracker::start(setup, Arc::clone(&profile), self.inner.clock)?;
-        Ok(Some(Monitor { tracker, profile }))
+        let tracker = Tracker::start(setup, self.inner.clock)?;
+        Ok(Some(Monitor { tracker, profile: Arc::clone(&self.inner.profile) }))
     }
 
     fn shutdown(&self) -> impl Future<Output = ()> {

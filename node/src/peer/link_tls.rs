@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The link tasks call it, on any stream and with their own timeouts. It opens no socket and uses the given
-//! clock. Early data is off because it could be replayed. [`crate::control::certificates`] replaces the files; that affects only
+//! clock. Early data is off because it could be replayed. New files affect only
 //! later handshakes.
 
 pub mod authority;
@@ -19,7 +19,6 @@ pub use error::{HandshakeFailure, LinkTlsError, LinkTlsFile};
 pub use maybe_tls::MaybeTls;
 
 use crate::config::{LinkTlsFiles, Pem};
-use crate::control::certificates::{Install, Purpose, Renewable};
 use material::Material;
 use multibeam_proto::cluster::MEMBERS_MAX;
 use multibeam_transport::tls::Validity;
@@ -31,7 +30,7 @@ use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, CommonState, HandshakeKind, ServerConfig};
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use verifier::Verifier;
@@ -48,56 +47,17 @@ const PEERS_RESUMED_MAX: usize = 2 * MEMBERS_MAX;
 /// once: with fewer, the second connection needs a full handshake; more would stay unused.
 const TICKETS: usize = 2;
 
-impl LinkTlsFiles {
-    fn read(&self) -> Result<Pem, LinkTlsError> {
-        Ok(Pem {
-            ca: material::read(LinkTlsFile::Ca, &self.ca)?,
-            certificate: material::read(LinkTlsFile::Certificate, &self.certificate)?,
-            key: material::read(LinkTlsFile::Key, &self.key)?,
-        })
-    }
-}
-
-/// TLS for links in both directions. Clones share the certificates, and the sessions kept for resumption.
+/// TLS for links in both directions, made of one version of the files. Clones share the sessions that are kept for
+/// resumption. A new version has none, so that no session outlasts the CA that has admitted it.
 #[derive(Clone)]
 pub struct LinkTls {
-    /// `None` if it was made from their contents.
-    files: Option<LinkTlsFiles>,
-    clock: Arc<dyn TimeProvider>,
-    current: Arc<RwLock<Loaded>>,
-}
-
-/// What is made of one version of the files. Sessions end with it, so that none outlasts the CA that has admitted it.
-#[derive(Clone)]
-struct Loaded {
     connector: TlsConnector,
     acceptor: TlsAcceptor,
     verifier: Arc<Verifier>,
-    validities: Vec<(Purpose, Validity)>,
-}
-
-impl Loaded {
-    fn new(
-        ca: &[u8],
-        certificate: &[u8],
-        key: &[u8],
-        clock: &Arc<dyn TimeProvider>,
-    ) -> Result<Self, LinkTlsError> {
-        let provider = Arc::new(ring::default_provider());
-        let material = Material::from_pem(ca, certificate, key)?;
-        let verifier = Verifier::new(Arc::clone(&provider), Arc::clone(&material.roots), Arc::clone(clock));
-        let verifier = Arc::new(verifier.map_err(LinkTlsError::local)?);
-        material.check(&verifier)?;
-        let client = client_config(&provider, &material, clock)?;
-        let server = server_config(&provider, &material, clock, &verifier)?;
-        let validities = material.validities(&verifier);
-        Ok(Self {
-            connector: Arc::new(client).into(),
-            acceptor: Arc::new(server).into(),
-            verifier,
-            validities,
-        })
-    }
+    /// Validity of the certificate in this node's chain that expires first.
+    pub(crate) validity: Option<Validity>,
+    /// Validity of the CA that has issued this node's certificate.
+    pub(crate) ca_validity: Option<Validity>,
 }
 
 impl LinkTls {
@@ -107,9 +67,24 @@ impl LinkTls {
     /// Names the unusable file, the reason and the remedy. The node's own certificate gets the same checks as
     /// at its peers.
     pub fn load(files: &LinkTlsFiles, clock: Arc<dyn TimeProvider>) -> Result<Self, LinkTlsError> {
-        let Pem { ca, certificate, key } = files.read()?;
-        let tls = Self::from_pem(&ca, &certificate, &key, clock).map_err(|error| error.in_file_of(files))?;
-        Ok(Self { files: Some(files.clone()), ..tls })
+        Self::parse(files, &Self::read(files)?, &clock)
+    }
+
+    pub(crate) fn read(files: &LinkTlsFiles) -> Result<Pem, LinkTlsError> {
+        Ok(Pem {
+            ca: material::read(LinkTlsFile::Ca, &files.ca)?,
+            certificate: material::read(LinkTlsFile::Certificate, &files.certificate)?,
+            key: material::read(LinkTlsFile::Key, &files.key)?,
+        })
+    }
+
+    pub(crate) fn parse(
+        files: &LinkTlsFiles,
+        pem: &Pem,
+        clock: &Arc<dyn TimeProvider>,
+    ) -> Result<Self, LinkTlsError> {
+        Self::from_pem(&pem.ca, &pem.certificate, &pem.key, Arc::clone(clock))
+            .map_err(|error| error.in_file_of(files))
     }
 
     /// As [`LinkTls::load`], with the contents of the files.
@@ -122,12 +97,15 @@ impl LinkTls {
         key: &[u8],
         clock: Arc<dyn TimeProvider>,
     ) -> Result<Self, LinkTlsError> {
-        let current = Arc::new(RwLock::new(Loaded::new(ca, certificate, key, &clock)?));
-        Ok(Self { files: None, clock, current })
-    }
-
-    fn current(&self) -> Loaded {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        let provider = Arc::new(ring::default_provider());
+        let material = Material::from_pem(ca, certificate, key)?;
+        let verifier = Verifier::new(Arc::clone(&provider), Arc::clone(&material.roots), Arc::clone(&clock));
+        let verifier = Arc::new(verifier.map_err(LinkTlsError::local)?);
+        material.check(&verifier)?;
+        let connector = Arc::new(client_config(&provider, &material, &clock)?).into();
+        let acceptor = Arc::new(server_config(&provider, &material, &clock, &verifier)?).into();
+        let (validity, ca_validity) = material.validities(&verifier);
+        Ok(Self { connector, acceptor, verifier, validity, ca_validity })
     }
 
     /// Performs the client side of a handshake. `host` is the host part of the dialled HOST:PORT, a name or
@@ -144,11 +122,10 @@ impl LinkTls {
     {
         let name = server_name(host).ok_or_else(|| LinkTlsError::Host(host.to_owned()))?;
         let refused = |failure| LinkTlsError::Handshake { peer: format!("the node at {host}"), failure };
-        let Loaded { connector, verifier, .. } = self.current();
-        let dialled = connector.connect(name.clone(), stream).await;
+        let dialled = self.connector.connect(name.clone(), stream).await;
         let stream = dialled.map_err(|error| refused(HandshakeFailure::of(error)))?;
         let connection = stream.get_ref().1;
-        let verified = verifier.resumed_server(connection, &name);
+        let verified = self.verifier.resumed_server(connection, &name);
         verified.map_err(|error| refused(HandshakeFailure::of_tls(&error)))?;
         check_alpn(connection).map_err(refused)?;
         Ok(stream.into())
@@ -166,37 +143,13 @@ impl LinkTls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let refused = |failure| LinkTlsError::Handshake { peer: "the node that dialled".to_owned(), failure };
-        let Loaded { acceptor, verifier, .. } = self.current();
-        let accepted = acceptor.accept(stream).await;
+        let accepted = self.acceptor.accept(stream).await;
         let stream = accepted.map_err(|error| refused(HandshakeFailure::of(error)))?;
         let connection = stream.get_ref().1;
-        let verified = verifier.resumed_client(connection);
+        let verified = self.verifier.resumed_client(connection);
         verified.map_err(|error| refused(HandshakeFailure::of_tls(&error)))?;
         check_alpn(connection).map_err(refused)?;
         Ok(stream.into())
-    }
-}
-
-impl Renewable for LinkTls {
-    fn purpose(&self) -> Purpose {
-        Purpose::Links
-    }
-
-    fn read(&self) -> Result<Pem, String> {
-        let files = self.files.as_ref().ok_or("the certificate for links has no files")?;
-        files.read().map_err(|error| error.to_string())
-    }
-
-    fn check(&self, Pem { ca, certificate, key }: &Pem) -> Result<Install<'_>, String> {
-        let loaded = Loaded::new(ca, certificate, key, &self.clock).map_err(|error| match &self.files {
-            Some(files) => error.in_file_of(files).to_string(),
-            None => error.to_string(),
-        })?;
-        Ok(Box::new(|| *self.current.write().unwrap_or_else(PoisonError::into_inner) = loaded))
-    }
-
-    fn validities(&self) -> Vec<(Purpose, Validity)> {
-        self.current().validities
     }
 }
 

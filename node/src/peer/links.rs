@@ -100,10 +100,18 @@ pub(crate) struct Links<P: Platform> {
     /// Id of this node for logs.
     pub(crate) node: String,
     pub(crate) settings: ClusterSettings,
-    pub(crate) tls: Option<LinkTls>,
+    /// A reload replaces it on this thread.
+    pub(crate) tls: RefCell<Option<LinkTls>>,
     pub(crate) data_links: DataLinks<P::LinkStream>,
     pub(crate) table: RefCell<LinkTable>,
     pub(crate) counters: RefCell<DialCounters>,
+}
+
+impl<P: Platform> Links<P> {
+    /// TLS for the next handshake; `None` if links are not encrypted.
+    pub(crate) fn tls(&self) -> Option<LinkTls> {
+        self.tls.borrow().clone()
+    }
 }
 
 /// Attempts to connect and handshakes since the start.

@@ -26,7 +26,7 @@ mod transporting;
 pub use connections::{Footprint, footprint};
 pub use inspect::{Asleep, Sleeper};
 
-use crate::config::LoopLimits;
+use crate::config::{CurrentReader, LoopLimits};
 use crate::shard::close::CloseReason;
 use crate::shard::gateway::GatewaySecret;
 use crate::shard::kernel::{Event, Kernel};
@@ -42,7 +42,6 @@ use multibeam_proto::{
     Time, TurnQueue,
 };
 use multibeam_transport::HELD_BYTES_MAX;
-use multibeam_transport::websocket::Origins;
 use multibeam_wire::HEADER_BYTES;
 use multibeam_wire::limits::PAYLOAD_BYTES_MAX;
 use parked::ParkedInput;
@@ -60,13 +59,6 @@ const BATCH_CACHE_LINES: usize = 3;
 
 /// Commands that are taken from the mailbox together, so that the memory which they need is loaded in parallel.
 const COMMANDS_AHEAD: usize = 32;
-
-/// What a reload changes in a loop.
-#[derive(Debug)]
-pub struct LoopSettings {
-    pub limits: LoopLimits,
-    pub origins: Origins,
-}
 
 /// What the driver does after a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,6 +89,9 @@ pub struct Loop<K: Kernel> {
     kernel: K,
     shard: Shard,
     limits: LoopLimits,
+    settings: Option<CurrentReader>,
+    /// The version of the cell that was applied last.
+    settings_version: Option<u64>,
     metrics: Arc<ShardMetrics>,
     lease: LeaseCell,
     connections: Connections<K::Sock>,
@@ -165,8 +160,7 @@ impl<K: Kernel> Loop<K> {
                 && limits.stage_bytes > 0
         );
         assert!(limits.accept_budget > 0 && limits.send_budget > 0 && limits.command_budget > 0);
-        let sockets_max =
-            if mutations::on(Mutation::DescriptorReserveTaken) { usize::MAX } else { kernel.sockets_max() };
+        let limits = limits.within(sockets_max(&kernel));
         let threads = shard.threads();
         Self {
             kernel,
@@ -203,14 +197,23 @@ impl<K: Kernel> Loop<K> {
             connection_limit: LimitLog::default(),
             descriptor_limit: LimitLog::default(),
             redirect: Redirect::None,
-            limits: limits.within(sockets_max),
+            limits,
+            settings: None,
+            settings_version: None,
         }
     }
 
-    /// Replaces the default, which is no TLS, and WebSocket for local pages only.
+    /// Makes the loop follow the settings in a cell. Without one it has no TLS, and allows WebSocket for local pages only.
     #[must_use]
-    pub fn with_transports(self, transports: multibeam_transport::Settings) -> Self {
-        Self { transports, ..self }
+    pub fn with_settings(mut self, reader: CurrentReader) -> Self {
+        self.settings = Some(reader);
+        self.apply_settings();
+        self
+    }
+
+    #[must_use]
+    pub const fn settings(&self) -> Option<&CurrentReader> {
+        self.settings.as_ref()
     }
 
     /// Accepts connections of the HTTP API that has this secret.
@@ -234,6 +237,8 @@ impl<K: Kernel> Loop<K> {
         }
         self.take_events();
         self.take_commands(now);
+        // This follows the commands, so that a turn that takes `SettingsChanged` also sees the change.
+        self.apply_settings();
         self.accept(now);
         self.refresh_touched(now);
         self.read_newcomers(1, now);
@@ -306,7 +311,9 @@ impl<K: Kernel> Loop<K> {
             }
             let Some((from, command)) = self.commands.pop_front() else { break };
             self.log_redirect(&command);
-            self.configure(&command);
+            if matches!(command, Command::Configure(_)) {
+                continue;
+            }
             self.shard.command(ShardId(from as u16), command, now);
         }
         if popped {
@@ -314,13 +321,17 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    fn configure(&mut self, command: &Command) {
-        if let Command::Configure(settings) = command
-            && let Some(LoopSettings { limits, origins }) = settings.driver.downcast_ref()
-        {
-            self.limits = limits.clone().within(self.kernel.sockets_max());
-            self.transports.origins = origins.clone();
-        }
+    /// Applies the settings in the cell, if they have changed.
+    fn apply_settings(&mut self) {
+        let is_newer = |reader: &&CurrentReader| Some(reader.version()) > self.settings_version;
+        let Some(current) = self.settings.as_ref().filter(is_newer).map(CurrentReader::load) else { return };
+        self.settings_version = Some(current.version());
+        self.limits = current.config.limits.clone().within(sockets_max(&self.kernel));
+        self.transports = current.transports.clone();
+        let (own, shard) = (self.shard.id(), current.config.shard.clone());
+        self.shard.command(own, Command::Access(shard.access.clone()), Time::default());
+        let settings = multibeam_proto::Settings { version: 0, shard, driver: Box::new(()) };
+        self.shard.command(own, Command::Configure(Arc::new(settings)), Time::default());
     }
 
     /// Logs when redirecting clients starts and ends.
@@ -514,4 +525,8 @@ impl<K: Kernel> Loop<K> {
             self.metrics.publish(stats, &self.closed);
         }
     }
+}
+
+fn sockets_max(kernel: &impl Kernel) -> usize {
+    if mutations::on(Mutation::DescriptorReserveTaken) { usize::MAX } else { kernel.sockets_max() }
 }

@@ -2,7 +2,7 @@
 
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
-use multibeam_node::config::LoopLimits;
+use multibeam_node::config::{Current, CurrentPublisher, LoopLimits, NodeConfig};
 use multibeam_node::shard::event_loop::{Loop, Next};
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_node::shard::lease::LeaseCell;
@@ -28,6 +28,7 @@ pub(crate) struct Node {
     shard: Loop<ModelKernel>,
     pub(crate) sockets: Rc<RefCell<Sockets>>,
     runtime: ModelMailbox,
+    settings: CurrentPublisher,
     pub(crate) lease: LeaseCell,
     pub(crate) now: Time,
     pub(crate) done: bool,
@@ -55,13 +56,38 @@ impl Node {
             seed: 1,
         };
         let lease = LeaseCell::unlimited();
-        let shard = Loop::new(kernel, Shard::new(config, setup), limits, ShardMetrics::new(), lease.clone());
+        let node = NodeConfig {
+            shard: config.clone(),
+            limits: limits.clone(),
+            ..NodeConfig::with_data_dir("x".into())
+        };
+        let (settings, readers) = Current::cell(node, Default::default());
+        let shard = Loop::new(kernel, Shard::new(config, setup), limits, ShardMetrics::new(), lease.clone())
+            .with_settings(readers.register());
         let runtime = ModelMailbox::new(mailboxes, usize::from(shards));
-        Self { shard, sockets, runtime, lease, now: Time(1_000_000), done: false, between_halves: None }
+        Self {
+            shard,
+            sockets,
+            runtime,
+            settings,
+            lease,
+            now: Time(1_000_000),
+            done: false,
+            between_halves: None,
+        }
     }
 
-    pub(crate) fn with_transports(self, settings: multibeam_transport::Settings) -> Self {
-        Self { shard: self.shard.with_transports(settings), ..self }
+    pub(crate) fn with_transports(mut self, transports: multibeam_transport::Settings) -> Self {
+        self.settings.update(|present| Arc::new(Current { transports, ..Current::clone(present) })).unwrap();
+        self
+    }
+
+    /// Replaces the keys for tokens and the wall clock, as a reload does.
+    pub(crate) fn set_access(&mut self, access: multibeam_proto::Access) {
+        let mut next = Current::clone(self.settings.current());
+        next.config.shard.access = access;
+        self.settings.publish(Arc::new(next)).unwrap();
+        self.run();
     }
 
     pub(crate) fn turn(&mut self) {

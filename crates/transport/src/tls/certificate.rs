@@ -1,10 +1,10 @@
-//! Certificate of the client port, which can be replaced while the node serves.
+//! Certificate of the client port.
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, Tag};
 
@@ -95,28 +95,8 @@ fn read_validity(certificate: &[u8]) -> ASN1Result<Validity> {
     Ok(Validity { from: time(0)?, until: time(1)? })
 }
 
-/// The certificate that new handshakes use. All shards share it, and lock it once for each handshake.
-#[derive(Debug)]
-pub struct CurrentCertificate(RwLock<Certificate>);
-
-impl CurrentCertificate {
-    #[must_use]
-    pub const fn new(certificate: Certificate) -> Self {
-        Self(RwLock::new(certificate))
-    }
-
-    #[must_use]
-    pub fn load(&self) -> Certificate {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub fn replace(&self, certificate: Certificate) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = certificate;
-    }
-}
-
-impl ResolvesServerCert for CurrentCertificate {
+impl ResolvesServerCert for Certificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.load().key)
+        Some(Arc::clone(&self.key))
     }
 }

@@ -7,7 +7,6 @@
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls::server::ProducesTickets;
-use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
 /// Longest lifetime that TLS 1.3 allows.
@@ -18,22 +17,18 @@ const LIFETIME_MAX: Duration = Duration::from_secs(7 * 86_400);
 pub struct Tickets {
     lifetime: Duration,
     /// The keys with their numbers, the newest last.
-    keys: RwLock<Vec<(u64, LessSafeKey)>>,
+    keys: Vec<(u64, LessSafeKey)>,
 }
 
 impl Tickets {
-    /// `lifetime`: for how long a key is kept at least after it has been replaced.
+    /// `lifetime`: for how long a key is kept at least after it has been replaced. Each key comes with its number, and the
+    /// last one encrypts new tickets.
     #[must_use]
-    pub const fn new(lifetime: Duration) -> Self {
-        Self { lifetime, keys: RwLock::new(Vec::new()) }
-    }
-
-    /// Replaces the keys, each with its number. The last one encrypts new tickets.
-    pub fn set_keys<'a>(&self, keys: impl Iterator<Item = (u64, &'a [u8; 32])>) {
+    pub fn new<'a>(lifetime: Duration, keys: impl IntoIterator<Item = (u64, &'a [u8; 32])>) -> Self {
         let key = |(number, secret): (u64, &[u8; 32])| {
             Some((number, LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, secret).ok()?)))
         };
-        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = keys.filter_map(key).collect();
+        Self { lifetime, keys: keys.into_iter().filter_map(key).collect() }
     }
 }
 
@@ -47,8 +42,7 @@ impl ProducesTickets for Tickets {
     }
 
     fn encrypt(&self, session: &[u8]) -> Option<Vec<u8>> {
-        let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
-        let (number, key) = keys.last()?;
+        let (number, key) = self.keys.last()?;
         // Random nonces are safe for 2^32 tickets of a key, which is 200,000 per second for six hours.
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).ok()?;
@@ -61,8 +55,7 @@ impl ProducesTickets for Tickets {
     fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
         let (number, rest) = ticket.split_first_chunk()?;
         let (nonce, sealed) = rest.split_first_chunk()?;
-        let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
-        let (_, key) = keys.iter().find(|(key_number, _)| *key_number == u64::from_be_bytes(*number))?;
+        let (_, key) = self.keys.iter().find(|(key_number, _)| *key_number == u64::from_be_bytes(*number))?;
         let mut session = sealed.to_vec();
         let length = key
             .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(number), &mut session)
@@ -78,10 +71,8 @@ mod tests {
     use super::*;
 
     fn with_keys(numbers: &[u8]) -> Tickets {
-        let tickets = Tickets::new(Duration::from_secs(60));
         let secrets: Vec<[u8; 32]> = numbers.iter().map(|number| [*number; 32]).collect();
-        tickets.set_keys(secrets.iter().map(|secret| (secret[0].into(), secret)));
-        tickets
+        Tickets::new(Duration::from_secs(60), secrets.iter().map(|secret| (secret[0].into(), secret)))
     }
 
     #[test]

@@ -36,8 +36,7 @@ pub(super) async fn presence(
     let listed = Some(limit.unwrap_or(LISTED_DEFAULT)).filter(|limit| *limit <= LISTED_MAX);
     let listed = listed.ok_or_else(|| Problem::malformed(format!("limit must be 0 to {LISTED_MAX}")))?;
     let stream = format!("$presence.{topic}");
-    let policy = admin.control.policy();
-    if !policy.allows(caller.authorization(), |rights| {
+    if !caller.policy.allows(caller.authorization(), |rights| {
         rights.subscribe.allow(&stream) || rights.may(Manage::Monitor)
     }) {
         let problem = Problem::refused(

@@ -78,7 +78,7 @@ mod tests {
     fn each_caller_leaves_as_many_places_as_it_takes() {
         let shares = Shares::new("streams", 16);
         let take_all = |host: u8| {
-            let caller = Caller { address: [10, 0, 0, host].into(), token: None };
+            let caller = Caller { address: [10, 0, 0, host].into(), token: None, policy: Arc::default() };
             std::iter::from_fn(|| shares.take(&caller).ok()).collect::<Vec<_>>()
         };
         let taken = [1, 2, 3, 4, 5, 6].map(take_all);

@@ -24,7 +24,7 @@ pub fn drive_epoll<M: Mailbox>(
         if matches!(next, Next::Sleep(_)) && event_loop.should_trim_heap() {
             heap::trim();
         }
-        sampler.end_turn(began);
+        sampler.end_turn(began, event_loop.settings());
         match next {
             Next::Again => event_loop.kernel().wait(Some(Duration::ZERO))?,
             Next::Sleep(until) => event_loop.kernel().wait_until(until, &clock)?,

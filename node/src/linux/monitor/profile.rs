@@ -119,7 +119,6 @@ impl Sampling {
 
 #[derive(Debug, Default)]
 struct Shared {
-    settings: Option<MonitorSettings>,
     sampling: Sampling,
     off_cpu_until: Time,
     seconds: VecDeque<Second>,
@@ -149,14 +148,9 @@ pub struct Window {
 }
 
 impl Profile {
-    /// Nothing is sampled before [`Profile::configure`].
     #[must_use]
     pub fn new(clock: Clock) -> Self {
         Self { clock, shared: Mutex::default() }
-    }
-
-    pub fn configure(&self, settings: MonitorSettings) {
-        lock(&self.shared).settings = Some(settings);
     }
 
     /// Samples waits for this long from now.
@@ -173,12 +167,18 @@ impl Profile {
     }
 
     /// Takes what a shard has collected. `None`: another thread has the profile, and the shard does not wait.
-    pub(super) fn exchange(&self, turns: &mut Turns, samples: &mut Vec<Sample>, now: Time) -> Option<Orders> {
+    pub(super) fn exchange(
+        &self,
+        turns: &mut Turns,
+        samples: &mut Vec<Sample>,
+        settings: MonitorSettings,
+        now: Time,
+    ) -> Option<Orders> {
         let shared = &mut *self.shared.try_lock().ok()?;
         let number = now.0 / 1_000_000;
         if shared.seconds.back().is_none_or(|last| last.number < number) {
             let p99 = shared.seconds.back().map(|last| Duration::from_micros(last.turns.p99_us()));
-            if shared.settings.and_then(|it| it.off_cpu_above).is_some_and(|limit| p99 > Some(limit)) {
+            if settings.off_cpu_above.is_some_and(|limit| p99 > Some(limit)) {
                 shared.off_cpu_until = now + OFF_CPU_MAX;
             }
             shared.seconds.retain(|second| second.number + WINDOW.as_secs() >= number);
@@ -193,7 +193,7 @@ impl Profile {
                 .select_nth_unstable_by_key(SECOND_SAMPLES_MAX * 3 / 4, |it| std::cmp::Reverse(it.turn_us));
             second.samples.truncate(SECOND_SAMPLES_MAX * 3 / 4);
         }
-        let interval = shared.settings.and_then(|settings| settings.sample_interval);
+        let interval = settings.sample_interval;
         Some(Orders { interval, samples_waits: interval.is_some() && now < shared.off_cpu_until })
     }
 
@@ -230,11 +230,13 @@ mod tests {
     #[test]
     fn waits_are_sampled_for_a_minute_after_a_slow_second() {
         let profile = Profile::new(Clock::start());
-        profile.configure(MonitorSettings::default());
         let second = |number: u64, turn_us| {
             let mut turns = Turns::default();
             turns.record(turn_us);
-            profile.exchange(&mut turns, &mut Vec::new(), Time(number * 1_000_000)).unwrap().samples_waits
+            profile
+                .exchange(&mut turns, &mut Vec::new(), MonitorSettings::default(), Time(number * 1_000_000))
+                .unwrap()
+                .samples_waits
         };
         let turns = [(0, 15_000), (1, 25_000), (2, 1), (61, 1), (62, 1)];
         assert_eq!(turns.map(|(number, us)| second(number, us)), [false, false, true, true, false]);

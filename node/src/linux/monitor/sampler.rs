@@ -1,6 +1,7 @@
 //! Sampler: reads the perf events of a shard's thread after each turn, so that it knows the turn of each sample.
 
 use super::profile::{Orders, Place, Profile, Sample, Sampling, Stack, Turns};
+use crate::config::CurrentReader;
 use crate::linux::clock::Clock;
 use multibeam_proto::Time;
 use perf_event::data::Record;
@@ -73,7 +74,7 @@ impl Sampler {
         Self { profile, clock, orders, exchange_at, on_cpu: None, off_cpu: None, turns, pending }
     }
 
-    pub fn end_turn(&mut self, began: Time) {
+    pub fn end_turn(&mut self, began: Time, settings: Option<&CurrentReader>) {
         let now = self.clock.now();
         let (began_us, turn_us) = (self.clock.boot_us(began), now.0.saturating_sub(began.0));
         self.turns.record(turn_us);
@@ -99,7 +100,8 @@ impl Sampler {
         }
         self.pending.truncate(PENDING_MAX);
         if now >= self.exchange_at
-            && let Some(orders) = self.profile.exchange(&mut self.turns, &mut self.pending, now)
+            && let Some(settings) = settings.map(|reader| reader.load().config.monitor)
+            && let Some(orders) = self.profile.exchange(&mut self.turns, &mut self.pending, settings, now)
         {
             self.exchange_at = now + EXCHANGE_EACH;
             self.follow(orders);

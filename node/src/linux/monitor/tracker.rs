@@ -5,7 +5,8 @@
 
 use super::ebpf::{Ebpf, KernelCounts};
 use super::sock_diag::{self, Socket};
-use super::{MonitorSetup, Profile, lock};
+use super::{MonitorSetup, lock};
+use crate::config::NodeConfig;
 use crate::linux::clock::Clock;
 use crate::shard::refusal_log::RefusalLog;
 use multibeam_proto::{
@@ -125,18 +126,18 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// Its thread also passes changed settings to `profile`.
+    /// Starts the thread, which ends when the last handle is dropped.
     ///
     /// # Errors
     /// The system has no room for another thread.
-    pub fn start(setup: MonitorSetup, profile: Arc<Profile>, clock: Clock) -> io::Result<Arc<Self>> {
+    pub fn start(setup: MonitorSetup, clock: Clock) -> io::Result<Arc<Self>> {
         let tracker =
             Arc::new(Self { listening: setup.listening, tracked: Mutex::default(), ebpf: Mutex::default() });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let task = Task { tracker: Arc::clone(&tracker), setup, clock, state: State::default() };
         std::thread::Builder::new().name("tracker".to_owned()).spawn(move || {
             let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
-            runtime.block_on(task.run(&profile));
+            runtime.block_on(task.run());
         })?;
         Ok(tracker)
     }
@@ -186,19 +187,18 @@ fn cpu_time() -> Duration {
 }
 
 impl Task {
-    async fn run(mut self, profile: &Profile) {
-        let mut active_until = Time(0);
-        while self.setup.config.has_changed().is_ok() {
-            let (settings, now) = (self.setup.config.borrow().monitor, self.clock.now());
-            profile.configure(settings);
+    async fn run(mut self) {
+        let (reader, mut active_until) = (self.setup.settings.register(), Time(0));
+        while Arc::strong_count(&self.tracker) > 1 {
+            let (current, now) = (Arc::clone(&reader.load()), self.clock.now());
             // Leaks are also looked for after the last client has left.
             let is_connected = self.setup.metrics.iter().any(|shard| shard.load(Stat::Connections) > 0);
             if is_connected || !self.state.differences.is_empty() {
                 active_until = now + 2 * COMPARE_EACH;
             }
-            match settings.trouble_after {
+            match current.config.monitor.trouble_after {
                 Some(_) if self.state.tracked.source == Source::Off => {
-                    self.state.tracked.source = self.load()
+                    self.state.tracked.source = self.load(&current.config)
                 }
                 Some(after) if now < active_until => self.look(after).await,
                 Some(_) => {}
@@ -209,11 +209,10 @@ impl Task {
         }
     }
 
-    fn load(&self) -> Source {
+    fn load(&self, config: &NodeConfig) -> Source {
         let has = rustix::thread::capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
         let may = has.contains(CapabilitySet::BPF | CapabilitySet::PERFMON)
             || has.contains(CapabilitySet::SYS_ADMIN);
-        let config = Arc::clone(&self.setup.config.borrow());
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
         let connections = files.min((config.limits.connections_max * config.shards) as u64);
         // Also for those that wait to be accepted, or that the kernel is still closing.

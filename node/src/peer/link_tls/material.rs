@@ -4,7 +4,6 @@
 use super::verifier::Verifier;
 use super::{HandshakeFailure, LinkTlsError, LinkTlsFile};
 use crate::config::read_pem;
-use crate::control::certificates::Purpose;
 use multibeam_transport::tls::Validity;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -41,13 +40,11 @@ impl Material {
 
     /// Of the certificate in the chain that ends first, and of the CA that has issued it. Other CAs of the file may be
     /// about to be removed; nodes that still depend on one warn of its end themselves.
-    pub(super) fn validities(&self, verifier: &Verifier) -> Vec<(Purpose, Validity)> {
+    pub(super) fn validities(&self, verifier: &Verifier) -> (Option<Validity>, Option<Validity>) {
         let chain = self.chain.iter().filter_map(|certificate| Validity::of(certificate));
         let issuers = self.authorities.iter().filter(|ca| verifier.is_issued_by(&self.chain, ca));
         let issuers = issuers.filter_map(|certificate| Validity::of(certificate));
-        let own = chain.min_by_key(|validity| validity.until).map(|validity| (Purpose::Links, validity));
-        let ca = issuers.max_by_key(|validity| validity.until).map(|validity| (Purpose::LinkCa, validity));
-        own.into_iter().chain(ca).collect()
+        (chain.min_by_key(|validity| validity.until), issuers.max_by_key(|validity| validity.until))
     }
 
     /// Checks the node's certificate as a peer does, in both directions.

@@ -46,7 +46,7 @@ struct Accept<C: ControlPlane> {
 
 impl<C: ControlPlane> Accept<C> {
     async fn serve(self, stream: Stream<C>) {
-        match self.control.links().tls.clone() {
+        match self.control.links().tls() {
             None => self.run(MaybeTls::Plain(stream)).await,
             Some(tls) => match self.in_time(tls.accept(stream)).await {
                 Some(Ok(stream)) => {
@@ -71,7 +71,7 @@ impl<C: ControlPlane> Accept<C> {
         }
         self.end_handshake();
         // Without TLS the address is the proof of a node's identity, so only the resolver may tell it.
-        if control.links().tls.is_some() {
+        if control.links().tls().is_some() {
             control.links().table.borrow().names.seen_at(&established.address, self.from);
         }
         control.links().table.borrow_mut().accepted += 1;

@@ -60,7 +60,7 @@ impl Established {
             peer: &self.peer,
             address: &self.address,
             dialled: self.dialled,
-            certified: control.links().tls.is_some(),
+            certified: control.links().tls().is_some(),
             configured: control.links().settings.names(&self.address),
         }
     }

@@ -293,7 +293,7 @@ impl<C: ControlPlane> Dialler<C> {
         at: SocketAddr,
     ) -> Result<(Ended, Duration), HandshakeError> {
         let control = &self.control;
-        match control.links().tls.clone() {
+        match control.links().tls() {
             None => self.run_connection(MaybeTls::Plain(stream), at).await,
             Some(tls) => {
                 // If the peer rejects this node's certificate, the first read reports it.

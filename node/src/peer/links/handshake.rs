@@ -159,7 +159,7 @@ pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     let checked =
         if full { Err(HandshakeError::Full) } else { check_peer(control, &received.identity, invited) };
     let joined = checked.and_then(|adopted| match adopted {
-        Some(cluster_id) if control.links().tls.is_some() => {
+        Some(cluster_id) if control.links().tls().is_some() => {
             join_cluster(control, &received.identity, cluster_id)
         }
         // Any process can claim an address of the configuration. This node dials it and asks there.

@@ -1,0 +1,120 @@
+//! Reload: reads settings, keys and certificates again, and publishes them as the next version of [`Current`].
+//!
+//! Tools such as cert-manager replace files one after the other and send no signal. So the files of keys and certificates are
+//! also read periodically. All files are read on a thread of their own, so that a slow file system delays nothing else.
+
+use super::Cluster;
+use super::certificates::Certificates;
+use crate::config::{Change, Current, NodeConfig};
+use crate::platform::Platform;
+use multibeam_proto::Access;
+use multibeam_token::Policy;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::OwnedMutexGuard;
+
+/// Interval at which the files of keys and certificates are read.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// Shards are told when the wall clock has moved by more than this against the monotonic clock.
+const CLOCK_STEP_MS: u64 = 50;
+/// Pause before another attempt to publish, while a reader that was preempted keeps too many old versions alive.
+const PUBLISH_RETRY: Duration = Duration::from_millis(10);
+
+impl<P: Platform> Cluster<P> {
+    pub(super) fn current(&self) -> Arc<Current> {
+        Arc::clone(self.inner.current.borrow().current())
+    }
+
+    /// Publishes a changed copy of the settings, and wakes the shards.
+    pub(super) async fn publish(&self, change: impl Fn(&mut Current)) {
+        let next = |present: &Arc<Current>| {
+            let mut next = Current::clone(present);
+            change(&mut next);
+            Arc::new(next)
+        };
+        while self.inner.current.borrow_mut().update(next).is_err() {
+            self.inner.platform.sleep(PUBLISH_RETRY).await;
+        }
+        self.inner.control.settings_changed();
+    }
+
+    /// Reads all settings again, and applies those that need no restart. An error changes nothing.
+    pub(super) async fn reload(&self) -> Result<Vec<Change>, String> {
+        let read = self.read_files(|present, certificates| {
+            let source =
+                present.reload.as_ref().ok_or("this node has no source of settings to read again")?;
+            let (config, changes) = present.reloaded(&(source.load)()?)?;
+            let (policy, certificates) = (config.auth.load()?, certificates.reloaded(&config));
+            let error = certificates.errors().find_map(|(_, error)| error.cloned());
+            error.map_or(Ok((config, changes, policy, certificates)), Err)
+        });
+        let (read, _reloading) = read.await?;
+        let (config, changes, policy, certificates) = read?;
+        self.install(Some(config), policy, certificates).await;
+        Ok(changes)
+    }
+
+    /// Reads the files of keys and certificates periodically. Runs as long as the node.
+    pub(super) async fn watch_files(self) {
+        let (mut key_error, mut expiries) = (None, Vec::new());
+        loop {
+            expiries = self.inner.certificates.borrow().log_expiries(&expiries);
+            self.inner.platform.sleep(RELOAD_INTERVAL).await;
+            let config = &self.current().config;
+            if !config.auth.has_keys() && config.tls.is_none() && config.cluster.tls.is_none() {
+                continue;
+            }
+            let read =
+                self.read_files(|config, certificates| (config.auth.load(), certificates.reloaded(config)));
+            // If no thread could be started, the next round tries again.
+            let Ok(((policy, certificates), _reloading)) = read.await else { continue };
+            let error = policy.as_ref().err();
+            if error.is_some() && error != key_error.as_ref() {
+                tracing::warn!(error, "keys for tokens not reloaded, the previous ones stay in use");
+            }
+            key_error = error.cloned();
+            self.install(None, policy.unwrap_or_else(|_| Arc::clone(self.current().policy())), certificates)
+                .await;
+        }
+    }
+
+    /// Runs `read` on another thread. No other reload begins until the returned guard is dropped. The guard travels with
+    /// the thread, so a file system that hangs occupies only one, even if the callers give up.
+    async fn read_files<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&NodeConfig, &Certificates) -> T + Send + 'static,
+    ) -> Result<(T, OwnedMutexGuard<()>), String> {
+        let guard = Arc::clone(&self.inner.reloading).lock_owned().await;
+        let (current, certificates) = (self.current(), self.inner.certificates.borrow().clone());
+        let read =
+            self.inner.platform.run_blocking("reload", move || (read(&current.config, &certificates), guard));
+        read.await.map_err(|error| format!("can't start a thread to read the files: {error}"))
+    }
+
+    /// Puts what was read in force. The shards are woken only if something has changed for them.
+    async fn install(&self, config: Option<NodeConfig>, policy: Arc<Policy>, certificates: Certificates) {
+        let access = Access::new(policy, self.inner.platform.wall_ms(), self.now());
+        let before = self.current().config.shard.access.clone();
+        let has_new_policy = access.policy != before.policy;
+        let is_clock_set = access.wall_offset_ms.abs_diff(before.wall_offset_ms) > CLOCK_STEP_MS;
+        let old_certificate = self.inner.certificates.borrow().clients().map(Arc::as_ptr);
+        let new_certificate = certificates.clients().filter(|new| Some(Arc::as_ptr(new)) != old_certificate);
+        if config.is_some() || has_new_policy || is_clock_set || new_certificate.is_some() {
+            let change = |next: &mut Current| {
+                if let Some(config) = &config {
+                    (next.config, next.transports.origins) = (config.clone(), config.origins.clone());
+                }
+                next.config.shard.access = access.clone();
+                if let Some((tls, certificate)) = next.transports.tls.as_mut().zip(new_certificate) {
+                    Arc::make_mut(tls).cert_resolver = Arc::clone(certificate) as _;
+                }
+            };
+            self.publish(change).await;
+        }
+        if has_new_policy {
+            tracing::info!(keys = ?access.policy.keys, "keys for tokens loaded");
+        }
+        self.inner.links.tls.replace(certificates.links().cloned());
+        certificates.log_changes(&self.inner.certificates.replace(certificates.clone()));
+    }
+}
