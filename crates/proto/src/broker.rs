@@ -35,7 +35,7 @@ pub use command::{
     CACHE_LINE_BYTES, Command, Message, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages,
     PublishRefusal, PublishRequest, Redirect, Stored, TopicLogName, TopicLogState,
 };
-pub use config::{Access, Settings, ShardConfig};
+pub use config::{Access, ShardConfig};
 pub use footprint::{Footprint, footprint};
 pub use record::RECORD_ENTRY_BYTES;
 pub use routes::Routes;

@@ -19,8 +19,8 @@ pub use broker::{
     ClientName, Column, Command, ConnectionFilter, ConnectionList, ConnectionRow, Denial, Finding, Footprint,
     FrameRange, LISTED_MAX, Message, Needs, Output, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PROBE_MAX,
     PeerMessages, Probed, PublishRefusal, PublishRequest, Question, RECORD_ENTRY_BYTES, Received, Redirect,
-    Room, Routes, Settings, Shard, ShardConfig, ShardSetup, SocketId, Staged, Stall, Stat, StatKind, Stats,
-    Stored, Subscriber, Table, TopicLogName, TopicLogState, TurnQueue, footprint,
+    Room, Routes, Shard, ShardConfig, ShardSetup, SocketId, Staged, Stall, Stat, StatKind, Stats, Stored,
+    Subscriber, Table, TopicLogName, TopicLogState, TurnQueue, footprint,
 };
 pub use broker::{latency, replication, stations, why};
 pub use class::{

@@ -128,9 +128,8 @@ impl Peer {
             | Command::Probed { .. }
             | Command::Redirect(_)
             | Command::Balance { .. }
-            | Command::Access(_)
             | Command::Room(_)
-            | Command::Configure(_)
+            | Command::SettingsChanged
             | Command::Ask(..)
             | Command::Answer(..)
             | Command::Reachable { .. }

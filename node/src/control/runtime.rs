@@ -292,7 +292,7 @@ pub async fn serve_mailbox<P: Platform>(
                         let room = Arc::clone(&room.borrow_and_update());
                         task.tell_all(&Command::Room(room));
                     }
-                    Ok(()) = settings_changed.changed() => task.tell_all(&Command::Configure(Arc::new(multibeam_proto::Settings { version: 0, shard: Default::default(), driver: Box::new(()) }))),
+                    Ok(()) = settings_changed.changed() => task.tell_all(&Command::SettingsChanged),
         () = timed_out => task.end_round(),
                     Some(publish) = publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
                     request = requests.recv() => match request {

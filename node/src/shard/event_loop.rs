@@ -311,9 +311,6 @@ impl<K: Kernel> Loop<K> {
             }
             let Some((from, command)) = self.commands.pop_front() else { break };
             self.log_redirect(&command);
-            if matches!(command, Command::Configure(_)) {
-                continue;
-            }
             self.shard.command(ShardId(from as u16), command, now);
         }
         if popped {
@@ -328,10 +325,7 @@ impl<K: Kernel> Loop<K> {
         self.settings_version = Some(current.version());
         self.limits = current.config.limits.clone().within(sockets_max(&self.kernel));
         self.transports = current.transports.clone();
-        let (own, shard) = (self.shard.id(), current.config.shard.clone());
-        self.shard.command(own, Command::Access(shard.access.clone()), Time::default());
-        let settings = multibeam_proto::Settings { version: 0, shard, driver: Box::new(()) };
-        self.shard.command(own, Command::Configure(Arc::new(settings)), Time::default());
+        self.shard.configure(&current.config.shard);
     }
 
     /// Logs when redirecting clients starts and ends.

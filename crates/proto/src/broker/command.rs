@@ -9,11 +9,10 @@
 //!   cursor in the home shard's log waits; if messages are evicted meanwhile, the `prev` of the next message
 //!   shows it.
 //! * *latest value*: [`Command::Unfollow`], [`Command::Reachable`], [`Command::PublishedLate`], [`Command::PeerLink`],
-//!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::Room`], [`Command::Access`],
-//!   [`Command::Configure`], [`Command::Ask`], [`Command::Answer`], [`Command::Stop`]. Kept as state of the sender until the ring has space.
+//!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::Room`],
+//!   [`Command::SettingsChanged`], [`Command::Ask`], [`Command::Answer`], [`Command::Stop`]. Kept as state of the sender until the ring has space.
 //!   [`Command::UseTurns`] needs no state: the next [`Command::Append`] shows that it is still due.
 
-use crate::broker::config::{Access, Settings};
 use crate::broker::prefetch::{prefetch, prefetch_bytes};
 use crate::broker::replication::Proposal;
 use crate::broker::routes::Routes;
@@ -137,12 +136,10 @@ pub enum Command {
     Redirect(Redirect),
     /// Runtime → shard: ask so many clients to use one of these nodes, because this one has more than its share.
     Balance { clients: u32, to: Arc<[SmolStr]> },
-    /// Runtime → shard: the keys for tokens have changed, or the wall clock was set.
-    Access(Access),
     /// Runtime → shard: the other nodes that have room for clients.
     Room(Room),
-    /// Runtime → shard: the settings were reloaded.
-    Configure(Arc<Settings>),
+    /// Runtime → shard: wakes the event loop, which reads the new settings and calls [`crate::Shard::configure`].
+    SettingsChanged,
     /// Runtime → shard: a question with its number.
     Ask(u64, Arc<Question>),
     /// Shard → runtime: the answer to the question of that number.
@@ -220,9 +217,8 @@ impl Command {
             | Self::Probe { .. }
             | Self::Redirect(_)
             | Self::Balance { .. }
-            | Self::Access(_)
             | Self::Room(_)
-            | Self::Configure(_)
+            | Self::SettingsChanged
             | Self::Ask(..)
             | Self::Answer(..)
             | Self::Stop => false,

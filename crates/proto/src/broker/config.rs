@@ -4,8 +4,6 @@ use crate::class::ClassSet;
 use crate::time::Time;
 use multibeam_token::Policy;
 use smol_str::SmolStr;
-use std::any::Any;
-use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +12,7 @@ use std::time::Duration;
 pub struct ShardConfig {
     /// Topic classes, until [`crate::Routes`] has those of the cluster.
     pub classes: Arc<ClassSet>,
-    /// Until [`crate::Command::Access`] replaces it.
+    /// Until [`crate::Shard::configure`] replaces it.
     pub access: Access,
     /// Memory of this shard for stored messages and their indexes. At the limit, the oldest messages are
     /// evicted.
@@ -98,31 +96,6 @@ impl Default for ShardConfig {
             record_entries: 64 * 1024,
             presence: Arc::default(),
         }
-    }
-}
-
-/// The settings after a reload.
-#[derive(Debug)]
-pub struct Settings {
-    /// Counts the reloads.
-    pub version: u64,
-    /// Its classes and access do not count: they have commands of their own.
-    pub shard: ShardConfig,
-    /// Those of the event loop.
-    pub driver: Box<dyn Any + Send + Sync>,
-}
-
-impl PartialEq for Settings {
-    fn eq(&self, other: &Self) -> bool {
-        self.version == other.version
-    }
-}
-
-impl Eq for Settings {}
-
-impl Hash for Settings {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.version.hash(state);
     }
 }
 

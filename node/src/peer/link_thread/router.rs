@@ -166,9 +166,8 @@ impl<M: Mailbox> Router<M> {
             | Command::Probed { .. }
             | Command::Redirect(_)
             | Command::Balance { .. }
-            | Command::Access(_)
             | Command::Room(_)
-            | Command::Configure(_)
+            | Command::SettingsChanged
             | Command::Ask(..)
             | Command::Answer(..)
             | Command::Stop) => debug_assert!(false, "{from:?} sent {command:?} to the link thread"),

@@ -74,18 +74,18 @@ impl Shard {
             Command::Probed { .. } => {}
             Command::Redirect(redirect) => self.set_redirect(redirect),
             Command::Balance { clients, to } => self.balance(clients, to),
-            Command::Access(access) => self.set_access(access),
             Command::Room(room) => self.set_room(&room),
-            Command::Configure(settings) => self.configure(&settings.shard),
+            Command::SettingsChanged => {}
             Command::Ask(id, question) => self.handle_question(id, question),
             Command::Stop => self.stop(),
         }
     }
 
-    fn configure(&mut self, config: &ShardConfig) {
+    /// Replaces the settings, including the keys for tokens. The classes stay, because they come with the routes.
+    pub fn configure(&mut self, config: &ShardConfig) {
+        self.set_access(config.access.clone());
         if !mutations::on(Mutation::ReloadIgnored) {
-            let (classes, access) = (Arc::clone(&self.config.classes), self.config.access.clone());
-            self.config = ShardConfig { classes, access, ..config.clone() };
+            self.config = ShardConfig { classes: Arc::clone(&self.config.classes), ..config.clone() };
         }
     }
 
