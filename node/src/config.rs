@@ -22,8 +22,8 @@ mod transports;
 
 pub use auth::Auth;
 pub use cgroup::{Cgroup, installed_bytes};
-pub use classes::{ClassSetting, class_settings, overflow_word, route_word};
-pub use cluster::{ClusterSetting, ClusterSettings, LinkTlsFiles, SEEDS_MAX, can_vote, cluster_settings};
+pub use classes::{class_settings, overflow_word, route_word};
+pub use cluster::{ClusterSettings, LinkTlsFiles, SEEDS_MAX, can_vote, cluster_settings};
 pub use current::{Current, CurrentPublisher, CurrentReader, CurrentReaders};
 pub use keys::{Key, keys};
 pub use layers::{Origin, Overrides, unknown_variables};
@@ -110,6 +110,15 @@ impl Default for MonitorSettings {
         let ms = |ms| Some(Duration::from_millis(ms));
         Self { trouble_after: ms(500), sample_interval: ms(10), off_cpu_above: ms(20) }
     }
+}
+
+/// Documentation of a key of `[cluster]` or `[[class]]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyHelp {
+    pub key: &'static str,
+    pub default: String,
+    pub values: String,
+    pub help: &'static str,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -42,9 +42,7 @@ pub use backup::{RestoreError, RestoreReport};
 pub use bootstrap::{BootstrapError, Bootstrapped};
 pub use classes::ClassesError;
 pub(crate) use commands::CHANGE_MAX;
-pub use commands::{
-    ChangeResult, ClusterControl, ClusterRequests, ControlError, cluster_control, serve_cluster,
-};
+pub use commands::{ChangeResult, ClusterControl, ControlError, Request};
 pub use drain::DrainError;
 pub use health::AbsentStatus;
 pub use identity::{IdentityError, STORE_FILE, StoredIdentity};
@@ -359,11 +357,7 @@ impl<P: Platform> Cluster<P> {
             if now >= give_up {
                 return false;
             }
-            tokio::select! {
-                biased;
-                () = self.inner.progress.notified() => {}
-                () = self.inner.platform.sleep(give_up.since(now)) => {}
-            }
+            self.inner.platform.timeout(give_up.since(now), self.inner.progress.notified()).await;
         }
     }
 

@@ -29,7 +29,7 @@ pub use exposition::Exposition;
 
 use crate::config::CurrentReader;
 use crate::control::runtime::{Control, Health, PROBE_TIMEOUT};
-use crate::control::{ClusterControl, ControlError, LeaseStatus};
+use crate::control::{ClusterControl, ControlError, LeaseStatus, Request};
 use crate::linux::monitor::Monitor;
 use crate::shard::refusal_log::RefusalLog;
 use axum::Router;
@@ -266,12 +266,12 @@ fn health_trouble(health: &Health) -> Option<&'static str> {
 
 async fn readyz(State(admin): State<Admin>) -> Response {
     let health = admin.control.health().await;
-    let mut lease = admin.cluster.lease_status().await.ok();
+    let mut lease = admin.cluster.ask(Request::LeaseStatus).await.ok();
     let mut trouble = unready(health.as_ref(), lease.as_ref());
     if trouble.is_none() {
         let probed = admin.probe().await;
         // Read last, since the lease changes without an event.
-        lease = admin.cluster.lease_status().await.ok();
+        lease = admin.cluster.ask(Request::LeaseStatus).await.ok();
         trouble = unready(health.as_ref(), lease.as_ref()).or_else(|| undelivered(probed).map(str::to_owned));
     }
     let body = serde_json::json!({
@@ -304,7 +304,7 @@ const fn undelivered(probed: Option<Probed>) -> Option<&'static str> {
 
 async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
     // Without an answer of the cluster task, the metrics of the shards are still returned.
-    let cluster = admin.cluster.readings().await.ok();
+    let cluster = admin.cluster.ask(Request::Readings).await.ok();
     let latencies = if let Some(Finding::Load { latencies, .. }) = admin.ask(Question::Load).await {
         Some(latencies)
     } else {
@@ -328,7 +328,7 @@ async fn classes(State(admin): State<Admin>) -> Response {
 }
 
 async fn status(State(admin): State<Admin>) -> Response {
-    admin.cluster.status().await.map_or_else(unanswered, |status| json(StatusCode::OK, &status))
+    admin.cluster.ask(Request::Status).await.map_or_else(unanswered, |status| json(StatusCode::OK, &status))
 }
 
 #[cfg(test)]

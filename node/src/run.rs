@@ -23,7 +23,6 @@ use crate::shard::metrics::ShardMetrics;
 use axum::serve::Listener;
 use multibeam_proto::{Access, Replica, Routes, Shard, ShardId, ShardSetup};
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -85,6 +84,12 @@ pub enum RunError {
     Stuck(Duration),
 }
 
+impl From<ClusterError> for RunError {
+    fn from(error: ClusterError) -> Self {
+        Self::Cluster(error.to_string())
+    }
+}
+
 /// Runs a node until shutdown is requested; calls `ready` once clients can connect.
 ///
 /// # Errors
@@ -136,12 +141,9 @@ pub async fn run<P: Platform>(
     };
     let cluster =
         join(&platform, &config, opened, (links, certificates, proposals), threads, listening).await?;
-    let (cluster_control, cluster_requests) = control::cluster_control();
-    platform.spawn(control::serve_cluster(cluster.clone(), cluster_requests));
-
     let admin_state = Admin {
         control: control.clone(),
-        cluster: cluster_control,
+        cluster: cluster.serve_requests(),
         exposition: Arc::new(
             Exposition::new(metrics, platform.wall_ms())
                 .with_tracker(monitor.as_ref().map(|it| Arc::clone(&it.tracker))),
@@ -162,10 +164,14 @@ pub async fn run<P: Platform>(
         clock: platform.certificate_clock(),
         refusals: Arc::default(),
     };
-    let admin_server =
-        spawn_admin(&platform, admin_listener, admin_state, settings).map_err(RunError::Admin)?;
+    let ((stop_admin, admin_stopped), (end_admin, admin_ended)) = (oneshot::channel(), oneshot::channel());
+    let serve_admin = async move |listener| {
+        http::serve(listener, admin_state, settings.register(), admin_stopped).await;
+        let _ = end_admin.send(());
+    };
+    platform.spawn_admin(admin_listener, serve_admin).map_err(RunError::Admin)?;
     let own = cluster.own();
-    let node = format!("{:016x}", own.node.0);
+    let node = crate::peer::hex(own.node.0);
     tracing::info!(%node, address = %listening, %admin, "node started");
     ready(&Ready { listening, admin, links: own.address.to_string() }, &cluster);
 
@@ -187,7 +193,8 @@ pub async fn run<P: Platform>(
         }
     };
     cluster.shutdown().await;
-    if !admin_server.end(&platform).await {
+    drop(stop_admin);
+    if platform.timeout(ADMIN_STOP_MAX, admin_ended).await.is_none() {
         tracing::warn!(%node, "admin server did not finish its responses in time");
     }
     result
@@ -303,8 +310,8 @@ async fn join<P: Platform>(
     };
     let single_node = !settings.is_configured();
     let started = Cluster::start(platform.clone(), opened, certificates, threads, addresses).await;
-    let (cluster, asked) = started.map_err(cluster_error)?;
-    cluster.spawn(asked, proposals, links).await.map_err(cluster_error)?;
+    let (cluster, asked) = started?;
+    cluster.spawn(asked, proposals, links).await?;
     if single_node && !cluster.wait_for_lease(SINGLE_NODE_START_MAX).await {
         let seconds = SINGLE_NODE_START_MAX.as_secs();
         return Err(RunError::Cluster(format!(
@@ -319,7 +326,7 @@ async fn join<P: Platform>(
 }
 
 fn open_error(config: &NodeConfig, error: IdentityError) -> RunError {
-    let Some(damage) = error.damage() else { return cluster_error(error.into()) };
+    let Some(damage) = error.damage() else { return ClusterError::from(error).into() };
     let remedy = if config.cluster.is_configured() {
         "delete it and start the node again: it joins its cluster with a new disk id (do not restore the file from \
          a backup, since it would contain old votes)"
@@ -327,10 +334,6 @@ fn open_error(config: &NodeConfig, error: IdentityError) -> RunError {
         "delete it and start the node again: the file holds the identity of the node, and no messages"
     };
     RunError::Damaged { path: config.data_dir.join(control::STORE_FILE), damage: damage.to_owned(), remedy }
-}
-
-fn cluster_error(error: ClusterError) -> RunError {
-    RunError::Cluster(error.to_string())
 }
 
 fn unexpected_end(end: Result<(), String>) -> RunError {
@@ -345,42 +348,5 @@ async fn stop<P: Platform>(
 ) -> Result<(), RunError> {
     control.stop();
     let timeout = config.limits.stop_deadline + STOP_GRACE;
-    tokio::select! {
-        biased;
-        end = ended => end.map_err(RunError::Shard),
-        () = platform.sleep(timeout) => Err(RunError::Stuck(timeout)),
-    }
-}
-
-/// Handle of the running admin server.
-struct AdminServer {
-    stop: oneshot::Sender<()>,
-    ended: oneshot::Receiver<()>,
-}
-
-fn spawn_admin<P: Platform>(
-    platform: &P,
-    listener: P::AdminListener,
-    admin: Admin,
-    settings: CurrentReaders,
-) -> io::Result<AdminServer> {
-    let (stop, stopped) = oneshot::channel();
-    let (end, ended) = oneshot::channel();
-    platform.spawn_admin(listener, async move |listener| {
-        http::serve(listener, admin, settings.register(), stopped).await;
-        let _ = end.send(());
-    })?;
-    Ok(AdminServer { stop, ended })
-}
-
-impl AdminServer {
-    /// Stops the server. False if responses are still in progress after [`ADMIN_STOP_MAX`].
-    async fn end<P: Platform>(self, platform: &P) -> bool {
-        drop(self.stop);
-        tokio::select! {
-            biased;
-            _ = self.ended => true,
-            () = platform.sleep(ADMIN_STOP_MAX) => false,
-        }
-    }
+    platform.timeout(timeout, ended).await.ok_or(RunError::Stuck(timeout))?.map_err(RunError::Shard)
 }

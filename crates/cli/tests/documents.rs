@@ -1,9 +1,7 @@
 //! Checks that the tables of `docs/OPERATIONS.md` and the commands of `README.md` match the code.
 
 use crate::node_process::NodeProcess;
-use multibeam_node::config::{
-    ClassSetting, ClusterSetting, LimitsFile, NodeConfig, Overrides, class_settings, cluster_settings,
-};
+use multibeam_node::config::{KeyHelp, LimitsFile, NodeConfig, Overrides, class_settings, cluster_settings};
 use multibeam_node::control::ClusterMetric;
 use multibeam_node::shard::close::CloseReason;
 use multibeam_proto::{Stat, StatKind};
@@ -45,7 +43,7 @@ fn limits_match_the_document() {
 
 #[test]
 fn class_settings_match_the_document() {
-    let row = |setting: &ClassSetting| {
+    let row = |setting: &KeyHelp| {
         format!("| `{}` | {} | {} | {} |", setting.key, setting.default, setting.values, setting.help)
     };
     let rows: Vec<String> = class_settings().iter().map(row).collect();
@@ -54,7 +52,7 @@ fn class_settings_match_the_document() {
 
 #[test]
 fn cluster_settings_match_the_document() {
-    let row = |setting: &ClusterSetting| {
+    let row = |setting: &KeyHelp| {
         format!("| `{}` | {} | {} | {} |", setting.key, setting.default, setting.values, setting.help)
     };
     let rows: Vec<String> = cluster_settings().iter().map(row).collect();

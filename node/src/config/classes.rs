@@ -5,9 +5,9 @@
 //! class without an age limit can be configured, and `on_connect` is not taken from the catch-all, since only
 //! one class can have it.
 
-use super::ConfigError;
 use super::layers::Source;
 use super::limits::Setting;
+use super::{ConfigError, KeyHelp};
 use multibeam_proto::{
     Class, ClassError, ClassSet, Overflow, PARTITIONS_MAX, Pattern, REPLICAS_MAX, RETAIN_BYTES_MAX,
     RETAIN_MESSAGES_MAX, Retention, Route, built_in,
@@ -19,17 +19,6 @@ use toml::Spanned;
 
 /// Valid age limits: up to a year. Messages are in memory, and no process runs much longer.
 const RETAIN_SECONDS: RangeInclusive<u64> = 1..=365 * 24 * 60 * 60;
-
-/// Documentation of a key of a `[[class]]` table.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClassSetting {
-    pub key: &'static str,
-    /// Value for a class with a new pattern.
-    pub default: String,
-    /// Valid values.
-    pub values: String,
-    pub help: &'static str,
-}
 
 /// One `[[class]]` table.
 #[derive(Clone, Debug, Deserialize)]
@@ -231,14 +220,10 @@ fn place(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> Confi
 
 /// The keys of a `[[class]]` table, in the order of the documentation.
 #[must_use]
-pub fn class_settings() -> Vec<ClassSetting> {
+pub fn class_settings() -> Vec<KeyHelp> {
     let everything = built_in().pop().unwrap_or_else(|| unreachable!("the catch-all is built in"));
-    let setting = |key, default: &str, values: String, help| ClassSetting {
-        key,
-        default: default.to_owned(),
-        values,
-        help,
-    };
+    let setting =
+        |key, default: &str, values: String, help| KeyHelp { key, default: default.to_owned(), values, help };
     let range = |max: u64| format!("1 to {max}");
     let (low, high) = (RETAIN_SECONDS.start(), RETAIN_SECONDS.end());
     vec![

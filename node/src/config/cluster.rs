@@ -1,8 +1,8 @@
 //! The section `[cluster]` of the configuration: addresses, first voters, TLS, and the times of the cluster.
 
-use super::ConfigError;
 use super::layers::Source;
 use super::limits::Setting;
+use super::{ConfigError, KeyHelp};
 use multibeam_consensus::Settings;
 use multibeam_proto::ShardConfig;
 use multibeam_proto::cluster::ClusterConfig;
@@ -173,15 +173,6 @@ fn is_loopback(address: &str) -> bool {
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// Documentation of a key of the section `[cluster]`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterSetting {
-    pub key: &'static str,
-    pub default: String,
-    pub values: String,
-    pub help: &'static str,
-}
-
 #[derive(Clone, Copy, Debug)]
 struct Address(SocketAddr);
 
@@ -206,16 +197,16 @@ macro_rules! cluster_settings {
 
         /// The keys of the section, in the order of the documents.
         #[must_use]
-        pub fn cluster_settings() -> Vec<ClusterSetting> {
+        pub fn cluster_settings() -> Vec<KeyHelp> {
             let defaults = ClusterSettings::default();
             vec![
-                $(ClusterSetting {
+                $(KeyHelp {
                     key: stringify!($word),
                     default: $none.to_owned(),
                     values: $values.to_owned(),
                     help: concat!($($said),*).trim_ascii(),
                 },)*
-                $(ClusterSetting {
+                $(KeyHelp {
                     key: stringify!($key),
                     default: Setting::number(&defaults.$($place).+).to_string(),
                     values: format!("{} to {}", $low, $high),

@@ -58,45 +58,21 @@ impl Setting for Option<Duration> {
     }
 }
 
-impl Setting for usize {
-    fn from_number(number: u64) -> Self {
-        Self::try_from(number).unwrap_or(Self::MAX)
-    }
+macro_rules! integer_settings {
+    ($($type:ty),*) => {$(
+        impl Setting for $type {
+            fn from_number(number: u64) -> Self {
+                Self::try_from(number).unwrap_or(Self::MAX)
+            }
 
-    fn number(&self) -> u64 {
-        *self as u64
-    }
+            fn number(&self) -> u64 {
+                *self as u64
+            }
+        }
+    )*};
 }
 
-impl Setting for u8 {
-    fn from_number(number: u64) -> Self {
-        Self::try_from(number).unwrap_or(Self::MAX)
-    }
-
-    fn number(&self) -> u64 {
-        u64::from(*self)
-    }
-}
-
-impl Setting for u16 {
-    fn from_number(number: u64) -> Self {
-        Self::try_from(number).unwrap_or(Self::MAX)
-    }
-
-    fn number(&self) -> u64 {
-        u64::from(*self)
-    }
-}
-
-impl Setting for u32 {
-    fn from_number(number: u64) -> Self {
-        Self::try_from(number).unwrap_or(Self::MAX)
-    }
-
-    fn number(&self) -> u64 {
-        u64::from(*self)
-    }
-}
+integer_settings!(u8, u16, u32, usize);
 
 macro_rules! limits {
     ($($(#[doc = $doc:literal])* $key:ident: $low:literal to $high:literal => $($place:ident).+;)*) => {

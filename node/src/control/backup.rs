@@ -1,22 +1,15 @@
 //! Backups of the metadata: topic classes, revocations and the epoch.
 
+use super::routes::APPLIED_MAX;
 use super::{BootstrapError, ClassesError, Cluster, RevokeError};
 use crate::platform::Platform;
 use multibeam_proto::cluster::CLOCK_DIFFERENCE_MAX_MS;
-use multibeam_proto::cluster::metadata::{Backup, BadBackup, ClusterMetadata, Op};
-use multibeam_token::Revocations;
+use multibeam_proto::cluster::metadata::{Backup, BadBackup, ClusterMetadata};
 use multibeam_wire::link::ClusterId;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
 
 /// Revocations in one request to the controller.
 const REVOCATIONS_AT_ONCE: usize = 1024;
-
-/// Time for one such request to be agreed on and to reach this node.
-const APPLIED_MAX: Duration = Duration::from_secs(5);
-
-/// Pause before another look at the metadata, and another attempt.
-const RETRY: Duration = Duration::from_millis(250);
 
 /// What was restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,29 +65,12 @@ impl<P: Platform> Cluster<P> {
             if backup.epoch > latest.max(self.metadata().epoch()) {
                 return Err(RestoreError::EpochAhead);
             }
-            self.add_revocations(&backup.revocations).await?;
+            for some in backup.revocations.iter().collect::<Vec<_>>().chunks(REVOCATIONS_AT_ONCE) {
+                self.add_revocations(some, self.now() + APPLIED_MAX).await?;
+            }
             self.apply_classes(backup.classes).await?;
         }
         tracing::info!(node = %self.id(), of = ?backup.cluster, classes, revocations, "backup restored");
         Ok(RestoreReport { cluster: format!("{:032x}", self.own().cluster.0), created, classes, revocations })
-    }
-
-    async fn add_revocations(&self, revocations: &Revocations) -> Result<(), RevokeError> {
-        let all: Vec<_> = revocations.iter().collect();
-        for some in all.chunks(REVOCATIONS_AT_ONCE) {
-            let deadline = self.now() + APPLIED_MAX;
-            loop {
-                let metadata = self.metadata();
-                let missing: Vec<_> = some.iter().filter(|it| !metadata.revoked().has(it)).copied().collect();
-                let Some(first) = missing.first() else { break };
-                metadata.check_revocation(first)?;
-                if self.now() >= deadline {
-                    return Err(RevokeError::NotAgreed);
-                }
-                self.propose_changes(missing.into_iter().map(Op::Revoke).collect()).await;
-                self.inner.platform.sleep(RETRY).await;
-            }
-        }
-        Ok(())
     }
 }

@@ -2,11 +2,10 @@
 //! have room for those that it can't admit.
 
 use super::Cluster;
-use super::requests::{self, Leaving, Load};
+use super::requests::{self, LoadAnswer};
 use crate::platform::Platform;
 use multibeam_proto::cluster::{REPORT_INTERVAL, Surplus};
 use multibeam_proto::{NodeId, Room, Stat};
-use smol_str::SmolStr;
 use std::convert::Infallible;
 use std::io;
 
@@ -51,11 +50,11 @@ impl<P: Platform> Cluster<P> {
         if is_controller {
             return Some(self.weigh_clients(node, clients, room));
         }
-        let bytes = requests::encode(&(Load { clients }, room));
+        let bytes = requests::encode(&(clients, room));
         // Only the controller's answer has content.
-        let (Leaving { clients, to_nodes }, room): (_, Vec<(SmolStr, u32)>) =
+        let (clients, to_nodes, room): LoadAnswer =
             self.ask_controller(requests::LOAD, &bytes, requests::decode).await?;
-        Some((Surplus { clients, to_nodes: to_nodes.into_iter().map(Into::into).collect() }, room.into()))
+        Some((Surplus { clients, to_nodes }, room))
     }
 
     /// As controller: how many clients of that node should leave, and which other nodes have room.

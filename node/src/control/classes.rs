@@ -1,16 +1,10 @@
 //! Changes the topic classes of the cluster.
 
 use super::Cluster;
+use super::routes::APPLIED_MAX;
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::Op;
 use multibeam_proto::{Class, ClassError, ClassSet};
-use std::time::Duration;
-
-/// Time for the change to be agreed on and to reach this node.
-const APPLIED_MAX: Duration = Duration::from_secs(5);
-
-/// Pause before another look at the metadata, and another attempt.
-const RETRY: Duration = Duration::from_millis(100);
 
 /// Why the topic classes were not changed.
 #[derive(Debug, thiserror::Error)]
@@ -37,16 +31,11 @@ impl<P: Platform> Cluster<P> {
         let present = self.metadata().classes().cloned().ok_or(ClassesError::NoCluster)?;
         present.replaced_by(classes.clone())?;
         let is_applied = |set: &ClassSet| set.iter().map(|(_, class)| class).eq(&classes);
-        let deadline = self.now() + APPLIED_MAX;
-        loop {
-            match self.metadata().classes() {
-                Some(set) if is_applied(set) => return Ok(()),
-                Some(set) if *set != present => return Err(ClassesError::ChangedMeanwhile),
-                _ if self.now() >= deadline => return Err(ClassesError::NotAgreed),
-                _ => {}
-            }
-            self.propose_changes(vec![Op::SetClasses { classes: classes.clone() }]).await;
-            self.inner.platform.sleep(RETRY).await;
-        }
+        let agreed = self.propose_until(self.now() + APPLIED_MAX, |metadata| match metadata.classes() {
+            Some(set) if is_applied(set) => Ok(Vec::new()),
+            Some(set) if *set != present => Err(ClassesError::ChangedMeanwhile),
+            Some(_) | None => Ok(vec![Op::SetClasses { classes: classes.clone() }]),
+        });
+        agreed.await?.then_some(()).ok_or(ClassesError::NotAgreed)
     }
 }

@@ -6,13 +6,12 @@
 //!        └────────── answers ──────────┘
 //! ```
 //!
-//! Reads are answered at once. Changes run one at a time, with a timeout; revocations run side by side.
+//! Reads are answered at once. Changes of the cluster run one at a time, with a timeout. Other requests run concurrently.
 
-use super::Survey;
 use super::{
     AbandonError, BootstrapError, Bootstrapped, ClassesError, Cluster, ClusterReadings, ClusterStatus,
-    DrainError, LeaseStatus, RecoverError, RecoverOptions, RecoveryReport, RemoveError, RestoreError,
-    RestoreReport, RevokeError,
+    DrainError, LeaseStatus, Overviews, RecoverError, RecoverOptions, RecoveryReport, RemoveError,
+    RestoreError, RestoreReport, RevokeError, Survey,
 };
 use crate::config::Change;
 use crate::platform::Platform;
@@ -21,7 +20,6 @@ use multibeam_proto::cluster::metadata::Backup;
 use multibeam_proto::{Class, NodeId};
 use multibeam_wire::link::ClusterId;
 use std::cell::Cell;
-use std::future::Future;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -52,24 +50,28 @@ pub enum ControlError {
 /// Result of a change.
 pub type ChangeResult<T, E> = Result<Result<T, E>, ControlError>;
 
+type Reply<T> = oneshot::Sender<T>;
+
+/// A request with the channel for its reply. The method of [`Cluster`] with the same name describes it.
 #[derive(Debug)]
-enum Request {
-    LeaseStatus(oneshot::Sender<LeaseStatus>),
-    Status(oneshot::Sender<ClusterStatus>),
-    Readings(oneshot::Sender<ClusterReadings>),
-    Bootstrap(oneshot::Sender<ChangeResult<Bootstrapped, BootstrapError>>),
-    Remove(String, oneshot::Sender<ChangeResult<(), RemoveError>>),
-    Drain(String, oneshot::Sender<ChangeResult<NodeId, DrainError>>),
-    AbandonOffline(oneshot::Sender<ChangeResult<usize, AbandonError>>),
-    ApplyClasses(Vec<Class>, oneshot::Sender<ChangeResult<(), ClassesError>>),
-    Revoke(String, oneshot::Sender<Result<(), RevokeError>>),
-    Recover(RecoverOptions, oneshot::Sender<ChangeResult<RecoveryReport, RecoverError>>),
-    Backup(oneshot::Sender<Option<Backup>>),
-    Restore(Backup, oneshot::Sender<ChangeResult<RestoreReport, RestoreError>>),
-    ClusterId(oneshot::Sender<ClusterId>),
-    Survey(Question, oneshot::Sender<Survey>),
-    Overviews(oneshot::Sender<super::Overviews>),
-    Reload(oneshot::Sender<Result<Vec<Change>, String>>),
+pub enum Request {
+    LeaseStatus(Reply<LeaseStatus>),
+    Status(Reply<ClusterStatus>),
+    Readings(Reply<ClusterReadings>),
+    /// The reply is 0 while the node belongs to no cluster.
+    ClusterId(Reply<ClusterId>),
+    Backup(Reply<Option<Backup>>),
+    Survey(Question, Reply<Survey>),
+    Overviews(Reply<Overviews>),
+    Revoke(String, Reply<Result<(), RevokeError>>),
+    Reload(Reply<Result<Vec<Change>, String>>),
+    Bootstrap(Reply<ChangeResult<Bootstrapped, BootstrapError>>),
+    Remove(String, Reply<ChangeResult<(), RemoveError>>),
+    DrainMember(String, Reply<ChangeResult<NodeId, DrainError>>),
+    AbandonOffline(Reply<ChangeResult<usize, AbandonError>>),
+    ApplyClasses(Vec<Class>, Reply<ChangeResult<(), ClassesError>>),
+    Recover(RecoverOptions, Reply<ChangeResult<RecoveryReport, RecoverError>>),
+    Restore(Backup, Reply<ChangeResult<RestoreReport, RestoreError>>),
 }
 
 /// Sends requests to the cluster of this process, from any thread.
@@ -78,203 +80,62 @@ pub struct ClusterControl {
     requests: mpsc::Sender<Request>,
 }
 
-/// The receiving end of [`ClusterControl`].
-#[derive(Debug)]
-pub struct ClusterRequests(mpsc::Receiver<Request>);
-
-#[must_use]
-pub fn cluster_control() -> (ClusterControl, ClusterRequests) {
-    let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
-    (ClusterControl { requests }, ClusterRequests(receiver))
-}
-
 impl ClusterControl {
-    /// # Errors
-    /// [`ControlError::Overloaded`].
-    pub async fn lease_status(&self) -> Result<LeaseStatus, ControlError> {
-        self.request(Request::LeaseStatus).await
-    }
-
-    /// # Errors
-    /// [`ControlError::Overloaded`].
-    pub async fn status(&self) -> Result<ClusterStatus, ControlError> {
-        self.request(Request::Status).await
-    }
-
-    /// # Errors
-    /// [`ControlError::Overloaded`].
-    pub async fn readings(&self) -> Result<ClusterReadings, ControlError> {
-        self.request(Request::Readings).await
-    }
-
-    /// See [`Cluster::bootstrap`].
-    ///
-    /// # Errors
-    /// See [`ControlError`]; the inner error is that of the bootstrap.
-    pub async fn bootstrap(&self) -> ChangeResult<Bootstrapped, BootstrapError> {
-        self.request(Request::Bootstrap).await?
-    }
-
-    /// See [`Cluster::remove`].
-    ///
-    /// # Errors
-    /// See [`ControlError`]; the inner error is that of the removal.
-    pub async fn remove(&self, node: String) -> ChangeResult<(), RemoveError> {
-        self.request(|reply| Request::Remove(node, reply)).await?
-    }
-
-    /// See [`Cluster::drain_member`].
-    ///
-    /// # Errors
-    /// See [`ControlError`]; the inner error says why the node does not drain.
-    pub async fn drain(&self, node: String) -> ChangeResult<NodeId, DrainError> {
-        self.request(|reply| Request::Drain(node, reply)).await?
-    }
-
-    /// See [`Cluster::abandon_offline`].
-    ///
-    /// # Errors
-    /// See [`ControlError`]; the inner error is that of the change.
-    pub async fn abandon_offline(&self) -> ChangeResult<usize, AbandonError> {
-        self.request(Request::AbandonOffline).await?
-    }
-
-    /// See [`Cluster::apply_classes`].
-    ///
-    /// # Errors
-    /// See [`ControlError`]; the inner error is that of the change.
-    pub async fn apply_classes(&self, classes: Vec<Class>) -> ChangeResult<(), ClassesError> {
-        self.request(|reply| Request::ApplyClasses(classes, reply)).await?
-    }
-
-    /// See [`Cluster::revoke`].
-    ///
-    /// # Errors
-    /// [`ControlError::Overloaded`]; the inner error is that of the revocation.
-    pub async fn revoke(&self, subject: String) -> ChangeResult<(), RevokeError> {
-        self.request(|reply| Request::Revoke(subject, reply)).await
-    }
-
-    /// See [`Cluster::recover`].
-    ///
-    /// # Errors
-    /// See [`ControlError`]; the inner error is that of the recovery.
-    pub async fn recover(&self, options: RecoverOptions) -> ChangeResult<RecoveryReport, RecoverError> {
-        self.request(|reply| Request::Recover(options, reply)).await?
-    }
-
-    /// See [`Cluster::backup`].
+    /// Sends a request and waits for its reply.
     ///
     /// # Errors
     /// [`ControlError::Overloaded`].
-    pub async fn backup(&self) -> Result<Option<Backup>, ControlError> {
-        self.request(Request::Backup).await
-    }
-
-    /// See [`Cluster::restore`].
-    ///
-    /// # Errors
-    /// See [`ControlError`]; the inner error says why the backup was not restored.
-    pub async fn restore(&self, backup: Backup) -> ChangeResult<RestoreReport, RestoreError> {
-        self.request(|reply| Request::Restore(backup, reply)).await?
-    }
-
-    /// Asks all members.
-    ///
-    /// # Errors
-    /// [`ControlError::Overloaded`].
-    pub async fn survey(&self, question: Question) -> Result<Survey, ControlError> {
-        self.request(|reply| Request::Survey(question, reply)).await
-    }
-
-    /// # Errors
-    /// [`ControlError::Overloaded`].
-    pub async fn overviews(&self) -> Result<super::Overviews, ControlError> {
-        self.request(Request::Overviews).await
-    }
-
-    /// Reads the settings again.
-    ///
-    /// # Errors
-    /// [`ControlError::Overloaded`]; the inner error says why nothing has changed.
-    pub async fn reload(&self) -> ChangeResult<Vec<Change>, String> {
-        self.request(Request::Reload).await
-    }
-
-    /// 0 while the node belongs to no cluster.
-    ///
-    /// # Errors
-    /// [`ControlError::Overloaded`].
-    pub async fn cluster_id(&self) -> Result<ClusterId, ControlError> {
-        self.request(Request::ClusterId).await
-    }
-
-    async fn request<T>(
-        &self,
-        request: impl FnOnce(oneshot::Sender<T>) -> Request,
-    ) -> Result<T, ControlError> {
+    pub async fn ask<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, ControlError> {
         let (reply, received) = oneshot::channel();
         self.requests.try_send(request(reply)).map_err(|_| ControlError::Overloaded)?;
         received.await.map_err(|_| ControlError::Overloaded)
     }
 }
 
-/// Answers requests until every [`ClusterControl`] is dropped.
-pub async fn serve_cluster<P: Platform>(cluster: Cluster<P>, requests: ClusterRequests) {
-    let mut requests = requests.0;
+impl<P: Platform> Cluster<P> {
+    /// Starts a task that answers requests until every clone of the returned handle is dropped.
+    #[must_use]
+    pub fn serve_requests(&self) -> ClusterControl {
+        let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
+        self.inner.platform.spawn(serve(self.clone(), receiver));
+        ClusterControl { requests }
+    }
+}
+
+async fn serve<P: Platform>(cluster: Cluster<P>, mut requests: mpsc::Receiver<Request>) {
     let changes = Changes { cluster: cluster.clone(), busy: Rc::default() };
     while let Some(request) = requests.recv().await {
-        // The requester may have gone.
+        let own = cluster.clone();
+        // A reply fails if the requester has given up.
         match request {
             Request::LeaseStatus(reply) => drop(reply.send(cluster.lease_status())),
             Request::Status(reply) => drop(reply.send(cluster.status())),
             Request::Readings(reply) => drop(reply.send(cluster.readings())),
             Request::ClusterId(reply) => drop(reply.send(cluster.own().cluster)),
-            Request::Revoke(subject, reply) => {
-                let own = cluster.clone();
-                answer_later(&cluster, async move { own.revoke(&subject).await }, reply);
-            }
-            Request::Survey(question, reply) => {
-                let own = cluster.clone();
-                answer_later(&cluster, async move { own.survey(&question).await }, reply);
-            }
-            Request::Overviews(reply) => {
-                let own = cluster.clone();
-                answer_later(&cluster, async move { own.overviews().await }, reply);
-            }
-            Request::Reload(reply) => {
-                let own = cluster.clone();
-                answer_later(&cluster, async move { own.reload().await }, reply);
-            }
             Request::Backup(reply) => drop(reply.send(cluster.backup())),
-            Request::Restore(backup, reply) => {
-                let cluster = cluster.clone();
-                changes.start(async move { cluster.restore(backup).await }, reply);
+            Request::Survey(query, reply) => {
+                answer_later(&cluster, async move { own.survey(&query).await }, reply)
             }
-            Request::Recover(options, reply) => {
-                let cluster = cluster.clone();
-                changes.start(async move { cluster.recover(options).await }, reply);
+            Request::Overviews(reply) => answer_later(&cluster, async move { own.overviews().await }, reply),
+            Request::Revoke(subject, reply) => {
+                answer_later(&cluster, async move { own.revoke(&subject).await }, reply)
             }
-            Request::Bootstrap(reply) => {
-                let cluster = cluster.clone();
-                changes.start(async move { cluster.bootstrap().await }, reply);
-            }
-            Request::Remove(node, reply) => {
-                let cluster = cluster.clone();
-                changes.start(async move { cluster.remove(&node).await }, reply);
-            }
-            Request::Drain(node, reply) => {
-                let cluster = cluster.clone();
-                changes.start(async move { cluster.drain_member(&node).await }, reply);
+            Request::Reload(reply) => answer_later(&cluster, async move { own.reload().await }, reply),
+            Request::Bootstrap(reply) => changes.start(async move { own.bootstrap().await }, reply),
+            Request::Remove(node, reply) => changes.start(async move { own.remove(&node).await }, reply),
+            Request::DrainMember(node, reply) => {
+                changes.start(async move { own.drain_member(&node).await }, reply)
             }
             Request::AbandonOffline(reply) => {
-                let cluster = cluster.clone();
-                changes.start(async move { cluster.abandon_offline().await }, reply);
+                changes.start(async move { own.abandon_offline().await }, reply)
             }
             Request::ApplyClasses(classes, reply) => {
-                let cluster = cluster.clone();
-                changes.start(async move { cluster.apply_classes(classes).await }, reply);
+                changes.start(async move { own.apply_classes(classes).await }, reply)
             }
+            Request::Recover(options, reply) => {
+                changes.start(async move { own.recover(options).await }, reply)
+            }
+            Request::Restore(backup, reply) => changes.start(async move { own.restore(backup).await }, reply),
         }
     }
 }
@@ -283,7 +144,7 @@ pub async fn serve_cluster<P: Platform>(cluster: Cluster<P>, requests: ClusterRe
 fn answer_later<P: Platform, T: 'static>(
     cluster: &Cluster<P>,
     work: impl Future<Output = T> + 'static,
-    mut reply: oneshot::Sender<T>,
+    mut reply: Reply<T>,
 ) {
     cluster.inner.platform.spawn(async move {
         tokio::select! {
@@ -306,7 +167,7 @@ impl<P: Platform> Changes<P> {
     fn start<T: 'static, E: 'static>(
         &self,
         change: impl Future<Output = Result<T, E>> + 'static,
-        reply: oneshot::Sender<ChangeResult<T, E>>,
+        reply: Reply<ChangeResult<T, E>>,
     ) {
         if self.busy.replace(true) {
             let _ = reply.send(Err(ControlError::Busy));

@@ -12,7 +12,7 @@
 use super::Cluster;
 use super::removal::find_node;
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, MemberState, Op};
+use multibeam_proto::cluster::metadata::{MemberState, Op};
 use multibeam_proto::cluster::{Contact, Isolation};
 use multibeam_proto::{NodeId, Redirect, Time};
 use std::time::Duration;
@@ -66,16 +66,17 @@ impl<P: Platform> Cluster<P> {
         if !self.has_live_successor(*node) {
             return Err(DrainError::Last);
         }
-        let is_agreed = |metadata: &ClusterMetadata| {
-            let present = metadata.members().get(node);
-            present.is_none_or(|it| it.state == MemberState::Draining || it.incarnation != member.incarnation)
-        };
         let drain = Op::Drain { node: *node, incarnation: member.incarnation, for_good: true };
-        let is_decided = |metadata: &ClusterMetadata| is_agreed(metadata) || !metadata.has_successor(*node);
-        if !self.propose_until(&drain, is_decided).await {
-            return Err(DrainError::NotAgreed);
-        }
-        if is_agreed(&self.metadata()) { Ok(*node) } else { Err(DrainError::Last) }
+        let agreed = self.propose_until(self.now() + self.agreed_max(), |metadata| {
+            let present = metadata.members().get(node);
+            if present
+                .is_none_or(|it| it.state == MemberState::Draining || it.incarnation != member.incarnation)
+            {
+                return Ok(Vec::new());
+            }
+            metadata.has_successor(*node).then(|| vec![drain.clone()]).ok_or(DrainError::Last)
+        });
+        agreed.await?.then_some(*node).ok_or(DrainError::NotAgreed)
     }
 
     /// Returns once an operator wants this node to drain and stop.

@@ -316,11 +316,7 @@ impl<P: Platform> Cluster<P> {
     ) -> Option<Vec<u8>> {
         let (response, receiver) = oneshot::channel();
         self.inner.links.table.borrow().request(to, kind, bytes, response);
-        tokio::select! {
-            biased;
-            response = receiver => response.ok().and_then(Result::ok),
-            () = self.inner.platform.sleep(within) => None,
-        }
+        self.inner.platform.timeout(within, receiver).await?.ok()?.ok()
     }
 
     /// Tells the voters that this node is stopping and leads no partition any more, so that the present or the next controller
@@ -342,11 +338,7 @@ impl<P: Platform> Cluster<P> {
                 let _ = response.await;
             }
         };
-        tokio::select! {
-            biased;
-            () = acknowledged => {}
-            () = self.inner.platform.sleep(ACKNOWLEDGED_MAX) => {}
-        }
+        self.inner.platform.timeout(ACKNOWLEDGED_MAX, acknowledged).await;
     }
 
     pub async fn shutdown(&self) {

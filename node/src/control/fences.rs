@@ -1,6 +1,6 @@
 //! Fencing votes: the controller's requests for them, and their way to this voter's disk.
 
-use super::requests::{self, FenceVotes, RequestFences};
+use super::requests::{self, FenceVotes};
 use super::{Cluster, identity};
 use crate::peer::hex;
 use crate::platform::Platform;
@@ -35,8 +35,7 @@ impl<P: Platform> Cluster<P> {
         let votes = if voter == self.own().disk {
             self.handle_fence_requests(&requests).await
         } else {
-            let (bytes, timeout) =
-                (requests::encode(&RequestFences { requests }), self.inner.settings.times.consensus_timeout);
+            let (bytes, timeout) = (requests::encode(&requests), self.inner.settings.times.consensus_timeout);
             self.request(voter, requests::FENCES, bytes, timeout)
                 .await
                 .and_then(|bytes| requests::decode(&bytes))

@@ -1,6 +1,6 @@
 //! Connects the links to the control plane, and handles the requests that other nodes send on them.
 
-use super::requests::{self, Leaving, Load, ProposeChanges, RequestFences, SignOff};
+use super::requests::{self, SignOff};
 use super::{Cluster, identity};
 use crate::peer::hex;
 use crate::peer::links::{ControlPlane, Links, Reply};
@@ -60,8 +60,8 @@ impl<P: Platform> ControlPlane for Cluster<P> {
             return Reply::None;
         }
         match kind {
-            requests::FENCES => match requests::decode(bytes) {
-                Some(RequestFences { requests }) => self
+            requests::FENCES => match requests::decode::<Vec<_>>(bytes) {
+                Some(requests) => self
                     .handle_fence_requests(&requests)
                     .await
                     .map_or(Reply::None, |votes| Reply::Bytes(requests::encode(&votes))),
@@ -78,8 +78,8 @@ impl<P: Platform> ControlPlane for Cluster<P> {
                 }
                 Some(_) | None => Reply::Close,
             },
-            requests::CHANGES => match requests::decode::<ProposeChanges>(bytes) {
-                Some(ProposeChanges { ops }) if ops.iter().all(|op| may_propose(op, peer.node)) => {
+            requests::CHANGES => match requests::decode::<Vec<Op>>(bytes) {
+                Some(ops) if ops.iter().all(|op| may_propose(op, peer.node)) => {
                     let is_controller = self.inner.agent.borrow().facts().is_controller;
                     if is_controller {
                         self.merge_changes(ops);
@@ -89,10 +89,9 @@ impl<P: Platform> ControlPlane for Cluster<P> {
                 Some(_) | None => Reply::Close,
             },
             requests::LOAD => match requests::decode(bytes) {
-                Some((Load { clients }, room)) if self.inner.agent.borrow().facts().is_controller => {
+                Some((clients, room)) if self.inner.agent.borrow().facts().is_controller => {
                     let (Surplus { clients, to_nodes }, room) = self.weigh_clients(peer.node, clients, room);
-                    let to_nodes = to_nodes.iter().map(ToString::to_string).collect();
-                    Reply::Bytes(requests::encode(&(Leaving { clients, to_nodes }, &room[..])))
+                    Reply::Bytes(requests::encode(&(clients, to_nodes, room)))
                 }
                 // The node asks another voter then.
                 Some(_) => Reply::Bytes(Vec::new()),

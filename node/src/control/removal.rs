@@ -4,7 +4,6 @@
 use super::{Cluster, requests};
 use crate::peer::hex;
 use crate::platform::Platform;
-use multibeam_proto::cluster::Contact;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, Op};
 use multibeam_wire::link::NodeId;
 use std::time::Duration;
@@ -65,29 +64,22 @@ impl<P: Platform> Cluster<P> {
         }
         let departed = self.metadata().departed().get(&node).map(|gone| gone.incarnation);
         let incarnation = departed.filter(|_| !is_member()).ok_or(RemoveError::NotAgreed)?;
-        let reason = |metadata: &ClusterMetadata| {
-            metadata
-                .departed()
-                .get(&node)
-                .filter(|gone| gone.incarnation == incarnation)
-                .map(|gone| gone.reason)
-        };
-        let is_decided = |metadata: &ClusterMetadata| reason(metadata).is_none_or(|it| it == Departure::Lost);
-        if !self.propose_until(&Op::DeclareLost { node, incarnation }, is_decided).await {
-            return Err(RemoveError::NotAgreed);
-        }
-        // Otherwise it has joined again meanwhile.
-        reason(&self.metadata()).map(drop).ok_or_else(|| RemoveError::Alive(hex(node.0)))
+        let agreed = self.propose_until(self.now() + self.agreed_max(), |metadata| {
+            match metadata.departed().get(&node).filter(|gone| gone.incarnation == incarnation) {
+                Some(gone) if gone.reason == Departure::Lost => Ok(Vec::new()),
+                Some(_) => Ok(vec![Op::DeclareLost { node, incarnation }]),
+                // The node has joined again meanwhile.
+                None => Err(RemoveError::Alive(hex(node.0))),
+            }
+        });
+        agreed.await?.then_some(()).ok_or(RemoveError::NotAgreed)
     }
 
     fn hears(&self, node: NodeId) -> bool {
         let agent = self.inner.agent.borrow();
         let mut peers = agent.peers(self.now()).filter(|status| status.peer.node == node);
         // A node that has signed off may close its links a moment later.
-        node == agent.node_identity().node
-            || peers.any(|status| {
-                status.peer.is_linked() && !status.peer.leaving && status.contact != Contact::Silent
-            })
+        node == agent.node_identity().node || peers.any(|status| status.is_alive() && !status.peer.leaving)
     }
 
     /// Gives up the messages of partitions without a replica among the members, so that they begin a new generation at

@@ -1,26 +1,26 @@
-//! Requests between nodes besides the RPCs of the consensus: fence requests, sign-offs, changes of partition records, and
-//! numbers of clients.
+//! Requests between nodes other than the RPCs of the consensus: their kinds and their encoding.
 
-use multibeam_proto::cluster::metadata::Op;
-use multibeam_proto::cluster::{FenceRequest, FenceTarget, FenceVote};
+use multibeam_proto::Room;
+use multibeam_proto::cluster::{FenceTarget, FenceVote};
 use multibeam_wire::link::{Incarnation, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use std::sync::Arc;
 
 /// Lower kinds are RPCs of the consensus.
 const OWN_KINDS: u16 = 100;
-/// The controller asks a voter to fence nodes: [`RequestFences`], answered by [`FenceVotes`].
+/// The controller asks a voter to fence nodes: a list of `FenceRequest`, answered by [`FenceVotes`].
 pub(super) const FENCES: u16 = OWN_KINDS;
 /// A stopping node tells a voter that it leads no partition any more: [`SignOff`], with an empty answer.
 pub(super) const SIGN_OFF: u16 = OWN_KINDS + 1;
 
-/// A node proposes changes of the records of partitions that it leads, or of the topic classes: [`ProposeChanges`],
+/// A node proposes changes of the records of partitions that it leads, or of the topic classes: a list of `Op`,
 /// answered by one byte, 1 if the receiver is the controller.
 pub(super) const CHANGES: u16 = OWN_KINDS + 2;
 
-/// A node tells the controller how many clients it has: [`Load`], answered by [`Leaving`], or by
-/// nothing if the receiver is not the controller. The room of the node follows the request, and
-/// that of other nodes the answer.
+/// A node tells the controller how many clients it has, and how many more it can admit per second. The answer is a
+/// [`LoadAnswer`], or empty if the receiver is not the controller.
 pub(super) const LOAD: u16 = OWN_KINDS + 3;
 
 /// A node asks another one about its clients: [`multibeam_proto::Question`], answered by [`multibeam_proto::Finding`], or
@@ -37,28 +37,9 @@ pub(super) const LINK_REPORT: u16 = OWN_KINDS + 10;
 /// if the receiver is not the controller.
 pub(super) const ABANDON: u16 = OWN_KINDS + 11;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Load {
-    pub(super) clients: u64,
-}
-
-/// Clients that the node should ask to use other nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Leaving {
-    pub(super) clients: u32,
-    /// Client addresses.
-    pub(super) to_nodes: Vec<String>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ProposeChanges {
-    pub(super) ops: Vec<Op>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RequestFences {
-    pub(super) requests: Vec<FenceRequest>,
-}
+/// How many clients should leave, the client addresses of the nodes that they should use, and the addresses and free capacity of
+/// the other nodes.
+pub(super) type LoadAnswer = (u32, Arc<[SmolStr]>, Room);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FenceVotes {

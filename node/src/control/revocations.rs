@@ -1,16 +1,11 @@
 //! Revokes tokens on all nodes of the cluster.
 
 use super::Cluster;
+use super::routes::APPLIED_MAX;
 use crate::platform::Platform;
+use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::{Op, Refusal};
 use multibeam_token::Revocation;
-use std::time::Duration;
-
-/// Time for the revocation to be agreed on and to reach this node.
-const APPLIED_MAX: Duration = Duration::from_secs(5);
-
-/// Pause before another look at the metadata, and another attempt.
-const RETRY: Duration = Duration::from_millis(100);
 
 /// Why tokens were not revoked.
 #[derive(Debug, thiserror::Error)]
@@ -42,18 +37,24 @@ impl<P: Platform> Cluster<P> {
             match agreed_ms {
                 Some(agreed_ms) => break Revocation::new(subject, agreed_ms, lifetime_max),
                 None if self.now() >= deadline => return Err(RevokeError::NoTime),
-                None => self.inner.platform.sleep(RETRY).await,
+                None => self.inner.platform.sleep(self.inner.settings.times.heartbeat).await,
             }
         };
-        while !self.metadata().revoked().has(&revocation) {
-            self.metadata().check_revocation(&revocation)?;
-            if self.now() >= deadline {
-                return Err(RevokeError::NotAgreed);
-            }
-            self.propose_changes(vec![Op::Revoke(revocation)]).await;
-            self.inner.platform.sleep(RETRY).await;
-        }
+        self.add_revocations(&[revocation], deadline).await?;
         tracing::info!(node = %self.id(), ?subject, "tokens revoked");
         Ok(())
+    }
+
+    pub(super) async fn add_revocations(
+        &self,
+        revocations: &[Revocation],
+        deadline: Time,
+    ) -> Result<(), RevokeError> {
+        let agreed = self.propose_until(deadline, |metadata| {
+            let mut missing = revocations.iter().filter(|it| !metadata.revoked().has(it)).peekable();
+            missing.peek().map_or(Ok(()), |first| metadata.check_revocation(first))?;
+            Ok::<_, Refusal>(missing.copied().map(Op::Revoke).collect())
+        });
+        agreed.await?.then_some(()).ok_or(RevokeError::NotAgreed)
     }
 }

@@ -1,11 +1,10 @@
 //! Gives the shards what the cluster metadata says about partitions, and proposes the changes that leaders need.
 
-use super::requests::{self, ProposeChanges};
-use super::{Cluster, Proposals};
+use super::{Cluster, Proposals, requests};
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Member, MemberState, Op};
 use multibeam_proto::replication::{PartitionFacts, Proposal};
-use multibeam_proto::{PartitionId, Replica, Routes};
+use multibeam_proto::{PartitionId, Replica, Routes, Time};
 use multibeam_wire::link::{DiskId, NodeId};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -22,6 +21,8 @@ const OPS_MAX: usize = 256;
 /// Changes that wait at the controller. More are dropped, and proposed again by the leaders.
 const CHANGES_MAX: usize = 16 * 1024;
 
+/// Time for new classes or revocations to be agreed on and to reach this node.
+pub(super) const APPLIED_MAX: Duration = Duration::from_secs(5);
 /// Time for the controller to answer.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
@@ -124,21 +125,25 @@ impl<P: Platform> Cluster<P> {
         if self.inner.agent.borrow().facts().is_controller {
             return self.merge_changes(ops);
         }
-        let bytes = requests::encode(&ProposeChanges { ops });
+        let bytes = requests::encode(&ops);
         self.ask_controller(requests::CHANGES, &bytes, |answer| (answer == [1]).then_some(())).await;
     }
 
-    /// Proposes an operation until the metadata shows its effect. Returns false if that takes longer than [`Cluster::agreed_max`].
-    pub(super) async fn propose_until(&self, op: &Op, is_done: impl Fn(&ClusterMetadata) -> bool) -> bool {
-        let deadline = self.now() + self.agreed_max();
-        while !is_done(&self.metadata()) {
-            if self.now() >= deadline {
-                return false;
+    /// Proposes the operations that `missing` returns, once per heartbeat, until it returns none. Returns false if that has not
+    /// happened by `deadline`.
+    pub(super) async fn propose_until<E>(
+        &self,
+        deadline: Time,
+        missing: impl Fn(&ClusterMetadata) -> Result<Vec<Op>, E>,
+    ) -> Result<bool, E> {
+        loop {
+            let ops = missing(&self.metadata())?;
+            if ops.is_empty() || self.now() >= deadline {
+                return Ok(ops.is_empty());
             }
-            self.propose_changes(vec![op.clone()]).await;
+            self.propose_changes(ops).await;
             self.inner.platform.sleep(self.inner.settings.times.heartbeat).await;
         }
-        true
     }
 
     /// Time for the cluster to agree on the command of an operator, which may have to wait for an election.

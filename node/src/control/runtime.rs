@@ -119,40 +119,34 @@ pub fn control() -> (Control, Requests, Proposals) {
     let (requests, requests_out) = mpsc::channel(REQUESTS_MAX);
     let (publishes, publishes_out) = mpsc::channel(PUBLISHES_MAX);
     let (stop, stop_out) = mpsc::channel(1);
-    let (redirect, redirect_out) = watch::channel(Redirect::None);
-    let (balance, balance_out) = watch::channel(Surplus::default());
-    let (routes, routes_out) = watch::channel(Arc::default());
-    let (room, room_out) = watch::channel(Room::default());
-    let (settings_changed, settings_out) = watch::channel(());
-    let (served, served_out) = watch::channel(0);
-    let (slow, slow_out) = watch::channel(SlowUntil::new());
     let (proposals, proposals_out) = mpsc::channel(PROPOSALS_MAX);
-    let requests_out = Requests {
+    let (served, slow) = (watch::Sender::new(0), watch::Sender::default());
+    let control = Control {
+        requests,
+        publishes,
+        redirect: watch::Sender::new(Redirect::None),
+        balance: watch::Sender::default(),
+        routes: watch::Sender::default(),
+        room: watch::Sender::default(),
+        settings_changed: watch::Sender::default(),
+        served: served.subscribe(),
+        slow: slow.subscribe(),
+        stop,
+    };
+    let inbox = Requests {
         requests: requests_out,
         publishes: publishes_out,
-        redirect: redirect_out,
-        balance: balance_out,
-        routes: routes_out,
-        room: room_out,
-        settings_changed: settings_out,
+        redirect: control.redirect.subscribe(),
+        balance: control.balance.subscribe(),
+        routes: control.routes.subscribe(),
+        room: control.room.subscribe(),
+        settings_changed: control.settings_changed.subscribe(),
         served,
         slow,
         proposals,
         stop: stop_out,
     };
-    let control = Control {
-        requests,
-        publishes,
-        redirect,
-        balance,
-        routes,
-        room,
-        settings_changed,
-        served: served_out,
-        slow: slow_out,
-        stop,
-    };
-    (control, requests_out, proposals_out)
+    (control, inbox, proposals_out)
 }
 
 impl Control {
@@ -234,26 +228,13 @@ pub async fn serve_mailbox<P: Platform>(
     platform: P,
     mailbox: P::RuntimeMailbox,
     shards: usize,
-    requests: Requests,
+    mut inbox: Requests,
 ) {
-    let Requests {
-        mut requests,
-        mut publishes,
-        mut redirect,
-        mut balance,
-        mut routes,
-        mut room,
-        mut settings_changed,
-        served,
-        slow,
-        proposals,
-        mut stop,
-    } = requests;
     let mut producer = [0; 16];
     platform.entropy(&mut producer);
     let producer = ProducerId(u128::from_le_bytes(producer));
-    let mut task = MailboxTask::new(mailbox, shards, producer, served, proposals);
-    task.slow = slow;
+    let mut task = MailboxTask::new(mailbox, shards, producer, inbox.served, inbox.proposals);
+    task.slow = inbox.slow;
     let mut timeout = None;
     loop {
         if !task.settle() {
@@ -273,34 +254,22 @@ pub async fn serve_mailbox<P: Platform>(
             }
         };
         tokio::select! {
-                    biased;
-                    () = task.mailbox.rung() => {}
-                    Some(()) = stop.recv() => task.stop(),
-                    Ok(()) = redirect.changed() => {
-                        let redirect = *redirect.borrow_and_update();
-                        task.set_redirect(redirect);
-                    }
-                    Ok(()) = balance.changed() => {
-                        let surplus = balance.borrow_and_update().clone();
-                        task.balance(surplus);
-                    }
-                    Ok(()) = routes.changed() => {
-                        let routes = Arc::clone(&routes.borrow_and_update());
-                        task.set_routes(routes);
-                    }
-                    Ok(()) = room.changed() => {
-                        let room = Arc::clone(&room.borrow_and_update());
-                        task.tell_all(&Command::Room(room));
-                    }
-                    Ok(()) = settings_changed.changed() => task.tell_all(&Command::SettingsChanged),
+                biased;
+                () = task.mailbox.rung() => {}
+                Some(()) = inbox.stop.recv() => task.stop(),
+        Ok(()) = inbox.redirect.changed() => task.set_redirect(*inbox.redirect.borrow_and_update()),
+        Ok(()) = inbox.balance.changed() => task.balance(inbox.balance.borrow_and_update().clone()),
+        Ok(()) = inbox.routes.changed() => task.set_routes(inbox.routes.borrow_and_update().clone()),
+        Ok(()) = inbox.room.changed() => task.tell_all(&Command::Room(inbox.room.borrow_and_update().clone())),
+        Ok(()) = inbox.settings_changed.changed() => task.tell_all(&Command::SettingsChanged),
         () = timed_out => task.end_round(),
-                    Some(publish) = publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
-                    request = requests.recv() => match request {
-                        Some(Request::Health(answer)) => task.enqueue(answer),
-                        Some(Request::Inquiry(inquiry)) => task.begin_inquiry(inquiry),
-                        None => return,
-                    },
-                }
+        Some(publish) = inbox.publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
+        request = inbox.requests.recv() => match request {
+            Some(Request::Health(answer)) => task.enqueue(answer),
+                    Some(Request::Inquiry(inquiry)) => task.begin_inquiry(inquiry),
+                    None => return,
+                },
+            }
     }
 }
 

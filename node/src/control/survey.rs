@@ -61,10 +61,6 @@ impl<P: Platform> Cluster<P> {
     }
 
     pub(super) async fn ask_shards(&self, question: Question) -> Option<Finding> {
-        tokio::select! {
-            biased;
-            finding = self.inner.control.ask(question) => finding,
-            () = self.inner.platform.sleep(ANSWER_MAX) => None,
-        }
+        self.inner.platform.timeout(ANSWER_MAX, self.inner.control.ask(question)).await?
     }
 }

@@ -21,7 +21,7 @@ use super::caller::Caller;
 use super::problem::Problem;
 use super::server::{LIMITS, Peer};
 use super::{Admin, BODY_TIMEOUT, JSON, json, read_json};
-use crate::control::RevokeError;
+use crate::control::{self, RevokeError};
 use axum::body::Body;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
@@ -101,7 +101,12 @@ async fn disconnect(State(admin): State<Admin>, caller: Caller, body: Body) -> R
             r#"expected a body such as {{"sub": "42"}}, with 1 to {SUBJECT_BYTES_MAX} bytes of a subject"#
         )));
     };
-    match admin.cluster.revoke(subject.clone()).await.map_err(Problem::unavailable)? {
+    match admin
+        .cluster
+        .ask(|reply| control::Request::Revoke(subject.clone(), reply))
+        .await
+        .map_err(Problem::unavailable)?
+    {
         Ok(()) => Ok(json(StatusCode::OK, &serde_json::json!({ "sub": subject }))),
         Err(error @ RevokeError::Refused(_)) => Err(Problem::new(StatusCode::CONFLICT, error)),
         Err(error @ (RevokeError::NotAgreed | RevokeError::NoTime)) => Err(Problem::unavailable(error)),

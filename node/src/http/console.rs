@@ -4,7 +4,7 @@
 
 use super::why::{client, hex, timed};
 use super::{Admin, json, lock};
-use crate::control::{Overview, Overviews};
+use crate::control::{Overview, Overviews, Request};
 use crate::shard::gateway::GatewaySecret;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -69,7 +69,8 @@ pub(super) async fn feed(admin: Admin) {
         while *lock(&console.remaining) > 0 {
             *lock(&console.remaining) -= 1;
             ticks.tick().await;
-            let (Ok(overviews), Some(classes)) = (admin.cluster.overviews().await, admin.control.classes())
+            let (Ok(overviews), Some(classes)) =
+                (admin.cluster.ask(Request::Overviews).await, admin.control.classes())
             else {
                 continue;
             };

@@ -3,6 +3,7 @@
 
 use super::server::LIMITS;
 use super::{Admin, BODY_TIMEOUT, failed, json, read_json};
+use crate::control::Request;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -83,7 +84,7 @@ async fn store(admin: &Admin, home: ShardId, topic: String, text: String) -> Res
 
 /// A node without a lease acknowledges nothing.
 async fn lacks_lease(admin: &Admin) -> Option<String> {
-    match admin.cluster.lease_status().await {
+    match admin.cluster.ask(Request::LeaseStatus).await {
         Ok(lease) => lease.no_lease_reason(),
         Err(error) => Some(error.to_string()),
     }

@@ -1,13 +1,14 @@
 //! Commands of the admin server for disasters: recovery from a lost quorum, backup and restore.
 
-use super::change::CLASSES_BYTES_MAX;
+use super::change::{CLASSES_BYTES_MAX, respond};
 use super::{Admin, failed, json, read_json, unanswered};
-use crate::control::{BootstrapError, ClassesError, RecoverError, RestoreError, RevokeError};
+use crate::control::{BootstrapError, ClassesError, RecoverError, Request, RestoreError, RevokeError};
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_token::REVOCATIONS_MAX;
+use std::convert::identity;
 
 /// A body holds three flags and the addresses of up to 100 survivors.
 const OPTIONS_BYTES_MAX: usize = 32 << 10;
@@ -20,18 +21,17 @@ pub(super) async fn recover(State(admin): State<Admin>, body: Body) -> Response 
         let expected = r#"expected a body such as {"dry_run": true, "discard_messages": false}"#;
         return failed(StatusCode::BAD_REQUEST, expected);
     };
-    match admin.cluster.recover(options).await {
-        Err(why) => unanswered(why),
-        Ok(Ok(report)) => json(StatusCode::OK, &report),
-        Ok(Err(error @ RecoverError::Failed(_))) => {
-            failed(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+    respond(admin.cluster.ask(|reply| Request::Recover(options, reply)).await, identity, |error| {
+        if matches!(error, RecoverError::Failed(_)) {
+            StatusCode::INTERNAL_SERVER_ERROR
+        } else {
+            StatusCode::CONFLICT
         }
-        Ok(Err(error)) => failed(StatusCode::CONFLICT, error.to_string()),
-    }
+    })
 }
 
 pub(super) async fn backup(State(admin): State<Admin>) -> Response {
-    match admin.cluster.backup().await {
+    match admin.cluster.ask(Request::Backup).await {
         Err(why) => unanswered(why),
         Ok(Some(backup)) => json(StatusCode::OK, &backup),
         Ok(None) => failed(StatusCode::CONFLICT, "this node has no cluster metadata yet: ask another node"),
@@ -42,21 +42,14 @@ pub(super) async fn restore(State(admin): State<Admin>, body: Body) -> Response 
     let Some(backup) = read_json(body, BACKUP_BYTES_MAX).await else {
         return failed(StatusCode::BAD_REQUEST, "expected a backup, as 'multibeam cluster backup' writes it");
     };
-    match admin.cluster.restore(backup).await {
-        Err(why) => unanswered(why),
-        Ok(Ok(report)) => json(StatusCode::OK, &report),
-        Ok(Err(error)) => {
-            let status = match error {
-                RestoreError::Backup(_) => StatusCode::BAD_REQUEST,
-                RestoreError::Bootstrap(BootstrapError::Failed(_)) => StatusCode::INTERNAL_SERVER_ERROR,
-                RestoreError::Classes(ClassesError::NotAgreed)
-                | RestoreError::Revocations(RevokeError::NotAgreed) => StatusCode::SERVICE_UNAVAILABLE,
-                RestoreError::Bootstrap(_)
-                | RestoreError::Classes(_)
-                | RestoreError::Revocations(_)
-                | RestoreError::EpochAhead => StatusCode::CONFLICT,
-            };
-            failed(status, error.to_string())
-        }
-    }
+    respond(admin.cluster.ask(|reply| Request::Restore(backup, reply)).await, identity, |error| match error {
+        RestoreError::Backup(_) => StatusCode::BAD_REQUEST,
+        RestoreError::Bootstrap(BootstrapError::Failed(_)) => StatusCode::INTERNAL_SERVER_ERROR,
+        RestoreError::Classes(ClassesError::NotAgreed)
+        | RestoreError::Revocations(RevokeError::NotAgreed) => StatusCode::SERVICE_UNAVAILABLE,
+        RestoreError::Bootstrap(_)
+        | RestoreError::Classes(_)
+        | RestoreError::Revocations(_)
+        | RestoreError::EpochAhead => StatusCode::CONFLICT,
+    })
 }

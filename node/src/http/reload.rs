@@ -4,6 +4,7 @@ use super::audit::Line;
 use super::problem::Problem;
 use super::{Admin, json};
 use crate::config::Change;
+use crate::control::Request;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -11,10 +12,11 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 pub(super) async fn reload(State(admin): State<Admin>) -> Result<Response, Problem> {
-    let changes = admin.cluster.reload().await.map_err(Problem::unavailable)?.map_err(|error| {
-        tracing::warn!(error, "settings not reloaded, the previous ones stay in use");
-        Problem::new(StatusCode::CONFLICT, error)
-    })?;
+    let changes =
+        admin.cluster.ask(Request::Reload).await.map_err(Problem::unavailable)?.map_err(|error| {
+            tracing::warn!(error, "settings not reloaded, the previous ones stay in use");
+            Problem::new(StatusCode::CONFLICT, error)
+        })?;
     tracing::info!(changes = changes.len(), "settings reloaded");
     for Change { key, from, to, restart } in &changes {
         match restart {

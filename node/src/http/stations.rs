@@ -4,7 +4,7 @@ use super::api::query;
 use super::problem::Problem;
 use super::why::{hex, timed};
 use super::{Admin, json};
-use crate::control::Survey;
+use crate::control::{Request, Survey};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -38,7 +38,10 @@ pub(super) async fn message(
     let malformed =
         || Problem::malformed("expected a partition such as 4/17, and a position such as 1767225600000:42");
     let (partition, position) = query(options)?.parse().ok_or_else(malformed)?;
-    let ask = async |topic| match admin.cluster.survey(Question::Message { partition, position, topic }).await
+    let ask = async |topic| match admin
+        .cluster
+        .ask(|reply| Request::Survey(Question::Message { partition, position, topic }, reply))
+        .await
     {
         Ok(Survey { finding: Some(Finding::Message(report)), silent }) => Ok((report, silent)),
         Ok(_) => Err(Problem::unavailable("no node has answered; retry")),

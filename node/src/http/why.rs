@@ -3,7 +3,7 @@
 use super::api::query;
 use super::problem::Problem;
 use super::{Admin, json};
-use crate::control::Survey;
+use crate::control::{Request, Survey};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -39,7 +39,8 @@ pub(super) async fn why(
         )));
     }
     let question = Question::Why { client: ClientName::new(&client), topic: topic.as_str().into(), last };
-    let Survey { finding, silent } = admin.cluster.survey(question).await.map_err(Problem::unavailable)?;
+    let Survey { finding, silent } =
+        admin.cluster.ask(|reply| Request::Survey(question, reply)).await.map_err(Problem::unavailable)?;
     let Some(Finding::Why(report)) = finding else {
         return Err(Problem::unavailable("no node has answered; retry"));
     };
@@ -55,7 +56,7 @@ pub(super) async fn why(
 }
 
 pub(super) fn hex(node: NodeId) -> String {
-    format!("{:016x}", node.0)
+    crate::peer::hex(node.0)
 }
 
 pub(super) fn client(client: &ClientInfo) -> Value {

@@ -30,7 +30,6 @@ use multibeam_client::{Connector, TcpConnector};
 use multibeam_proto::Time;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use std::cell::{Cell, RefCell};
-use std::future::Future;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::fd::AsFd;
@@ -42,6 +41,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::LocalSet;
 
@@ -124,6 +124,14 @@ pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(
         .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
+async fn bind(address: SocketAddr, failure: &str, remedy: &str) -> io::Result<TcpListener> {
+    TcpListener::bind(address).await.map_err(|error| {
+        let in_use = format!("the address is in use; stop the process that listens there, or {remedy}");
+        let why = if error.kind() == io::ErrorKind::AddrInUse { in_use } else { error.to_string() };
+        io::Error::new(error.kind(), format!("{failure} on {address}: {why}"))
+    })
+}
+
 /// Replaces this process by a new one with the same process id and arguments. Returns only if that fails.
 fn restart() -> io::Error {
     let mut arguments = std::env::args_os();
@@ -181,10 +189,10 @@ impl Platform for OsPlatform {
     type RuntimeMailbox = RingMailbox;
     type Ended = ShardsEnded;
     type Disk = DiskFile;
-    type LinkStream = tokio::net::TcpStream;
+    type LinkStream = TcpStream;
     type LinkThread = OsLinkThread;
-    type LinkListener = tokio::net::TcpListener;
-    type AdminListener = tokio::net::TcpListener;
+    type LinkListener = TcpListener;
+    type AdminListener = TcpListener;
 
     fn now(&self) -> Time {
         self.inner.clock.now()
@@ -242,16 +250,8 @@ impl Platform for OsPlatform {
         Arc::new(DefaultTimeProvider)
     }
 
-    async fn bind_links(&self, address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
-        tokio::net::TcpListener::bind(address).await.map_err(|error| {
-            let why = if error.kind() == io::ErrorKind::AddrInUse {
-                "the address is in use; stop the process that listens there, or change listen in [cluster]"
-                    .to_owned()
-            } else {
-                error.to_string()
-            };
-            io::Error::new(error.kind(), format!("can't listen for other nodes on {address}: {why}"))
-        })
+    async fn bind_links(&self, address: SocketAddr) -> io::Result<TcpListener> {
+        bind(address, "can't listen for other nodes", "change listen in [cluster]").await
     }
 
     async fn look_up(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
@@ -270,37 +270,29 @@ impl Platform for OsPlatform {
         answer.await.map_err(io::Error::other)
     }
 
-    async fn dial(&self, address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
-        let stream = tokio::net::TcpStream::connect(address).await?;
+    async fn dial(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        let stream = TcpStream::connect(address).await?;
         // Heartbeats are small and must not be delayed.
         stream.set_nodelay(true)?;
         Ok(stream)
     }
 
-    async fn bind_admin(&self, address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
-        tokio::net::TcpListener::bind(address).await.map_err(|error| {
-            let why = if error.kind() == io::ErrorKind::AddrInUse {
-                "the address is in use; stop the process that listens there, or choose another with --admin"
-                    .to_owned()
-            } else {
-                error.to_string()
-            };
-            io::Error::new(error.kind(), format!("the admin server can't listen on {address}: {why}"))
-        })
+    async fn bind_admin(&self, address: SocketAddr) -> io::Result<TcpListener> {
+        bind(address, "the admin server can't listen", "choose another with --admin").await
     }
 
     fn connector(&self) -> impl Connector + Clone + use<> {
         TcpConnector
     }
 
-    fn spawn_admin<F>(&self, listener: tokio::net::TcpListener, serve: F) -> io::Result<()>
+    fn spawn_admin<F>(&self, listener: TcpListener, serve: F) -> io::Result<()>
     where
-        F: AsyncFnOnce(tokio::net::TcpListener) + Send + 'static,
+        F: AsyncFnOnce(TcpListener) + Send + 'static,
     {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let listener = {
             let _entered = runtime.enter();
-            tokio::net::TcpListener::from_std(listener.into_std()?)?
+            TcpListener::from_std(listener.into_std()?)?
         };
         let work = move || LocalSet::new().block_on(&runtime, serve(listener));
         std::thread::Builder::new().name("admin".to_owned()).spawn(work)?;

@@ -200,7 +200,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
 
 async fn run_link<T: LinkThread>(thread: T, link: DataLink<T::Stream>, port: Rc<Port>, shared: Rc<Shared>) {
     let DataLink { mut stream, input, ended, .. } = link;
-    let (node, peer) = (shared.setup.node.clone(), format!("{:016x}", port.peer.node.0));
+    let (node, peer) = (shared.setup.node.clone(), super::hex(port.peer.node.0));
     let number = port.number;
     tracing::info!(%node, %peer, link = number, "data link up");
     let adopted = thread.adopt(stream.transport());

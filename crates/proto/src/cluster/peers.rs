@@ -166,6 +166,14 @@ pub struct PeerStatus {
     pub silence: Duration,
 }
 
+impl PeerStatus {
+    /// Whether the peer is connected and not silent.
+    #[must_use]
+    pub fn is_alive(&self) -> bool {
+        self.peer.is_linked() && self.contact != Contact::Silent
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct Peers {
     by_disk: BTreeMap<DiskId, PeerState>,

@@ -1,7 +1,7 @@
 //! Decides whether a node may recover its cluster from a lost quorum, and which other nodes survive with it.
 
 use super::metadata::ClusterMetadata;
-use super::{Agent, CLOCK_DIFFERENCE_MAX_MS, Contact, PeerStatus};
+use super::{Agent, CLOCK_DIFFERENCE_MAX_MS, PeerStatus};
 use crate::time::Time;
 use multibeam_wire::link::{ClusterId, DiskId, EntryId};
 use std::time::Duration;
@@ -54,8 +54,7 @@ impl Agent {
         }
         let is_listed = |disk: DiskId| metadata.address_of(disk).is_some() && !metadata.is_lost(disk);
         let peers = self.peers(now).filter(|it| it.peer.cluster == own.cluster && is_listed(it.disk));
-        let (survivors, missing): (Vec<PeerStatus>, Vec<PeerStatus>) =
-            peers.partition(|status| status.peer.is_linked() && status.contact != Contact::Silent);
+        let (survivors, missing): (Vec<PeerStatus>, Vec<PeerStatus>) = peers.partition(PeerStatus::is_alive);
         let was_just_heard = |status: &PeerStatus| !status.silence.is_zero() && status.silence < SILENT_MIN;
         if !self.has_lost_quorum(now) || missing.iter().any(was_just_heard) {
             return Err(NotRecoverable::QuorumReachable);

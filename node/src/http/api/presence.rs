@@ -5,7 +5,7 @@ use super::super::problem::Problem;
 use super::super::why::hex;
 use super::super::{Admin, json};
 use super::query;
-use crate::control::Survey;
+use crate::control::{Request, Survey};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -46,7 +46,8 @@ pub(super) async fn presence(
         return Err(admin.log_refusal(caller.address, problem));
     }
     let question = Question::Presence { topic: topic.as_str().into(), listed };
-    let Survey { finding, silent } = admin.cluster.survey(question).await.map_err(Problem::unavailable)?;
+    let Survey { finding, silent } =
+        admin.cluster.ask(|reply| Request::Survey(question, reply)).await.map_err(Problem::unavailable)?;
     let Some(Finding::Presence { count, subscribers }) = finding else {
         return Err(Problem::unavailable("no node has answered; retry"));
     };

@@ -5,6 +5,7 @@ use super::super::problem::Problem;
 use super::super::{Admin, BODY_TIMEOUT, json};
 use super::clients::hash;
 use super::query;
+use crate::control::Request;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
@@ -168,7 +169,7 @@ async fn publisher(admin: &Admin, caller: &Caller, headers: &HeaderMap) -> Resul
     if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
         return Err(Problem::malformed(format!("Idempotency-Key must have 1 to {KEY_BYTES_MAX} bytes")));
     }
-    let cluster = admin.cluster.cluster_id().await.map_err(Problem::unavailable)?.0;
+    let cluster = admin.cluster.ask(Request::ClusterId).await.map_err(Problem::unavailable)?.0;
     if cluster == 0 {
         return Err(Problem::unavailable("this node belongs to no cluster yet").with_outcome(true));
     }

@@ -5,7 +5,7 @@
 
 use crate::linux::clock::Clock;
 use multibeam_proto::Time;
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Wake, Waker};

@@ -7,7 +7,6 @@ use crate::linux::monitor::{Profile, Sampler};
 use crate::platform::{ShardsSetup, Started};
 use crate::shard::event_loop::Loop;
 use std::any::Any;
-use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;

@@ -120,57 +120,26 @@ impl<M: Mailbox> Router<M> {
     }
 
     fn handle_command(&mut self, from: ShardId, command: Command) {
-        match command {
-            Command::SendToPeer(messages) => {
-                let port = self.peers.get(&messages.peer.node).and_then(|peer| peer.port.as_ref());
-                let is_present =
-                    |port: &&Rc<Port>| (port.number, port.peer) == (messages.link, messages.peer);
-                match port.filter(is_present).filter(|_| !messages.bytes.is_empty()) {
-                    Some(port) => {
-                        port.to_send.borrow_mut().push_back(Outgoing::Messages(from, messages));
-                        port.changed.notify_one();
-                    }
-                    None => self.return_sent(from, messages),
+        if let Command::SendToPeer(messages) = command {
+            let port = self.peers.get(&messages.peer.node).and_then(|peer| peer.port.as_ref());
+            let is_present = |port: &&Rc<Port>| (port.number, port.peer) == (messages.link, messages.peer);
+            match port.filter(is_present).filter(|_| !messages.bytes.is_empty()) {
+                Some(port) => {
+                    port.to_send.borrow_mut().push_back(Outgoing::Messages(from, messages));
+                    port.changed.notify_one();
                 }
+                None => self.return_sent(from, messages),
             }
-            Command::HandledFromPeer(messages) => {
-                self.unanswered[usize::from(from.0)] -= 1;
-                let node = messages.peer.node;
-                if let Some(peer) = self.peers.get_mut(&node) {
-                    peer.sides[usize::from(from.0)].unanswered -= 1;
-                }
-                self.forget_if_gone(node);
-                self.shared.reuse(messages);
+        } else if let Command::HandledFromPeer(messages) = command {
+            self.unanswered[usize::from(from.0)] -= 1;
+            let node = messages.peer.node;
+            if let Some(peer) = self.peers.get_mut(&node) {
+                peer.sides[usize::from(from.0)].unanswered -= 1;
             }
-            command @ (Command::Publish(_)
-            | Command::Published(_)
-            | Command::PublishWaits
-            | Command::PublishedLate(_)
-            | Command::Follow { .. }
-            | Command::Followed { .. }
-            | Command::Append { .. }
-            | Command::UseTurns { .. }
-            | Command::Unfollow { .. }
-            | Command::Reachable { .. }
-            | Command::BorrowAdmission
-            | Command::LentAdmission(_)
-            | Command::SentToPeer(_)
-            | Command::FromPeer(_)
-            | Command::PeerLink { .. }
-            | Command::Lost { .. }
-            | Command::Routes(_)
-            | Command::RoutesApplied { .. }
-            | Command::Propose(_)
-            | Command::SlowReplica { .. }
-            | Command::Probe { .. }
-            | Command::Probed { .. }
-            | Command::Redirect(_)
-            | Command::Balance { .. }
-            | Command::Room(_)
-            | Command::SettingsChanged
-            | Command::Ask(..)
-            | Command::Answer(..)
-            | Command::Stop) => debug_assert!(false, "{from:?} sent {command:?} to the link thread"),
+            self.forget_if_gone(node);
+            self.shared.reuse(messages);
+        } else {
+            debug_assert!(false, "{from:?} sent {command:?} to the link thread");
         }
     }
 

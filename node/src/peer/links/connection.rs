@@ -120,8 +120,6 @@ struct Connection<C: ControlPlane> {
     written: usize,
     flushed: bool,
     requests: Parts,
-    /// Kind of each request that has arrived in part.
-    kinds: std::collections::BTreeMap<u64, u16>,
     responses: Parts,
     state: Vec<u8>,
     /// The number of disk writes that the peer was told last.
@@ -186,7 +184,6 @@ async fn run_control<C: ControlPlane>(
         written: 0,
         flushed: true,
         requests: Parts::default(),
-        kinds: std::collections::BTreeMap::new(),
         responses: Parts::default(),
         state: Vec::new(),
         disk_writes: 0,
@@ -369,18 +366,13 @@ impl<C: ControlPlane> Connection<C> {
                 control.witness().borrow_mut().record(peer, *writes, control.agent().borrow().metadata());
             }
             LinkPayload::Request(request) => {
-                if self.kinds.len() > REQUESTS_MAX * 2 {
-                    return Err(Ended::violation(CloseCode::WindowExceeded, "too many concurrent requests"));
-                }
                 control.agent().borrow_mut().mark_active();
                 control.links().platform.defer_input(None);
-                self.kinds.insert(request.number, request.kind);
                 let whole = self.requests.add(request.number, &request.part);
                 if let Some(bytes) = whole
                     .map_err(|_| Ended::violation(CloseCode::WindowExceeded, "request exceeds the limits"))?
                 {
-                    let kind = self.kinds.remove(&request.number).unwrap_or(request.kind);
-                    self.respond(request.number, kind, bytes);
+                    self.respond(request.number, request.kind, bytes);
                 }
             }
             LinkPayload::Response(response) => {

@@ -256,36 +256,18 @@ fn join_cluster<C: ControlPlane>(
 }
 
 fn close_code(error: &HandshakeError) -> CloseCode {
-    match error {
-        HandshakeError::Rejected(RefusedPeer::StaleIncarnation(_)) => CloseCode::StaleIncarnation,
-        HandshakeError::Full => CloseCode::ConnectionsMax,
-        HandshakeError::Rejected(
-            RefusedPeer::OtherCluster { .. }
-            | RefusedPeer::SelfConnection
-            | RefusedPeer::NotConfigured
-            | RefusedPeer::Recovered
-            | RefusedPeer::RolledBack(_)
-            | RefusedPeer::DuplicateNodeId(_)
-            | RefusedPeer::DuplicateDiskId,
-        )
-        | HandshakeError::Io(_)
-        | HandshakeError::Tls(_)
-        | HandshakeError::Closed
-        | HandshakeError::Changed
-        | HandshakeError::NotALink
-        | HandshakeError::RejectedByPeer(_)
-        | HandshakeError::Unproven(_)
-        | HandshakeError::Store(_) => CloseCode::WrongCluster,
+    if matches!(error, HandshakeError::Rejected(RefusedPeer::StaleIncarnation(_))) {
+        CloseCode::StaleIncarnation
+    } else if matches!(error, HandshakeError::Full) {
+        CloseCode::ConnectionsMax
+    } else {
+        CloseCode::WrongCluster
     }
 }
 
 /// Shortens a text to the limit of a BYE.
 pub(super) fn truncate_detail(detail: &str) -> &str {
-    let mut end = detail.len().min(multibeam_wire::limits::DETAIL_BYTES_MAX);
-    while !detail.is_char_boundary(end) {
-        end -= 1;
-    }
-    &detail[..end]
+    &detail[..detail.floor_char_boundary(multibeam_wire::limits::DETAIL_BYTES_MAX)]
 }
 
 async fn send<S: AsyncWrite + Unpin>(stream: &mut S, payload: &LinkPayload<'_>) -> io::Result<()> {

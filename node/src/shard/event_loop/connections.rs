@@ -137,7 +137,6 @@ impl Connection {
                 self.tail = None;
             }
         }
-        debug_assert!(count == 0 || self.tail.is_some() || self.tail().is_empty());
     }
 
     /// Stores the rest of a half-written frame.
