@@ -310,14 +310,10 @@ async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
     } else {
         None
     };
-    let text = admin.exposition.text(cluster, latencies.zip(admin.control.classes()));
     let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let (kind, text) = if accept.contains("openmetrics") {
-        (OPENMETRICS, text)
-    } else {
-        (PROMETHEUS, exposition::prometheus_text(&text))
-    };
-    ([(header::CONTENT_TYPE, kind)], text).into_response()
+    let is_open_metrics = accept.contains("openmetrics");
+    let text = admin.exposition.text(cluster, latencies.zip(admin.control.classes()), is_open_metrics);
+    ([(header::CONTENT_TYPE, if is_open_metrics { OPENMETRICS } else { PROMETHEUS })], text).into_response()
 }
 
 async fn classes(State(admin): State<Admin>) -> Response {

@@ -144,10 +144,11 @@ pub async fn run<P: Platform>(
     let admin_state = Admin {
         control: control.clone(),
         cluster: cluster.serve_requests(),
-        exposition: Arc::new(
-            Exposition::new(metrics, platform.wall_ms())
-                .with_tracker(monitor.as_ref().map(|it| Arc::clone(&it.tracker))),
-        ),
+        exposition: Arc::new(Exposition {
+            shards: metrics,
+            started_ms: platform.wall_ms(),
+            tracker: monitor.as_ref().map(|it| Arc::clone(&it.tracker)),
+        }),
         clients: cluster.own().clients.to_string(),
         shards: shard_count(&config),
         api: Arc::new(Api::new(

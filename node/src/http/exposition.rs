@@ -1,318 +1,204 @@
-//! Metrics of the node as OpenMetrics text.
+//! Metrics of the node in the text formats of OpenMetrics and Prometheus.
 //!
 //! Each [`Stat`] is a family with one series per shard, `multibeam_<metric>{shard="0"}`. The metrics of the
 //! cluster follow as `multibeam_cluster_<metric>`.
 
-use crate::control::certificates::{Certificates, Expiry, Purpose};
+use crate::control::certificates::{Certificates, Expiry};
 use crate::control::{ClusterMetric, ClusterReadings};
-use crate::linux::monitor::{KernelCounts, Source, Tracker, Trouble};
+use crate::linux::monitor::{Source, Tracker, Trouble};
 use crate::shard::close::CloseReason;
 use crate::shard::metrics::ShardMetrics;
 use multibeam_proto::latency::{LatencyReport, Stage};
 use multibeam_proto::{ClassSet, Stat, StatKind};
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet, text};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::metrics::info::Info;
-use prometheus_client::registry::Registry;
-use std::fmt;
+use std::fmt::Display;
 use std::sync::Arc;
 
-/// The content of `/metrics`.
+/// The sources of `/metrics` that can be read without asking another thread.
 #[derive(Debug)]
-pub struct Exposition(Registry);
+pub struct Exposition {
+    pub shards: Arc<[Arc<ShardMetrics>]>,
+    /// Start of the node in milliseconds since 1970.
+    pub started_ms: u64,
+    pub tracker: Option<Arc<Tracker>>,
+}
 
 impl Exposition {
-    /// `shards` by number; `started_ms`: start of the node in milliseconds since 1970.
-    #[must_use]
-    pub fn new(shards: Arc<[Arc<ShardMetrics>]>, started_ms: u64) -> Self {
-        let mut registry = Registry::with_prefix("multibeam");
-        let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
-        registry.register("build", "Version of the running program", build);
-        registry.register(
-            "start_time_seconds",
-            "Start time of the node in seconds since 1970",
-            ConstGauge::new(started_ms as f64 / 1000.0),
-        );
-        registry.register_collector(Box::new(Shards(shards)));
-        Self(registry)
-    }
-
-    #[must_use]
-    pub fn with_tracker(mut self, tracker: Option<Arc<Tracker>>) -> Self {
-        if let Some(tracker) = tracker {
-            self.0.register_collector(Box::new(Tcp(tracker)));
-        }
-        self
-    }
-
     /// The current values. Those of the cluster, the certificates and the latencies are left out if their threads did not answer.
-    #[must_use]
-    pub fn text(
+    pub(super) fn text(
         &self,
         cluster: Option<ClusterReadings>,
         latencies: Option<(LatencyReport, Arc<ClassSet>)>,
+        is_open_metrics: bool,
     ) -> String {
-        let mut registry = Registry::with_prefix("multibeam");
-        if let Some((report, classes)) = latencies {
-            registry.register_collector(Box::new(Latencies(report, classes)));
+        let mut out = Writer { is_open_metrics, ..Writer::default() };
+        out.family("build", "info", "Version of the running program.")
+            .by("version", [(env!("CARGO_PKG_VERSION"), 1)]);
+        out.family("start_time_seconds", GAUGE, "Start time of the node in seconds since 1970.")
+            .one(float(self.started_ms as f64 / 1000.0));
+        for &stat in Stat::ALL {
+            let values = self.shards.iter().map(|shard| shard.load(stat)).enumerate();
+            out.family(stat.metric(), metric_type(stat.kind()), stat.help().trim_end_matches('.'))
+                .by("shard", values);
         }
-        if let Some(mut readings) = cluster {
-            readings.certificates.take().into_iter().for_each(|it| registry.register_collector(Box::new(it)));
-            registry
-                .sub_registry_with_prefix("cluster")
-                .register_collector(Box::new(ClusterMetrics(readings)));
+        let closed = |&reason: &CloseReason| {
+            (reason.label(), self.shards.iter().map(|shard| shard.closed(reason)).sum::<u64>())
+        };
+        out.family("closed_by_reason", COUNTER, "Connections closed, by reason")
+            .by("reason", CloseReason::ALL.iter().map(closed));
+        if let Some(tracker) = &self.tracker {
+            write_tcp(&mut out, tracker);
         }
-        let mut out = String::new();
-        // Writing to a string can't fail.
-        let written = [&self.0, &registry].into_iter().try_for_each(|it| text::encode_registry(&mut out, it));
-        let written = written.and_then(|()| text::encode_eof(&mut out));
-        debug_assert!(written.is_ok());
-        out
+        if let Some((report, classes)) = &latencies {
+            write_latencies(&mut out, report, classes);
+        }
+        if let Some(readings) = &cluster {
+            readings.certificates.iter().for_each(|certificates| write_certificates(&mut out, certificates));
+            write_cluster(&mut out, readings);
+        }
+        out.text + "# EOF\n"
     }
 }
 
-/// Converts OpenMetrics to the older text format, in which the comments of a counter have the name of its series.
-pub(super) fn prometheus_text(open_metrics: &str) -> String {
-    let (mut out, mut help) = (String::new(), "");
-    for line in open_metrics.split_inclusive('\n') {
-        if let Some((_, text)) = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' ')) {
-            help = text;
-        } else if let Some((name, kind)) =
-            line.strip_prefix("# TYPE ").and_then(|rest| rest.trim_end().split_once(' '))
-        {
-            let (suffix, kind) = match kind {
-                "counter" => ("_total", kind),
-                "info" => ("_info", "gauge"),
-                _ => ("", kind),
-            };
-            out += &format!("# HELP {name}{suffix} {help}# TYPE {name}{suffix} {kind}\n");
-        } else {
-            out += line;
-        }
+const GAUGE: &str = "gauge";
+const COUNTER: &str = "counter";
+const HISTOGRAM: &str = "histogram";
+
+const fn metric_type(kind: StatKind) -> &'static str {
+    match kind {
+        StatKind::Gauge => GAUGE,
+        StatKind::Count | StatKind::Rare => COUNTER,
     }
-    out
 }
 
-/// `buckets`: upper bounds, and counts that are not cumulative.
-fn encode_histogram(
-    sum: f64,
-    buckets: impl Iterator<Item = (Option<f64>, u64)>,
-    mut series: MetricEncoder<'_>,
-) -> Result<(), fmt::Error> {
-    let buckets: Vec<_> = buckets.map(|(bound, count)| (bound.unwrap_or(f64::INFINITY), count)).collect();
-    series.encode_histogram::<NoLabelSet>(sum, buckets.iter().map(|(_, count)| count).sum(), &buckets, None)
+#[derive(Default)]
+struct Writer {
+    text: String,
+    is_open_metrics: bool,
+    /// Name of the series of the current family.
+    name: String,
+}
+
+impl Writer {
+    /// Begins a family. In the older format of Prometheus, its comments have the name of the series, with the suffix.
+    fn family(&mut self, name: &str, kind: &str, help: &str) -> &mut Self {
+        let (suffix, older_kind) = match kind {
+            COUNTER => ("_total", kind),
+            "info" => ("_info", GAUGE),
+            _ => ("", kind),
+        };
+        self.name = format!("multibeam_{name}{suffix}");
+        let (suffix, kind) = if self.is_open_metrics { ("", kind) } else { (suffix, older_kind) };
+        self.text +=
+            &format!("# HELP multibeam_{name}{suffix} {help}\n# TYPE multibeam_{name}{suffix} {kind}\n");
+        self
+    }
+
+    fn series(&mut self, suffix: &str, labels: &[(&str, &str)], value: &dyn Display) {
+        let label = |(name, value): &(&str, &str)| {
+            format!("{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\""))
+        };
+        let labels = labels.iter().map(label).collect::<Vec<_>>().join(",");
+        let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
+        self.text += &format!("{}{suffix}{labels} {value}\n", self.name);
+    }
+
+    fn one(&mut self, value: impl Display) {
+        self.series("", &[], &value);
+    }
+
+    /// Writes one series for each value of `label`.
+    fn by(&mut self, label: &str, series: impl IntoIterator<Item = (impl ToString, impl Display)>) {
+        series.into_iter().for_each(|(name, value)| self.series("", &[(label, &name.to_string())], &value));
+    }
+
+    /// `buckets`: upper bounds, and counts that are not cumulative.
+    fn histogram(&mut self, labels: &[(&str, &str)], sum: f64, buckets: &[(Option<f64>, u64)]) {
+        self.series("_sum", labels, &float(sum));
+        self.series("_count", labels, &buckets.iter().map(|(_, count)| count).sum::<u64>());
+        let mut total = 0;
+        for (bound, count) in buckets {
+            total += count;
+            let bound = bound.map_or_else(|| "+Inf".to_owned(), float);
+            self.series("_bucket", &[&[("le", bound.as_str())], labels].concat(), &total);
+        }
+    }
+}
+
+/// OpenMetrics wants a decimal point in the bounds of buckets.
+fn float(value: f64) -> String {
+    if value.fract() == 0.0 { format!("{value:.1}") } else { value.to_string() }
 }
 
 fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }
 
-#[derive(Debug)]
-struct Latencies(LatencyReport, Arc<ClassSet>);
-
-impl Collector for Latencies {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let help = "Time that messages spend in a stage, by class";
-        let mut family = encoder.encode_descriptor("latency_seconds", help, None, MetricType::Histogram)?;
-        for (id, class) in self.1.iter() {
-            // The encoder does not escape.
-            let pattern = class.pattern.as_str().replace('\\', "\\\\").replace('"', "\\\"");
-            for (stage, histogram) in
-                Stage::ALL.into_iter().zip(self.0.classes.get(&id).into_iter().flatten())
-            {
-                let labels = [("class", pattern.as_str()), ("stage", stage.label())];
-                let buckets = histogram.buckets().map(|(bound, count)| (bound.map(seconds), count));
-                encode_histogram(seconds(histogram.sum_us), buckets, family.encode_family(&labels)?)?;
-            }
+fn write_latencies(out: &mut Writer, report: &LatencyReport, classes: &ClassSet) {
+    out.family("latency_seconds", HISTOGRAM, "Time that messages spend in a stage, by class");
+    for (id, class) in classes.iter() {
+        for (stage, histogram) in Stage::ALL.into_iter().zip(report.classes.get(&id).into_iter().flatten()) {
+            let labels = [("class", class.pattern.as_str()), ("stage", stage.label())];
+            let buckets: Vec<_> =
+                histogram.buckets().map(|(bound, count)| (bound.map(seconds), count)).collect();
+            out.histogram(&labels, seconds(histogram.sum_us), &buckets);
         }
-        Ok(())
     }
 }
 
-/// What the kernel tells of the connections of clients.
-#[derive(Debug)]
-struct Tcp(Arc<Tracker>);
-
-/// A family with one series for each value of `label`; without one if that is empty.
-fn encode_family<'a>(
-    encoder: &mut DescriptorEncoder<'_>,
-    (name, kind, help): (&str, StatKind, &str),
-    label: &str,
-    series: impl IntoIterator<Item = (&'a str, u64)>,
-) -> Result<(), fmt::Error> {
-    let mut family = encoder.encode_descriptor(name, help, None, metric_type(kind))?;
-    for (value, number) in series {
-        if label.is_empty() {
-            return encode_number(kind, number, family);
-        }
-        encode_number(kind, number, family.encode_family(&[(label, value)])?)?;
-    }
-    Ok(())
-}
-
-impl Collector for Tcp {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        use StatKind::{Count, Gauge};
-        let (tracked, out) = (self.0.tracked(), &mut encoder);
-        let sources = Source::ALL.map(|source| (source.label(), u64::from(source == tracked.source)));
-        encode_family(
-            out,
-            ("tcp_tracking", Gauge, "1 for the source of connection tracking"),
-            "source",
-            sources,
-        )?;
-        encode_family(
-            out,
-            ("tcp_sockets", Gauge, "Connections of clients in the table of the kernel"),
-            "",
-            [("", tracked.sockets)],
-        )?;
-        let count = |trouble| tracked.troubled.values().filter(|it| it.trouble == trouble).count() as u64;
-        let troubled = Trouble::ALL.map(|trouble| (trouble.label(), count(trouble)));
-        encode_family(out, ("tcp_troubled", Gauge, "Connections in trouble"), "trouble", troubled)?;
-        let reported = Trouble::ALL.map(Trouble::label).into_iter().zip(tracked.reported);
-        encode_family(
-            out,
-            ("tcp_troubles", Count, "Connections that got into trouble"),
-            "trouble",
-            reported,
-        )?;
-        self.0.counts().map_or(Ok(()), |counts| encode_kernel_counts(out, &counts))
-    }
-}
-
-fn encode_kernel_counts(out: &mut DescriptorEncoder<'_>, counts: &KernelCounts) -> Result<(), fmt::Error> {
-    use StatKind::Count;
-    encode_family(
-        out,
-        ("tcp_state_changes", Count, "Changes of connections to a state of TCP"),
-        "state",
-        counts.states(),
-    )?;
-    encode_family(
-        out,
-        ("tcp_retransmits", Count, "Retransmissions to clients"),
-        "",
-        [("", counts.retransmits())],
-    )?;
-    encode_family(
-        out,
-        ("tcp_untracked", Count, "Events that found a map of the eBPF programs full"),
-        "",
-        [("", counts.untracked())],
-    )?;
+/// Writes what the kernel knows about the connections of clients.
+fn write_tcp(out: &mut Writer, tracker: &Tracker) {
+    let tracked = tracker.tracked();
+    let sources = Source::ALL.map(|source| (source.label(), u8::from(source == tracked.source)));
+    out.family("tcp_tracking", GAUGE, "1 for the source of connection tracking").by("source", sources);
+    out.family("tcp_sockets", GAUGE, "Connections of clients in the table of the kernel")
+        .one(tracked.sockets);
+    let count = |trouble| tracked.troubled.values().filter(|it| it.trouble == trouble).count();
+    let troubled = Trouble::ALL.map(|trouble| (trouble.label(), count(trouble)));
+    out.family("tcp_troubled", GAUGE, "Connections in trouble").by("trouble", troubled);
+    let reported = Trouble::ALL.map(Trouble::label).into_iter().zip(tracked.reported);
+    out.family("tcp_troubles", COUNTER, "Connections that got into trouble").by("trouble", reported);
+    let Some(counts) = tracker.counts() else { return };
+    out.family("tcp_state_changes", COUNTER, "Changes of connections to a state of TCP")
+        .by("state", counts.states());
+    out.family("tcp_retransmits", COUNTER, "Retransmissions to clients").one(counts.retransmits());
+    out.family("tcp_untracked", COUNTER, "Events that found a map of the eBPF programs full")
+        .one(counts.untracked());
     let (sum, buckets) = counts.lifetimes();
-    let family = out.encode_descriptor(
-        "tcp_lifetime_seconds",
-        "Lifetimes of closed connections",
-        None,
-        MetricType::Histogram,
-    )?;
-    encode_histogram(sum, buckets, family)
+    out.family("tcp_lifetime_seconds", HISTOGRAM, "Lifetimes of closed connections");
+    out.histogram(&[], sum, &buckets.collect::<Vec<_>>());
 }
 
-const fn metric_type(kind: StatKind) -> MetricType {
-    match kind {
-        StatKind::Gauge => MetricType::Gauge,
-        StatKind::Count | StatKind::Rare => MetricType::Counter,
+fn write_certificates(out: &mut Writer, certificates: &Certificates) {
+    let expiries = certificates.expiries();
+    if expiries.is_empty() {
+        return;
     }
+    let each = |value: fn(&Expiry) -> i64| expiries.iter().map(move |it| (it.purpose.label(), value(it)));
+    out.family("tls_certificate_left_seconds", GAUGE, "Time until a certificate expires")
+        .by("certificate", each(|it| it.left_seconds));
+    out.family(
+        "tls_certificate_warning_seconds",
+        GAUGE,
+        "Warnings begin when a certificate has less time left",
+    )
+    .by("certificate", each(|it| it.warning_seconds));
+    let failed = certificates.errors().map(|(purpose, error)| (purpose.label(), u8::from(error.is_some())));
+    out.family("tls_certificate_reload_failed", GAUGE, "1 while the files of a certificate can't be used")
+        .by("certificate", failed);
 }
 
-fn encode_number(kind: StatKind, number: u64, series: MetricEncoder<'_>) -> Result<(), fmt::Error> {
-    match kind {
-        StatKind::Gauge => ConstGauge::new(number).encode(series),
-        StatKind::Count | StatKind::Rare => ConstCounter::new(number).encode(series),
-    }
-}
-
-impl Collector for Certificates {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let mut gauge = |name, help, series: Vec<(Purpose, i64)>| {
-            if series.is_empty() {
-                return Ok(());
-            }
-            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            series.into_iter().try_for_each(|(purpose, value)| {
-                ConstGauge::new(value).encode(family.encode_family(&[("certificate", purpose.label())])?)
-            })
-        };
-        let expiries = self.expiries();
-        let each = |value: fn(&Expiry) -> i64| expiries.iter().map(|it| (it.purpose, value(it))).collect();
-        gauge(
-            "tls_certificate_left_seconds",
-            "Time until a certificate expires",
-            each(|it| it.left_seconds),
-        )?;
-        let help = "Warnings begin when a certificate has less time left";
-        gauge("tls_certificate_warning_seconds", help, each(|it| it.warning_seconds))?;
-        let failed = self.errors().map(|(purpose, error)| (purpose, error.is_some().into())).collect();
-        gauge("tls_certificate_reload_failed", "1 while the files of a certificate can't be used", failed)
-    }
-}
-
-#[derive(Debug)]
-struct ClusterMetrics(ClusterReadings);
-
-impl Collector for ClusterMetrics {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        for metric in ClusterMetric::ALL {
-            let help = metric.help.trim_end_matches('.');
-            let kind = metric_type(metric.kind);
-            let mut family = encoder.encode_descriptor(metric.metric, help, None, kind)?;
-            let series = metric.read(&self.0);
-            let encode = |value, series: MetricEncoder<'_>| {
-                if metric.metric.ends_with("_seconds") {
-                    ConstGauge::new(seconds(value)).encode(series)
-                } else {
-                    encode_number(metric.kind, value, series)
-                }
-            };
-            // A single series has no label, rather than an empty set of labels.
-            if let [(None, value)] = series[..] {
-                encode(value, family)?;
-                continue;
-            }
-            for (label, value) in series {
-                let labels: Vec<_> = label.into_iter().collect();
-                encode(value, family.encode_family(&labels)?)?;
-            }
+fn write_cluster(out: &mut Writer, readings: &ClusterReadings) {
+    for metric in ClusterMetric::ALL {
+        out.family(
+            &format!("cluster_{}", metric.metric),
+            metric_type(metric.kind),
+            metric.help.trim_end_matches('.'),
+        );
+        for (label, value) in metric.read(readings) {
+            let value =
+                if metric.metric.ends_with("_seconds") { float(seconds(value)) } else { value.to_string() };
+            out.series("", label.as_ref().map(|(name, value)| (*name, value.as_str())).as_slice(), &value);
         }
-        Ok(())
-    }
-}
-
-#[derive(Debug)]
-struct Shards(Arc<[Arc<ShardMetrics>]>);
-
-impl Collector for Shards {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        for &stat in Stat::ALL {
-            self.encode_stat(&mut encoder, stat)?;
-        }
-        let help = "Connections closed, by reason";
-        let mut family = encoder.encode_descriptor("closed_by_reason", help, None, MetricType::Counter)?;
-        for &reason in CloseReason::ALL {
-            let closed: u64 = self.0.iter().map(|shard| shard.closed(reason)).sum();
-            ConstCounter::new(closed).encode(family.encode_family(&[("reason", reason.label())])?)?;
-        }
-        Ok(())
-    }
-}
-
-impl Shards {
-    fn encode_stat(&self, encoder: &mut DescriptorEncoder<'_>, stat: Stat) -> Result<(), fmt::Error> {
-        let kind = metric_type(stat.kind());
-        let help = stat.help().trim_end_matches('.');
-        let mut family = encoder.encode_descriptor(stat.metric(), help, None, kind)?;
-        for (index, shard) in self.0.iter().enumerate() {
-            let labels = [("shard", index.to_string())];
-            let series = family.encode_family(&labels)?;
-            encode_number(stat.kind(), shard.load(stat), series)?;
-        }
-        Ok(())
     }
 }
 
@@ -331,7 +217,7 @@ mod tests {
         closed[0] = 2;
         shards[0].publish(&stats, &closed);
         shards[1].publish(&stats, &closed);
-        let text = Exposition::new(shards, 1_500).text(None, None);
+        let text = Exposition { shards, started_ms: 1_500, tracker: None }.text(None, None, true);
         let reason = CloseReason::ALL[0].label();
         for line in [
             "multibeam_start_time_seconds 1.5",
@@ -347,9 +233,35 @@ mod tests {
     }
 
     #[test]
+    fn histograms_are_cumulative_and_labels_are_escaped() {
+        let mut out = Writer::default();
+        out.family("a", HISTOGRAM, "Help").histogram(
+            &[("b", r#"\""#)],
+            0.000_001,
+            &[(Some(1.0), 2), (None, 3)],
+        );
+        out.family("c", COUNTER, "Help").one(4);
+        let expected = r#"# HELP multibeam_a Help
+# TYPE multibeam_a histogram
+multibeam_a_sum{b="\\\""} 0.000001
+multibeam_a_count{b="\\\""} 5
+multibeam_a_bucket{le="1.0",b="\\\""} 2
+multibeam_a_bucket{le="+Inf",b="\\\""} 5
+# HELP multibeam_c_total Help
+# TYPE multibeam_c_total counter
+multibeam_c_total 4
+"#;
+        assert_eq!(out.text, expected);
+    }
+
+    #[test]
     fn cluster_metrics_have_the_documented_labels() {
         let shards: Arc<[_]> = [ShardMetrics::new()].into();
-        let text = Exposition::new(shards, 0).text(Some(ClusterReadings::example()), None);
+        let text = Exposition { shards, started_ms: 0, tracker: None }.text(
+            Some(ClusterReadings::example()),
+            None,
+            true,
+        );
         let expected = [
             "epoch 17",
             "members 3",
