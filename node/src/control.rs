@@ -24,8 +24,9 @@ mod handlers;
 mod health;
 mod identity;
 mod leadership;
+mod metrics;
 mod overview;
-mod readings;
+mod queries;
 mod recovery;
 mod reload;
 mod removal;
@@ -35,7 +36,6 @@ mod routes;
 pub mod runtime;
 mod standing;
 mod status;
-mod survey;
 mod tickets;
 
 pub use backup::{RestoreError, RestoreReport};
@@ -46,13 +46,13 @@ pub use commands::{ChangeResult, ClusterControl, ControlError, Request};
 pub use drain::DrainError;
 pub use health::AbsentStatus;
 pub use identity::{IdentityError, STORE_FILE, StoredIdentity};
+pub use metrics::{ClusterMetric, ClusterMetrics, LeaseStatus};
 pub use overview::{Overview, Overviews};
-pub use readings::{ClusterMetric, ClusterReadings, LeaseStatus};
+pub use queries::ClusterAnswer;
 pub use recovery::{RecoverError, RecoverOptions, RecoveryReport};
 pub use removal::{AbandonError, RemoveError};
 pub use revocations::RevokeError;
 pub use status::{ClusterStatus, LinkStatus, MemberStatus, PartitionCounts, PartitionStatus, VoterStatus};
-pub use survey::Survey;
 
 use crate::config::{ClusterSettings, CurrentPublisher};
 use crate::control::certificates::Certificates;
@@ -60,7 +60,7 @@ use crate::control::runtime::{Control, Proposals};
 use crate::linux::monitor::Monitor;
 use crate::peer::hex;
 use crate::peer::link_thread::DataLinks;
-use crate::peer::links::outbox::StateToSend;
+use crate::peer::links::outbox::MetadataToSend;
 use crate::peer::links::{self, Links};
 use crate::platform::Platform;
 use crate::shard::lease::LeaseCell;
@@ -122,13 +122,13 @@ struct Inner<P: Platform> {
     draining: Cell<Option<Time>>,
     /// Numbers of clients, for the controller.
     balance: RefCell<Balance>,
-    surveys: Semaphore,
+    query_permits: Semaphore,
     metrics: Arc<[Arc<ShardMetrics>]>,
     monitor: Option<Monitor>,
     leadership: RefCell<LeaderWatch>,
     links: Links<P>,
     /// The newest metadata that was sent to a peer, encoded.
-    state: RefCell<Option<StateToSend>>,
+    state: RefCell<Option<MetadataToSend>>,
     /// Why the node has to stop.
     failure: RefCell<Option<String>>,
     failed: Notify,
@@ -250,7 +250,7 @@ impl<P: Platform> Cluster<P> {
             waiting_changes: RefCell::default(),
             draining: Cell::default(),
             balance: RefCell::default(),
-            surveys: Semaphore::new(survey::SURVEYS_MAX),
+            query_permits: Semaphore::new(queries::CLUSTER_QUERIES_MAX),
             metrics: threads.metrics,
             monitor: threads.monitor,
             leadership: RefCell::default(),

@@ -19,7 +19,7 @@ mod problem;
 mod recovery;
 mod reload;
 mod server;
-mod stations;
+mod trace;
 mod why;
 
 pub use api::Api;
@@ -120,17 +120,17 @@ impl Admin {
     async fn probe(&self) -> Option<Probed> {
         let mut last = self.probed.lock().await;
         if last.is_none_or(|(at, _)| at.elapsed() >= PROBE_KEPT) {
-            let finding =
+            let result =
                 tokio::time::timeout(PROBE_MAX + PROBE_TIMEOUT / 2, self.control.ask(Question::Probe)).await;
-            let probed = if let Ok(Some(Finding::Probe(probed))) = finding { Some(probed) } else { None };
+            let probed = if let Ok(Some(Finding::Probe(probed))) = result { Some(probed) } else { None };
             *last = Some((Instant::now(), probed));
         }
         last.and_then(|(_, probed)| probed)
     }
 
     /// Asks the shards of this node.
-    async fn ask(&self, question: Question) -> Option<Finding> {
-        tokio::time::timeout(2 * PROBE_TIMEOUT, self.control.ask(question)).await.ok()?
+    async fn ask(&self, query: Question) -> Option<Finding> {
+        tokio::time::timeout(2 * PROBE_TIMEOUT, self.control.ask(query)).await.ok()?
     }
 
     fn monitor(&self) -> Result<&Monitor, Problem> {
@@ -165,13 +165,13 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         tokio::task::spawn_local(reload::on_signal(admin.clone(), Arc::clone(&source.requested)));
     }
     tokio::task::spawn_local(console::feed(admin.clone()));
-    let readings = Router::new()
+    let monitoring = Router::new()
         .route("/metrics", get(metrics))
         .route("/cluster", get(status))
         .route("/classes", get(classes))
         .route("/why", get(why::why))
-        .route("/why/message", get(stations::message))
-        .route("/why/slowest", get(stations::slowest))
+        .route("/why/message", get(trace::message))
+        .route("/why/slowest", get(trace::slowest))
         .route("/connections", get(connections::list))
         .route("/flame", get(flame::flame))
         .route("/console", get(console::request))
@@ -194,7 +194,7 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
     let router = page::routes()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
-        .merge(readings)
+        .merge(monitoring)
         .merge(commands)
         .merge(api::routes(&admin))
         .layer(middleware::from_fn_with_state(admin.clone(), origin::check_host))
@@ -304,7 +304,7 @@ const fn undelivered(probed: Option<Probed>) -> Option<&'static str> {
 
 async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
     // Without an answer of the cluster task, the metrics of the shards are still returned.
-    let cluster = admin.cluster.ask(Request::Readings).await.ok();
+    let cluster = admin.cluster.ask(Request::Metrics).await.ok();
     let latencies = if let Some(Finding::Load { latencies, .. }) = admin.ask(Question::Load).await {
         Some(latencies)
     } else {

@@ -126,7 +126,7 @@ pub async fn run<P: Platform>(
     let shards = control.clone();
     let watched = MonitorSetup {
         listening,
-        ask: Box::new(move |question| Box::pin(shards.ask(question))),
+        ask: Box::new(move |query| Box::pin(shards.ask(query))),
         metrics: Arc::clone(&metrics),
         settings: settings.clone(),
     };

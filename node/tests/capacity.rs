@@ -65,8 +65,8 @@ fn others() -> Vec<Term> {
         ("slow reader: half-written frame, without its bytes", event_loop.tail, "one per connection"),
         (
             "half-received frame, besides its buffer",
-            event_loop.parked,
-            "`parked_bytes_max`, together with the buffers",
+            event_loop.partial,
+            "`partial_bytes_max`, together with the buffers",
         ),
         ("WebSocket or TLS, without the state of rustls", event_loop.transport, "`connections_max`"),
         ("close in progress, or a send to be repeated", event_loop.rare, "one per connection"),

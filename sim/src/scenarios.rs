@@ -103,7 +103,7 @@ impl Scenario {
         plan.network.latency_ms_min = plan.network.latency_ms_min.min(plan.network.latency_ms_max);
         let node = &mut plan.node;
         node.keep_messages();
-        (node.connections_max, node.parked_bytes_max, node.hello_timeout_ms) = (1000, 1 << 20, 4_000);
+        (node.connections_max, node.partial_bytes_max, node.hello_timeout_ms) = (1000, 1 << 20, 4_000);
         (node.heartbeat_ms, node.ack_timeout_ms) =
             (node.heartbeat_ms.max(2_000), node.ack_timeout_ms.max(5_000));
         let class = |pattern: &str, partitions, messages| ClassPlan {

@@ -21,7 +21,7 @@ const TWO_SHARDS_TARGET: f64 = 1.10;
 /// CPU time relative to a node with [`MONITORING_OFF`].
 const MONITORING_TARGET: f64 = 1.05;
 const MONITORING_OFF: [(&str, u64); 3] =
-    [("trouble_after_ms", 0), ("sample_interval_ms", 0), ("record_entries_per_shard", 0)];
+    [("trouble_after_ms", 0), ("sample_interval_ms", 0), ("delivery_history_entries_per_shard", 0)];
 
 /// Clients of a turn of `connect`. A node admits 10,000 at once, and as many a second.
 const CONNECT_ROUNDS: usize = 1000;

@@ -90,7 +90,7 @@ pub(super) fn why(args: &WhyArgs) -> Result<(), Failure> {
 fn trace(answer: &Value) -> String {
     let mut rows = vec![["after", "node", "event"].map(str::to_owned)];
     rows.extend(
-        items(&answer["stations"])
+        items(&answer["events"])
             .iter()
             .map(|it| [millis(&it["after_us"]), text(&it["node"]), text(&it["text"])]),
     );

@@ -24,7 +24,7 @@ fn small() -> Node {
         heartbeat_interval: Duration::from_secs(10),
         ..ShardConfig::default()
     };
-    let limits = LoopLimits { connections_max: 3, parked_bytes_max: 1000, ..LoopLimits::default() };
+    let limits = LoopLimits { connections_max: 3, partial_bytes_max: 1000, ..LoopLimits::default() };
     Node::new(config, limits, Caps { descriptors: 8, ..Caps::default() })
 }
 

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 const LOAD_BALANCER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
 
 /// The node has memory for 28 half-received frames of the flood.
-const PARKED_BYTES_MAX: usize = 64 << 10;
+const PARTIAL_BYTES_MAX: usize = 64 << 10;
 const FLOOD: usize = 100;
 
 type Connect = fn(&mut Node, IpAddr) -> Peer;
@@ -43,7 +43,7 @@ fn halves(peer: &mut Peer) -> (Vec<u8>, Vec<u8>) {
 /// publisher and the first connection of the flood received then.
 fn publish_during_flood(connect: Connect) -> [Vec<String>; 2] {
     let limits = LoopLimits {
-        parked_bytes_max: PARKED_BYTES_MAX,
+        partial_bytes_max: PARTIAL_BYTES_MAX,
         trusted_proxies: vec![LOAD_BALANCER.into()],
         ..LoopLimits::default()
     };
@@ -59,7 +59,7 @@ fn publish_during_flood(connect: Connect) -> [Vec<String>; 2] {
     let (mut publisher, rest) = client(&mut node, [192, 0, 2, 1]);
     let mut flood: Vec<Peer> = (0..FLOOD).map(|_| client(&mut node, [192, 0, 2, 66]).0).collect();
     let parked = node.stat(Stat::ParkedBytes);
-    assert!(parked > PARKED_BYTES_MAX as u64 / 2 && parked <= PARKED_BYTES_MAX as u64, "{parked} bytes");
+    assert!(parked > PARTIAL_BYTES_MAX as u64 / 2 && parked <= PARTIAL_BYTES_MAX as u64, "{parked} bytes");
     publisher.send_raw(&mut node, &rest);
     [publisher.receive(&mut node), flood[0].receive(&mut node)]
 }

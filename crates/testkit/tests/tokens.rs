@@ -213,7 +213,7 @@ fn storm_of_one_address_does_not_delay_new_clients_of_others() {
 
 #[test]
 fn address_with_the_most_waiting_connections_is_refused_at_the_limit() {
-    let mut node = node_with(LoopLimits { newcomers_max: 100, ..LoopLimits::default() });
+    let mut node = node_with(LoopLimits { handshakes_max: 100, ..LoopLimits::default() });
     let (_, mut peers) = waits_behind_storm(&mut node);
     let byes: Vec<Option<u16>> = peers.iter_mut().map(|peer| peer.bye(&mut node)).collect();
     let welcomed = byes.iter().filter(|bye| bye.is_none()).count();

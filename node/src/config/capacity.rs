@@ -27,7 +27,7 @@ pub fn connection_bytes(config: &NodeConfig) -> usize {
 pub const SIZED_KEYS: [&str; 5] = [
     "messages_bytes_max",
     "dedup_bytes_per_shard_max",
-    "parked_bytes_per_shard_max",
+    "partial_frame_bytes_per_shard_max",
     "connections_per_shard_max",
     "topics_per_shard_max",
 ];
@@ -36,7 +36,7 @@ pub const SIZED_KEYS: [&str; 5] = [
 const SYSTEM_PART: usize = 8;
 const MESSAGES_PART: usize = 8;
 const TOPICS_PART: usize = 16;
-const PARKED_PART: usize = 32;
+const PARTIAL_FRAMES_PART: usize = 32;
 const DEDUP_PART: usize = 64;
 
 /// A topic without its messages: its log, and its entries in tables.
@@ -64,7 +64,7 @@ pub fn reserved_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
         + record
         + topics * TOPIC_BYTES
         + config.shard.dedup_bytes_max
-        + config.limits.parked_bytes_max;
+        + config.limits.partial_bytes_max;
     memory_bytes / SYSTEM_PART + PROCESS_BYTES + config.messages_bytes_max + config.shards * shard
 }
 
@@ -74,7 +74,7 @@ pub fn choose_sizes(config: &mut NodeConfig, memory_bytes: usize) {
     if !config.sources.contains_key("shards") {
         config.shards = config.shards.min((memory_bytes / MEMORY_PER_SHARD_MIN).max(2));
     }
-    let ([messages, dedup, parked, connections, topics], shards) = (SIZED_KEYS, config.shards);
+    let ([messages, dedup, partial, connections, topics], shards) = (SIZED_KEYS, config.shards);
     let share = |part: usize| memory_bytes / part / shards;
     set_default(
         config,
@@ -82,7 +82,7 @@ pub fn choose_sizes(config: &mut NodeConfig, memory_bytes: usize) {
         share(MESSAGES_PART).max(crate::config::MESSAGES_BYTES_PER_SHARD_MIN) * shards,
     );
     set_default(config, dedup, share(DEDUP_PART));
-    set_default(config, parked, share(PARKED_PART));
+    set_default(config, partial, share(PARTIAL_FRAMES_PART));
     let further_topics = share(TOPICS_PART) / TOPIC_BYTES;
     set_default(config, connections, CONNECTIONS_PER_SHARD_MIN);
     set_default(config, topics, config.limits.connections_max + further_topics);

@@ -101,7 +101,7 @@ pub(super) fn class_set(tables: &[ClassTable], source: Source<'_>) -> Result<Cla
     let classes =
         tables.iter().zip(&patterns).map(|(table, pattern)| table.class(pattern, &everything, source));
     let classes: Vec<Class> = classes.collect::<Result<_, _>>()?;
-    ClassSet::new(classes).map_err(|error| place(tables, &error, source))
+    ClassSet::new(classes).map_err(|error| locate(tables, &error, source))
 }
 
 /// The pattern of each table. Fails if an earlier pattern covers a later one.
@@ -193,7 +193,7 @@ fn number<T: Setting>(given: Option<&Spanned<u64>>, base: T) -> T {
 }
 
 /// Adds the line and a remedy to an error of the class set.
-fn place(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> ConfigError {
+fn locate(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> ConfigError {
     let (pattern, key) = match error {
         ClassError::TooMany
         | ClassError::TooManyPartitions(_)

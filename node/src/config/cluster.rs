@@ -184,14 +184,14 @@ impl<'de> Deserialize<'de> for Address {
 
 macro_rules! cluster_settings {
     (
-        words { $($(#[doc = $said:literal])* $word:ident: $type:ty, $none:literal, $values:literal;)* }
-        numbers { $($(#[doc = $doc:literal])* $key:ident: $low:literal to $high:literal => $($place:ident).+;)* }
+        words { $($(#[doc = $help:literal])* $word:ident: $type:ty, $none:literal, $values:literal;)* }
+        numbers { $($(#[doc = $doc:literal])* $key:ident: $low:literal to $high:literal => $($field:ident).+;)* }
     ) => {
         /// The section as it stands in the file. An absent key keeps its default.
         #[derive(Clone, Debug, Default, Deserialize)]
         #[serde(default, deny_unknown_fields)]
         pub(super) struct ClusterFile {
-            $($(#[doc = $said])* $word: Option<$type>,)*
+            $($(#[doc = $help])* $word: Option<$type>,)*
             $($(#[doc = $doc])* $key: Option<u64>,)*
         }
 
@@ -204,11 +204,11 @@ macro_rules! cluster_settings {
                     key: stringify!($word),
                     default: $none.to_owned(),
                     values: $values.to_owned(),
-                    help: concat!($($said),*).trim_ascii(),
+                    help: concat!($($help),*).trim_ascii(),
                 },)*
                 $(KeyHelp {
                     key: stringify!($key),
-                    default: Setting::number(&defaults.$($place).+).to_string(),
+                    default: Setting::number(&defaults.$($field).+).to_string(),
                     values: format!("{} to {}", $low, $high),
                     help: concat!($($doc),*).trim_ascii(),
                 },)*
@@ -217,13 +217,13 @@ macro_rules! cluster_settings {
 
         /// The numeric keys, and how to read each.
         pub(super) const NUMBERS: &[(&str, fn(&ClusterSettings) -> u64)] =
-            &[$((stringify!($key), |settings| Setting::number(&settings.$($place).+)),)*];
+            &[$((stringify!($key), |settings| Setting::number(&settings.$($field).+)),)*];
 
         impl ClusterFile {
             fn apply_numbers(&self, source: Source<'_>, settings: &mut ClusterSettings) -> Result<(), ConfigError> {
                 $(if let Some(value) = self.$key {
                     source.check_range(concat!("cluster.", stringify!($key)), Some(value), $low..=$high)?;
-                    settings.$($place).+ = Setting::from_number(value);
+                    settings.$($field).+ = Setting::from_number(value);
                 })*
                 Ok(())
             }

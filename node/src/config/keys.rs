@@ -103,8 +103,8 @@ pub fn keys() -> Vec<Key> {
             "heartbeat_interval_ms" | "publish_window_bytes" | "requests_in_flight_max" => ANNOUNCED,
             "messages_bytes_max"
             | "dedup_bytes_per_shard_max"
-            | "parked_bytes_per_shard_max"
-            | "record_entries_per_shard" => MEMORY,
+            | "partial_frame_bytes_per_shard_max"
+            | "delivery_history_entries_per_shard" => MEMORY,
             _ => None,
         };
         key(&format!("limits.{}", limit.key), Toml, restart, |it| json!(limit.value(it)))

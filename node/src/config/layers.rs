@@ -46,23 +46,23 @@ impl Overrides {
     /// # Errors
     /// There is no such key; names the most similar one.
     pub fn set(&mut self, flag: &str, key: &str, value: &str) -> Result<(), String> {
-        let Some(known) = keys().into_iter().find(|known| known.name == key) else {
-            let nearest = nearest(key, |known| known.name.clone());
+        let Some(setting) = keys().into_iter().find(|setting| setting.name == key) else {
+            let nearest = nearest(key, |setting| setting.name.clone());
             return Err(format!("there is no setting {key}; did you mean {nearest}?"));
         };
-        self.0.push((Origin::Flag(flag.to_owned()), document(&known, value)));
+        self.0.push((Origin::Flag(flag.to_owned()), document(&setting, value)));
         Ok(())
     }
 }
 
 /// A warning for each of these environment variables that looks like a setting and is none.
 pub fn unknown_variables(names: impl Iterator<Item = OsString>) -> Vec<String> {
-    let known: Vec<String> = keys().iter().map(Key::variable).collect();
+    let variables: Vec<String> = keys().iter().map(Key::variable).collect();
     // Kubernetes sets such variables for each service, and the names of some begin with "multibeam".
     let is_service = |name: &str| name.ends_with("_SERVICE_HOST") || name.split('_').any(|it| it == "PORT");
     names
         .map(|name| name.to_string_lossy().into_owned())
-        .filter(|name| name.starts_with("MULTIBEAM_") && !known.contains(name))
+        .filter(|name| name.starts_with("MULTIBEAM_") && !variables.contains(name))
         .filter(|name| !OTHER_VARIABLES.contains(&name.as_str()) && !is_service(name))
         .map(|name| {
             let nearest = nearest(&name, Key::variable);

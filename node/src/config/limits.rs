@@ -75,7 +75,7 @@ macro_rules! integer_settings {
 integer_settings!(u8, u16, u32, usize);
 
 macro_rules! limits {
-    ($($(#[doc = $doc:literal])* $key:ident: $low:literal to $high:literal => $($place:ident).+;)*) => {
+    ($($(#[doc = $doc:literal])* $key:ident: $low:literal to $high:literal => $($field:ident).+;)*) => {
         /// The section in the file. Settings without a key keep their defaults.
         #[derive(Clone, Debug, Default, Deserialize)]
         #[serde(default, deny_unknown_fields)]
@@ -88,8 +88,8 @@ macro_rules! limits {
                 help: concat!($($doc),*).trim_ascii(),
                 low: $low,
                 high: $high,
-                read: |config| Setting::number(&config.$($place).+),
-                write: |config, number| config.$($place).+ = Setting::from_number(number),
+                read: |config| Setting::number(&config.$($field).+),
+                write: |config, number| config.$($field).+ = Setting::from_number(number),
             },)*];
 
             fn values(&self) -> impl Iterator<Item = Option<u64>> {
@@ -144,16 +144,16 @@ limits! {
     groups_per_shard_max: 1 to 4_096 => shard.groups_max;
     /// Sends that each shard remembers for `multibeam why`, besides a quarter as many messages and other events. Each takes 96 bytes.
     /// 0 turns that and the histograms of latencies off.
-    record_entries_per_shard: 0 to 1_048_576 => shard.record_entries;
+    delivery_history_entries_per_shard: 0 to 1_048_576 => shard.record_entries;
     /// Connections of the admin server and the HTTP API; fewer if that is more than a 64th of the files that the process
     /// may open. Half of them may be streams of server-sent events.
     http_connections_max: 32 to 65_536 => http_connections_max;
     /// New connections per shard that wait for a TLS handshake or the check of a token. At the limit, those of the address
     /// with the most are refused.
-    handshakes_per_shard_max: 1 to 1_048_576 => limits.newcomers_max;
+    handshakes_per_shard_max: 1 to 1_048_576 => limits.handshakes_max;
     /// Memory per shard for half-received frames. A frame takes up to twice its received length, and
     /// 256 bytes. While others need room, clients with the same address may use a quarter.
-    parked_bytes_per_shard_max: 1_048_576 to 68_719_476_736 => limits.parked_bytes_max;
+    partial_frame_bytes_per_shard_max: 1_048_576 to 68_719_476_736 => limits.partial_bytes_max;
     /// Bytes read and discarded after BYE, before the connection is closed.
     linger_bytes_max: 1 to 16_777_216 => limits.linger_bytes_max;
     /// Time for a client to receive BYE, before the connection is closed.
@@ -190,9 +190,13 @@ mod tests {
         for (changed, limit) in LimitsFile::ALL.iter().enumerate() {
             let before = limit.value(&default);
             assert!((limit.low..=limit.high).contains(&before), "{}: default {before}", limit.key);
-            let can_be_off =
-                ["trouble_after_ms", "sample_interval_ms", "off_cpu_above_ms", "record_entries_per_shard"]
-                    .contains(&limit.key);
+            let can_be_off = [
+                "trouble_after_ms",
+                "sample_interval_ms",
+                "off_cpu_above_ms",
+                "delivery_history_entries_per_shard",
+            ]
+            .contains(&limit.key);
             assert!(limit.low > 0 || can_be_off, "{}", limit.key);
             for value in [limit.low, limit.high] {
                 let mut config = default.clone();

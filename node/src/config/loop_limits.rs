@@ -25,10 +25,10 @@ pub struct LoopLimits {
     /// Connections beyond `connections_max` that are open only to receive BYE.
     pub refusals_max: usize,
     /// New connections that wait for a TLS handshake or the check of a token.
-    pub newcomers_max: usize,
+    pub handshakes_max: usize,
     /// Bytes reserved for half-received frames of all connections. Each counts with its buffer, which has at
     /// most twice the length of its content, and 256 bytes.
-    pub parked_bytes_max: usize,
+    pub partial_bytes_max: usize,
     /// Load balancers. Their connections begin with a PROXY header.
     pub trusted_proxies: Vec<Network>,
     /// Bytes read and discarded after BYE.
@@ -59,8 +59,8 @@ impl Default for LoopLimits {
             connections_max: 1_000_000,
             refusals_max: 256,
             // They take about a second, well within the time for a HELLO.
-            newcomers_max: 4096,
-            parked_bytes_max: 256 * 1024 * 1024,
+            handshakes_max: 4096,
+            partial_bytes_max: 256 * 1024 * 1024,
             trusted_proxies: Vec::new(),
             linger_bytes_max: 64 * 1024,
             linger: Duration::from_secs(1),

@@ -60,8 +60,8 @@ impl FromStr for Network {
         let address: IpAddr = address.parse().map_err(|_| malformed())?;
         let bits = if address.is_ipv4() { 32 } else { 128 };
         let prefix = prefix.map_or(Ok(bits), str::parse::<u32>).map_err(|_| malformed())?;
-        let behind = bits.checked_sub(prefix).ok_or_else(malformed)?;
-        let mask = u128::MAX.checked_shl(behind).unwrap_or(0);
+        let host_bits = bits.checked_sub(prefix).ok_or_else(malformed)?;
+        let mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);
         let first = mapped(address);
         if first & !mask != 0 {
             return Err(NetworkError::NotFirst(text.to_owned()));

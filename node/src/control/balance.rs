@@ -48,7 +48,7 @@ impl<P: Platform> Cluster<P> {
         let (node, clients) = (self.own().node, self.clients());
         let is_controller = self.inner.agent.borrow().facts().is_controller;
         if is_controller {
-            return Some(self.weigh_clients(node, clients, room));
+            return Some(self.assign_clients(node, clients, room));
         }
         let bytes = requests::encode(&(clients, room));
         // Only the controller's answer has content.
@@ -58,7 +58,7 @@ impl<P: Platform> Cluster<P> {
     }
 
     /// As controller: how many clients of that node should leave, and which other nodes have room.
-    pub(super) fn weigh_clients(&self, node: NodeId, clients: u64, room: u32) -> (Surplus, Room) {
+    pub(super) fn assign_clients(&self, node: NodeId, clients: u64, room: u32) -> (Surplus, Room) {
         let (rate, metadata, now) = (self.inner.settings.redirect_rate, self.metadata(), self.now());
         let mut balance = self.inner.balance.borrow_mut();
         let surplus = balance.report(&metadata, node, clients, rate, now);

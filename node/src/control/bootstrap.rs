@@ -193,7 +193,7 @@ impl<P: Platform> Cluster<P> {
     fn clusterless_disk_at(&self, address: &str, links: &LinkTable) -> Result<DiskId, BootstrapError> {
         let Some(peer) = links.at(address) else {
             let reason =
-                links.connection_errors().find(|(known, _)| *known == address).and_then(|(_, why)| why);
+                links.connection_errors().find(|(dialled, _)| *dialled == address).and_then(|(_, why)| why);
             let reason = reason.unwrap_or_else(|| "connecting".to_owned());
             return Err(BootstrapError::NotLinked { address: address.to_owned(), reason });
         };

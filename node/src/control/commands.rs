@@ -9,9 +9,9 @@
 //! Reads are answered at once. Changes of the cluster run one at a time, with a timeout. Other requests run concurrently.
 
 use super::{
-    AbandonError, BootstrapError, Bootstrapped, ClassesError, Cluster, ClusterReadings, ClusterStatus,
-    DrainError, LeaseStatus, Overviews, RecoverError, RecoverOptions, RecoveryReport, RemoveError,
-    RestoreError, RestoreReport, RevokeError, Survey,
+    AbandonError, BootstrapError, Bootstrapped, ClassesError, Cluster, ClusterAnswer, ClusterMetrics,
+    ClusterStatus, DrainError, LeaseStatus, Overviews, RecoverError, RecoverOptions, RecoveryReport,
+    RemoveError, RestoreError, RestoreReport, RevokeError,
 };
 use crate::config::Change;
 use crate::platform::Platform;
@@ -57,11 +57,11 @@ type Reply<T> = oneshot::Sender<T>;
 pub enum Request {
     LeaseStatus(Reply<LeaseStatus>),
     Status(Reply<ClusterStatus>),
-    Readings(Reply<ClusterReadings>),
+    Metrics(Reply<ClusterMetrics>),
     /// The reply is 0 while the node belongs to no cluster.
     ClusterId(Reply<ClusterId>),
     Backup(Reply<Option<Backup>>),
-    Survey(Question, Reply<Survey>),
+    Query(Question, Reply<ClusterAnswer>),
     Overviews(Reply<Overviews>),
     Revoke(String, Reply<Result<(), RevokeError>>),
     Reload(Reply<Result<Vec<Change>, String>>),
@@ -110,11 +110,11 @@ async fn serve<P: Platform>(cluster: Cluster<P>, mut requests: mpsc::Receiver<Re
         match request {
             Request::LeaseStatus(reply) => drop(reply.send(cluster.lease_status())),
             Request::Status(reply) => drop(reply.send(cluster.status())),
-            Request::Readings(reply) => drop(reply.send(cluster.readings())),
+            Request::Metrics(reply) => drop(reply.send(cluster.metrics())),
             Request::ClusterId(reply) => drop(reply.send(cluster.own().cluster)),
             Request::Backup(reply) => drop(reply.send(cluster.backup())),
-            Request::Survey(query, reply) => {
-                answer_later(&cluster, async move { own.survey(&query).await }, reply)
+            Request::Query(query, reply) => {
+                answer_later(&cluster, async move { own.query(&query).await }, reply)
             }
             Request::Overviews(reply) => answer_later(&cluster, async move { own.overviews().await }, reply),
             Request::Revoke(subject, reply) => {

@@ -18,7 +18,7 @@ use multibeam_proto::{NodeId, Redirect, Time};
 use std::time::Duration;
 
 /// Pause before another look at what is left.
-const LOOK_EACH: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time for which a node waits until its vote is not needed, even if `drain_max` is shorter.
 const VOTE_MOVED_MAX: Duration = Duration::from_secs(15);
@@ -112,7 +112,7 @@ impl<P: Platform> Cluster<P> {
             return;
         }
         // Only `cluster drain` announces the stop before the node does.
-        match self.give_away(self.is_leaving()).await {
+        match self.hand_over(self.is_leaving()).await {
             Drained::Yes => {}
             Drained::VoteNeeded => {
                 tracing::warn!(node = %self.id(), "the vote has not moved in time, the node stops nevertheless")
@@ -127,7 +127,7 @@ impl<P: Platform> Cluster<P> {
     /// While no other node can take over, this one serves.
     pub async fn drain_for_good(&self) {
         loop {
-            match self.give_away(true).await {
+            match self.hand_over(true).await {
                 Drained::Yes => return,
                 Drained::VoteNeeded => {
                     tracing::warn!(node = %self.id(), "the vote has not moved yet, the node goes on draining")
@@ -137,7 +137,7 @@ impl<P: Platform> Cluster<P> {
                     self.inner.draining.set(None);
                     self.update_redirect();
                     while !self.can_drain() {
-                        self.inner.platform.sleep(LOOK_EACH).await;
+                        self.inner.platform.sleep(CHECK_INTERVAL).await;
                     }
                 }
             }
@@ -149,7 +149,7 @@ impl<P: Platform> Cluster<P> {
         self.has_live_successor(self.own().node) && !self.is_isolated()
     }
 
-    async fn give_away(&self, for_good: bool) -> Drained {
+    async fn hand_over(&self, for_good: bool) -> Drained {
         let (own, began) = (self.own(), self.now());
         let until = began + self.inner.settings.drain_max;
         let (node, left) = (self.id(), self.left());
@@ -176,7 +176,7 @@ impl<P: Platform> Cluster<P> {
             if self.now() >= until.max(began + VOTE_MOVED_MAX) {
                 return Drained::VoteNeeded;
             }
-            self.inner.platform.sleep(LOOK_EACH).await;
+            self.inner.platform.sleep(CHECK_INTERVAL).await;
         }
         Drained::NoSuccessor
     }

@@ -4,7 +4,7 @@ use super::requests::{self, SignOff};
 use super::status::millis;
 use super::{Cluster, count};
 use crate::peer::links::dial;
-use crate::peer::links::outbox::StateToSend;
+use crate::peer::links::outbox::MetadataToSend;
 use crate::platform::Platform;
 use multibeam_consensus::{ProposeError, Role, Rpc, Store};
 use multibeam_proto::cluster::metadata::Batch;
@@ -140,7 +140,7 @@ impl<P: Platform> Cluster<P> {
                 Some(Output::Heartbeat { to, heartbeat }) => {
                     self.inner.links.table.borrow().send(to, &LinkPayload::Heartbeat(heartbeat));
                 }
-                Some(Output::State { to, since }) => self.send_state(to, since),
+                Some(Output::State { to, since }) => self.send_metadata(to, since),
                 Some(Output::LinkReport { to, report }) => self.send_link_report(to, &report),
                 Some(Output::Stand) => self.stand(),
                 Some(Output::Isolation(isolation)) => self.handle_isolation(isolation),
@@ -222,10 +222,10 @@ impl<P: Platform> Cluster<P> {
         self.update_redirect();
     }
 
-    fn send_state(&self, to: DiskId, since: Epoch) {
+    fn send_metadata(&self, to: DiskId, since: Epoch) {
         if let Some((epoch, changes)) = self.inner.consensus.changes_since(since.0) {
-            let state = StateToSend { since: Some(since), epoch: Epoch(epoch), bytes: Rc::new(changes) };
-            return self.inner.links.table.borrow().send_state(to, &state);
+            let state = MetadataToSend { since: Some(since), epoch: Epoch(epoch), bytes: Rc::new(changes) };
+            return self.inner.links.table.borrow().send_metadata(to, &state);
         }
         let metadata = self.metadata();
         let epoch = Epoch(metadata.epoch());
@@ -233,9 +233,9 @@ impl<P: Platform> Cluster<P> {
         // Peers that are far behind mostly need the same epoch: it is encoded once.
         let state = match last.take() {
             Some(state) if state.epoch == epoch => state,
-            Some(_) | None => StateToSend { since: None, epoch, bytes: Rc::new(metadata.encode()) },
+            Some(_) | None => MetadataToSend { since: None, epoch, bytes: Rc::new(metadata.encode()) },
         };
-        self.inner.links.table.borrow().send_state(to, last.insert(state));
+        self.inner.links.table.borrow().send_metadata(to, last.insert(state));
     }
 
     /// Closes control connections of silent peers.

@@ -54,7 +54,7 @@ impl EventLog {
             tracing::info!(%node, epoch, members = metadata.members().len(), "cluster metadata received");
         } else {
             for (id, member) in metadata.members() {
-                if before.members().get(id).is_none_or(|known| known.incarnation != member.incarnation) {
+                if before.members().get(id).is_none_or(|earlier| earlier.incarnation != member.incarnation) {
                     let (peer, incarnation) = (hex(id.0), member.incarnation.0);
                     tracing::info!(%node, %peer, address = %member.address, incarnation, epoch, "member joined");
                 }

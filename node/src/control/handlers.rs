@@ -90,7 +90,7 @@ impl<P: Platform> ControlPlane for Cluster<P> {
             },
             requests::LOAD => match requests::decode(bytes) {
                 Some((clients, room)) if self.inner.agent.borrow().facts().is_controller => {
-                    let (Surplus { clients, to_nodes }, room) = self.weigh_clients(peer.node, clients, room);
+                    let (Surplus { clients, to_nodes }, room) = self.assign_clients(peer.node, clients, room);
                     Reply::Bytes(requests::encode(&(clients, to_nodes, room)))
                 }
                 // The node asks another voter then.
@@ -109,12 +109,12 @@ impl<P: Platform> ControlPlane for Cluster<P> {
             requests::OVERVIEW => {
                 Reply::Bytes(self.overview().await.map(|it| requests::encode(&it)).unwrap_or_default())
             }
-            requests::QUESTION => {
+            requests::QUERY => {
                 match requests::decode(bytes).filter(multibeam_proto::Question::is_for_all_nodes) {
                     // It may be a question of a later build.
                     None => Reply::Bytes(Vec::new()),
-                    Some(question) => Reply::Bytes(
-                        self.ask_shards(question).await.map(|it| requests::encode(&it)).unwrap_or_default(),
+                    Some(query) => Reply::Bytes(
+                        self.ask_shards(query).await.map(|it| requests::encode(&it)).unwrap_or_default(),
                     ),
                 }
             }

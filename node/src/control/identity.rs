@@ -170,9 +170,9 @@ pub(super) fn give_up_disk(store: &Store, cluster: ClusterId) -> Result<(), Stor
     store.put_properties(&[(GIVEN_UP, Some(&[])), (CLUSTER, Some(&cluster.0.to_be_bytes()))])
 }
 
-/// Lets the next start have a higher incarnation than `known`.
-pub(super) fn skip_incarnations(store: &Store, known: Incarnation) -> Result<(), StoreError> {
-    store.put_properties(&[(INCARNATION, Some(&known.0.to_be_bytes()))])
+/// Lets the next start have a higher incarnation than `highest`.
+pub(super) fn skip_incarnations(store: &Store, highest: Incarnation) -> Result<(), StoreError> {
+    store.put_properties(&[(INCARNATION, Some(&highest.0.to_be_bytes()))])
 }
 
 /// Stores the id of a recovered cluster. This node does not count as the one that bootstrapped it.

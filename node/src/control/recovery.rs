@@ -124,7 +124,7 @@ impl<P: Platform> Cluster<P> {
         let addresses = |disks: &mut dyn Iterator<Item = DiskId>| {
             disks.map(address).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
         };
-        let known = before.members().values().map(|member| member.disk).chain(agent.clocks().voters().all());
+        let disks = before.members().values().map(|member| member.disk).chain(agent.clocks().voters().all());
         // After a restart without a majority, the metadata still names the earlier process of a survivor.
         let linked: Vec<_> =
             agent.peers(self.now()).map(|status| (status.peer.node, status.peer.incarnation)).collect();
@@ -139,7 +139,7 @@ impl<P: Platform> Cluster<P> {
             cluster: format!("{:032x}", own.cluster.0),
             node: hex(own.node.0),
             survivors: addresses(&mut recovery.survivors.iter().copied()),
-            lost: addresses(&mut known.filter(|disk| !recovery.survivors.contains(disk))),
+            lost: addresses(&mut disks.filter(|disk| !recovery.survivors.contains(disk))),
             partitions_kept,
             partitions_lost: after.records().len() - partitions_kept,
             classes: after.classes().map_or(0, |classes| classes.iter().count()),

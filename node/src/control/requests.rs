@@ -25,7 +25,7 @@ pub(super) const LOAD: u16 = OWN_KINDS + 3;
 
 /// A node asks another one about its clients: [`multibeam_proto::Question`], answered by [`multibeam_proto::Finding`], or
 /// by nothing.
-pub(super) const QUESTION: u16 = OWN_KINDS + 4;
+pub(super) const QUERY: u16 = OWN_KINDS + 4;
 
 /// A node asks another one for its [`super::Overview`], with no bytes. The answer is that, or nothing.
 pub(super) const OVERVIEW: u16 = OWN_KINDS + 5;

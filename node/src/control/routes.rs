@@ -82,11 +82,11 @@ impl<P: Platform> Cluster<P> {
             metadata.records().iter().map(facts).collect();
         // Later it stays ready: a replica that falls behind is no reason to turn clients away.
         if metadata.is_current(&own) && self.inner.catching_up.get() != Some(0) {
-            let is_behind = |facts: &&PartitionFacts| {
+            let is_copying = |facts: &&PartitionFacts| {
                 let has_other_leader = facts.leader.is_some_and(|leader| leader != own.node);
                 has_other_leader && facts.placed.contains(&own) && !facts.in_sync.contains(&own)
             };
-            self.inner.catching_up.set(Some(partitions.values().filter(is_behind).count()));
+            self.inner.catching_up.set(Some(partitions.values().filter(is_copying).count()));
         }
         let classes = metadata.classes().cloned();
         let mut routes = Routes::new(own, metadata.epoch(), classes, partitions);
@@ -205,9 +205,8 @@ fn ordered(leader: Option<DiskId>, voters: impl Iterator<Item = DiskId>) -> Vec<
 /// Client addresses of the members other than `own` that do not drain. Each node starts at another place of the list, so
 /// that its clients spread over the members when they have to leave it.
 fn client_addresses(members: &BTreeMap<NodeId, Member>, own: NodeId) -> impl Iterator<Item = SmolStr> {
-    let (before, behind) =
-        (members.range(..own), members.range(own..).filter(move |(node, _)| **node != own));
-    let others = behind.chain(before).filter(|(_, member)| member.state == MemberState::Up);
+    let (before, after) = (members.range(..own), members.range(own..).filter(move |(node, _)| **node != own));
+    let others = after.chain(before).filter(|(_, member)| member.state == MemberState::Up);
     others.map(|(_, member)| member.clients.clone()).filter(|address| !address.is_empty())
 }
 

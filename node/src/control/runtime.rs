@@ -5,11 +5,10 @@
 //! call it through [`Control`]. A probe uses the same ring and doorbell as all commands, so an answer shows
 //! that both work. Each shard has at most one unanswered request, so one reply slot is enough.
 
-mod inquiries;
+mod queries;
 
 use crate::platform::{Platform, RuntimeMailbox};
 use crate::shard::kernel::Mailbox;
-use inquiries::Inquiry;
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::replication::{PROBATION_MAX, Proposal};
 use multibeam_proto::{
@@ -17,6 +16,7 @@ use multibeam_proto::{
     Stored, Time,
 };
 use multibeam_wire::ProducerId;
+use queries::PendingQuery;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::discriminant;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl Health {
 #[derive(Debug)]
 pub(crate) enum Request {
     Health(oneshot::Sender<Health>),
-    Inquiry(Inquiry),
+    Query(PendingQuery),
 }
 
 type PublishResult = Result<Stored, PublishRefusal>;
@@ -186,7 +186,7 @@ impl Control {
 
     /// Tells every shard which other nodes have room for clients. An idle shard is not woken without a change.
     pub fn set_room(&self, room: Room) {
-        self.room.send_if_modified(|known| std::mem::replace(known, Arc::clone(&room)) != room);
+        self.room.send_if_modified(|value| std::mem::replace(value, Arc::clone(&room)) != room);
     }
 
     /// Wakes every shard, so that it reads the new version of the settings.
@@ -266,7 +266,7 @@ pub async fn serve_mailbox<P: Platform>(
         Some(publish) = inbox.publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
         request = inbox.requests.recv() => match request {
             Some(Request::Health(answer)) => task.enqueue(answer),
-                    Some(Request::Inquiry(inquiry)) => task.begin_inquiry(inquiry),
+                    Some(Request::Query(pending)) => task.begin_query(pending),
                     None => return,
                 },
             }
@@ -307,8 +307,8 @@ struct MailboxTask<M> {
     publish: Option<Publish>,
     redirect: Redirect,
     /// By their numbers.
-    inquiries: BTreeMap<u64, Inquiry>,
-    inquiries_begun: u64,
+    queries: BTreeMap<u64, PendingQuery>,
+    queries_begun: u64,
     routes: Arc<Routes>,
     served: watch::Sender<u64>,
     slow: watch::Sender<SlowUntil>,
@@ -337,8 +337,8 @@ impl<M: Mailbox> MailboxTask<M> {
             publishes: 0,
             publish: None,
             redirect: Redirect::None,
-            inquiries: BTreeMap::new(),
-            inquiries_begun: 0,
+            queries: BTreeMap::new(),
+            queries_begun: 0,
             routes: Arc::default(),
             served,
             slow: watch::Sender::default(),
@@ -379,11 +379,11 @@ impl<M: Mailbox> MailboxTask<M> {
             return self.slow.send_modify(|slow| {
                 // A verdict that ended so long before this one has ended by now.
                 slow.retain(|_, other| *other + PROBATION_MAX > until);
-                slow.entry(replica).and_modify(|known| *known = until.max(*known)).or_insert(until);
+                slow.entry(replica).and_modify(|value| *value = until.max(*value)).or_insert(until);
             });
         }
-        if let Command::Answer(id, finding) = command {
-            return self.handle_answer(id, *finding);
+        if let Command::Answer(id, result) = command {
+            return self.handle_answer(id, *result);
         }
         let shard = &mut self.shards[from];
         let asked = shard.in_flight.take();
@@ -399,7 +399,7 @@ impl<M: Mailbox> MailboxTask<M> {
             (Some(InFlight::Routes), Command::RoutesApplied { epoch }) => {
                 shard.served = epoch;
                 let served = self.shards.iter().map(|shard| shard.served).min().unwrap_or_default();
-                self.served.send_if_modified(|known| std::mem::replace(known, served) != served);
+                self.served.send_if_modified(|value| std::mem::replace(value, served) != served);
             }
             (asked, command) => debug_assert!(false, "shard {from} answered {asked:?} with {command:?}"),
         }

@@ -97,15 +97,15 @@ impl<P: Platform> Cluster<P> {
                 );
                 self.restart(|| identity::give_up_disk(store, welcome.identity.cluster))?;
             }
-            Standing::IncarnationTooLow(known) => {
+            Standing::IncarnationTooLow(highest) => {
                 tracing::warn!(
                     %node,
                     %peer,
-                    known = known.0,
+                    highest = highest.0,
                     "the cluster knows this node with another disk and a higher incarnation, so the wall clock of this \
                      machine is wrong or was wrong; this node restarts with a higher one"
                 );
-                self.restart(|| identity::skip_incarnations(store, known))?;
+                self.restart(|| identity::skip_incarnations(store, highest))?;
             }
             Standing::Survivor(cluster) => {
                 identity::store_recovered(store, cluster)?;

@@ -36,7 +36,7 @@ fn trouble(socket: &Socket, tracked: &Tracked) -> Option<&'static str> {
     tracked
         .troubled
         .get(&socket.id)
-        .map(|known| known.trouble)
+        .map(|troubled| troubled.trouble)
         .or_else(|| Trouble::of(socket))
         .map(Trouble::label)
 }
@@ -70,10 +70,10 @@ pub(super) async fn list(
     let (name, topic) =
         (options.client.as_deref().map(ClientName::new), options.topic.as_deref().map(Into::into));
     let (tracked, listening) = (tracker.tracked(), tracker.listening);
-    let known = Arc::clone(&tracked);
+    let snapshot = Arc::clone(&tracked);
     let read = move || {
         let mut sockets = Vec::new();
-        sock_diag::read(listening, true, |it| sockets.extend(options.selects(&it, &known).then_some(it)))?;
+        sock_diag::read(listening, true, |it| sockets.extend(options.selects(&it, &snapshot).then_some(it)))?;
         sockets.sort_unstable_by_key(|socket| socket.id);
         std::io::Result::Ok(sockets)
     };

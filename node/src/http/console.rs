@@ -19,7 +19,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-const PUBLISH_EACH: Duration = Duration::from_secs(1);
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Summaries after a request. The page repeats it after a third of them.
 const SUMMARIES: u32 = 30;
@@ -64,7 +64,7 @@ pub(super) async fn feed(admin: Admin) {
     loop {
         console.requested.notified().await;
         let mut history = VecDeque::new();
-        let mut ticks = tokio::time::interval(PUBLISH_EACH);
+        let mut ticks = tokio::time::interval(PUBLISH_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while *lock(&console.remaining) > 0 {
             *lock(&console.remaining) -= 1;
@@ -81,7 +81,7 @@ pub(super) async fn feed(admin: Admin) {
             if classes.has_own_class() && body.len() <= BODY_BYTES_MAX {
                 let home = classes.partition_of(&console.topic).home(admin.shards);
                 let publish = admin.control.publish(home, console.topic.clone(), body);
-                let _ = tokio::time::timeout(PUBLISH_EACH, publish).await;
+                let _ = tokio::time::timeout(PUBLISH_INTERVAL, publish).await;
             }
         }
     }

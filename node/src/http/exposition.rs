@@ -4,7 +4,7 @@
 //! cluster follow as `multibeam_cluster_<metric>`.
 
 use crate::control::certificates::{Certificates, Expiry};
-use crate::control::{ClusterMetric, ClusterReadings};
+use crate::control::{ClusterMetric, ClusterMetrics};
 use crate::linux::monitor::{Source, Tracker, Trouble};
 use crate::shard::close::CloseReason;
 use crate::shard::metrics::ShardMetrics;
@@ -26,7 +26,7 @@ impl Exposition {
     /// The current values. Those of the cluster, the certificates and the latencies are left out if their threads did not answer.
     pub(super) fn text(
         &self,
-        cluster: Option<ClusterReadings>,
+        cluster: Option<ClusterMetrics>,
         latencies: Option<(LatencyReport, Arc<ClassSet>)>,
         is_open_metrics: bool,
     ) -> String {
@@ -51,9 +51,9 @@ impl Exposition {
         if let Some((report, classes)) = &latencies {
             write_latencies(&mut out, report, classes);
         }
-        if let Some(readings) = &cluster {
-            readings.certificates.iter().for_each(|certificates| write_certificates(&mut out, certificates));
-            write_cluster(&mut out, readings);
+        if let Some(metrics) = &cluster {
+            metrics.certificates.iter().for_each(|certificates| write_certificates(&mut out, certificates));
+            write_cluster(&mut out, metrics);
         }
         out.text + "# EOF\n"
     }
@@ -187,14 +187,14 @@ fn write_certificates(out: &mut Writer, certificates: &Certificates) {
         .by("certificate", failed);
 }
 
-fn write_cluster(out: &mut Writer, readings: &ClusterReadings) {
+fn write_cluster(out: &mut Writer, metrics: &ClusterMetrics) {
     for metric in ClusterMetric::ALL {
         out.family(
             &format!("cluster_{}", metric.metric),
             metric_type(metric.kind),
             metric.help.trim_end_matches('.'),
         );
-        for (label, value) in metric.read(readings) {
+        for (label, value) in metric.read(metrics) {
             let value =
                 if metric.metric.ends_with("_seconds") { float(seconds(value)) } else { value.to_string() };
             out.series("", label.as_ref().map(|(name, value)| (*name, value.as_str())).as_slice(), &value);
@@ -258,7 +258,7 @@ multibeam_c_total 4
     fn cluster_metrics_have_the_documented_labels() {
         let shards: Arc<[_]> = [ShardMetrics::new()].into();
         let text = Exposition { shards, started_ms: 0, tracker: None }.text(
-            Some(ClusterReadings::example()),
+            Some(ClusterMetrics::example()),
             None,
             true,
         );

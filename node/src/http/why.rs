@@ -3,7 +3,7 @@
 use super::api::query;
 use super::problem::Problem;
 use super::{Admin, json};
-use crate::control::{Request, Survey};
+use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -38,10 +38,10 @@ pub(super) async fn why(
             "last is at most {MESSAGES_MAX}, and client has at most {SUBJECT_BYTES_MAX} bytes"
         )));
     }
-    let question = Question::Why { client: ClientName::new(&client), topic: topic.as_str().into(), last };
-    let Survey { finding, silent } =
-        admin.cluster.ask(|reply| Request::Survey(question, reply)).await.map_err(Problem::unavailable)?;
-    let Some(Finding::Why(report)) = finding else {
+    let query = Question::Why { client: ClientName::new(&client), topic: topic.as_str().into(), last };
+    let ClusterAnswer { result, silent } =
+        admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)?;
+    let Some(Finding::Why(report)) = result else {
         return Err(Problem::unavailable("no node has answered; retry"));
     };
     let body = json!({
@@ -121,7 +121,8 @@ fn message(report: &Report, line: &Line) -> Value {
         ),
         Verdict::Unknown => (
             "unknown",
-            "unknown: the record does not reach back so far; see record_entries_per_shard".to_owned(),
+            "unknown: the record does not reach back so far; see delivery_history_entries_per_shard"
+                .to_owned(),
         ),
         Verdict::NoRight => {
             ("no_right", "not sent: the client has no right to subscribe to this topic".to_owned())

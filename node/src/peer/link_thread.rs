@@ -22,7 +22,7 @@ use crate::peer::link_tls::MaybeTls;
 use crate::platform::{LinkThread, RuntimeMailbox};
 use connection::Connection;
 use multibeam_proto::{PEER_MESSAGE_BYTES_MAX, PeerMessages, Replica};
-use port::{News, Port};
+use port::{ChangedPorts, Port};
 use router::Router;
 use std::cell::RefCell;
 use std::io;
@@ -133,7 +133,7 @@ const SPARE_BYTES_MAX: usize = 2 * READ_BYTES_MAX;
 struct Shared {
     setup: LinkSetup,
     counters: Arc<LinkCounters>,
-    news: News,
+    changed_ports: ChangedPorts,
     /// Holds input only while a connection is being read.
     read_buffer: RefCell<Vec<u8>>,
     #[allow(clippy::vec_box, reason = "commands contain boxes, which are reused")]
@@ -145,7 +145,7 @@ impl Shared {
         Rc::new(Self {
             setup,
             counters,
-            news: News::default(),
+            changed_ports: ChangedPorts::default(),
             read_buffer: RefCell::new(vec![0; READ_BYTES_MAX]),
             spares: RefCell::default(),
         })
@@ -193,7 +193,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
             }
             () = yield_now(), if !can_wait => {}
             () = router.rung(), if can_wait => {}
-            () = shared.news.added(), if can_wait => {}
+            () = shared.changed_ports.added(), if can_wait => {}
         }
     }
 }

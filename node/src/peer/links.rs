@@ -214,9 +214,9 @@ impl LinkTable {
     }
 
     /// Queues the newest metadata for a peer that dialled this node.
-    pub(crate) fn send_state(&self, to: DiskId, state: &outbox::StateToSend) {
+    pub(crate) fn send_metadata(&self, to: DiskId, state: &outbox::MetadataToSend) {
         if let Some(outbox) = self.outbox(to, false) {
-            outbox.send_state(state.clone());
+            outbox.send_metadata(state.clone());
         }
     }
 

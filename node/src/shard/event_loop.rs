@@ -13,11 +13,11 @@
 mod accepting;
 mod closing;
 mod connections;
+mod handshakes;
 mod inspect;
 mod memory;
-mod newcomers;
 mod opening;
-mod parked;
+mod partial_frames;
 mod reading;
 mod sending;
 mod timers;
@@ -44,7 +44,7 @@ use multibeam_proto::{
 use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_wire::HEADER_BYTES;
 use multibeam_wire::limits::PAYLOAD_BYTES_MAX;
-use parked::ParkedInput;
+use partial_frames::PartialFrames;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -101,7 +101,7 @@ pub struct Loop<K: Kernel> {
     /// Slots queued for reading.
     readers: VecDeque<u32>,
     /// Those of them whose handshake is not done, instead of `readers`.
-    newcomers: TurnQueue<u32, Option<ClientAddress>>,
+    handshakes: TurnQueue<u32, Option<ClientAddress>>,
     /// Slots queued for sending.
     writers: VecDeque<u32>,
     /// The listener may have pending connections. Cleared only by `Again`.
@@ -117,7 +117,7 @@ pub struct Loop<K: Kernel> {
     staged_frames: Vec<Staged>,
     events: Vec<Event>,
     due: Vec<u32>,
-    parked: ParkedInput,
+    partial: PartialFrames,
     /// Has room for an incomplete frame, what a transport holds, and one read behind them.
     scratch: Vec<u8>,
     transports: multibeam_transport::Settings,
@@ -181,13 +181,13 @@ impl<K: Kernel> Loop<K> {
             staged_frames: Vec::new(),
             events: Vec::new(),
             due: Vec::new(),
-            parked: ParkedInput::new(limits.parked_bytes_max),
+            partial: PartialFrames::new(limits.partial_bytes_max),
             scratch: vec![0; HEADER_BYTES + PAYLOAD_BYTES_MAX + HELD_BYTES_MAX + limits.read_chunk],
             transports: multibeam_transport::Settings::default(),
             buffers: TransportBuffers::default(),
             unsent: Vec::new(),
             gateway: None,
-            newcomers: TurnQueue::default(),
+            handshakes: TurnQueue::default(),
             refusals: RefusalLog::default(),
             closed: vec![0; CloseReason::ALL.len()],
             turns_awake: 0,
@@ -241,13 +241,13 @@ impl<K: Kernel> Loop<K> {
         self.apply_settings();
         self.accept(now);
         self.refresh_touched(now);
-        self.read_newcomers(1, now);
+        self.read_handshakes(1, now);
         self.read(now);
-        self.read_newcomers(self.newcomers.len(), now);
-        self.limit_newcomers(now);
+        self.read_handshakes(self.handshakes.len(), now);
+        self.limit_handshakes(now);
         self.run_timers(now);
         self.log_denials(now);
-        self.peaks.record(self.connections.open().max(self.shard.topics()), self.parked.reserved());
+        self.peaks.record(self.connections.open().max(self.shard.topics()), self.partial.reserved());
     }
 
     /// Second half of a turn: commits publishes and sends output. `now` is read again for it: a commit needs a lease
@@ -381,20 +381,20 @@ impl<K: Kernel> Loop<K> {
     #[inline]
     fn enqueue(&mut self, slot: u32, needs: Needs) {
         let Some(connection) = self.connections.at_mut(slot) else { return };
-        let has_parked_frame = connection.parked().is_some_and(|id| self.parked.is_ready(id));
+        let has_whole_frame = connection.partial().is_some_and(|id| self.partial.is_ready(id));
         let readable = connection.flags.has(Flags::READABLE) && !connection.flags.has(Flags::ENDED);
         let output = !connection.tail().is_empty() || needs.wants_to_send;
         if output && connection.flags.has(Flags::WRITABLE) && !connection.flags.has(Flags::WRITE_QUEUED) {
             connection.flags.set(Flags::WRITE_QUEUED);
             self.writers.push_back(slot);
         }
-        if (readable || has_parked_frame) && !connection.flags.has(Flags::READ_QUEUED) && !needs.is_stalled {
+        if (readable || has_whole_frame) && !connection.flags.has(Flags::READ_QUEUED) && !needs.is_stalled {
             connection.flags.set(Flags::READ_QUEUED);
             // Behind a load balancer, the address is known after the PROXY header.
-            let is_newcomer =
-                connection.flags.has(Flags::NEWCOMER) && !connection.flags.has(Flags::PROXY_HEADER);
-            if is_newcomer && self.shard.awaits_hello(self.connections.id(slot)) {
-                self.queue_newcomer(slot);
+            let is_handshaking =
+                connection.flags.has(Flags::HANDSHAKING) && !connection.flags.has(Flags::PROXY_HEADER);
+            if is_handshaking && self.shard.awaits_hello(self.connections.id(slot)) {
+                self.queue_handshake(slot);
             } else {
                 self.readers.push_back(slot);
             }
@@ -458,7 +458,7 @@ impl<K: Kernel> Loop<K> {
 
     fn next_turn(&mut self, now: Time) -> Next {
         if self.stop_at.is_some() && self.connections.open() == 0 {
-            assert_eq!(self.parked.reserved(), 0, "parked bytes without a connection");
+            assert_eq!(self.partial.reserved(), 0, "parked bytes without a connection");
             return Next::Done;
         }
         if self.has_work(now) {
@@ -480,7 +480,7 @@ impl<K: Kernel> Loop<K> {
     fn has_work(&self, now: Time) -> bool {
         !self.commands.is_empty()
             || !self.readers.is_empty()
-            || !self.newcomers.is_empty()
+            || !self.handshakes.is_empty()
             || !self.writers.is_empty()
             || !self.due.is_empty()
             || self.shard.wants_turn()
@@ -510,10 +510,10 @@ impl<K: Kernel> Loop<K> {
     /// Publishes the metrics when the loop has slept, and at least every 64 turns.
     fn publish_stats(&mut self) {
         if self.turns_awake.is_multiple_of(64) {
-            let parked = self.parked.reserved() as u64;
+            let partial = self.partial.reserved() as u64;
             let awake = self.turns_awake;
             let stats = self.shard.refresh_stats();
-            stats.set(Stat::ParkedBytes, parked);
+            stats.set(Stat::ParkedBytes, partial);
             stats.set(Stat::ConnectionsMax, self.limits.connections_max as u64);
             stats.set(Stat::TurnsAwakeMax, stats.load(Stat::TurnsAwakeMax).max(awake));
             self.metrics.publish(stats, &self.closed);

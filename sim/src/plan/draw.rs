@@ -217,7 +217,7 @@ fn node(random: &mut Random, clients: usize, slow: bool) -> NodeKnobs {
         refusals_max: random.pick(&[1, 4, 256]),
         linger_bytes_max: random.pick(&[16, 65_536, 65_536]),
         // At least a frame of each publisher.
-        parked_bytes_max: random.pick(&[5_000, 10_000, 1 << 28]),
+        partial_bytes_max: random.pick(&[5_000, 10_000, 1 << 28]),
         tls: None,
         tokens: None,
     };

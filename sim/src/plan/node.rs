@@ -46,7 +46,7 @@ pub struct NodeKnobs {
     pub connections_max: usize,
     pub refusals_max: usize,
     pub linger_bytes_max: usize,
-    pub parked_bytes_max: usize,
+    pub partial_bytes_max: usize,
     /// Set if clients use TLS and WebSocket.
     pub tls: Option<TlsKnobs>,
     /// Set if clients have tokens.
@@ -113,7 +113,7 @@ impl NodeKnobs {
         limits.connections_max = self.connections_max;
         limits.refusals_max = self.refusals_max;
         limits.linger_bytes_max = self.linger_bytes_max;
-        limits.parked_bytes_max = self.parked_bytes_max;
+        limits.partial_bytes_max = self.partial_bytes_max;
         config
     }
 }

@@ -49,7 +49,7 @@ impl Plan {
         self.node.tokens = Some(TokenKnobs { lifetime_s: random.pick(&[4, 8, 3600]) });
         // A HELLO is ten times as long with a token.
         self.node.hello_timeout_ms = self.node.hello_timeout_ms.max(1_000);
-        self.node.parked_bytes_max = self.node.parked_bytes_max.max(20_000);
+        self.node.partial_bytes_max = self.node.partial_bytes_max.max(20_000);
         for bytes in [&mut self.host.rx_bytes, &mut self.host.tx_bytes, &mut self.host.relay_bytes] {
             *bytes = (*bytes).max(64);
         }

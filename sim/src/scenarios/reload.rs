@@ -20,7 +20,7 @@ pub(super) fn add_source(config: &mut NodeConfig) {
     (shard.hello_timeout, shard.ack_timeout) = (shard.hello_timeout / 2, shard.ack_timeout * 2);
     (shard.publish_deadline, shard.goaway_spread) =
         (shard.publish_deadline / 10 * 9, shard.goaway_spread / 2);
-    (limits.connections_max, limits.newcomers_max, limits.linger_bytes_max) = (500, 100, 1000);
+    (limits.connections_max, limits.handshakes_max, limits.linger_bytes_max) = (500, 100, 1000);
     (limits.linger, limits.stop_deadline) = (limits.linger / 2, limits.stop_deadline / 2);
     let versions = Mutex::new([config.clone(), changed]);
     let load = move || {

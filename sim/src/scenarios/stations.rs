@@ -77,9 +77,9 @@ async fn body(stage: &Stage, node: u64, path: &str) -> String {
 
 fn check(body: &str, subscribers: usize) -> Result<(), String> {
     let answer: Value = serde_json::from_str(body).unwrap_or_default();
-    let stations = answer["stations"].as_array().map_or(&[][..], Vec::as_slice);
-    let find = |name: &str| stations.iter().position(|it| it["station"] == name);
-    let replicas = stations.iter().filter(|it| it["station"] == "replicated").count();
+    let stations = answer["events"].as_array().map_or(&[][..], Vec::as_slice);
+    let find = |name: &str| stations.iter().position(|it| it["event"] == name);
+    let replicas = stations.iter().filter(|it| it["event"] == "replicated").count();
     // The clocks of different nodes are not aligned exactly.
     let is_in_order =
         find("accepted").is_some() && find("appended").is_some() && find("appended") < find("committed");

@@ -99,12 +99,12 @@ impl Api {
     pub(super) fn publisher(self: &Arc<Self>, caller: &Caller) -> Client {
         let key = (caller.address, caller.token.as_ref().map(|(token, _)| token.clone()));
         let mut publishers = lock(&self.publishers);
-        let known = publishers.get(&key);
-        if let Some(client) = known.filter(|client| client.state() != State::Closed) {
+        let cached = publishers.get(&key);
+        if let Some(client) = cached.filter(|client| client.state() != State::Closed) {
             return client.clone();
         }
         let client = self.client(caller, None);
-        if known.is_none() && publishers.len() < self.publishers_max {
+        if cached.is_none() && publishers.len() < self.publishers_max {
             publishers.insert(key.clone(), client.clone());
             let (api, kept) = (Arc::clone(self), client.clone());
             tokio::spawn(async move {

@@ -61,8 +61,8 @@ async fn read(subscription: &mut Subscription, limit: usize) -> Result<Value, Pr
             subscription.next().await.ok_or_else(|| Problem::unavailable("the history broke off; retry"))?;
         let reached = match &event {
             Event::Subscribed { parts } => {
-                let behind = parts.iter().filter(|part| part.gap || part.from < part.head);
-                open.extend(behind.map(|part| (part.partition, part.head)));
+                let unread = parts.iter().filter(|part| part.gap || part.from < part.head);
+                open.extend(unread.map(|part| (part.partition, part.head)));
                 None
             }
             Event::Unreachable { .. } => {
@@ -75,10 +75,10 @@ async fn read(subscription: &mut Subscription, limit: usize) -> Result<Value, Pr
             Event::Gap { partition, to, .. } => Some((*partition, *to)),
             Event::Ended(_) | _ => None,
         };
-        let told = events::to_json(subscription.topic(), &event)?;
+        let json = events::to_json(subscription.topic(), &event)?;
         if let Some((partition, position)) = reached {
-            events.push(told);
-            open.retain(|known, head| *known != partition || position < *head);
+            events.push(json);
+            open.retain(|other, head| *other != partition || position < *head);
         }
         if open.is_empty() || events.len() == limit || bytes >= PAGE_BYTES {
             let cursor = subscription.cursor().map(|cursor| cursor.to_string());

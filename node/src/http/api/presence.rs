@@ -5,7 +5,7 @@ use super::super::problem::Problem;
 use super::super::why::hex;
 use super::super::{Admin, json};
 use super::query;
-use crate::control::{Request, Survey};
+use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -45,10 +45,10 @@ pub(super) async fn presence(
         );
         return Err(admin.log_refusal(caller.address, problem));
     }
-    let question = Question::Presence { topic: topic.as_str().into(), listed };
-    let Survey { finding, silent } =
-        admin.cluster.ask(|reply| Request::Survey(question, reply)).await.map_err(Problem::unavailable)?;
-    let Some(Finding::Presence { count, subscribers }) = finding else {
+    let query = Question::Presence { topic: topic.as_str().into(), listed };
+    let ClusterAnswer { result, silent } =
+        admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)?;
+    let Some(Finding::Presence { count, subscribers }) = result else {
         return Err(Problem::unavailable("no node has answered; retry"));
     };
     let with_node = |(node, subscriber): (Replica, Subscriber)| {

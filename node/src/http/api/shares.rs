@@ -22,11 +22,11 @@ enum Holder {
 pub(super) struct Shares {
     /// What the places are for, in the plural.
     name: &'static str,
-    places: Arc<Mutex<Places>>,
+    slots: Arc<Mutex<Slots>>,
 }
 
 #[derive(Debug)]
-struct Places {
+struct Slots {
     free: usize,
     taken: BTreeMap<Holder, usize>,
 }
@@ -35,12 +35,12 @@ struct Places {
 #[derive(Debug)]
 pub(super) struct Share {
     holder: Holder,
-    places: Arc<Mutex<Places>>,
+    slots: Arc<Mutex<Slots>>,
 }
 
 impl Shares {
-    pub(super) fn new(name: &'static str, places: usize) -> Self {
-        Self { name, places: Arc::new(Mutex::new(Places { free: places, taken: BTreeMap::new() })) }
+    pub(super) fn new(name: &'static str, slots: usize) -> Self {
+        Self { name, slots: Arc::new(Mutex::new(Slots { free: slots, taken: BTreeMap::new() })) }
     }
 
     pub(super) fn take(&self, caller: &Caller) -> Result<Share, Problem> {
@@ -48,24 +48,24 @@ impl Shares {
         let holder = caller
             .authorization()
             .map_or(by_address, |authorization| Holder::Subject(authorization.subject.clone()));
-        let mut places = lock(&self.places);
-        let taken = places.taken.get(&holder).copied().unwrap_or(0);
-        if taken >= places.free {
+        let mut slots = lock(&self.slots);
+        let taken = slots.taken.get(&holder).copied().unwrap_or(0);
+        if taken >= slots.free {
             let error = format!("this client has {taken} {}, which is its share; retry later", self.name);
             return Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, error));
         }
-        places.free -= 1;
-        places.taken.insert(holder.clone(), taken + 1);
-        Ok(Share { holder, places: Arc::clone(&self.places) })
+        slots.free -= 1;
+        slots.taken.insert(holder.clone(), taken + 1);
+        Ok(Share { holder, slots: Arc::clone(&self.slots) })
     }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        let mut places = lock(&self.places);
-        places.free += 1;
-        if let Some(taken @ 2..) = places.taken.remove(&self.holder) {
-            places.taken.insert(self.holder.clone(), taken - 1);
+        let mut slots = lock(&self.slots);
+        slots.free += 1;
+        if let Some(taken @ 2..) = slots.taken.remove(&self.holder) {
+            slots.taken.insert(self.holder.clone(), taken - 1);
         }
     }
 }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_caller_leaves_as_many_places_as_it_takes() {
+    fn each_caller_gets_at_most_half_of_the_free_slots() {
         let shares = Shares::new("streams", 16);
         let take_all = |host: u8| {
             let caller = Caller { address: [10, 0, 0, host].into(), token: None, policy: Arc::default() };
@@ -85,6 +85,6 @@ mod tests {
         assert_eq!(taken.each_ref().map(Vec::len), [8, 4, 2, 1, 1, 0]);
         drop(taken);
         assert_eq!(take_all(6).len(), 8);
-        assert!(lock(&shares.places).taken.is_empty());
+        assert!(lock(&shares.slots).taken.is_empty());
     }
 }

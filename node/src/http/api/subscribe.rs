@@ -45,7 +45,7 @@ pub(super) async fn subscribe(
     let client = admin.api.client(&caller, None);
     let subscribe = |topic: &String| Ok(client.subscribe(topic, options.start_of(topic)?)?);
     let subscriptions = options.topics.iter().map(subscribe).collect::<Result<_, Problem>>()?;
-    let mut followed = Followed { subscriptions, is_tagged: options.is_tagged, turn: 0 };
+    let mut followed = Followed { subscriptions, is_tagged: options.is_tagged, last: 0 };
     // The response waits for all subscriptions, so that a refusal has a status.
     let begun = tokio::select! {
         biased;
@@ -121,7 +121,9 @@ impl Options {
                 let entries: Option<Vec<_>> = after.split(';').map(|entry| entry.split_once('@')).collect();
                 let entries = entries
                     .ok_or_else(|| Problem::malformed("the id is not one of a stream of these topics"))?;
-                entries.into_iter().find_map(|(known, cursor)| (known == tag(topic)).then_some(cursor))
+                entries
+                    .into_iter()
+                    .find_map(|(entry_tag, cursor)| (entry_tag == tag(topic)).then_some(cursor))
             }
             after => after.as_deref(),
         };
@@ -137,7 +139,7 @@ struct Followed {
     subscriptions: Vec<Subscription>,
     is_tagged: bool,
     /// The subscription that had the last event.
-    turn: usize,
+    last: usize,
 }
 
 impl Followed {
@@ -180,8 +182,8 @@ impl Followed {
     /// The subscriptions take turns. One that has no more events belongs to a closed client.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<String, Problem>> {
         for _ in 0..self.subscriptions.len() {
-            self.turn = (self.turn + 1) % self.subscriptions.len();
-            let subscription = &mut self.subscriptions[self.turn];
+            self.last = (self.last + 1) % self.subscriptions.len();
+            let subscription = &mut self.subscriptions[self.last];
             if let Poll::Ready(Some(event)) = Pin::new(&mut *subscription).poll_next(cx) {
                 return Poll::Ready(
                     events::to_json(subscription.topic(), &event).map(|event| event_lines(&event)),

@@ -132,7 +132,7 @@ pub struct Profile {
 
 /// What a sampler has to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Orders {
+pub(super) struct SamplingPlan {
     pub(super) interval: Option<Duration>,
     pub(super) samples_waits: bool,
 }
@@ -173,7 +173,7 @@ impl Profile {
         samples: &mut Vec<Sample>,
         settings: MonitorSettings,
         now: Time,
-    ) -> Option<Orders> {
+    ) -> Option<SamplingPlan> {
         let shared = &mut *self.shared.try_lock().ok()?;
         let number = now.0 / 1_000_000;
         if shared.seconds.back().is_none_or(|last| last.number < number) {
@@ -194,7 +194,7 @@ impl Profile {
             second.samples.truncate(SECOND_SAMPLES_MAX * 3 / 4);
         }
         let interval = settings.sample_interval;
-        Some(Orders { interval, samples_waits: interval.is_some() && now < shared.off_cpu_until })
+        Some(SamplingPlan { interval, samples_waits: interval.is_some() && now < shared.off_cpu_until })
     }
 
     /// The samples of the last `duration`: all, or those of turns above the 99th percentile.

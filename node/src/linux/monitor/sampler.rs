@@ -1,6 +1,6 @@
 //! Sampler: reads the perf events of a shard's thread after each turn, so that it knows the turn of each sample.
 
-use super::profile::{Orders, Place, Profile, Sample, Sampling, Stack, Turns};
+use super::profile::{Place, Profile, Sample, Sampling, SamplingPlan, Stack, Turns};
 use crate::config::CurrentReader;
 use crate::linux::clock::Clock;
 use multibeam_proto::Time;
@@ -18,7 +18,7 @@ const FRAMES_MAX: u16 = 127;
 const RING_BYTES: usize = 64 * 1024;
 
 /// Interval at which samples go to the profile, and orders come from it. An idle shard does so with its next turn.
-const EXCHANGE_EACH: Duration = Duration::from_millis(100);
+const EXCHANGE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Samples that wait for that.
 const PENDING_MAX: usize = 1024;
@@ -33,7 +33,7 @@ const CONTEXT_MIN: u64 = -4095_i64 as u64;
 pub struct Sampler {
     profile: Arc<Profile>,
     clock: Clock,
-    orders: Orders,
+    plan: SamplingPlan,
     exchange_at: Time,
     on_cpu: Option<perf_event::Sampler>,
     /// Has a sample whenever the thread leaves the processor, and a record when it is back.
@@ -70,8 +70,8 @@ impl Sampler {
     /// Samples the thread that calls [`Sampler::end_turn`].
     #[must_use]
     pub fn new(profile: Arc<Profile>, clock: Clock) -> Self {
-        let (orders, exchange_at, turns, pending) = Default::default();
-        Self { profile, clock, orders, exchange_at, on_cpu: None, off_cpu: None, turns, pending }
+        let (plan, exchange_at, turns, pending) = Default::default();
+        Self { profile, clock, plan, exchange_at, on_cpu: None, off_cpu: None, turns, pending }
     }
 
     pub fn end_turn(&mut self, began: Time, settings: Option<&CurrentReader>) {
@@ -81,7 +81,7 @@ impl Sampler {
         while let Some(record) = self.on_cpu.as_mut().and_then(perf_event::Sampler::next_record) {
             let Some((at_us, addresses)) = parse(&record) else { continue };
             let place = if record.misc() & MODE_MASK == MODE_KERNEL { Place::Kernel } else { Place::User };
-            let weight_us = self.orders.interval.unwrap_or_default().as_micros() as u64;
+            let weight_us = self.plan.interval.unwrap_or_default().as_micros() as u64;
             let turn_us = if at_us >= began_us { turn_us } else { 0 };
             self.pending.push(Sample { stack: Stack { addresses, place }, weight_us, turn_us });
         }
@@ -101,16 +101,16 @@ impl Sampler {
         self.pending.truncate(PENDING_MAX);
         if now >= self.exchange_at
             && let Some(settings) = settings.map(|reader| reader.load().config.monitor)
-            && let Some(orders) = self.profile.exchange(&mut self.turns, &mut self.pending, settings, now)
+            && let Some(plan) = self.profile.exchange(&mut self.turns, &mut self.pending, settings, now)
         {
-            self.exchange_at = now + EXCHANGE_EACH;
-            self.follow(orders);
+            self.exchange_at = now + EXCHANGE_INTERVAL;
+            self.apply(plan);
         }
     }
 
-    fn follow(&mut self, orders: Orders) {
-        let before = std::mem::replace(&mut self.orders, orders);
-        if orders.interval != before.interval {
+    fn apply(&mut self, plan: SamplingPlan) {
+        let before = std::mem::replace(&mut self.plan, plan);
+        if plan.interval != before.interval {
             let open = |period: Duration| {
                 let on_cpu = |with_kernel| open(Software::CPU_CLOCK, period.as_nanos() as u64, with_kernel);
                 on_cpu(true)
@@ -118,16 +118,16 @@ impl Sampler {
                     .or_else(|_| on_cpu(false).map(|it| (it, Sampling::UserOnly)))
             };
             let sampling;
-            (self.on_cpu, sampling) = match orders.interval.map(open) {
+            (self.on_cpu, sampling) = match plan.interval.map(open) {
                 None => (None, Sampling::Off),
                 Some(Ok((sampler, sampling))) => (Some(sampler), sampling),
                 Some(Err(error)) => (None, Sampling::Refused(error.to_string())),
             };
             self.profile.set_sampling(sampling);
         }
-        if orders.samples_waits != before.samples_waits {
+        if plan.samples_waits != before.samples_waits {
             self.off_cpu =
-                orders.samples_waits.then(|| open(Software::CONTEXT_SWITCHES, 1, true).ok()).flatten();
+                plan.samples_waits.then(|| open(Software::CONTEXT_SWITCHES, 1, true).ok()).flatten();
         }
     }
 }

@@ -25,14 +25,14 @@ pub(super) const TROUBLED_MAX: usize = 4096;
 
 /// Pauses between two looks at the kernel, with connections and without. Retransmissions show a cut cable after about
 /// 0.85 s, and its client has to be named within a second.
-const LOOK_EACH: Duration = Duration::from_millis(100);
-const IDLE_LOOK_EACH: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a sweep is so many times its CPU time, without eBPF and with it.
 const SWEEP_PAUSE: [u32; 2] = [200, 500];
 
 /// A difference counts if two comparisons in a row have it: the tables are not read at the same moment.
-const COMPARE_EACH: Duration = Duration::from_secs(5);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time for the shards to answer.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -194,18 +194,18 @@ impl Task {
             // Leaks are also looked for after the last client has left.
             let is_connected = self.setup.metrics.iter().any(|shard| shard.load(Stat::Connections) > 0);
             if is_connected || !self.state.differences.is_empty() {
-                active_until = now + 2 * COMPARE_EACH;
+                active_until = now + 2 * COMPARE_INTERVAL;
             }
             match current.config.monitor.trouble_after {
                 Some(_) if self.state.tracked.source == Source::Off => {
                     self.state.tracked.source = self.load(&current.config)
                 }
-                Some(after) if now < active_until => self.look(after).await,
+                Some(after) if now < active_until => self.check(after).await,
                 Some(_) => {}
                 None => (self.state, *lock(&self.tracker.ebpf)) = (State::default(), None),
             }
             *lock(&self.tracker.tracked) = Arc::new(self.state.tracked.clone());
-            tokio::time::sleep(if now < active_until { LOOK_EACH } else { IDLE_LOOK_EACH }).await;
+            tokio::time::sleep(if now < active_until { CHECK_INTERVAL } else { IDLE_CHECK_INTERVAL }).await;
         }
     }
 
@@ -236,7 +236,7 @@ impl Task {
         }
     }
 
-    async fn look(&mut self, after: Duration) {
+    async fn check(&mut self, after: Duration) {
         if self.state.sweep_at <= self.clock.now() {
             self.sweep().await;
         }
@@ -286,15 +286,15 @@ impl Task {
             [only(&of_kernel, &of_shards, Trouble::Leaked), only(&of_shards, &of_kernel, Trouble::Dead)];
         let (differences, state) = (both.into_iter().flatten().collect(), &mut self.state);
         state.confirmed = state.differences.intersection(&differences).copied().collect();
-        (state.differences, state.compare_at) = (differences, self.clock.now() + COMPARE_EACH);
+        (state.differences, state.compare_at) = (differences, self.clock.now() + COMPARE_INTERVAL);
     }
 
     /// Finds and logs the clients of the connections whose trouble is new.
     async fn report(&mut self, troubled: BTreeMap<SocketId, Trouble>) {
-        let known = &mut self.state.tracked.troubled;
-        known.retain(|socket, known| troubled.get(socket) == Some(&known.trouble));
+        let reported = &mut self.state.tracked.troubled;
+        reported.retain(|socket, reported| troubled.get(socket) == Some(&reported.trouble));
         let new: Vec<SocketId> =
-            troubled.keys().copied().filter(|it| !known.contains_key(it)).take(TROUBLED_MAX).collect();
+            troubled.keys().copied().filter(|it| !reported.contains_key(it)).take(TROUBLED_MAX).collect();
         if new.is_empty() {
             return;
         }
@@ -325,7 +325,7 @@ impl Task {
     }
 
     async fn ask(&self, filter: ConnectionFilter) -> Option<ConnectionList> {
-        let finding = tokio::time::timeout(ANSWER_MAX, (self.setup.ask)(Question::Connections(filter))).await;
-        if let Ok(Some(Finding::Connections(list))) = finding { Some(list) } else { None }
+        let result = tokio::time::timeout(ANSWER_MAX, (self.setup.ask)(Question::Connections(filter))).await;
+        if let Ok(Some(Finding::Connections(list))) = result { Some(list) } else { None }
     }
 }

@@ -74,7 +74,7 @@ impl<T: LinkThread> Connection<T> {
 
     pub(super) fn end(self, end: LinkEnd) -> LinkEnd {
         self.port.has_ended.set(true);
-        self.shared.news.add(&self.port);
+        self.shared.changed_ports.add(&self.port);
         end
     }
 
@@ -186,7 +186,7 @@ impl<T: LinkThread> Connection<T> {
                 self.busy_intervals = BUSY_INTERVALS;
                 self.shared.counters.sent(framing::count(&messages.bytes), bytes as u64);
                 self.port.sent.borrow_mut().push((from, messages));
-                self.shared.news.add(&self.port);
+                self.shared.changed_ports.add(&self.port);
             }
         }
         Ok(true)
@@ -241,7 +241,7 @@ impl<T: LinkThread> Connection<T> {
         });
         if !received.is_empty() {
             self.busy_intervals = BUSY_INTERVALS;
-            shared.news.add(port);
+            shared.changed_ports.add(port);
         }
         split.map_err(|MessageTooLong(bytes)| LinkEnd::MessageTooLong(bytes))
     }

@@ -62,12 +62,12 @@ impl Port {
 
 /// Ports that the router has to look at, each listed once.
 #[derive(Debug, Default)]
-pub(super) struct News {
+pub(super) struct ChangedPorts {
     ports: RefCell<VecDeque<Rc<Port>>>,
     bell: Notify,
 }
 
-impl News {
+impl ChangedPorts {
     pub(super) fn add(&self, port: &Rc<Port>) {
         if !port.is_listed.replace(true) {
             self.ports.borrow_mut().push_back(Rc::clone(port));

@@ -25,9 +25,9 @@ const COMMANDS_MAX: usize = 256;
 
 /// State of one node towards one shard.
 #[derive(Clone, Copy, Debug, Default)]
-struct Side {
+struct ShardLink {
     /// The link that the shard knows.
-    told: Option<u64>,
+    announced: Option<u64>,
     /// Unanswered [`Command::FromPeer`], also those of earlier links.
     unanswered: usize,
 }
@@ -38,7 +38,7 @@ struct Peer {
     replica: Replica,
     port: Option<Rc<Port>>,
     /// By shard.
-    sides: Vec<Side>,
+    shards: Vec<ShardLink>,
 }
 
 impl Peer {
@@ -59,7 +59,7 @@ pub(super) struct Router<M> {
     /// Nodes with received messages that wait for a shard, in the order in which they came.
     waiting: VecDeque<NodeId>,
     /// Nodes whose present link is not known to all shards.
-    untold: BTreeSet<NodeId>,
+    unannounced: BTreeSet<NodeId>,
 }
 
 impl<M: Mailbox> Router<M> {
@@ -71,14 +71,14 @@ impl<M: Mailbox> Router<M> {
             peers: BTreeMap::new(),
             last_link: 0,
             waiting: VecDeque::new(),
-            untold: BTreeSet::new(),
+            unannounced: BTreeSet::new(),
         }
     }
 
     /// Opens a link in place of any earlier one to the same node. `None`: there is one to a later incarnation.
     pub(super) fn open(&mut self, replica: Replica) -> Option<Rc<Port>> {
-        let sides = vec![Side::default(); self.unanswered.len()];
-        let peer = self.peers.entry(replica.node).or_insert(Peer { replica, port: None, sides });
+        let shards = vec![ShardLink::default(); self.unanswered.len()];
+        let peer = self.peers.entry(replica.node).or_insert(Peer { replica, port: None, shards });
         if peer.port.is_some() && peer.replica.incarnation > replica.incarnation {
             return None;
         }
@@ -86,7 +86,7 @@ impl<M: Mailbox> Router<M> {
         let port = Port::new(replica, self.last_link);
         peer.replica = replica;
         let earlier = peer.port.replace(Rc::clone(&port));
-        self.untold.insert(replica.node);
+        self.unannounced.insert(replica.node);
         if let Some(earlier) = earlier {
             self.close(&earlier);
         }
@@ -102,10 +102,10 @@ impl<M: Mailbox> Router<M> {
             self.handle_command(ShardId(from as u16), command);
         }
         self.mailbox.drained();
-        while let Some(port) = self.shared.news.take() {
+        while let Some(port) = self.shared.changed_ports.take() {
             self.handle_port(&port);
         }
-        self.tell_links();
+        self.announce_links();
         for _ in 0..self.waiting.len() {
             let Some(node) = self.waiting.pop_front() else { break };
             if !self.pass_on(node) {
@@ -134,7 +134,7 @@ impl<M: Mailbox> Router<M> {
             self.unanswered[usize::from(from.0)] -= 1;
             let node = messages.peer.node;
             if let Some(peer) = self.peers.get_mut(&node) {
-                peer.sides[usize::from(from.0)].unanswered -= 1;
+                peer.shards[usize::from(from.0)].unanswered -= 1;
             }
             self.forget_if_gone(node);
             self.shared.reuse(messages);
@@ -157,7 +157,7 @@ impl<M: Mailbox> Router<M> {
         };
         if port.has_ended.get() {
             peer.port = None;
-            self.untold.insert(node);
+            self.unannounced.insert(node);
             self.close(port);
         } else if !port.received.borrow().is_empty() && !self.waiting.contains(&node) {
             self.waiting.push_back(node);
@@ -177,16 +177,18 @@ impl<M: Mailbox> Router<M> {
     }
 
     /// Tells the shards about new and ended links.
-    fn tell_links(&mut self) {
-        for node in std::mem::take(&mut self.untold) {
+    fn announce_links(&mut self) {
+        for node in std::mem::take(&mut self.unannounced) {
             let Some(peer) = self.peers.get_mut(&node) else { continue };
             let (link, replica) = (peer.link(), peer.replica);
-            for (to, side) in peer.sides.iter_mut().enumerate().filter(|(_, side)| side.told != link) {
+            for (to, shard_link) in
+                peer.shards.iter_mut().enumerate().filter(|(_, shard_link)| shard_link.announced != link)
+            {
                 if has_room(&mut self.mailbox, to) {
-                    side.told = link;
+                    shard_link.announced = link;
                     self.mailbox.push(to, Command::PeerLink { peer: replica, link });
                 } else {
-                    self.untold.insert(node);
+                    self.unannounced.insert(node);
                 }
             }
             self.forget_if_gone(node);
@@ -195,14 +197,15 @@ impl<M: Mailbox> Router<M> {
 
     /// Passes received messages on to the shards. Returns whether none are left.
     fn pass_on(&mut self, node: NodeId) -> bool {
-        let Some(Peer { port: Some(port), sides, .. }) = self.peers.get_mut(&node) else { return true };
+        let Some(Peer { port: Some(port), shards, .. }) = self.peers.get_mut(&node) else { return true };
         let mut received = port.received.borrow_mut();
         for (to, messages) in std::mem::take(&mut *received) {
             let index = usize::from(to.0);
-            let (side, unanswered) = (&mut sides[index], &mut self.unanswered[index]);
-            let may_ask = side.unanswered < UNANSWERED_MAX && *unanswered < self.shared.setup.ring_replies;
-            if side.told == Some(port.number) && may_ask && has_room(&mut self.mailbox, index) {
-                side.unanswered += 1;
+            let (shard_link, unanswered) = (&mut shards[index], &mut self.unanswered[index]);
+            let may_ask =
+                shard_link.unanswered < UNANSWERED_MAX && *unanswered < self.shared.setup.ring_replies;
+            if shard_link.announced == Some(port.number) && may_ask && has_room(&mut self.mailbox, index) {
+                shard_link.unanswered += 1;
                 *unanswered += 1;
                 self.mailbox.push(index, Command::FromPeer(messages));
             } else {
@@ -217,8 +220,8 @@ impl<M: Mailbox> Router<M> {
 
     /// Forgets a node without a link once no shard knows one and all answers have come.
     fn forget_if_gone(&mut self, node: NodeId) {
-        let is_idle = |side: &Side| side.told.is_none() && side.unanswered == 0;
-        if self.peers.get(&node).is_some_and(|peer| peer.port.is_none() && peer.sides.iter().all(is_idle)) {
+        let is_idle = |shard_link: &ShardLink| shard_link.announced.is_none() && shard_link.unanswered == 0;
+        if self.peers.get(&node).is_some_and(|peer| peer.port.is_none() && peer.shards.iter().all(is_idle)) {
             self.peers.remove(&node);
         }
     }
@@ -226,12 +229,15 @@ impl<M: Mailbox> Router<M> {
     #[cfg(debug_assertions)]
     fn invariants(&self) {
         for (shard, unanswered) in self.unanswered.iter().enumerate() {
-            let sum: usize = self.peers.values().map(|peer| peer.sides[shard].unanswered).sum();
+            let sum: usize = self.peers.values().map(|peer| peer.shards[shard].unanswered).sum();
             assert_eq!(*unanswered, sum, "unanswered requests to shard {shard}");
         }
         for (node, peer) in &self.peers {
-            let is_told = peer.sides.iter().all(|side| side.told == peer.link());
-            assert!(is_told || self.untold.contains(node), "a shard does not know the link to {node:?}");
+            let is_announced = peer.shards.iter().all(|shard_link| shard_link.announced == peer.link());
+            assert!(
+                is_announced || self.unannounced.contains(node),
+                "a shard does not know the link to {node:?}"
+            );
             let has_received = peer.port.as_ref().is_some_and(|port| !port.received.borrow().is_empty());
             assert!(!has_received || self.waiting.contains(node), "messages of {node:?} are forgotten");
         }

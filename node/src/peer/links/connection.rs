@@ -31,7 +31,7 @@ const READ_BYTES: usize = 16 * 1024;
 pub(super) const REQUESTS_MAX: usize = 32;
 
 /// Bytes of encoded metadata that arrives in parts.
-const STATE_BYTES_MAX: usize = multibeam_consensus::RPC_BYTES_MAX;
+const METADATA_BYTES_MAX: usize = multibeam_consensus::RPC_BYTES_MAX;
 
 /// Time to answer a request, unless `consensus_timeout_ms` is longer. The peer stops waiting sooner.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -223,7 +223,7 @@ impl<C: ControlPlane> Connection<C> {
                 (self.written, self.flushed) = (0, self.flushed && self.output.is_empty());
                 self.output.clear();
                 self.outbox.fill(&mut self.output);
-                self.tell_disk_writes();
+                self.send_disk_writes();
                 if self.output.is_empty() && !self.outbox.is_empty() {
                     continue;
                 }
@@ -242,7 +242,7 @@ impl<C: ControlPlane> Connection<C> {
     }
 
     /// Puts the number of disk writes before the output, which may depend on them.
-    fn tell_disk_writes(&mut self) {
+    fn send_disk_writes(&mut self) {
         let writes = self.control.disk_writes();
         if !self.output.is_empty() && std::mem::replace(&mut self.disk_writes, writes) != writes {
             self.output.splice(..0, self.outbox.frame(&LinkPayload::DiskWrites(writes)));
@@ -360,7 +360,7 @@ impl<C: ControlPlane> Connection<C> {
             // Only the accepting side sends metadata, so a node takes it only from peers that it chose to
             // dial.
             LinkPayload::State(state) if self.established.dialled => {
-                self.handle_state(frame.header.seq, state)?;
+                self.handle_metadata_part(frame.header.seq, state)?;
             }
             LinkPayload::DiskWrites(writes) => {
                 control.witness().borrow_mut().record(peer, *writes, control.agent().borrow().metadata());
@@ -393,11 +393,11 @@ impl<C: ControlPlane> Connection<C> {
         Ok(())
     }
 
-    fn handle_state(&mut self, seq: multibeam_wire::Seq, state: &State<'_>) -> Result<(), Ended> {
+    fn handle_metadata_part(&mut self, seq: multibeam_wire::Seq, state: &State<'_>) -> Result<(), Ended> {
         if !self.outbox.receive_sequenced(seq) {
             return Err(Ended::violation(CloseCode::SeqBroken, "metadata part out of order"));
         }
-        if self.state.len() + state.part.bytes.len() > STATE_BYTES_MAX {
+        if self.state.len() + state.part.bytes.len() > METADATA_BYTES_MAX {
             return Err(Ended::violation(CloseCode::BadPayload, "invalid metadata part"));
         }
         self.state.extend_from_slice(state.part.bytes);

@@ -20,7 +20,7 @@ pub(super) async fn run<C: ControlPlane>(
     let end = control.links().data_links.run(replica, stream, input).await;
     control.agent().borrow_mut().handle_data_link_closed(replica, control.links().platform.now());
     let mut links = control.links().table.borrow_mut();
-    if let Some(at) = links.data.iter().position(|known| *known == key) {
+    if let Some(at) = links.data.iter().position(|other| *other == key) {
         links.data.swap_remove(at);
     }
     links.other_targets(peer.disk, &address).for_each(|target| target.changed.notify_one());

@@ -42,7 +42,7 @@ pub(super) fn start_proof<C: ControlPlane>(control: &C, addresses: &BTreeSet<Smo
 pub(super) fn end_proof<C: ControlPlane>(control: &C, addresses: &BTreeSet<SmolStr>) {
     let mut links = control.links().table.borrow_mut();
     for address in addresses {
-        if let Some(at) = links.proofs.iter().position(|known| known == address) {
+        if let Some(at) = links.proofs.iter().position(|other| other == address) {
             links.proofs.swap_remove(at);
         }
     }

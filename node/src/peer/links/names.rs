@@ -50,18 +50,18 @@ impl Names {
             return Rc::new(name);
         }
         if self.by_text.len() >= NAMES_MAX && !self.by_text.contains_key(text) {
-            self.forget_unused();
+            self.evict_unused();
         }
         let new = || Rc::new(Name { needs_task: Cell::new(true), ..Name::default() });
         Rc::clone(self.by_text.entry(text.to_owned()).or_insert_with(new))
     }
 
-    fn forget_unused(&mut self) {
+    fn evict_unused(&mut self) {
         self.by_text.retain(|_, name| {
             // This table has one reference, and the task of the name has another.
             let is_used = Rc::strong_count(name) > 2;
             if !is_used {
-                name.is_forgotten.set(true);
+                name.is_evicted.set(true);
                 name.refresh();
             }
             is_used
@@ -98,7 +98,7 @@ pub(super) struct Name {
     error: RefCell<Option<String>>,
     /// Never set for an IP address.
     needs_task: Cell<bool>,
-    is_forgotten: Cell<bool>,
+    is_evicted: Cell<bool>,
     /// Notified to request a look-up.
     requested: Notify,
     answered: Notify,
@@ -136,12 +136,12 @@ impl Name {
 
     /// A handshake has succeeded.
     pub(super) fn worked_at(&self, address: SocketAddr) {
-        self.addresses.borrow_mut().order.sort_by_key(|known| *known != address);
+        self.addresses.borrow_mut().order.sort_by_key(|other| *other != address);
     }
 
     /// A handshake has failed: another program may have got that address.
     pub(super) fn failed_at(&self, address: SocketAddr) {
-        self.addresses.borrow_mut().order.sort_by_key(|known| *known == address);
+        self.addresses.borrow_mut().order.sort_by_key(|other| *other == address);
     }
 }
 
@@ -156,7 +156,7 @@ impl Addresses {
     /// Takes the answer of a look-up. Returns whether it has a new address.
     fn found(&mut self, found: &[SocketAddr]) -> bool {
         self.seen.take_if(|seen| found.contains(seen));
-        self.order.retain(|known| found.contains(known) || self.seen == Some(*known));
+        self.order.retain(|other| found.contains(other) || self.seen == Some(*other));
         let before = self.order.len();
         for address in found {
             if self.order.len() < ADDRESSES_MAX && !self.order.contains(address) {
@@ -176,7 +176,7 @@ impl Addresses {
 
     fn forget_seen(&mut self) {
         let seen = self.seen.take();
-        self.order.retain(|known| Some(*known) != seen);
+        self.order.retain(|other| Some(*other) != seen);
     }
 }
 
@@ -193,7 +193,7 @@ pub(super) async fn look_up<C: ControlPlane>(control: C, text: String, name: Rc<
             () = platform.sleep(RETRY_AFTER), if has_failed => {}
         }
         let permit = look_ups.acquire().await;
-        if name.is_forgotten.get() {
+        if name.is_evicted.get() {
             return;
         }
         let answer = platform.look_up(&text).await;
@@ -222,10 +222,10 @@ fn leave_former_address<C: ControlPlane>(control: &C, text: &str) {
     if addresses.seen == Some(address) {
         addresses.forget_seen();
     }
-    if addresses.order.iter().all(|known| *known == address) {
+    if addresses.order.iter().all(|other| *other == address) {
         return target.name.refresh();
     }
-    addresses.order.sort_by_key(|known| *known == address);
+    addresses.order.sort_by_key(|other| *other == address);
     if let Some(outbox) = target.disk.take().and_then(|disk| links.outbox(disk, true)) {
         outbox.close();
     }
@@ -270,12 +270,12 @@ mod tests {
     }
 
     #[test]
-    fn full_table_forgets_only_names_that_are_not_dialled() {
+    fn full_table_evicts_only_names_that_are_not_dialled() {
         let mut names = Names::default();
         let (task, target) = (names.name("used:1"), names.name("used:1"));
         let tasks: Vec<_> = (0..NAMES_MAX).map(|number| names.name(&format!("n{number}:1"))).collect();
         assert_eq!(names.by_text.len(), 2);
-        assert!(tasks[0].is_forgotten.get() && !task.is_forgotten.get());
+        assert!(tasks[0].is_evicted.get() && !task.is_evicted.get());
         assert!(Rc::ptr_eq(&names.name("used:1"), &target));
     }
 }

@@ -40,7 +40,7 @@ const _: () = assert!(BULK_BYTES_MAX <= super::parts::BYTES_MAX);
 
 /// Encoded metadata, or changes of it.
 #[derive(Clone, Debug)]
-pub(crate) struct StateToSend {
+pub(crate) struct MetadataToSend {
     /// The epoch that the changes follow; `None` for all of the metadata.
     pub(crate) since: Option<Epoch>,
     pub(crate) epoch: Epoch,
@@ -67,9 +67,9 @@ pub(crate) struct Outbox {
     bulk: RefCell<VecDeque<(Bulk, Vec<u8>, usize)>>,
     last_request: Cell<u64>,
     pending: RefCell<BTreeMap<u64, ResponseSender>>,
-    state: RefCell<Option<StateToSend>>,
+    state: RefCell<Option<MetadataToSend>>,
     /// Metadata that is being sent, and how many of its bytes are.
-    sending: RefCell<Option<(StateToSend, usize)>>,
+    sending: RefCell<Option<(MetadataToSend, usize)>>,
     seq: Cell<Seq>,
     acked: Cell<Seq>,
     /// The last sequenced frame that arrived.
@@ -172,7 +172,7 @@ impl Outbox {
         }
     }
 
-    pub(super) fn send_state(&self, state: StateToSend) {
+    pub(super) fn send_metadata(&self, state: MetadataToSend) {
         *self.state.borrow_mut() = Some(state);
         self.changed.notify_one();
     }
@@ -202,7 +202,7 @@ impl Outbox {
             out.extend_from_slice(&frame);
         }
         if out.is_empty() {
-            self.fill_state(out);
+            self.fill_metadata(out);
         }
         if out.is_empty() {
             self.fill_bulk(out);
@@ -210,7 +210,7 @@ impl Outbox {
     }
 
     /// Sends the next part of the metadata once the last one is acknowledged.
-    fn fill_state(&self, out: &mut Vec<u8>) {
+    fn fill_metadata(&self, out: &mut Vec<u8>) {
         if self.acked.get() != self.seq.get() {
             return;
         }

@@ -100,15 +100,15 @@ impl<K: Kernel> Loop<K> {
         let trusted = &self.limits.trusted_proxies;
         let is_proxied =
             address.is_some_and(|address| trusted.iter().any(|network| network.contains(address)));
-        let is_newcomer = self.has_costly_handshakes();
+        let is_handshaking = self.has_costly_handshakes();
         self.connections.occupy(token, sock);
         if let Some(connection) = self.connections.at_mut(token.slot()) {
             connection.flags.set(Flags::OPENING);
             // The listener reports it with its first bytes, so it is read and answered in this turn.
             connection.flags.set(Flags::READABLE);
             connection.flags.set(Flags::WRITABLE);
-            if is_newcomer {
-                connection.flags.set(Flags::NEWCOMER);
+            if is_handshaking {
+                connection.flags.set(Flags::HANDSHAKING);
             }
             if is_proxied {
                 connection.flags.set(Flags::PROXY_HEADER);

@@ -14,7 +14,7 @@ impl<K: Kernel> Loop<K> {
         let flushed = self.connections.tail(slot).is_empty();
         if let Some(code) = self.shard.closing(id) {
             let deadline = now + self.limits.linger;
-            self.unpark(slot);
+            self.discard_partial(slot);
             let bye_sent = flushed && self.shard.bye_sent(id);
             let Some(connection) = self.connections.at_mut(slot) else { return true };
             let closing = *connection.closing_mut().get_or_insert(Closing { deadline, discarded: 0 });
@@ -44,7 +44,7 @@ impl<K: Kernel> Loop<K> {
         let id = self.connections.id(slot);
         let left = !self.connections.tail(slot).is_empty() || self.shard.wants_to_send(id);
         assert!(!left || overdue || reason.may_lose_output(), "{} with unsent output", reason.label());
-        self.unpark(slot);
+        self.discard_partial(slot);
         self.closed[reason.index()] += 1;
         self.timers.clear(slot);
         self.shard.closed(id);

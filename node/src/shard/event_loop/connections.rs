@@ -1,6 +1,6 @@
 //! Connection table of the event loop. Slots are reused; a generation in each token tells connections apart.
 
-use super::parked::{ENTRY_BYTES, ParkedId};
+use super::partial_frames::{ENTRY_BYTES, PartialId};
 use crate::shard::kernel::Token;
 use multibeam_proto::{Column, ConnectionId, Table, Time};
 use multibeam_transport::Transport;
@@ -16,7 +16,7 @@ impl Flags {
     pub(super) const WRITABLE: Self = Self(1 << 2);
     /// The end of the stream was read.
     pub(super) const ENDED: Self = Self(1 << 3);
-    /// The slot is in `readers` or `newcomers`.
+    /// The slot is in `readers` or `handshakes`.
     pub(super) const READ_QUEUED: Self = Self(1 << 4);
     /// The slot is in `writers`.
     pub(super) const WRITE_QUEUED: Self = Self(1 << 5);
@@ -34,7 +34,7 @@ impl Flags {
     /// The connection has TLS or WebSocket.
     pub(super) const TRANSPORT: Self = Self(1 << 11);
     /// Until its TLS handshake is answered or its HELLO handled, it is read in the turns of its address.
-    pub(super) const NEWCOMER: Self = Self(1 << 12);
+    pub(super) const HANDSHAKING: Self = Self(1 << 12);
 
     pub(super) const fn has(self, flag: Self) -> bool {
         self.0 & flag.0 != 0
@@ -75,7 +75,7 @@ struct Tail {
 /// State that few connections have at a time.
 #[derive(Debug, Default)]
 struct Rare {
-    parked: Option<ParkedId>,
+    partial: Option<PartialId>,
     closing: Option<Closing>,
     /// When to repeat a send that failed for lack of memory.
     retry_at: Option<Time>,
@@ -102,7 +102,7 @@ pub struct Footprint {
     /// A half-written frame, without its bytes.
     pub tail: usize,
     /// A half-received frame, besides its buffer.
-    pub parked: usize,
+    pub partial: usize,
     /// Its WebSocket and TLS, without the state of rustls.
     pub transport: usize,
     /// A close in progress, or a send to be repeated.
@@ -117,7 +117,7 @@ pub const fn footprint() -> Footprint {
         connection: size_of::<Option<(std::num::NonZeroU32, Connection)>>(),
         socket: size_of::<Option<std::os::fd::OwnedFd>>(),
         tail: size_of::<Tail>(),
-        parked: ENTRY_BYTES,
+        partial: ENTRY_BYTES,
         transport: size_of::<Option<Transport>>(),
         rare: size_of::<Rare>(),
         lists: 2 * size_of::<u32>() + size_of::<ConnectionId>(),
@@ -152,21 +152,22 @@ impl Connection {
         }
     }
 
-    pub(super) fn parked(&self) -> Option<ParkedId> {
-        self.rare.as_ref().and_then(|rare| rare.parked)
+    pub(super) fn partial(&self) -> Option<PartialId> {
+        self.rare.as_ref().and_then(|rare| rare.partial)
     }
 
-    pub(super) fn set_parked(&mut self, id: ParkedId) {
-        self.rare.get_or_insert_default().parked = Some(id);
+    pub(super) fn set_partial(&mut self, id: PartialId) {
+        self.rare.get_or_insert_default().partial = Some(id);
     }
 
-    pub(super) fn take_parked(&mut self) -> Option<ParkedId> {
-        self.rare.as_mut().and_then(|rare| rare.parked.take())
+    pub(super) fn take_partial(&mut self) -> Option<PartialId> {
+        self.rare.as_mut().and_then(|rare| rare.partial.take())
     }
 
     /// Frees memory that an idle connection does not need.
     pub(super) fn free_unused(&mut self) {
-        let unused = |rare: &Rare| rare.parked.is_none() && rare.closing.is_none() && rare.retry_at.is_none();
+        let unused =
+            |rare: &Rare| rare.partial.is_none() && rare.closing.is_none() && rare.retry_at.is_none();
         if self.rare.as_deref().is_some_and(unused) {
             self.rare = None;
         }
@@ -270,8 +271,8 @@ impl<S> Connections<S> {
         self.table.at(slot).map_or(&[], Connection::tail)
     }
 
-    pub(super) fn parked(&self, slot: u32) -> Option<ParkedId> {
-        self.table.at(slot).and_then(Connection::parked)
+    pub(super) fn partial(&self, slot: u32) -> Option<PartialId> {
+        self.table.at(slot).and_then(Connection::partial)
     }
 
     /// The slot of a token, if its connection is still open.

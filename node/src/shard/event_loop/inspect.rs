@@ -90,7 +90,7 @@ impl<K: Kernel> Loop<K> {
     /// If an invariant is violated.
     pub fn check(&self) {
         self.shard.check();
-        self.parked.invariants();
+        self.partial.invariants();
     }
 
     #[must_use]

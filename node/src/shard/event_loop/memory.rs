@@ -13,7 +13,7 @@ use std::time::Duration;
 const ITEMS_MIN: usize = 1024;
 
 /// The heap is trimmed only after the parked bytes have fallen by this much, and to less than half.
-const PARKED_BYTES_MIN: usize = 4 << 20;
+const PARTIAL_BYTES_MIN: usize = 4 << 20;
 
 /// Least time between two requests to trim the heap.
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
@@ -23,7 +23,7 @@ pub(super) struct Peaks {
     /// Most connections or topics since the shard was last empty.
     items: usize,
     /// Most parked bytes since they last fell.
-    parked_bytes: usize,
+    partial_bytes: usize,
     /// A peak is over, and the heap was not trimmed since.
     trim_due: bool,
     /// Earliest time to trim the heap again.
@@ -31,15 +31,15 @@ pub(super) struct Peaks {
 }
 
 impl Peaks {
-    pub(super) fn record(&mut self, items: usize, parked_bytes: usize) {
+    pub(super) fn record(&mut self, items: usize, partial_bytes: usize) {
         self.items = self.items.max(items);
-        self.parked_bytes = self.parked_bytes.max(parked_bytes);
+        self.partial_bytes = self.partial_bytes.max(partial_bytes);
     }
 
     /// The loop is about to sleep with this many parked bytes.
-    fn compare_parked(&mut self, parked_bytes: usize) {
-        if self.parked_bytes - parked_bytes >= PARKED_BYTES_MIN && parked_bytes < self.parked_bytes / 2 {
-            self.parked_bytes = parked_bytes;
+    fn compare_partial(&mut self, partial_bytes: usize) {
+        if self.partial_bytes - partial_bytes >= PARTIAL_BYTES_MIN && partial_bytes < self.partial_bytes / 2 {
+            self.partial_bytes = partial_bytes;
             self.trim_due = true;
         }
     }
@@ -72,7 +72,7 @@ impl<K: Kernel> Loop<K> {
         if self.connections.open() == 0 {
             self.free_items();
         }
-        self.peaks.compare_parked(self.parked.reserved());
+        self.peaks.compare_partial(self.partial.reserved());
         self.trim_heap |= self.peaks.take_trim(now);
     }
 
@@ -98,18 +98,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heap_is_trimmed_after_a_peak_of_parked_bytes_but_not_more_often_than_the_interval() {
+    fn heap_is_trimmed_after_a_peak_of_partial_frames_at_most_once_per_interval() {
         let mut peaks = Peaks::default();
         let mut fill_and_drain = |now: Time, bytes: usize| {
             peaks.record(0, bytes);
-            peaks.compare_parked(bytes);
-            peaks.compare_parked(bytes / 4);
+            peaks.compare_partial(bytes);
+            peaks.compare_partial(bytes / 4);
             (peaks.take_trim(now), peaks.next_trim())
         };
-        assert_eq!(fill_and_drain(Time(5), PARKED_BYTES_MIN), (false, None), "too small");
-        assert_eq!(fill_and_drain(Time(5), 2 * PARKED_BYTES_MIN), (true, None));
+        assert_eq!(fill_and_drain(Time(5), PARTIAL_BYTES_MIN), (false, None), "too small");
+        assert_eq!(fill_and_drain(Time(5), 2 * PARTIAL_BYTES_MIN), (true, None));
         let next = Time(5) + TRIM_INTERVAL;
-        assert_eq!(fill_and_drain(Time(6), 2 * PARKED_BYTES_MIN), (false, Some(next)));
+        assert_eq!(fill_and_drain(Time(6), 2 * PARTIAL_BYTES_MIN), (false, Some(next)));
         assert_eq!(fill_and_drain(next, 0), (true, None));
     }
 }

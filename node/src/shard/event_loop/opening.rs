@@ -38,7 +38,7 @@ impl<K: Kernel> Loop<K> {
                 Ok(Step::Frame(client, length)) => {
                     header = length;
                     self.handle_proxy_header(slot, client);
-                    if flags.has(Flags::NEWCOMER) {
+                    if flags.has(Flags::HANDSHAKING) {
                         // The rest waits for the turn of that address.
                         return ControlFlow::Break(Received { used: header, needed: 1 });
                     }

@@ -2,7 +2,7 @@
 
 use super::Loop;
 use super::connections::{Connection, Flags};
-use super::parked::{ParkedId, Progress};
+use super::partial_frames::{PartialId, Progress};
 use super::transporting;
 use crate::shard::close::CloseReason;
 use crate::shard::kernel::{Errno, Kernel, Read};
@@ -33,7 +33,7 @@ impl<K: Kernel> Loop<K> {
 
     pub(super) fn read_queued(&mut self, slot: u32, now: Time) {
         // Without the flag the entry belongs to an earlier connection in this slot.
-        if self.connections.at_mut(slot).is_some_and(|known| known.flags.take(Flags::READ_QUEUED)) {
+        if self.connections.at_mut(slot).is_some_and(|connection| connection.flags.take(Flags::READ_QUEUED)) {
             self.read_one(slot, now);
         }
     }
@@ -44,13 +44,14 @@ impl<K: Kernel> Loop<K> {
             budget = budget.min(transporting::READ_BYTES_MAX);
         }
         let flags = self.connections.flags(slot);
-        let is_out_of_turn = flags.has(Flags::NEWCOMER) && flags.has(Flags::PROXY_HEADER);
+        let waits_for_address = flags.has(Flags::HANDSHAKING) && flags.has(Flags::PROXY_HEADER);
         loop {
             let knows_address = !self.connections.flags(slot).has(Flags::PROXY_HEADER);
-            if (is_out_of_turn && knows_address) || self.shard.stalled(self.connections.id(slot)).is_some() {
+            if (waits_for_address && knows_address) || self.shard.stalled(self.connections.id(slot)).is_some()
+            {
                 break;
             }
-            if self.connections.parked(slot).is_some_and(|id| self.parked.is_ready(id)) {
+            if self.connections.partial(slot).is_some_and(|id| self.partial.is_ready(id)) {
                 self.hand_over(slot, 0, now);
                 if !self.connections.is_open(slot) {
                     return;
@@ -80,11 +81,11 @@ impl<K: Kernel> Loop<K> {
     }
 
     fn read_chunk(&mut self, slot: u32, budget: &mut usize, now: Time) -> Visit {
-        let parked = self.connections.parked(slot).map_or(0, |id| self.parked.bytes(id).len());
+        let partial = self.connections.partial(slot).map_or(0, |id| self.partial.bytes(id).len());
         let chunk = self.limits.read_chunk.min(*budget);
         let Some(sock) = self.connections.sock(slot) else { return Visit::Over };
         // It fits: parked bytes are always less than a frame and what a transport holds.
-        let result = self.kernel.read(sock, &mut self.scratch[parked..parked + chunk]);
+        let result = self.kernel.read(sock, &mut self.scratch[partial..partial + chunk]);
         let Some(connection) = self.connections.at_mut(slot) else { return Visit::Over };
         let flags = &mut connection.flags;
         match result {
@@ -139,36 +140,37 @@ impl<K: Kernel> Loop<K> {
         {
             closing.discarded += count;
         }
-        let (mut parked, flags) = (connection.parked(), connection.flags);
+        let (mut partial, flags) = (connection.partial(), connection.flags);
         if self.shard.closing(self.connections.id(slot)).is_some() {
-            return self.unpark(slot);
+            return self.discard_partial(slot);
         }
         if flags.has(Flags::OPENING) {
-            let start = parked.map_or(&[][..], |id| self.parked.bytes(id));
+            let start = partial.map_or(&[][..], |id| self.partial.bytes(id));
             self.scratch[..start.len()].copy_from_slice(start);
             let (start, end) = (start.len(), start.len() + count);
             match self.choose_transport(slot, end, now) {
-                ControlFlow::Break(received) => return self.keep(slot, parked, start..end, 0, received),
+                ControlFlow::Break(received) => return self.keep(slot, partial, start..end, 0, received),
                 ControlFlow::Continue(header) => {
-                    self.unpark(slot);
+                    self.discard_partial(slot);
                     self.scratch.copy_within(header..end, 0);
-                    (parked, count) = (None, end - header);
+                    (partial, count) = (None, end - header);
                 }
             }
         }
-        self.receive(slot, parked, count, now);
+        self.receive(slot, partial, count, now);
     }
 
     /// Passes input through the transport, if there is one, and to the session.
-    fn receive(&mut self, slot: u32, parked: Option<ParkedId>, count: usize, now: Time) {
-        let Progress { held, needed } = parked.map_or_else(Progress::default, |id| self.parked.progress(id));
+    fn receive(&mut self, slot: u32, partial: Option<PartialId>, count: usize, now: Time) {
+        let Progress { held, needed } =
+            partial.map_or_else(Progress::default, |id| self.partial.progress(id));
         let (mut held, needed) = (held as usize, needed as usize);
-        let start = parked.map_or(0, |id| self.parked.bytes(id).len()) - held;
+        let start = partial.map_or(0, |id| self.partial.bytes(id).len()) - held;
         let mut end = start + count;
         let has_transport = self.connections.flags(slot).has(Flags::TRANSPORT);
         if has_transport {
-            if let Some(id) = parked {
-                self.scratch[start..start + held].copy_from_slice(&self.parked.bytes(id)[start..]);
+            if let Some(id) = partial {
+                self.scratch[start..start + held].copy_from_slice(&self.partial.bytes(id)[start..]);
             }
             if count > 0 {
                 let decoded = self.decode(slot, start..end + held, now);
@@ -178,15 +180,15 @@ impl<K: Kernel> Loop<K> {
         let received = if end < needed {
             Received { used: 0, needed }
         } else {
-            if let Some(id) = parked {
-                self.scratch[..start].copy_from_slice(&self.parked.bytes(id)[..start]);
+            if let Some(id) = partial {
+                self.scratch[..start].copy_from_slice(&self.partial.bytes(id)[..start]);
             }
             self.shard.received(self.connections.id(slot), &self.scratch[..end], now)
         };
         if received.used < end && mutations::on(Mutation::HeldInputDropped) {
             held = 0;
         }
-        self.keep(slot, parked, start..end, held, received);
+        self.keep(slot, partial, start..end, held, received);
         if has_transport {
             self.close_if_ended(slot);
         }
@@ -196,7 +198,7 @@ impl<K: Kernel> Loop<K> {
     fn keep(
         &mut self,
         slot: u32,
-        parked: Option<ParkedId>,
+        partial: Option<PartialId>,
         new: Range<usize>,
         held: usize,
         received: Received,
@@ -204,37 +206,37 @@ impl<K: Kernel> Loop<K> {
         // Held bytes alone are nothing that the session could handle.
         let needed = received.needed.max((received.used == new.end).into());
         let (end, progress) = (new.end + held, Progress { held: held as u32, needed: needed as u32 });
-        match parked {
+        match partial {
             Some(id) if received.used == 0 && end > 0 => {
-                self.parked.append(id, &self.scratch[new.start..end], progress)
+                self.partial.append(id, &self.scratch[new.start..end], progress)
             }
-            Some(_) | None => self.park(slot, received.used..end, progress),
+            Some(_) | None => self.store_partial(slot, received.used..end, progress),
         }
         // Displaces the oldest input.
-        while let Some(slot) = self.parked.excess() {
-            self.unpark(slot);
+        while let Some(slot) = self.partial.excess() {
+            self.discard_partial(slot);
             self.shard.close(self.connections.id(slot), CloseCode::MemoryMax);
         }
     }
 
     /// Parks a range of the scratch buffer in place of the connection's parked bytes.
-    fn park(&mut self, slot: u32, rest: Range<usize>, progress: Progress) {
-        self.unpark(slot);
+    fn store_partial(&mut self, slot: u32, rest: Range<usize>, progress: Progress) {
+        self.discard_partial(slot);
         // An idle connection owns no buffer.
         if rest.is_empty() {
             return;
         }
         let address = self.client_address(slot);
-        let id = self.parked.insert(slot, address, &self.scratch[rest], progress);
+        let id = self.partial.insert(slot, address, &self.scratch[rest], progress);
         if let Some(connection) = self.connections.at_mut(slot) {
-            connection.set_parked(id);
+            connection.set_partial(id);
         }
     }
 
     /// Discards the parked bytes.
-    pub(super) fn unpark(&mut self, slot: u32) {
-        if let Some(id) = self.connections.at_mut(slot).and_then(Connection::take_parked) {
-            self.parked.remove(id);
+    pub(super) fn discard_partial(&mut self, slot: u32) {
+        if let Some(id) = self.connections.at_mut(slot).and_then(Connection::take_partial) {
+            self.partial.remove(id);
         }
     }
 
@@ -244,7 +246,7 @@ impl<K: Kernel> Loop<K> {
 
     fn peer_ended(&mut self, slot: u32, now: Time) {
         let id = self.connections.id(slot);
-        self.unpark(slot);
+        self.discard_partial(slot);
         self.shard.peer_ended(id, now);
         let output = !self.connections.tail(slot).is_empty() || self.shard.wants_to_send(id);
         if output {

@@ -39,8 +39,8 @@ impl Timers {
             self.deadlines.resize(slot + 1, NEVER);
         }
         let tick = Self::tick(deadline);
-        let known = self.deadlines[slot];
-        if known == NEVER || tick.wrapping_sub(known).cast_signed() < 0 {
+        let stored = self.deadlines[slot];
+        if stored == NEVER || tick.wrapping_sub(stored).cast_signed() < 0 {
             self.deadlines[slot] = tick;
             self.scan_at = Time::earliest(self.scan_at, Some(Time(deadline.0.div_ceil(TICK_US) * TICK_US)));
         }

@@ -39,7 +39,7 @@ impl<K: Kernel> Loop<K> {
         if let Some(connection) = self.connections.at_mut(slot) {
             connection.extend_tail(answers);
             if decoded.handshake.is_some() {
-                connection.flags.clear(Flags::NEWCOMER);
+                connection.flags.clear(Flags::HANDSHAKING);
             }
         }
         self.shard.add_transport_work(decoded.pieces, decoded.handshake.is_some());

@@ -4,7 +4,7 @@ use super::api::query;
 use super::problem::Problem;
 use super::why::{hex, timed};
 use super::{Admin, json};
-use crate::control::{Request, Survey};
+use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -40,32 +40,32 @@ pub(super) async fn message(
     let (partition, position) = query(options)?.parse().ok_or_else(malformed)?;
     let ask = async |topic| match admin
         .cluster
-        .ask(|reply| Request::Survey(Question::Message { partition, position, topic }, reply))
+        .ask(|reply| Request::Query(Question::Message { partition, position, topic }, reply))
         .await
     {
-        Ok(Survey { finding: Some(Finding::Message(report)), silent }) => Ok((report, silent)),
+        Ok(ClusterAnswer { result: Some(Finding::Message(report)), silent }) => Ok((report, silent)),
         Ok(_) => Err(Problem::unavailable("no node has answered; retry")),
         Err(error) => Err(Problem::unavailable(error)),
     };
     let Some(topic) = ask(None).await?.0.topic else {
-        let error = "no node remembers this message: it was not stored, or is older than the record (record_entries_per_shard)";
+        let error = "no node remembers this message: it was not stored, or is older than the record (delivery_history_entries_per_shard)";
         return Err(Problem::new(StatusCode::NOT_FOUND, error));
     };
     let (report, silent) = ask(Some(topic.clone())).await?;
     let stops = report.stops();
     let start = stops.first().map_or(0, |stop| stop.ago_us);
     let describe = |(at, stop): (usize, &Stop)| {
-        let (station, text, _) = words(stop.station, report.nodes[&stop.node].sent);
+        let (station, text, _) = describe_event(stop.station, report.nodes[&stop.node].sent);
         let waited_us = stops[..at]
             .iter()
             .rfind(|it| it.node == stop.node)
             .map(|before| before.ago_us.abs_diff(stop.ago_us));
-        json!({ "after_us": start.abs_diff(stop.ago_us), "waited_us": waited_us, "node": hex(stop.node), "station": station, "text": text })
+        json!({ "after_us": start.abs_diff(stop.ago_us), "waited_us": waited_us, "node": hex(stop.node), "event": station, "text": text })
     };
     let body = json!({
         "topic": topic.as_str(),
         "age_ms": start / 1000,
-        "stations": stops.iter().enumerate().map(describe).collect::<Value>(),
+        "events": stops.iter().enumerate().map(describe).collect::<Value>(),
         "sent": report.nodes.values().fold(0_u64, |sum, node| sum.saturating_add(node.sent)),
         "longest_wait": longest_wait(&report, &stops),
         "incomplete_nodes": report.incomplete(start).map(hex).collect::<Value>(),
@@ -86,12 +86,12 @@ fn longest_wait(report: &MessageReport, stops: &[Stop]) -> Value {
         (!is_of_others).then_some((before.ago_us.abs_diff(stop.ago_us), stop))
     });
     waits.max_by_key(|(us, _)| *us).filter(|(us, _)| *us > 0).map_or(Value::Null, |(us, stop)| {
-        json!({ "us": us, "node": hex(stop.node), "text": words(stop.station, report.nodes[&stop.node].sent).2 })
+        json!({ "us": us, "node": hex(stop.node), "text": describe_event(stop.station, report.nodes[&stop.node].sent).2 })
     })
 }
 
 /// The name of a station, what happened there, and what the message waited for before it.
-fn words(station: Station, sent: u64) -> (&'static str, String, &'static str) {
+fn describe_event(station: Station, sent: u64) -> (&'static str, String, &'static str) {
     let sending = "for a subscriber: its credit, its socket, or its subscription";
     let (name, text, wait) = match station {
         Station::Accepted => ("accepted", "accepted from the publisher", "for the publisher to repeat it"),

@@ -18,8 +18,8 @@ pub(super) const ENTRY_BYTES: usize = 256;
 
 // The nodes of a B-tree are at least half full.
 const _: () = assert!(
-    2 * (size_of::<(ParkedId, Input)>()
-        + size_of::<(ClientAddress, ParkedId)>()
+    2 * (size_of::<(PartialId, Input)>()
+        + size_of::<(ClientAddress, PartialId)>()
         + size_of::<(ClientAddress, usize)>())
         + super::connections::footprint().rare
         <= ENTRY_BYTES
@@ -27,7 +27,7 @@ const _: () = assert!(
 
 /// Identifies parked input. Newer input has a higher number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ParkedId(NonZeroU64);
+pub(super) struct PartialId(NonZeroU64);
 
 /// Parked input of one connection.
 #[derive(Debug)]
@@ -54,12 +54,12 @@ impl Input {
 }
 
 #[derive(Debug)]
-pub(super) struct ParkedInput {
+pub(super) struct PartialFrames {
     bytes_max: usize,
-    next: ParkedId,
+    next: PartialId,
     /// Oldest first.
-    inputs: BTreeMap<ParkedId, Input>,
-    by_address: BTreeSet<(ClientAddress, ParkedId)>,
+    inputs: BTreeMap<PartialId, Input>,
+    by_address: BTreeSet<(ClientAddress, PartialId)>,
     /// Bytes reserved by all inputs.
     reserved: usize,
     /// Bytes reserved by address.
@@ -68,11 +68,11 @@ pub(super) struct ParkedInput {
     above: Vec<ClientAddress>,
 }
 
-impl ParkedInput {
+impl PartialFrames {
     pub(super) const fn new(bytes_max: usize) -> Self {
         Self {
             bytes_max,
-            next: ParkedId(NonZeroU64::MIN),
+            next: PartialId(NonZeroU64::MIN),
             inputs: BTreeMap::new(),
             by_address: BTreeSet::new(),
             reserved: 0,
@@ -86,30 +86,30 @@ impl ParkedInput {
         self.reserved
     }
 
-    pub(super) fn bytes(&self, id: ParkedId) -> &[u8] {
+    pub(super) fn bytes(&self, id: PartialId) -> &[u8] {
         &self.inputs[&id].bytes
     }
 
-    pub(super) fn progress(&self, id: ParkedId) -> Progress {
+    pub(super) fn progress(&self, id: PartialId) -> Progress {
         self.inputs[&id].progress
     }
 
     /// Whether the session can make progress.
-    pub(super) fn is_ready(&self, id: ParkedId) -> bool {
+    pub(super) fn is_ready(&self, id: PartialId) -> bool {
         let input = &self.inputs[&id];
         input.bytes.len() >= (input.progress.held + input.progress.needed) as usize
     }
 
-    /// Parks the first bytes of a frame. Afterwards the budget may be exceeded; see [`ParkedInput::excess`].
+    /// Parks the first bytes of a frame. Afterwards the budget may be exceeded; see [`PartialFrames::excess`].
     pub(super) fn insert(
         &mut self,
         slot: u32,
         address: ClientAddress,
         bytes: &[u8],
         progress: Progress,
-    ) -> ParkedId {
+    ) -> PartialId {
         let id = self.next;
-        self.next = ParkedId(id.0.saturating_add(1));
+        self.next = PartialId(id.0.saturating_add(1));
         let input = Input { slot, address, bytes: bytes.to_vec(), progress };
         self.charge(address, 0, input.reserved());
         self.by_address.insert((address, id));
@@ -118,8 +118,8 @@ impl ParkedInput {
     }
 
     /// Parks more bytes of the same frame, in place of the held ones. Afterwards the budget may be exceeded; see
-    /// [`ParkedInput::excess`].
-    pub(super) fn append(&mut self, id: ParkedId, more: &[u8], progress: Progress) {
+    /// [`PartialFrames::excess`].
+    pub(super) fn append(&mut self, id: PartialId, more: &[u8], progress: Progress) {
         let Some(input) = self.inputs.get_mut(&id) else { unreachable!("{id:?} is not parked") };
         input.bytes.truncate(input.bytes.len() - input.progress.held as usize);
         input.progress = progress;
@@ -138,7 +138,7 @@ impl ParkedInput {
         self.charge(address, before, after);
     }
 
-    pub(super) fn remove(&mut self, id: ParkedId) {
+    pub(super) fn remove(&mut self, id: PartialId) {
         let Some(input) = self.inputs.remove(&id) else { unreachable!("{id:?} is not parked") };
         self.by_address.remove(&(input.address, id));
         self.charge(input.address, input.reserved(), 0);
@@ -152,7 +152,7 @@ impl ParkedInput {
         let above = self.above.iter().max_by_key(|address| self.shares[address]);
         let oldest = match above {
             Some(address) if !mutations::on(Mutation::HalfFrameShareIgnored) => {
-                self.by_address.range((*address, ParkedId(NonZeroU64::MIN))..).next().map(|(_, id)| id)
+                self.by_address.range((*address, PartialId(NonZeroU64::MIN))..).next().map(|(_, id)| id)
             }
             Some(_) | None => self.inputs.keys().next(),
         };
@@ -212,58 +212,58 @@ mod tests {
     }
 
     /// Removes inputs until the budget is met; returns their slots.
-    fn displaced(parked: &mut ParkedInput, ids: &mut BTreeMap<u32, ParkedId>) -> Vec<u32> {
+    fn displaced(partial: &mut PartialFrames, ids: &mut BTreeMap<u32, PartialId>) -> Vec<u32> {
         let mut slots = Vec::new();
-        while let Some(slot) = parked.excess() {
-            parked.remove(ids.remove(&slot).expect("not displaced yet"));
+        while let Some(slot) = partial.excess() {
+            partial.remove(ids.remove(&slot).expect("not displaced yet"));
             slots.push(slot);
         }
-        parked.invariants();
+        partial.invariants();
         slots
     }
 
     #[test]
     fn oldest_input_of_an_address_above_its_share_is_displaced_first() {
         let each = ENTRY_BYTES + 744;
-        let mut parked = ParkedInput::new(8 * each);
+        let mut partial = PartialFrames::new(8 * each);
         let mut ids = BTreeMap::new();
         // Two clients with one input each, and one with six, which is above its share of two.
         for (slot, from) in [(0, 1), (1, 2), (2, 3), (3, 3), (4, 3), (5, 3), (6, 3), (7, 3)] {
-            ids.insert(slot, parked.insert(slot, address(from), &[0; 744], needing(1000)));
+            ids.insert(slot, partial.insert(slot, address(from), &[0; 744], needing(1000)));
         }
-        assert!(displaced(&mut parked, &mut ids).is_empty());
+        assert!(displaced(&mut partial, &mut ids).is_empty());
         for (slot, from) in [(8, 4), (9, 4), (10, 5), (11, 5)] {
-            ids.insert(slot, parked.insert(slot, address(from), &[0; 744], needing(1000)));
+            ids.insert(slot, partial.insert(slot, address(from), &[0; 744], needing(1000)));
         }
-        assert_eq!(displaced(&mut parked, &mut ids), [2, 3, 4, 5]);
+        assert_eq!(displaced(&mut partial, &mut ids), [2, 3, 4, 5]);
         // Now no address is above its share.
         for (slot, from) in [(12, 6), (13, 7)] {
-            ids.insert(slot, parked.insert(slot, address(from), &[0; 744], needing(1000)));
+            ids.insert(slot, partial.insert(slot, address(from), &[0; 744], needing(1000)));
         }
-        assert_eq!(displaced(&mut parked, &mut ids), [0, 1]);
+        assert_eq!(displaced(&mut partial, &mut ids), [0, 1]);
     }
 
     #[test]
     fn frame_that_arrives_byte_by_byte_reserves_at_most_twice_its_bytes() {
-        let mut parked = ParkedInput::new(1 << 20);
-        let id = parked.insert(0, address(1), b"x", needing(1000));
+        let mut partial = PartialFrames::new(1 << 20);
+        let id = partial.insert(0, address(1), b"x", needing(1000));
         let mut capacities = BTreeSet::new();
         for length in 2..1000 {
-            parked.append(id, b"x", needing(1000));
-            let buffer = parked.reserved() - ENTRY_BYTES;
+            partial.append(id, b"x", needing(1000));
+            let buffer = partial.reserved() - ENTRY_BYTES;
             assert!((length..=2 * length).contains(&buffer) && buffer <= 1000, "{buffer} for {length} bytes");
             capacities.insert(buffer);
         }
         assert!(capacities.len() <= 11, "copied {} times", capacities.len());
-        assert!(parked.bytes(id) == [b'x'; 999] && !parked.is_ready(id));
-        parked.append(id, b"x", needing(1000));
-        assert!(parked.is_ready(id));
+        assert!(partial.bytes(id) == [b'x'; 999] && !partial.is_ready(id));
+        partial.append(id, b"x", needing(1000));
+        assert!(partial.is_ready(id));
     }
 
     #[test]
     fn sums_agree_with_the_inputs_after_random_operations() {
         let mut random = Random::new(1);
-        let mut parked = ParkedInput::new(10_000);
+        let mut partial = PartialFrames::new(10_000);
         let mut ids = BTreeMap::new();
         let mut displaced_inputs = 0;
         for slot in 0..3000 {
@@ -271,24 +271,24 @@ mod tests {
             match random.below(4) {
                 0 => {
                     if let Some((_, id)) = ids.pop_first() {
-                        parked.remove(id);
+                        partial.remove(id);
                     }
                 }
                 1 if !ids.is_empty() => {
-                    parked.append(*ids.values().last().expect("one"), &bytes, needing(900))
+                    partial.append(*ids.values().last().expect("one"), &bytes, needing(900))
                 }
                 _ => {
                     _ = ids.insert(
                         slot,
-                        parked.insert(slot, address(random.below(6) as u8), &bytes, needing(900)),
+                        partial.insert(slot, address(random.below(6) as u8), &bytes, needing(900)),
                     )
                 }
             }
-            displaced_inputs += displaced(&mut parked, &mut ids).len();
-            assert!(parked.reserved() <= 10_000);
+            displaced_inputs += displaced(&mut partial, &mut ids).len();
+            assert!(partial.reserved() <= 10_000);
         }
-        ids.into_values().for_each(|id| parked.remove(id));
-        parked.invariants();
-        assert!(parked.reserved() == 0 && displaced_inputs > 100, "{displaced_inputs} displaced");
+        ids.into_values().for_each(|id| partial.remove(id));
+        partial.invariants();
+        assert!(partial.reserved() == 0 && displaced_inputs > 100, "{displaced_inputs} displaced");
     }
 }

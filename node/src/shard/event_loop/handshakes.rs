@@ -16,30 +16,30 @@ impl<K: Kernel> Loop<K> {
         self.transports.tls.is_some() || !self.shard.config().access.policy.keys.is_empty()
     }
 
-    pub(super) fn queue_newcomer(&mut self, slot: u32) {
+    pub(super) fn queue_handshake(&mut self, slot: u32) {
         let is_shared = !mutations::on(Mutation::HandshakesNotShared);
-        self.newcomers.push(is_shared.then(|| self.client_address(slot)), slot);
+        self.handshakes.push(is_shared.then(|| self.client_address(slot)), slot);
     }
 
     /// Reads from at most `count` newcomers while the turn is not full.
-    pub(super) fn read_newcomers(&mut self, count: usize, now: Time) {
+    pub(super) fn read_handshakes(&mut self, count: usize, now: Time) {
         for _ in 0..count {
             if self.shard.is_turn_full() {
                 break;
             }
-            let Some(slot) = self.newcomers.pop() else { break };
+            let Some(slot) = self.handshakes.pop() else { break };
             self.read_queued(slot, now);
         }
     }
 
-    /// Refuses the connections of the addresses with the most, if more wait than `newcomers_max`.
-    pub(super) fn limit_newcomers(&mut self, now: Time) {
-        while self.newcomers.len() > self.limits.newcomers_max
-            && let Some(slot) = self.newcomers.pop_last()
+    /// Refuses the connections of the addresses with the most, if more wait than `handshakes_max`.
+    pub(super) fn limit_handshakes(&mut self, now: Time) {
+        while self.handshakes.len() > self.limits.handshakes_max
+            && let Some(slot) = self.handshakes.pop_last()
         {
             let Some(connection) = self.connections.at_mut(slot) else { continue };
-            if connection.flags.has(Flags::NEWCOMER) && connection.flags.take(Flags::READ_QUEUED) {
-                connection.flags.clear(Flags::NEWCOMER);
+            if connection.flags.has(Flags::HANDSHAKING) && connection.flags.take(Flags::READ_QUEUED) {
+                connection.flags.clear(Flags::HANDSHAKING);
                 self.refuse(slot, CloseCode::HandshakesMax, now);
                 self.enqueue(slot, self.shard.needs(self.connections.id(slot)));
             }

@@ -62,7 +62,7 @@ impl LeaseStatus {
 
 /// A peer that is linked or a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct PeerReading {
+struct PeerMetrics {
     node: String,
     contact: Contact,
     round_trip: Option<Duration>,
@@ -70,7 +70,7 @@ struct PeerReading {
 
 /// Values of all cluster metrics at one moment.
 #[derive(Clone, Debug)]
-pub struct ClusterReadings {
+pub struct ClusterMetrics {
     pub(crate) certificates: Option<Certificates>,
     epoch: u64,
     members: usize,
@@ -83,7 +83,7 @@ pub struct ClusterReadings {
     fences: usize,
     leases_lost: u64,
     times_isolated: u64,
-    peers: Vec<PeerReading>,
+    peers: Vec<PeerMetrics>,
     /// By purpose and direction.
     links: [(&'static str, u64); 4],
     traffic: LinkTraffic,
@@ -109,13 +109,13 @@ pub struct ClusterMetric {
     pub metric: &'static str,
     pub kind: StatKind,
     pub help: &'static str,
-    read: fn(&ClusterReadings) -> Vec<Series>,
+    read: fn(&ClusterMetrics) -> Vec<Series>,
 }
 
 const fn gauge(
     metric: &'static str,
     help: &'static str,
-    read: fn(&ClusterReadings) -> Vec<Series>,
+    read: fn(&ClusterMetrics) -> Vec<Series>,
 ) -> ClusterMetric {
     ClusterMetric { metric, kind: StatKind::Gauge, help, read }
 }
@@ -123,7 +123,7 @@ const fn gauge(
 const fn counter(
     metric: &'static str,
     help: &'static str,
-    read: fn(&ClusterReadings) -> Vec<Series>,
+    read: fn(&ClusterMetrics) -> Vec<Series>,
 ) -> ClusterMetric {
     ClusterMetric { metric, kind: StatKind::Count, help, read }
 }
@@ -211,7 +211,7 @@ impl ClusterMetric {
             CONTACTS.map(|contact| (Some(("contact", contact.label().to_owned())), count(contact))).to_vec()
         }),
         gauge("round_trip_seconds", "Time from the last heartbeat to its answer, by peer.", |now| {
-            let trip = |peer: &PeerReading| {
+            let trip = |peer: &PeerMetrics| {
                 let micros = u64::try_from(peer.round_trip?.as_micros()).unwrap_or(u64::MAX);
                 Some((Some(("peer", peer.node.clone())), micros))
             };
@@ -282,8 +282,8 @@ impl ClusterMetric {
         gauge("lag", "Log entries that this node has not applied to its metadata yet.", |now| one(now.lag)),
     ];
 
-    pub(crate) fn read(&self, readings: &ClusterReadings) -> Vec<Series> {
-        (self.read)(readings)
+    pub(crate) fn read(&self, metrics: &ClusterMetrics) -> Vec<Series> {
+        (self.read)(metrics)
     }
 }
 
@@ -319,14 +319,14 @@ impl<P: Platform> Cluster<P> {
 
     /// Samples all metrics.
     #[must_use]
-    pub fn readings(&self) -> ClusterReadings {
+    pub fn metrics(&self) -> ClusterMetrics {
         let (now, status, counters) = (self.now(), self.inner.consensus.status(), &self.inner.counters);
         let agent = self.inner.agent.borrow();
         let metadata = agent.metadata();
         let peers = agent.peers(now);
         let peers =
             peers.filter(|peer| peer.peer.is_linked() || metadata.members().contains_key(&peer.peer.node));
-        ClusterReadings {
+        ClusterMetrics {
             certificates: Some(self.inner.certificates.borrow().clone()),
             epoch: metadata.epoch(),
             members: metadata.members().len(),
@@ -340,7 +340,7 @@ impl<P: Platform> Cluster<P> {
             leases_lost: counters.leases_lost.get(),
             times_isolated: counters.times_isolated.get(),
             peers: peers
-                .map(|peer| PeerReading {
+                .map(|peer| PeerMetrics {
                     node: hex(peer.peer.node.0),
                     contact: peer.contact,
                     round_trip: peer.peer.round_trip,
@@ -363,10 +363,10 @@ impl<P: Platform> Cluster<P> {
 }
 
 #[cfg(test)]
-impl ClusterReadings {
+impl ClusterMetrics {
     /// Values for the test of the exposition, all different.
     pub(crate) fn example() -> Self {
-        let peer = |node: &str, contact, round_trip| PeerReading { node: node.into(), contact, round_trip };
+        let peer = |node: &str, contact, round_trip| PeerMetrics { node: node.into(), contact, round_trip };
         let lease_status = LeaseStatus {
             excluded: false,
             in_cluster: true,

@@ -11,28 +11,28 @@ use tokio::sync::mpsc;
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
 /// Surveys that a node makes at a time; further ones wait. They share the requests of a link with the consensus.
-pub(super) const SURVEYS_MAX: usize = 4;
+pub(super) const CLUSTER_QUERIES_MAX: usize = 4;
 
 #[derive(Debug, Default)]
-pub struct Survey {
+pub struct ClusterAnswer {
     /// `None` if no node has answered.
-    pub finding: Option<Finding>,
+    pub result: Option<Finding>,
     /// Members whose clients are missing from it.
     pub silent: Vec<NodeId>,
 }
 
 impl<P: Platform> Cluster<P> {
-    pub async fn survey(&self, question: &Question) -> Survey {
-        let own = self.ask_shards(question.clone());
-        let mut survey = Survey::default();
-        for (node, finding) in self.ask_members(requests::QUESTION, requests::encode(question), own).await {
-            match (finding, &mut survey.finding) {
-                (None, _) => survey.silent.push(node),
-                (Some(finding), Some(merged)) => merged.merge(finding, question),
-                (Some(finding), None) => survey.finding = Some(finding),
+    pub async fn query(&self, query: &Question) -> ClusterAnswer {
+        let own = self.ask_shards(query.clone());
+        let mut merged_answer = ClusterAnswer::default();
+        for (node, result) in self.ask_members(requests::QUERY, requests::encode(query), own).await {
+            match (result, &mut merged_answer.result) {
+                (None, _) => merged_answer.silent.push(node),
+                (Some(result), Some(merged)) => merged.merge(result, query),
+                (Some(result), None) => merged_answer.result = Some(result),
             }
         }
-        survey
+        merged_answer
     }
 
     /// Sends a request to the other members. Returns the answer of each, that of this node first.
@@ -42,7 +42,7 @@ impl<P: Platform> Cluster<P> {
         request: Vec<u8>,
         own_answer: impl Future<Output = Option<T>>,
     ) -> Vec<(NodeId, Option<T>)> {
-        let _turn = self.inner.surveys.acquire().await;
+        let _permit = self.inner.query_permits.acquire().await;
         let (metadata, own) = (self.metadata(), self.own().node);
         let (answer, mut answers) = mpsc::channel(metadata.members().len() + 1);
         for (&node, member) in metadata.members().iter().filter(|(node, _)| **node != own) {
@@ -60,7 +60,7 @@ impl<P: Platform> Cluster<P> {
         all
     }
 
-    pub(super) async fn ask_shards(&self, question: Question) -> Option<Finding> {
-        self.inner.platform.timeout(ANSWER_MAX, self.inner.control.ask(question)).await?
+    pub(super) async fn ask_shards(&self, query: Question) -> Option<Finding> {
+        self.inner.platform.timeout(ANSWER_MAX, self.inner.control.ask(query)).await?
     }
 }

@@ -1,0 +1,62 @@
+//! Asks all shards of this node a question, and merges their answers.
+
+use super::{Control, MailboxTask, Request};
+use crate::shard::kernel::Mailbox;
+use multibeam_proto::{Command, Finding, Question};
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// Open questions besides the probe of readiness, of which the admin server has one at a time.
+const QUERIES_MAX: usize = 16;
+
+#[derive(Debug)]
+pub(crate) struct PendingQuery {
+    query: Arc<Question>,
+    result: Option<Finding>,
+    answers: usize,
+    reply: oneshot::Sender<Finding>,
+}
+
+impl Control {
+    /// The answer of all shards; `None` if too many questions are open or the node stops. The caller needs a deadline.
+    pub fn ask(&self, query: Question) -> impl Future<Output = Option<Finding>> + use<> {
+        let (reply, replied) = oneshot::channel();
+        let pending = PendingQuery { query: Arc::new(query), result: None, answers: 0, reply };
+        let requests = self.requests.clone();
+        async move {
+            requests.try_send(Request::Query(pending)).ok()?;
+            replied.await.ok()
+        }
+    }
+}
+
+impl<M: Mailbox> MailboxTask<M> {
+    pub(super) fn begin_query(&mut self, pending: PendingQuery) {
+        self.queries.retain(|_, pending| !pending.reply.is_closed());
+        if self.stopping || (self.queries.len() >= QUERIES_MAX && *pending.query != Question::Probe) {
+            return;
+        }
+        self.queries_begun += 1;
+        for shard in &mut self.shards {
+            shard
+                .unsent
+                .retain(|unsent| !matches!(unsent, Command::Ask(id, _) if !self.queries.contains_key(id)));
+            shard.unsent.push_back(Command::Ask(self.queries_begun, Arc::clone(&pending.query)));
+        }
+        self.queries.insert(self.queries_begun, pending);
+    }
+
+    pub(super) fn handle_answer(&mut self, id: u64, result: Finding) {
+        let Some(pending) = self.queries.get_mut(&id) else { return };
+        match &mut pending.result {
+            Some(merged) => merged.merge(result, &pending.query),
+            None => pending.result = Some(result),
+        }
+        pending.answers += 1;
+        if pending.answers == self.shards.len()
+            && let Some(PendingQuery { result: Some(result), reply, .. }) = self.queries.remove(&id)
+        {
+            let _ = reply.send(result);
+        }
+    }
+}
