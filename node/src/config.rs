@@ -144,7 +144,7 @@ pub enum ConfigError {
     Cluster(String),
     #[error(
         "the admin address {0} is not a loopback address, and without keys for tokens the admin server is \
-         open to anybody; set keys in [auth], or choose an address such as {ADMIN_DEFAULT} (--admin, or the key admin)"
+         open to every caller; set keys in [auth], or choose an address such as {ADMIN_DEFAULT} (--admin, or the key admin)"
     )]
     AdminNotLoopback(SocketAddr),
     #[error(

@@ -1,4 +1,4 @@
-//! Cluster membership of a node: the tasks that drive [`multibeam_proto::cluster::Agent`] and the consensus.
+//! Control plane of a node: the tasks that drive [`multibeam_proto::cluster::Agent`] and the consensus.
 //!
 //! ```text
 //!  links (a task each) ─┐                       ┌─► lease cell ─► shards
@@ -113,12 +113,12 @@ struct Inner<P: Platform> {
     lease_ended: Cell<Time>,
     /// Leads to the shards.
     control: Control,
-    /// Epoch, number of voters and version of the assignment of the routes that the shards have got.
+    /// Epoch, number of voters and version of the assignment from which the routes of the shards were last computed.
     routed: Cell<(u64, usize, u64)>,
     /// Number of partitions whose messages this node still copies after its start; `None` before it is a member.
     catching_up: Cell<Option<usize>>,
     waiting_changes: RefCell<WaitingChanges>,
-    /// Until when this node gives its clients to others; `None` while it does not stop.
+    /// The deadline for moving this node's clients to other nodes; `None` unless the node drains.
     draining: Cell<Option<Time>>,
     /// Numbers of clients, for the controller.
     balance: RefCell<Balance>,

@@ -1,8 +1,8 @@
 //! Admin server: health, metrics, cluster status, commands of operators, a page for browsers, and the HTTP API.
 //!
-//! Health checks and the files of the page are open; all else needs a right (see `caller`). Without keys for tokens,
-//! anybody has all rights. Then [`crate::config`] accepts only loopback addresses for the server, and requests of other web
-//! pages are rejected (see `origin`).
+//! Health checks and the files of the page are open; everything else needs a right (see `caller`). Without keys for
+//! tokens, every caller has all rights. In that case [`crate::config`] accepts only loopback addresses for the server,
+//! and requests of other web pages are rejected (see `origin`).
 
 mod api;
 mod audit;
@@ -61,7 +61,7 @@ const INDEX: &str = "Multibeam node
 /metrics            metrics for Prometheus
 /cluster            cluster status as known to this node, as JSON
 /why                ?client=…&topic=…: what became of the last messages for a client, like 'multibeam why'
-/why/message        ?partition=…&position=…: the stations of a message, like 'multibeam why --message'
+/why/message        ?partition=…&position=…: the trace of one message, like 'multibeam why --message'
 /why/slowest        the slowest messages of each second, like 'multibeam why --slowest'
 /connections        the connections of this node as the kernel sees them, like 'multibeam connections'
 /flame              the flame graph of the slowest turns, as JSON, like 'multibeam flame'
@@ -112,7 +112,7 @@ pub struct Admin {
 /// When the last probe of readiness ended, and its result.
 type LastProbe = Option<(Instant, Option<Probed>)>;
 
-/// Time for which the result of a probe is used again: anybody may ask for one.
+/// Time for which the result of a probe is reused. This limits the load, because `/readyz` needs no token.
 const PROBE_KEPT: Duration = Duration::from_millis(250);
 
 impl Admin {

@@ -126,7 +126,8 @@ pub trait Platform: Clone + 'static {
     /// No descriptor or memory left.
     fn timer(&self) -> io::Result<impl AsyncFnMut(Time) -> io::Result<()>>;
 
-    /// Up to this time the current thread need not notice input of sockets, timers and signals. Other threads still wake it.
+    /// Allows the current thread to ignore its sockets, timers and signals until this time. Other threads still wake
+    /// it.
     fn defer_input(&self, until: Option<Time>);
 
     /// Starts a task on the current thread.

@@ -97,7 +97,7 @@ fn leading_number(text: &str) -> Option<u32> {
     text.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// A line of Rust before and behind its `//`, unless that is part of a URL.
+/// Splits a line of Rust at its `//`, unless that is part of a URL.
 fn split_at_comment(line: &str) -> (&str, &str) {
     let comment = line.match_indices("//").find(|(at, _)| !line[..*at].ends_with(':'));
     comment.map_or((line, ""), |(at, _)| line.split_at(at))
@@ -110,7 +110,7 @@ fn paths(text: &str) -> impl Iterator<Item = &str> {
     paths.filter(|path| {
         let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
         let (stem, kind) = name.rsplit_once('.').unwrap_or_default();
-        // `DIR/node-1.toml` is no file of ours.
+        // `DIR/node-1.toml` is a placeholder and not a file of the repository.
         let is_placeholder = folder.len() > 1 && folder.bytes().all(|byte| byte.is_ascii_uppercase());
         let is_file = matches!(kind, "rs" | "md") || (kind == "toml" && !folder.is_empty());
         is_file && !stem.is_empty() && !path.starts_with('/') && !is_placeholder

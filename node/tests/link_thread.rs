@@ -37,7 +37,7 @@ impl LinkThread for InMemory {
     }
 }
 
-/// A node with one shard, which the test plays.
+/// A node with one shard, whose part the test takes.
 struct Node {
     replica: Replica,
     shard: RingMailbox,
@@ -92,7 +92,7 @@ impl Node {
         !self.shard.is_empty()
     }
 
-    /// The number of the link that the shard is told of.
+    /// The number of the link that is announced to the shard.
     async fn next_link(&mut self) -> Option<u64> {
         let command = self.next().await;
         let Command::PeerLink { link, .. } = command else { panic!("{command:?}") };
@@ -205,7 +205,7 @@ fn newer_connection_replaces_the_earlier_one() {
         a.push(messages(b.replica, second, b"new"));
         assert_eq!([a.sent().await.link, a.sent().await.link], [first, second]);
         assert_eq!(b.received().await.bytes, message(b"new"));
-        // An earlier incarnation comes too late.
+        // A connection of an earlier incarnation is refused.
         let before = Replica { incarnation: Incarnation(0), ..b.replica };
         let (_other_end, stream) = duplex(64);
         assert!(matches!(a.link(before, stream).await.unwrap(), LinkEnd::Replaced));
@@ -222,7 +222,7 @@ fn silent_peer_is_disconnected_and_idle_one_is_not() {
         assert!(a.next_link().await.is_some());
         assert!(matches!(end.await.unwrap(), LinkEnd::Silent(_)));
         assert_eq!(a.next_link().await, None);
-        // It got keep-alives, of a whole prefix each.
+        // The peer has received keep-alives, each of which is a whole prefix.
         let mut received = Vec::new();
         other_end.read_to_end(&mut received).await.unwrap();
         assert!(received.len() >= 16 && received.len().is_multiple_of(8), "{received:?}");

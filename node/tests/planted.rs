@@ -102,7 +102,7 @@ async fn planted_delays_and_a_leaked_descriptor_are_found() {
         }
     };
     load(1).await;
-    // The shard opens its perf events with a turn after the tracker has passed the settings on.
+    // The shard opens its perf events in its first turn.
     for _ in 0..3 {
         get(node.admin, "/flame?seconds=0&off_cpu_seconds=60", "");
         tokio::time::sleep(Duration::from_millis(200)).await;

@@ -12,11 +12,11 @@ use std::time::Duration;
 /// From a minute to ten years.
 const LIFETIME_MS: RangeInclusive<u64> = 60_000..=315_360_000_000;
 
-/// Settings of the section `[auth]`. The default lets anybody do anything.
+/// Settings of the section `[auth]`. By default every client has all rights.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Auth {
     pub key_files: Vec<PathBuf>,
-    /// Programs that embed a node may give keys here; those of the files are added.
+    /// Programs that embed a node may set keys here. The keys of the files are added to them.
     pub policy: Policy,
 }
 
@@ -80,8 +80,8 @@ impl AuthFile {
     }
 }
 
-/// Completes the rights of anonymous clients once all settings are known. Without keys no token can give a right on the
-/// admin server, so that is open, and must be on a loopback address.
+/// Completes the rights of anonymous clients once all settings are known. Without keys there are no tokens, so the
+/// admin server is open to every caller and must be on a loopback address.
 pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
     if config.auth.has_keys() {
         return Ok(());

@@ -32,7 +32,7 @@ pub const SIZED_KEYS: [&str; 5] = [
     "topics_per_shard_max",
 ];
 
-/// Parts of the memory. The system's includes the buffers of sockets.
+/// Divisors of the memory: the system gets an eighth, and so on. The system's part includes the buffers of sockets.
 const SYSTEM_PART: usize = 8;
 const MESSAGES_PART: usize = 8;
 const TOPICS_PART: usize = 16;
@@ -51,10 +51,10 @@ const SHARD_BYTES: usize = 8 << 20;
 /// Memory for each shard beyond the second, so that a small container on a large host does not spend it on shards.
 const MEMORY_PER_SHARD_MIN: usize = 256 << 20;
 
-/// A shard accepts so many clients even if the other settings leave no memory for them; `doctor` warns of that.
+/// A shard accepts this many clients even if the other settings leave no memory for them; `doctor` warns of that.
 const CONNECTIONS_PER_SHARD_MIN: usize = 1024;
 
-/// What is not for connections, if a node with so much memory reaches all its other limits.
+/// The memory that is not available for connections when a node with `memory_bytes` reaches all its other limits.
 #[must_use]
 pub fn reserved_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
     // The budget of each connection has one topic.
@@ -68,8 +68,8 @@ pub fn reserved_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
     memory_bytes / SYSTEM_PART + PROCESS_BYTES + config.messages_bytes_max + config.shards * shard
 }
 
-/// Sets the number of shards and the [`SIZED_KEYS`] for a node with so much memory, except those that are configured.
-/// Connections get what the others leave.
+/// Sets the number of shards and the [`SIZED_KEYS`] for a node with `memory_bytes`, except those that are configured.
+/// Connections get the memory that is left.
 pub fn choose_sizes(config: &mut NodeConfig, memory_bytes: usize) {
     if !config.sources.contains_key("shards") {
         config.shards = config.shards.min((memory_bytes / MEMORY_PER_SHARD_MIN).max(2));

@@ -290,7 +290,7 @@ pub fn class_settings() -> Vec<KeyHelp> {
             "min_in_sync",
             &everything.min_in_sync.to_string(),
             "1 to `replicas`".to_owned(),
-            "A cluster of at least three nodes acknowledges a publish only once so many nodes have it.",
+            "A cluster of at least three nodes acknowledges a publish only once this many nodes have it.",
         ),
     ]
 }

@@ -57,7 +57,7 @@ pub struct ClusterSettings {
     pub tls: Option<LinkTlsFiles>,
     /// Time for a node that stops to give its partitions and clients to others.
     pub drain_max: Duration,
-    /// Clients that are asked to use another node in a second, if their node stops or has more than its share.
+    /// Clients per second that are asked to use another node, if their node stops or has more than its share.
     pub redirect_rate: u32,
     /// Times and sizes; [`ClusterSettings::cluster_config`] adds the topic classes.
     pub times: ClusterConfig,
@@ -277,7 +277,7 @@ cluster_settings! {
         replace_after_ms: 0 to 604_800_000 => times.replace_after;
         /// Time for a node that stops to give its partitions and clients to others; 0: it waits only until its vote is not needed.
         drain_ms: 0 to 3_600_000 => drain_max;
-        /// Clients that are asked to use another node in a second, if their node stops or has more than 1.2 times the mean.
+        /// Clients per second that are asked to use another node, if their node stops or has more than 1.2 times the mean.
         redirect_rate: 1 to 1_000_000 => redirect_rate;
         /// If two members cannot exchange data for this long, one of them is excluded.
         exclude_after_ms: 500 to 604_800_000 => times.exclude_after;

@@ -173,7 +173,8 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// The keys that the deserializer accepts in a section and below; it lists them when it rejects another one.
+    /// The keys that the deserializer accepts in a section and its subsections. They are taken from its error for an
+    /// unknown key.
     fn accepted(section: &str) -> BTreeSet<String> {
         let error = parse(&format!("{section}unknown = 1")).unwrap_err();
         let Some((_, names)) = error.split_once("unknown field `unknown`, expected") else {

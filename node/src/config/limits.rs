@@ -121,8 +121,8 @@ limits! {
     subscriptions_max: 2 to 1_048_576 => shard.subscriptions_max;
     /// Topics per shard. At the limit, idle topics are evicted.
     topics_per_shard_max: 16 to 16_777_216 => shard.topics_max;
-    /// Memory per shard for the numbers of producers, which are remembered to detect repeated
-    /// publishes. At the limit, producers that have not published for longest are forgotten.
+    /// Memory per shard for the sequence numbers of producers, which are kept to detect repeated
+    /// publishes. At the limit, the producers that have been idle for longest are evicted.
     dedup_bytes_per_shard_max: 65_536 to 68_719_476_736 => shard.dedup_bytes_max;
     /// Memory for stored messages of the node, including their indexes. Each shard has an equal share of at
     /// least 1048576, and each class an equal share of that, which others may use while it does not. At the
@@ -134,7 +134,7 @@ limits! {
     ring_replies: 1 to 65_536 => shard.ring_replies;
     /// Client connections per shard.
     connections_per_shard_max: 1 to 16_777_216 => limits.connections_max;
-    /// New clients that the node admits in a second. As many may wait; further ones are told when to come back.
+    /// New clients that the node admits per second. As many may wait; further ones are told when to come back.
     admissions_per_second: 1 to 10_000_000 => shard.admissions_per_second;
     /// Connections of one address per shard. With the highest value they are not counted.
     address_connections_per_shard_max: 1 to 16_777_216 => shard.address_connections_max;
@@ -142,8 +142,8 @@ limits! {
     subject_connections_per_shard_max: 1 to 16_777_216 => shard.subject_connections_max;
     /// Consumer groups with members per shard.
     groups_per_shard_max: 1 to 4_096 => shard.groups_max;
-    /// Sends that each shard remembers for `multibeam why`, besides a quarter as many messages and other events. Each takes 96 bytes.
-    /// 0 turns that and the histograms of latencies off.
+    /// Sends that each shard keeps in its delivery history for `multibeam why`, besides a quarter as many messages and other
+    /// events. Each takes 96 bytes. 0 turns off the history and the histograms of latencies.
     delivery_history_entries_per_shard: 0 to 1_048_576 => shard.record_entries;
     /// Connections of the admin server and the HTTP API; fewer if that is more than a 64th of the files that the process
     /// may open. Half of them may be streams of server-sent events.
@@ -151,8 +151,8 @@ limits! {
     /// New connections per shard that wait for a TLS handshake or the check of a token. At the limit, those of the address
     /// with the most are refused.
     handshakes_per_shard_max: 1 to 1_048_576 => limits.handshakes_max;
-    /// Memory per shard for half-received frames. A frame takes up to twice its received length, and
-    /// 256 bytes. While others need room, clients with the same address may use a quarter.
+    /// Memory per shard for partial frames. A frame takes up to twice its received length, and
+    /// 256 bytes. At the limit, clients with the same address may keep a quarter.
     partial_frame_bytes_per_shard_max: 1_048_576 to 68_719_476_736 => limits.partial_bytes_max;
     /// Bytes read and discarded after BYE, before the connection is closed.
     linger_bytes_max: 1 to 16_777_216 => limits.linger_bytes_max;

@@ -3,7 +3,7 @@
 use super::Network;
 use std::time::Duration;
 
-/// Budgets, limits and other settings of one loop. The simulator also runs with values down to 2.
+/// Budgets and limits of one event loop. The simulator also runs with values down to 2.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoopLimits {
     /// Bytes read from one connection in a turn.
@@ -58,7 +58,7 @@ impl Default for LoopLimits {
             command_budget: 1024,
             connections_max: 1_000_000,
             refusals_max: 256,
-            // They take about a second, well within the time for a HELLO.
+            // Handling this many takes about a second, which is well within the time for a HELLO.
             handshakes_max: 4096,
             partial_bytes_max: 256 * 1024 * 1024,
             trusted_proxies: Vec::new(),
@@ -72,8 +72,8 @@ impl Default for LoopLimits {
     }
 }
 
-/// Part of a shard's sockets that rejected connections may use: enough to reject many per second, since a socket is
-/// free again when its client has received BYE.
+/// Rejected connections may use an eighth of a shard's sockets. That is enough to reject many per second, because a
+/// socket is free again as soon as its client has received BYE.
 const REFUSALS_PART: usize = 8;
 
 impl LoopLimits {

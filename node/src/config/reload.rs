@@ -1,4 +1,4 @@
-//! What a reload changes of the settings in force.
+//! Computes which of the running settings a reload changes.
 
 use super::{LimitsFile, NodeConfig, keys};
 use serde_json::Value;
@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 /// The source of a node's settings.
 #[derive(Clone)]
 pub struct Reload {
-    /// Reads them again. It may wait for a disk.
+    /// Reads the settings again. This may block on the file system.
     pub load: Arc<dyn Fn() -> Result<NodeConfig, String> + Send + Sync>,
     /// Notified by SIGHUP.
     pub requested: Arc<Notify>,
@@ -27,15 +27,15 @@ pub struct Change {
     pub key: String,
     pub from: Value,
     pub to: Value,
-    /// Why it was not applied.
+    /// Why the change needs a restart; `None` if it was applied.
     pub restart: Option<&'static str>,
 }
 
 impl NodeConfig {
-    /// These settings with those of `new` that need no restart, and all differences.
+    /// Returns these settings, updated with those of `new` that need no restart, and a list of all differences.
     ///
     /// # Errors
-    /// The new rights are not meant for the addresses that the node keeps.
+    /// The new settings have no keys because they use a loopback address, but the node would keep its public address.
     pub fn reloaded(&self, new: &Self) -> Result<(Self, Vec<Change>), String> {
         let is_closer = |present: std::net::SocketAddr, new: std::net::SocketAddr| {
             new.ip().is_loopback() && !present.ip().is_loopback()

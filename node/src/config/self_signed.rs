@@ -1,4 +1,4 @@
-//! Self-signed certificate for trying out TLS.
+//! Creates a self-signed certificate for trying out TLS.
 
 use super::CertificateSource;
 use multibeam_transport::tls::Certificate;
@@ -17,8 +17,8 @@ const VALIDITY: Duration = Duration::days(365);
 /// A certificate with less time left is replaced at the next start.
 const RENEWED_WITHIN: Duration = Duration::days(30);
 
-/// Returns the files `tls.pem` and `tls.key` of `folder`. They are made for this machine and `address`, unless they are
-/// there and valid, so that a client that was told to trust them once goes on to do so.
+/// Returns the files `tls.pem` and `tls.key` of `folder`, and creates them for this machine and `address` if necessary.
+/// Valid files are kept, so that a client that trusts the certificate can still connect after a restart.
 ///
 /// # Errors
 /// Names the folder that can't be written.

@@ -1,5 +1,5 @@
-//! Reports the load of this node to the controller. The answer says how many clients exceed its share, and which other nodes
-//! have room for those that it can't admit.
+//! Reports the load of this node to the controller. The answer says how many clients exceed this node's share, and
+//! which other nodes have capacity for the clients that it can't admit.
 
 use super::Cluster;
 use super::requests::{self, LoadAnswer};
@@ -16,7 +16,8 @@ impl<P: Platform> Cluster<P> {
         let heartbeat = self.inner.settings.times.heartbeat.min(REPORT_INTERVAL);
         let mut counted = (0, 0);
         loop {
-            // Together with a heartbeat, but not with the reports of all other nodes: each answer builds on the earlier ones.
+            // A report is sent together with a heartbeat. Nodes report at different times, because each answer depends
+            // on the earlier ones.
             wait_until((self.now() + (REPORT_INTERVAL - heartbeat / 2)).next_multiple(heartbeat)).await?;
             let room = self.room(&mut counted);
             let is_alone = self.metadata().members().len() < 2;
@@ -32,7 +33,8 @@ impl<P: Platform> Cluster<P> {
         }
     }
 
-    /// Further clients that this node could admit in a second. `counted`: those admitted and delayed at the last call.
+    /// How many more clients per second this node could admit. `counted` holds the numbers of admitted and delayed
+    /// clients at the last call.
     fn room(&self, counted: &mut (u64, u64)) -> u32 {
         let sum = |stat| self.inner.metrics.iter().map(|shard| shard.load(stat)).sum::<u64>();
         let before = std::mem::replace(counted, (sum(Stat::Admitted), sum(Stat::AdmissionsDelayed)));
@@ -57,7 +59,8 @@ impl<P: Platform> Cluster<P> {
         Some((Surplus { clients, to_nodes }, room))
     }
 
-    /// As controller: how many clients of that node should leave, and which other nodes have room.
+    /// Runs on the controller. Decides how many clients of `node` should leave, and returns the other nodes that have
+    /// capacity.
     pub(super) fn assign_clients(&self, node: NodeId, clients: u64, room: u32) -> (Surplus, Room) {
         let (rate, metadata, now) = (self.inner.settings.redirect_rate, self.metadata(), self.now());
         let mut balance = self.inner.balance.borrow_mut();

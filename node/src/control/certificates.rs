@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 const SECONDS_PER_DAY: i64 = 86_400;
 
-/// Warnings begin so long before the end of a certificate, or in the last quarter of its validity if that is shorter. Tools
-/// renew a certificate when a third is left, so a warning means that renewals fail.
+/// Warnings begin this long before a certificate expires, or in the last quarter of its validity if that is shorter.
+/// Tools renew a certificate when a third is left, so a warning means that renewals fail.
 const WARNING_SECONDS_MAX: i64 = 30 * SECONDS_PER_DAY;
 
 /// What a certificate is for.
@@ -22,7 +22,7 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// For metrics.
+    /// The value of the metric label `certificate`.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
@@ -49,11 +49,11 @@ impl Purpose {
     }
 }
 
-/// The end of a certificate in force.
+/// When a certificate in use expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expiry {
     pub purpose: Purpose,
-    /// Negative after the end.
+    /// Negative once the certificate has expired.
     pub left_seconds: i64,
     /// Warnings begin when less time is left.
     pub warning_seconds: i64,

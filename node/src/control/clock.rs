@@ -8,8 +8,8 @@ use multibeam_proto::cluster::CLOCK_DIFFERENCE_MAX_MS;
 use multibeam_proto::cluster::metadata::{Batch, Op};
 use std::cell::Cell;
 
-/// Heartbeats for which the clock has to be wrong before that is logged: a process that stood still reads old answers
-/// first.
+/// Number of heartbeats for which the clock has to be wrong before that is logged. A process that was paused reads old
+/// answers first.
 const WRONG_HEARTBEATS: u32 = 10;
 
 /// For how many heartbeats the clock of this node has been wrong.
@@ -47,7 +47,8 @@ impl<P: Platform> Cluster<P> {
         agent.clocks().agreed_ms(agent.metadata().epoch(), self.now())
     }
 
-    /// Lets the batch advance the epoch to the agreed time (R13). Right after its start, a node has to wait for that.
+    /// Adds an operation that advances the epoch to the agreed time (R13). Right after its start, a node has to wait
+    /// until it knows that time.
     pub(super) async fn add_time(&self, mut batch: Batch) -> Result<Batch, ProposeError> {
         let times = &self.inner.settings.times;
         let deadline = self.now() + times.consensus_timeout;

@@ -25,7 +25,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// Requests in the queue: more than the HTTP API has in progress, so that health checks find a place.
+/// Capacity of the queue. It exceeds the requests that the HTTP API can have in progress, so that health checks find a
+/// free slot.
 const REQUESTS_MAX: usize = 512;
 
 /// Time after which a change is reported as not done yet. It takes some disk writes and two
@@ -140,7 +141,8 @@ async fn serve<P: Platform>(cluster: Cluster<P>, mut requests: mpsc::Receiver<Re
     }
 }
 
-/// The task ends with its request, so that there are no more tasks than requests.
+/// Answers in a task of its own. The task ends when the requester gives up, so that there are no more tasks than
+/// requests.
 fn answer_later<P: Platform, T: 'static>(
     cluster: &Cluster<P>,
     work: impl Future<Output = T> + 'static,

@@ -17,7 +17,7 @@ use multibeam_proto::cluster::{Contact, Isolation};
 use multibeam_proto::{NodeId, Redirect, Time};
 use std::time::Duration;
 
-/// Pause before another look at what is left.
+/// Interval at which a draining node checks what it still has.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time for which a node waits until its vote is not needed, even if `drain_max` is shorter.
@@ -33,7 +33,7 @@ struct Left {
 
 /// How an attempt to drain has ended.
 enum Drained {
-    /// The node may stop.
+    /// The node has drained and may stop.
     Yes,
     VoteNeeded,
     NoSuccessor,
@@ -144,7 +144,8 @@ impl<P: Platform> Cluster<P> {
         }
     }
 
-    /// A change of voters may interrupt the lease for a moment, so only isolation counts.
+    /// Whether another node can take over. A change of voters may interrupt the lease for a moment, so this checks for
+    /// isolation and not for the lease.
     fn can_drain(&self) -> bool {
         self.has_live_successor(self.own().node) && !self.is_isolated()
     }
@@ -202,7 +203,8 @@ impl<P: Platform> Cluster<P> {
         self.inner.control.set_redirect(redirect);
     }
 
-    /// Time over which clients are spread that have to leave. The last one needs some time to connect elsewhere.
+    /// Period over which the redirects of clients are spread. It ends early enough for the last client to connect
+    /// elsewhere.
     fn redirect_within(&self, until: Time) -> Duration {
         let rate = f64::from(self.inner.settings.redirect_rate.max(1));
         Duration::from_secs_f64(self.clients() as f64 / rate).min(until.since(self.now()) / 2)

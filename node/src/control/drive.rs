@@ -216,7 +216,7 @@ impl<P: Platform> Cluster<P> {
                 %node,
                 "excluded: this node could not exchange data with all members; it returns by itself once the network allows that"
             ),
-            // The shards log it.
+            // The shards log this change.
             Isolation::Closed => {}
         }
         self.update_redirect();
@@ -230,7 +230,7 @@ impl<P: Platform> Cluster<P> {
         let metadata = self.metadata();
         let epoch = Epoch(metadata.epoch());
         let mut last = self.inner.state.borrow_mut();
-        // Peers that are far behind mostly need the same epoch: it is encoded once.
+        // Peers that lag far behind mostly need the same epoch, so it is encoded only once.
         let state = match last.take() {
             Some(state) if state.epoch == epoch => state,
             Some(_) | None => MetadataToSend { since: None, epoch, bytes: Rc::new(metadata.encode()) },

@@ -1,4 +1,4 @@
-//! Fencing votes: the controller's requests for them, and their way to this voter's disk.
+//! Fencing votes: the controller requests them, and a voter stores them before it answers.
 
 use super::requests::{self, FenceVotes};
 use super::{Cluster, identity};
@@ -11,7 +11,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use tokio::sync::Mutex;
 
-/// The controller repeats its requests with every heartbeat. This keeps them from piling up in front of a slow disk.
+/// The controller repeats its requests with every heartbeat. This state keeps them from piling up while a disk is slow.
 #[derive(Debug)]
 pub(super) struct Fences {
     /// The fencing votes that are durable. Locked while newer ones are written.

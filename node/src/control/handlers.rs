@@ -111,7 +111,7 @@ impl<P: Platform> ControlPlane for Cluster<P> {
             }
             requests::QUERY => {
                 match requests::decode(bytes).filter(multibeam_proto::Question::is_for_all_nodes) {
-                    // It may be a question of a later build.
+                    // It may be a query of a later build.
                     None => Reply::Bytes(Vec::new()),
                     Some(query) => Reply::Bytes(
                         self.ask_shards(query).await.map(|it| requests::encode(&it)).unwrap_or_default(),

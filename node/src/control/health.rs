@@ -1,4 +1,4 @@
-//! Puts the health of the cluster into words: absent nodes, missing voters, and what the next failure would do.
+//! Warnings about the health of the cluster: absent nodes, missing voters, and what the next failure would do.
 
 use super::Cluster;
 use super::status::millis;
@@ -78,7 +78,7 @@ fn absence(AbsentStatus { node, address, state, silence_ms, .. }: &AbsentStatus)
     })
 }
 
-/// What makes the cluster more likely to stop, each with a key that stays the same while the risk lasts.
+/// Describes the risks to the availability of the cluster. Each has a key that stays the same while the risk lasts.
 fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str, DiskId), String)> {
     let (metadata, voters) = (agent.metadata(), agent.voters().all().count());
     let own = agent.node_identity();
@@ -180,7 +180,7 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
 impl<P: Platform> Cluster<P> {
     /// Logs each risk that lasts, once. Runs as long as the node.
     pub(super) async fn log_risks(&self) -> std::io::Result<Infallible> {
-        // How often in a row each was found.
+        // How many checks in a row have found each risk.
         let mut found: BTreeMap<_, u32> = BTreeMap::new();
         loop {
             self.inner.platform.sleep(LOG_INTERVAL).await;

@@ -24,14 +24,14 @@ pub(super) const FIRST_VOTERS: &str = "first-voters";
 const FIRST_METADATA: &str = "first-metadata";
 /// Fencing votes of this voter.
 pub(super) const FENCES: &str = "fences";
-/// What other nodes have reported of their disks.
+/// The numbers of durable writes that other nodes have reported.
 pub(super) const WITNESS: &str = "witness";
 /// The id of the cluster that was recovered without this node.
 const SUPERSEDED: &str = "superseded";
 /// If it is set, the next start empties the store and draws a new disk id.
 const GIVEN_UP: &str = "given-up";
 
-/// Most that is added to an incarnation when the wall clock does not make it grow.
+/// The largest random step of an incarnation, which is used when the wall clock has not advanced.
 const INCARNATION_STEP_MAX: u64 = 1 << 24;
 
 /// The identity of a node, read from its store.
@@ -185,7 +185,7 @@ pub(super) fn store_superseded(store: &Store, cluster: ClusterId) -> Result<(), 
     store.put_properties(&[(SUPERSEDED, Some(&cluster.0.to_be_bytes()))])
 }
 
-/// What [`store_superseded`] has noted.
+/// The cluster id that [`store_superseded`] has stored.
 pub(super) fn superseded_by(store: &Store) -> Result<Option<ClusterId>, IdentityError> {
     read_cluster(store, SUPERSEDED)
 }
@@ -224,8 +224,9 @@ fn damaged(property: &str) -> IdentityError {
     StoreError::Damaged(format!("{property} is not readable")).into()
 }
 
-/// Grows with each start, also if the clock was set back. Starting from the wall clock usually saves a node with an empty
-/// disk one extra restart ([`skip_incarnations`]). Without it the step is random, so that copies of a disk do not count the same numbers.
+/// The incarnation grows with each start, even if the clock was set back. It follows the wall clock, which usually
+/// saves a node with an empty disk one extra restart ([`skip_incarnations`]). If the clock has not advanced, the step
+/// is random, so that copies of a disk do not produce the same numbers.
 fn next_incarnation(last: Option<u64>, wall_ms: u64, random: impl FnOnce() -> u64) -> Incarnation {
     Incarnation(match last {
         Some(last) if last >= wall_ms => last.saturating_add(1 + random() % INCARNATION_STEP_MAX),

@@ -1,4 +1,4 @@
-//! Turns the status of the consensus into the facts that the agent needs, above all whether this node leads.
+//! Converts the status of the consensus into the state that the agent needs, above all whether this node is the leader.
 
 use super::status::millis;
 use multibeam_consensus::{Role, Status};
@@ -6,7 +6,7 @@ use multibeam_proto::Time;
 use multibeam_proto::cluster::ConsensusFacts;
 use std::time::Duration;
 
-/// What has to be remembered between two looks at the status.
+/// State that is kept between two readings of the status.
 #[derive(Debug, Default)]
 pub(super) struct LeaderWatch {
     /// Number of reports of the consensus about itself, and when the last one was noticed.

@@ -254,7 +254,7 @@ impl ClusterMetric {
             "Partitions that accept no publishes, since too few replicas are in sync.",
             |now| one(now.partitions.below_min_in_sync as u64),
         ),
-        gauge("partitions_moving", "Partitions whose replicas are not those that they should have.", |now| {
+        gauge("partitions_moving", "Partitions whose replicas differ from their assignment.", |now| {
             one(now.partitions.moving as u64)
         }),
         gauge("slow_replicas", "Other nodes whose replicas keep delaying the commits of this node.", |now| {

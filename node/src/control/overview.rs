@@ -8,7 +8,7 @@ use multibeam_proto::{Finding, NodeId, Question, Stat, Time};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Clients in trouble that a node names.
+/// The largest number of clients in trouble that a node lists.
 const NAMED_MAX: usize = 8;
 
 /// `None` for a member that did not answer.
@@ -17,11 +17,11 @@ pub type Overviews = BTreeMap<NodeId, Option<Overview>>;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Overview {
     pub now: Time,
-    /// By the names of their metrics, so that other builds can read them.
+    /// The counters of the shards. They are keyed by metric name, so that other builds can read them.
     pub stats: BTreeMap<String, u64>,
     /// By stage.
     pub latencies: [Histogram; 3],
-    /// Of each stage within the last minute.
+    /// The slowest message of each stage within the last minute.
     pub slowest: Vec<Timed>,
     pub bytes_sent: BTreeMap<NodeId, u64>,
     pub troubled: usize,

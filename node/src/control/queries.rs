@@ -1,4 +1,4 @@
-//! Asks all members of the cluster a question about their clients, and merges their answers.
+//! Sends a query about clients to all members of the cluster, and merges their results.
 
 use super::{Cluster, requests};
 use crate::platform::Platform;
@@ -10,14 +10,15 @@ use tokio::sync::mpsc;
 /// Time for a node to answer. Its search through a million sessions takes a tenth of a second.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// Surveys that a node makes at a time; further ones wait. They share the requests of a link with the consensus.
+/// Queries to all members that a node runs at a time; further ones wait. They share the request slots of a link with
+/// the consensus.
 pub(super) const CLUSTER_QUERIES_MAX: usize = 4;
 
 #[derive(Debug, Default)]
 pub struct ClusterAnswer {
     /// `None` if no node has answered.
     pub result: Option<Finding>,
-    /// Members whose clients are missing from it.
+    /// Members that did not answer. Their clients are missing from the result.
     pub silent: Vec<NodeId>,
 }
 

@@ -1,5 +1,5 @@
-//! Commands that give something up: `cluster remove` a node, and `cluster abandon` the messages of offline partitions.
-//! Both work at every node.
+//! The commands `cluster remove`, which gives up a node, and `cluster abandon`, which gives up the messages of offline
+//! partitions. Both work at every node.
 
 use super::{Cluster, requests};
 use crate::peer::hex;
@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Time for the cluster to notice that a node has died, and to end its membership.
 const REMOVED_MAX: Duration = Duration::from_secs(3);
 
-/// Pause before another look at the metadata.
+/// Pause between two checks of the metadata.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// Why a node was not removed.

@@ -23,8 +23,8 @@ pub(super) const CHANGES: u16 = OWN_KINDS + 2;
 /// [`LoadAnswer`], or empty if the receiver is not the controller.
 pub(super) const LOAD: u16 = OWN_KINDS + 3;
 
-/// A node asks another one about its clients: [`multibeam_proto::Question`], answered by [`multibeam_proto::Finding`], or
-/// by nothing.
+/// A node queries another one about its clients with a [`multibeam_proto::Question`]. The answer is a
+/// [`multibeam_proto::Finding`], or empty.
 pub(super) const QUERY: u16 = OWN_KINDS + 4;
 
 /// A node asks another one for its [`super::Overview`], with no bytes. The answer is that, or nothing.

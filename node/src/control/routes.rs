@@ -30,12 +30,12 @@ const ANSWER_MAX: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub(super) struct WaitingChanges {
     ops: Vec<Op>,
-    /// A task proposes them.
+    /// Whether a task that proposes the operations is running.
     is_proposed: bool,
 }
 
 impl WaitingChanges {
-    /// Returns whether a task has to be started for them.
+    /// Queues operations, and returns whether a task has to be started to propose them.
     fn add(&mut self, ops: Vec<Op>) -> bool {
         if self.ops.len() + ops.len() <= CHANGES_MAX {
             self.ops.extend(ops);
@@ -80,7 +80,7 @@ impl<P: Platform> Cluster<P> {
         let own = Replica { node: own.node, incarnation: own.incarnation };
         let partitions: BTreeMap<PartitionId, PartitionFacts> =
             metadata.records().iter().map(facts).collect();
-        // Later it stays ready: a replica that falls behind is no reason to turn clients away.
+        // Once the node has caught up it stays ready, because a replica that lags later is no reason to reject clients.
         if metadata.is_current(&own) && self.inner.catching_up.get() != Some(0) {
             let is_copying = |facts: &&PartitionFacts| {
                 let has_other_leader = facts.leader.is_some_and(|leader| leader != own.node);
@@ -120,7 +120,7 @@ impl<P: Platform> Cluster<P> {
         }
     }
 
-    /// Lets the controller propose operations. Whether that succeeds shows in the metadata alone.
+    /// Asks the controller to propose operations. Only the metadata shows whether that succeeded.
     pub(super) async fn propose_changes(&self, ops: Vec<Op>) {
         if self.inner.agent.borrow().facts().is_controller {
             return self.merge_changes(ops);
@@ -173,7 +173,8 @@ impl<P: Platform> Cluster<P> {
         ordered(agent.leader(self.now()), agent.voters().all())
     }
 
-    /// Proposes changes as controller: the first at once, and together those that come soon after it.
+    /// Runs on the controller. Proposes the first change at once, and merges those that arrive soon after it into one
+    /// batch.
     pub(super) fn merge_changes(&self, ops: Vec<Op>) {
         if !self.inner.waiting_changes.borrow_mut().add(ops) {
             return;
@@ -202,8 +203,8 @@ fn ordered(leader: Option<DiskId>, voters: impl Iterator<Item = DiskId>) -> Vec<
     leader.into_iter().chain(voters.filter(|voter| Some(*voter) != leader)).collect()
 }
 
-/// Client addresses of the members other than `own` that do not drain. Each node starts at another place of the list, so
-/// that its clients spread over the members when they have to leave it.
+/// Client addresses of the members other than `own` that do not drain. Each node starts at a different index of the
+/// list, so that its clients spread over the members when they have to leave it.
 fn client_addresses(members: &BTreeMap<NodeId, Member>, own: NodeId) -> impl Iterator<Item = SmolStr> {
     let (before, after) = (members.range(..own), members.range(own..).filter(move |(node, _)| **node != own));
     let others = after.chain(before).filter(|(_, member)| member.state == MemberState::Up);

@@ -89,7 +89,7 @@ pub struct Control {
     stop: mpsc::Sender<()>,
 }
 
-/// Until when a shard takes each replica for slow.
+/// For each replica, the time until which a shard considers it slow.
 type SlowUntil = BTreeMap<Replica, Time>;
 
 /// Changes of partition records that the leaders on this node propose.
@@ -184,7 +184,7 @@ impl Control {
         self.balance.send_replace(surplus);
     }
 
-    /// Tells every shard which other nodes have room for clients. An idle shard is not woken without a change.
+    /// Tells every shard which other nodes have capacity for clients. An idle shard is not woken without a change.
     pub fn set_room(&self, room: Room) {
         self.room.send_if_modified(|value| std::mem::replace(value, Arc::clone(&room)) != room);
     }
@@ -205,13 +205,13 @@ impl Control {
         self.routes.borrow().classes.clone()
     }
 
-    /// What the cluster metadata says about partitions.
+    /// The state of all partitions according to the cluster metadata.
     #[must_use]
     pub fn routes(&self) -> Arc<Routes> {
         Arc::clone(&self.routes.borrow())
     }
 
-    /// All shards act by the metadata of this epoch.
+    /// The newest epoch of the metadata that all shards have applied.
     #[must_use]
     pub fn served_epoch(&self) -> u64 {
         *self.served.borrow()
@@ -281,17 +281,17 @@ enum InFlight {
     Routes,
 }
 
-/// Commands to one shard that wait for room in its ring, and its state in the round of probes.
+/// Commands to one shard that wait for a free slot in its ring, and the shard's state in the round of probes.
 #[derive(Clone, Debug, Default)]
 struct ShardState {
     probe_pending: bool,
     in_flight: Option<InFlight>,
     /// The shard answered in this round.
     answered: bool,
-    /// The latest value of each kind, and the open questions.
+    /// The latest value of each kind, and the pending queries.
     unsent: VecDeque<Command>,
     routes_pending: bool,
-    /// The shard acts by the metadata of this epoch.
+    /// The epoch of the metadata that the shard has applied.
     served: u64,
     stop_pending: bool,
 }
@@ -306,7 +306,7 @@ struct MailboxTask<M> {
     /// The unanswered publish; others wait in the channel.
     publish: Option<Publish>,
     redirect: Redirect,
-    /// By their numbers.
+    /// Pending queries, by their ids.
     queries: BTreeMap<u64, PendingQuery>,
     queries_begun: u64,
     routes: Arc<Routes>,
@@ -371,13 +371,13 @@ impl<M: Mailbox> MailboxTask<M> {
     /// Handles an answer, which also shows that the shard is running, whatever it was asked and when.
     fn take(&mut self, from: usize, command: Command) {
         if let Command::Propose(proposals) = command {
-            // Those that find no place are made again.
+            // If the queue is full, the shards repeat their proposals later.
             let _ = self.proposals.try_send(proposals);
             return;
         }
         if let Command::SlowReplica { replica, until } = command {
             return self.slow.send_modify(|slow| {
-                // A verdict that ended so long before this one has ended by now.
+                // An entry that expires this long before the new one has expired by now.
                 slow.retain(|_, other| *other + PROBATION_MAX > until);
                 slow.entry(replica).and_modify(|value| *value = until.max(*value)).or_insert(until);
             });
@@ -420,7 +420,7 @@ impl<M: Mailbox> MailboxTask<M> {
                 if self.mailbox.want_room(to) {
                     continue;
                 }
-                // The shard wakes this task when its ring has room.
+                // The shard wakes this task when its ring has a free slot.
                 return;
             }
             let shard = &mut self.shards[to];

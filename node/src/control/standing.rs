@@ -1,4 +1,4 @@
-//! Acts on what peers know of this node ([`Standing`]), and remembers what they report of their disks.
+//! Acts on what peers know about this node ([`Standing`]), and stores the numbers of durable writes that they report.
 //!
 //! Disk id and incarnation are fixed for the life of a process. To change them, the node notes that in its store and
 //! starts again.
@@ -16,7 +16,7 @@ use std::time::Duration;
 /// Interval in which a voter stores what others have reported, so that it also knows it after a restart.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After it has stored that, a voter pauses this many times as long as the write took, so that these writes do not delay
+/// After each such write, a voter pauses this many times as long as the write took, so that these writes do not delay
 /// Raft on a slow disk.
 const PAUSE_PER_WRITE: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -72,7 +72,7 @@ impl<P: Platform> Cluster<P> {
         }
     }
 
-    /// By the log of this node.
+    /// Whether this node is a voter according to its own log.
     pub(super) fn is_voter(&self) -> bool {
         let agent = self.inner.agent.borrow();
         agent.facts().voters.contains(agent.node_identity().disk)
@@ -91,7 +91,7 @@ impl<P: Platform> Cluster<P> {
                     %node,
                     %peer,
                     writes = store.writes(),
-                    known_writes = welcome.dialler.disk_writes,
+                    reported_writes = welcome.dialler.disk_writes,
                     "the data directory has gone back to an earlier state, as after a restore from a snapshot, and has \
                      forgotten votes; this node empties it, restarts, and joins with a new disk id"
                 );

@@ -36,7 +36,8 @@ use multibeam_wire::CloseCode;
 use serde::Deserialize;
 use std::time::Duration;
 
-/// Time for the node to store messages or to begin a subscription. A takeover of a partition takes up to 2 s.
+/// Time for the node to store messages or to begin a subscription. It includes a failover of a partition, which takes
+/// up to 2 s.
 const ANSWER_MAX: Duration = Duration::from_secs(8);
 
 const _: () = assert!(BODY_TIMEOUT.as_secs() + ANSWER_MAX.as_secs() < LIMITS.answer.as_secs());
@@ -55,7 +56,7 @@ pub(super) fn routes(admin: &Admin) -> Router<Admin> {
         .route_layer(middleware::from_fn_with_state(admin.clone(), check_origin))
 }
 
-/// Lets the pages use the API that may open a WebSocket (CORS), and refuses all others.
+/// Allows requests from the origins that may open a WebSocket (CORS), and refuses all others.
 async fn check_origin(
     State(admin): State<Admin>,
     Extension(peer): Extension<Peer>,

@@ -43,7 +43,7 @@ pub(super) async fn record(
     let caller = Caller::from_request_parts(&mut parts, &admin).await?;
     caller.require(&admin, right)?;
     let body = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await;
-    // The handler says what it expects instead.
+    // If the body is too long or late, the handler gets an empty one and answers with what it expects.
     let body = body.ok().and_then(Result::ok).unwrap_or_default();
     let mut line = Line {
         subject: caller.authorization().map(|authorization| authorization.subject.to_string()),

@@ -21,10 +21,10 @@ const LISTED_DEFAULT: usize = 100;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Options {
-    /// Of TCP, or a trouble.
+    /// A TCP state, or the label of a [`Trouble`].
     state: Option<String>,
     client: Option<String>,
-    /// Of the socket's peer, which may be a load balancer.
+    /// The address of the socket's peer, which may be a load balancer.
     address: Option<IpAddr>,
     topic: Option<String>,
     unread_min: Option<u32>,

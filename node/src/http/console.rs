@@ -1,4 +1,5 @@
-//! Feed of the console: while a page is open, this node asks all members for their overviews each second, and publishes a summary.
+//! Feed of the console: while a page is open, this node asks all members for their overviews once per second, and
+//! publishes a summary.
 //!
 //! The summary names clients and quotes the log, so its topic has a secret that only `GET /console` tells.
 
@@ -21,13 +22,13 @@ use tokio::sync::Notify;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Summaries after a request. The page repeats it after a third of them.
+/// Number of summaries that are published after a request. The page repeats its request after a third of them.
 const SUMMARIES: u32 = 30;
 
-/// Rates and percentiles are those of so many seconds.
+/// Rates and percentiles cover this many seconds.
 const SECONDS: usize = 5;
 
-/// Entries of each list, and flows of each node: the largest ones.
+/// Only this many of the largest entries of each list, and of the flows of each node, are published.
 const LISTED_MAX: usize = 8;
 const FLOWS_MAX: usize = 4;
 

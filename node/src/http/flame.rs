@@ -20,7 +20,7 @@ pub(super) struct Options {
     #[serde(default)]
     all: bool,
     seconds: Option<u64>,
-    /// Samples waits too from now on, for later requests.
+    /// Also samples off-CPU time for this long from now, for later requests.
     off_cpu_seconds: Option<u64>,
 }
 

@@ -20,7 +20,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use std::net::IpAddr;
 
-/// Middleware for all requests. One with a token may have come through a reverse proxy, and is judged by that.
+/// Middleware for all requests. A request with a token may have come through a reverse proxy, so its `Host` is not
+/// checked.
 pub(super) async fn check_host(
     State(admin): State<Admin>,
     Extension(peer): Extension<Peer>,

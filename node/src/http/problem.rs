@@ -20,7 +20,7 @@ pub(super) struct Problem {
     /// Of a publish: `not_stored` if the message is not stored, `unknown` if it may be.
     #[serde(skip_serializing_if = "Option::is_none")]
     outcome: Option<&'static str>,
-    /// The slot of a caller that the surge control has refused.
+    /// Seconds after which a caller that the surge control has refused may try again.
     #[serde(skip)]
     retry_after_s: u64,
 }

@@ -48,7 +48,7 @@ pub(super) struct Limits {
 }
 
 pub(super) const LIMITS: Limits = Limits {
-    // The least; monitoring uses one or two.
+    // The smallest limit. Monitoring uses one or two connections.
     connections: 32,
     // More than the usual 15 s between two requests for metrics, so that monitoring can keep its connection.
     wait: Duration::from_secs(20),
@@ -77,13 +77,13 @@ pub(super) struct Peer {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Streaming;
 
-/// What a connection is doing, and since when. The least is closed first to make room.
+/// What a connection is doing, and since when. At the connection limit, the one with the smallest value is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Activity {
     /// It waits for a request, or the client still reads the last response.
     Waiting(Instant),
     Answering(Instant),
-    /// Since the last part of the body.
+    /// It sends a stream, whose last part was sent at this time.
     Streaming(Instant),
 }
 
@@ -207,7 +207,7 @@ impl Served {
         let mut is_stopping = false;
         loop {
             let ended = poll_fn(|cx| {
-                // An error is an act of the client, which is gone then.
+                // An error is caused by the client, which has disconnected by then.
                 if connection.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(());
                 }
@@ -235,7 +235,8 @@ fn acceptor(clients: &ServerConfig) -> TlsAcceptor {
     Arc::new(config).into()
 }
 
-/// Body of a response. That of a stream renews the activity of its connection; hyper asks for more only while it can write.
+/// Body of a response. Each part of a stream renews the activity of its connection; hyper asks for the next part only
+/// while it can write.
 struct Watched {
     body: axum::body::Body,
     stream: Option<Rc<Cell<Activity>>>,

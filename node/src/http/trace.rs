@@ -1,4 +1,5 @@
-//! `GET /why/message`: the stations of one message, over all nodes. `GET /why/slowest`: the messages to ask about.
+//! `GET /why/message` traces one message over all nodes. `GET /why/slowest` lists the slowest messages, which can then
+//! be traced.
 
 use super::api::query;
 use super::problem::Problem;
@@ -48,7 +49,7 @@ pub(super) async fn message(
         Err(error) => Err(Problem::unavailable(error)),
     };
     let Some(topic) = ask(None).await?.0.topic else {
-        let error = "no node remembers this message: it was not stored, or is older than the record (delivery_history_entries_per_shard)";
+        let error = "no node remembers this message: it was not stored, or is older than the delivery history (delivery_history_entries_per_shard)";
         return Err(Problem::new(StatusCode::NOT_FOUND, error));
     };
     let (report, silent) = ask(Some(topic.clone())).await?;
@@ -74,7 +75,8 @@ pub(super) async fn message(
     Ok(json(StatusCode::OK, &body))
 }
 
-/// The longest time between two stations of one node. The wait for the leader consists of stations of other nodes.
+/// The longest time between two trace events of one node. The wait for the leader is left out if the leader's own
+/// events show it.
 fn longest_wait(report: &MessageReport, stops: &[Stop]) -> Value {
     let has_leader = stops.iter().any(|stop| stop.station == Station::Committed);
     let waits = stops.iter().enumerate().filter_map(|(at, stop)| {
@@ -90,7 +92,7 @@ fn longest_wait(report: &MessageReport, stops: &[Stop]) -> Value {
     })
 }
 
-/// The name of a station, what happened there, and what the message waited for before it.
+/// The name of a trace event, its description, and what the message waited for before it.
 fn describe_event(station: Station, sent: u64) -> (&'static str, String, &'static str) {
     let sending = "for a subscriber: its credit, its socket, or its subscription";
     let (name, text, wait) = match station {

@@ -63,7 +63,7 @@ pub(super) fn client(client: &ClientInfo) -> Value {
     json!({ "id": client.id.to_string(), "sub": client.subject, "address": client.address.to_string() })
 }
 
-/// Has the arguments for both forms of `multibeam why`.
+/// Describes a slow message. The result has the arguments for both forms of `multibeam why`.
 pub(super) fn timed(timed: &Timed, now: Time) -> Value {
     json!({
         "stage": timed.stage.label(), "us": timed.us, "ago_ms": now.ms_since(timed.ended), "client": timed.client.to_string(),
@@ -121,7 +121,7 @@ fn message(report: &Report, line: &Line) -> Value {
         ),
         Verdict::Unknown => (
             "unknown",
-            "unknown: the record does not reach back so far; see delivery_history_entries_per_shard"
+            "unknown: the delivery history does not reach back that far; see delivery_history_entries_per_shard"
                 .to_owned(),
         ),
         Verdict::NoRight => {

@@ -58,7 +58,7 @@ struct Inner {
     data_dir: DataDir,
     signals: RefCell<Option<Signals>>,
     stop: Arc<Notify>,
-    /// Has an effect only on the runtime of [`serve`].
+    /// The pause has an effect only on the runtime that [`serve`] creates.
     pause: Arc<InputPause>,
     /// Sockets that each shard may use.
     sockets_max: Cell<usize>,
@@ -223,7 +223,7 @@ impl Platform for OsPlatform {
     /// The timer wheel of tokio also wakes the thread at the last multiple of 64 ms before a deadline.
     fn timer(&self) -> io::Result<impl AsyncFnMut(Time) -> io::Result<()>> {
         let (clock, mut timer) = (self.inner.clock, Timer::new()?);
-        // It reads like a pipe; `AsyncFd` would need code that the compiler can't check.
+        // A timerfd can be read like a pipe, whereas `AsyncFd` would need unsafe code.
         let mut expiries = Receiver::from_owned_fd_unchecked(timer.as_fd().try_clone_to_owned()?)?;
         Ok(async move |at| {
             timer.expire_by(clock.boot_us(at))?;

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The runtime thread dials and accepts data connections, checks the peer and then hands them over. This thread reads
-//! the prefixes of messages and nothing behind them. Between two nodes there is one connection for both directions;
-//! a newer one replaces it, and has a higher number.
+//! only the prefixes of messages and not their contents. Between two nodes there is one connection for both directions.
+//! A newer one replaces it, and has a higher number.
 
 mod connection;
 mod counters;
@@ -62,7 +62,7 @@ pub enum LinkEnd {
     Closed,
     #[error("the peer was silent for {} ms", .0.as_millis())]
     Silent(Duration),
-    #[error("a newer connection of the peer took its place")]
+    #[error("a newer connection of the peer has replaced it")]
     Replaced,
     #[error("the peer sent a message of {0} bytes; the limit is {PEER_MESSAGE_BYTES_MAX}")]
     MessageTooLong(u32),

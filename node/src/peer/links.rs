@@ -34,8 +34,8 @@ use tokio::sync::{Notify, oneshot};
 /// replaced.
 const ACCEPTED_MAX: usize = 4 * multibeam_proto::cluster::MEMBERS_MAX;
 
-/// Pending inbound handshakes. A member completes its handshake within a few round trips, but anybody can
-/// open a connection: beyond this number the oldest handshake is dropped. Each may take 64 KiB.
+/// Pending inbound handshakes. A member completes its handshake within a few round trips, but any host can open a
+/// connection, so beyond this number the oldest handshake is dropped. Each may take 64 KiB.
 const HANDSHAKES_MAX: usize = 64;
 
 /// How long the status shows the last rejected peer.

@@ -54,7 +54,7 @@ use transporting::TransportBuffers;
 /// A command in a ring, with the word that publishes it.
 const SLOT_BYTES: usize = size_of::<Command>() + size_of::<u64>();
 
-/// Shared for each batch: the tail of the ring, the credit of the producer, and the doorbell.
+/// Cache lines that threads share for each batch: the tail of the ring, the credit of the producer, and the doorbell.
 const BATCH_CACHE_LINES: usize = 3;
 
 /// Commands that are taken from the mailbox together, so that the memory which they need is loaded in parallel.
@@ -100,7 +100,7 @@ pub struct Loop<K: Kernel> {
     commands: VecDeque<(usize, Command)>,
     /// Slots queued for reading.
     readers: VecDeque<u32>,
-    /// Those of them whose handshake is not done, instead of `readers`.
+    /// Slots queued for reading whose handshake is still pending. They are not in `readers`.
     handshakes: TurnQueue<u32, Option<ClientAddress>>,
     /// Slots queued for sending.
     writers: VecDeque<u32>,
@@ -118,11 +118,12 @@ pub struct Loop<K: Kernel> {
     events: Vec<Event>,
     due: Vec<u32>,
     partial: PartialFrames,
-    /// Has room for an incomplete frame, what a transport holds, and one read behind them.
+    /// The buffer for reads. It holds a partial frame, the bytes that its transport has not decoded, and one further
+    /// read.
     scratch: Vec<u8>,
     transports: multibeam_transport::Settings,
     buffers: TransportBuffers,
-    /// Slots with a transport for which nothing was staged after all.
+    /// Slots with a transport that were queued for sending, but had nothing to send.
     unsent: Vec<u32>,
     gateway: Option<GatewaySecret>,
     refusals: RefusalLog,
@@ -250,8 +251,8 @@ impl<K: Kernel> Loop<K> {
         self.peaks.record(self.connections.open().max(self.shard.topics()), self.partial.reserved());
     }
 
-    /// Second half of a turn: commits publishes and sends output. `now` is read again for it: a commit needs a lease
-    /// after everything that it counts was received.
+    /// Second half of a turn: commits publishes and sends output. The driver reads the clock again for it, because a
+    /// commit needs a lease that still holds after all the acknowledgements that it counts were received.
     pub fn release(&mut self, now: Time) -> Next {
         self.shard.commit_publishes(self.lease.holds(now), now);
         self.refresh_touched(now);
@@ -458,7 +459,7 @@ impl<K: Kernel> Loop<K> {
 
     fn next_turn(&mut self, now: Time) -> Next {
         if self.stop_at.is_some() && self.connections.open() == 0 {
-            assert_eq!(self.partial.reserved(), 0, "parked bytes without a connection");
+            assert_eq!(self.partial.reserved(), 0, "partial frames without a connection");
             return Next::Done;
         }
         if self.has_work(now) {
@@ -487,8 +488,8 @@ impl<K: Kernel> Loop<K> {
             || (self.acceptable && self.stop_at.is_none() && self.accept_at.is_none_or(|at| at <= now))
     }
 
-    /// Whether commands have arrived, or a ring that work waits for has room. Otherwise both will ring the
-    /// doorbell.
+    /// Whether commands have arrived, or a ring for which work is waiting has a free slot. If not, both events will
+    /// ring the doorbell.
     fn has_commands_or_room(&mut self) -> bool {
         for to in self.others() {
             if self.shard.wants_ring(to)

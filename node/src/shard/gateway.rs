@@ -10,12 +10,12 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// No transport and no PROXY header begins with its first byte.
+/// The first byte differs from that of every transport and of the PROXY header.
 const SIGNATURE: &[u8] = b"\0MB-HTTP";
 
 pub(crate) const HEADER_BYTES: usize = SIGNATURE.len() + 16 + 16;
 
-/// Tells connections of the HTTP API from others.
+/// The secret that distinguishes connections of the HTTP API from others.
 #[derive(Clone, Copy)]
 pub struct GatewaySecret(pub(crate) u128);
 
@@ -42,7 +42,7 @@ impl GatewaySecret {
             return Start::Other;
         }
         match rest.as_chunks::<16>().0 {
-            // As one number, so that the time of the comparison tells nothing about its parts.
+            // The secret is compared as one number, so that the time of the comparison reveals nothing about its parts.
             [secret, client, ..] if u128::from_le_bytes(*secret) == self.0 => {
                 Start::Gateway(Ipv6Addr::from(*client).to_canonical())
             }
@@ -68,7 +68,7 @@ mod tests {
         let header = secret.header(client);
         assert_eq!((header.len(), secret.check(&header)), (HEADER_BYTES, Start::Gateway(client)));
         assert_eq!(GatewaySecret(8).check(&header), Start::Other);
-        // A wrong part of the secret does not show earlier than a right one.
+        // A partly wrong secret is not rejected earlier than a correct one is accepted.
         assert!((0..HEADER_BYTES).all(|end| GatewaySecret(8).check(&header[..end]) == Start::Incomplete));
         assert_eq!((secret.check(b"MB"), secret.check(b"\0\0")), (Start::Other, Start::Other));
     }

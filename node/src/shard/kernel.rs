@@ -59,7 +59,7 @@ impl Token {
 pub enum Event {
     /// The listener has pending connections.
     Accept,
-    /// The mailbox has commands, or a ring that was full has room again.
+    /// The mailbox has commands, or a ring that was full has a free slot again.
     Doorbell,
     /// A socket became ready. End of stream, hang-up and errors count as readable and writable.
     Socket {
@@ -153,11 +153,11 @@ pub trait Io {
 
 /// A thread's mailbox. Between any two calls other threads may have run.
 pub trait Mailbox {
-    /// Commands that can still be pushed to thread `to`. Replies need no room.
+    /// Free slots for commands in the ring of thread `to`. Replies have reserved slots.
     fn room(&mut self, to: usize) -> usize;
 
-    /// Flushes what was pushed to thread `to`, and requests a wake-up when its ring has room again. Returns true, and
-    /// requests nothing, if it has room already.
+    /// Flushes what was pushed to thread `to`, and requests a wake-up when its ring has a free slot again. Returns
+    /// true, and requests nothing, if it has one already.
     fn want_room(&mut self, to: usize) -> bool;
 
     /// Adds a command to the batch for `to`. This can't fail: commands are covered by [`Mailbox::room`],
@@ -170,7 +170,7 @@ pub trait Mailbox {
     /// Takes the next command, with the number of its sender.
     fn pop(&mut self) -> Option<(usize, Command)>;
 
-    /// Returns the room of popped commands to their senders and wakes those that wait for it.
+    /// Returns the slots of popped commands to their senders, and wakes the senders that wait for one.
     fn drained(&mut self);
 
     fn is_empty(&mut self) -> bool;

@@ -1,7 +1,7 @@
 //! Lease cell: until when this node may act as leader. The cluster task writes it, every shard reads it.
 //!
-//! A shard reads it once a turn, before it commits ([`crate::shard::event_loop::Loop::release`]); a change wakes no shard.
-//! [`multibeam_proto::cluster::Agent`] decides about leases.
+//! A shard reads it once per turn, before it commits ([`crate::shard::event_loop::Loop::release`]); a change wakes no
+//! shard. [`multibeam_proto::cluster::Agent`] decides about leases.
 
 use multibeam_proto::Time;
 use multibeam_rings::Counter;
@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 /// End of the lease: microseconds of this node's monotonic clock.
 ///
-/// One clone writes, the others read. A reader may see an old value for a moment, in no order with other
-/// memory. After an extension that only delays commits. If the lease is revoked before its end, as at a
-/// sign-off or when newer voters are known, other nodes must still wait until that end: a shard may not have
+/// One clone writes, and the others read. A reader may see an old value for a moment, and the value is not ordered with
+/// other memory. After an extension, an old value only delays commits. If the lease is revoked early, as at a sign-off
+/// or when newer voters are known, other nodes must still wait until its original end, because a shard may not have
 /// seen the change.
 #[derive(Clone, Debug)]
 pub struct LeaseCell(Arc<Counter>);

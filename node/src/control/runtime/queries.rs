@@ -1,4 +1,4 @@
-//! Asks all shards of this node a question, and merges their answers.
+//! Sends a query to all shards of this node, and merges their results.
 
 use super::{Control, MailboxTask, Request};
 use crate::shard::kernel::Mailbox;
@@ -6,7 +6,7 @@ use multibeam_proto::{Command, Finding, Question};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// Open questions besides the probe of readiness, of which the admin server has one at a time.
+/// The limit of pending queries. It does not apply to the readiness probe, of which the admin server has one at a time.
 const QUERIES_MAX: usize = 16;
 
 #[derive(Debug)]
@@ -18,7 +18,8 @@ pub(crate) struct PendingQuery {
 }
 
 impl Control {
-    /// The answer of all shards; `None` if too many questions are open or the node stops. The caller needs a deadline.
+    /// The merged result of all shards; `None` if too many queries are pending or the node stops. The caller needs a
+    /// deadline.
     pub fn ask(&self, query: Question) -> impl Future<Output = Option<Finding>> + use<> {
         let (reply, replied) = oneshot::channel();
         let pending = PendingQuery { query: Arc::new(query), result: None, answers: 0, reply };

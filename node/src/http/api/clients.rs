@@ -26,9 +26,9 @@ pub struct Api {
     pub(super) streams: Shares,
     connect: Box<dyn Fn(Config, IpAddr) -> Client + Send + Sync>,
     node: SocketAddr,
-    /// Secret start of the seeds of clients, and their number.
+    /// The secret from which the seeds of clients are derived, and the number of seeds so far.
     seeds: Mutex<(u128, u64)>,
-    /// By address and token.
+    /// Clients that are reused for publishes, by the address and token of the caller.
     publishers: Mutex<BTreeMap<(IpAddr, Option<String>), Client>>,
     publishers_max: usize,
 }
@@ -51,8 +51,8 @@ impl<C: Connector> Connector for Gateway<C> {
 }
 
 impl Api {
-    /// `node`: the client port of this node. The API opens fewer connections to it than the HTTP server may have, and
-    /// leaves a quarter of those to health checks and idle ones.
+    /// `node` is the client port of this node. The API opens fewer connections to it than the HTTP server may have, and
+    /// leaves a quarter of the server's connections to health checks and idle callers.
     pub fn new(
         connector: impl Connector + Clone,
         node: SocketAddr,
@@ -81,7 +81,7 @@ impl Api {
         hash(&[&seeds.0.to_le_bytes(), &seeds.1.to_le_bytes()]) as u64
     }
 
-    /// A client of its own for one request.
+    /// Creates a client for a single request.
     pub(super) fn client(&self, caller: &Caller, producer: Option<ProducerId>) -> Client {
         let config = Config {
             token: caller.token.as_ref().map(|(token, _)| TokenSource::fixed(token)),
@@ -94,8 +94,8 @@ impl Api {
         (self.connect)(config, caller.address)
     }
 
-    /// The client that publishes for a caller. With a new producer for each request, a busy caller would displace those of
-    /// others from the deduplication.
+    /// The client that publishes for a caller. It is reused, because with a new producer for each request a busy caller
+    /// would evict the producers of others from the deduplication table.
     pub(super) fn publisher(self: &Arc<Self>, caller: &Caller) -> Client {
         let key = (caller.address, caller.token.as_ref().map(|(token, _)| token.clone()));
         let mut publishers = lock(&self.publishers);

@@ -1,4 +1,4 @@
-//! Events of a subscription as JSON, and the end of the client that has it.
+//! Converts the events of a subscription to JSON, and detects when the node ends the subscriber's connection.
 
 use super::super::problem::Problem;
 use base64::Engine;
@@ -55,7 +55,7 @@ pub(super) async fn ended(client: &Client) -> Problem {
             (State::Stale, _) => {
                 return Problem::unavailable("this node is cut off from its cluster; use another");
             }
-            // The client has gone to another node, which is this one again.
+            // The client was redirected, but it can only connect to this node.
             (_, Some(ConnectionError::Redirected { number: DRAIN, .. })) => {
                 return Problem::closed(CloseCode::Shutdown, "this node is about to stop; use another");
             }

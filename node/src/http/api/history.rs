@@ -53,7 +53,7 @@ pub(super) async fn history(
 }
 
 async fn read(subscription: &mut Subscription, limit: usize) -> Result<Value, Problem> {
-    // The partitions with events that were there at the start, each with its newest position then.
+    // The partitions that still have unread events, each with its newest position when the request began.
     let mut open: BTreeMap<PartitionId, Position> = BTreeMap::new();
     let (mut events, mut bytes) = (Vec::new(), 0);
     loop {

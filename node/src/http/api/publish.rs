@@ -99,7 +99,7 @@ pub(super) async fn many(
         ))
     });
     let Batch { messages } = batch?;
-    // So that the node remembers all of them when the request is repeated.
+    // The node must remember all messages of a request to deduplicate them when the request is repeated.
     if !(1..=DEDUP_WINDOW).contains(&messages.iter().map(|message| message.topics().count()).sum()) {
         return Err(Problem::malformed(format!(
             "a request has 1 to {DEDUP_WINDOW} messages; each key counts"
@@ -162,8 +162,8 @@ async fn read(body: Body, bytes_max: usize) -> Result<Bytes, Problem> {
     Err(problem.with_outcome(true))
 }
 
-/// With an `Idempotency-Key`, the messages have the same producer and numbers whenever the request is repeated, at any
-/// node. The id of the cluster keeps other clients from deriving that producer.
+/// With an `Idempotency-Key`, the messages have the same producer and sequence numbers whenever the request is
+/// repeated, at any node. The id of the cluster keeps other clients from deriving that producer.
 async fn publisher(admin: &Admin, caller: &Caller, headers: &HeaderMap) -> Result<Client, Problem> {
     let Some(key) = headers.get("idempotency-key") else { return Ok(admin.api.publisher(caller)) };
     if !(1..=KEY_BYTES_MAX).contains(&key.len()) {

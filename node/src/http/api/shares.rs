@@ -1,7 +1,7 @@
-//! Shares of callers in a limited number of places, such as requests in progress.
+//! Divides a limited number of slots, such as requests in progress, among callers.
 //!
-//! A caller gets a place while it has fewer than are free. So one caller takes at most half, the next at most half of the
-//! rest, and a new one is refused only if all are taken.
+//! A caller gets a slot as long as it holds fewer than are free. So the first caller takes at most half, the next at
+//! most half of the rest, and a new caller is refused only if all slots are taken.
 
 use super::super::caller::Caller;
 use super::super::lock;
@@ -20,7 +20,7 @@ enum Holder {
 
 #[derive(Debug)]
 pub(super) struct Shares {
-    /// What the places are for, in the plural.
+    /// What the slots are for, in the plural.
     name: &'static str,
     slots: Arc<Mutex<Slots>>,
 }
@@ -31,7 +31,7 @@ struct Slots {
     taken: BTreeMap<Holder, usize>,
 }
 
-/// A place; it is free again when this is dropped.
+/// One slot, which is free again when this is dropped.
 #[derive(Debug)]
 pub(super) struct Share {
     holder: Holder,
@@ -51,7 +51,10 @@ impl Shares {
         let mut slots = lock(&self.slots);
         let taken = slots.taken.get(&holder).copied().unwrap_or(0);
         if taken >= slots.free {
-            let error = format!("this client has {taken} {}, which is its share; retry later", self.name);
+            let error = format!(
+                "too many {} on this node: this client has {taken}, and only {} slots are free; retry later, or raise http_connections_max",
+                self.name, slots.free
+            );
             return Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, error));
         }
         slots.free -= 1;

@@ -179,7 +179,8 @@ impl Followed {
         let _ = sender.send(event_lines(&end) + "\n").await;
     }
 
-    /// The subscriptions take turns. One that has no more events belongs to a closed client.
+    /// Polls the subscriptions round-robin. A subscription ends only when its client is closed, which the caller
+    /// notices by itself.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<String, Problem>> {
         for _ in 0..self.subscriptions.len() {
             self.last = (self.last + 1) % self.subscriptions.len();

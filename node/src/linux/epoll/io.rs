@@ -112,7 +112,7 @@ impl Io for EpollIo {
             match token {
                 LISTENER => out.push(Event::Accept),
                 DOORBELL => out.push(Event::Doorbell),
-                // Each turn looks at its timers anyway.
+                // Each turn checks its timers anyway.
                 TIMER => self.sockets.timer.expired(),
                 token => out.push(event(token, flags)),
             }

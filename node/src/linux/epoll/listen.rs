@@ -46,7 +46,7 @@ fn listen_all(address: SocketAddr, shards: usize) -> io::Result<(SocketAddr, Vec
 /// is reported after about a second, and has no descriptor until then.
 ///
 /// # Errors
-/// It is no TCP socket.
+/// The listener is not a TCP socket.
 #[allow(unsafe_code, reason = "neither rustix nor socket2 has the option")]
 pub fn defer_accept(listener: &OwnedFd) -> io::Result<()> {
     let (seconds, length): (libc::c_int, _) = (1, size_of::<libc::c_int>() as libc::socklen_t);

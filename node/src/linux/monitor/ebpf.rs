@@ -16,7 +16,7 @@ const OBJECT: &[u8] = include_bytes_aligned!("bpf/connections.o");
 /// Each program has the name of its tracepoint.
 const PROGRAMS: [&str; 2] = ["inet_sock_set_state", "tcp_retransmit_skb"];
 
-/// Indexes of the counters, behind those of the states.
+/// Indexes of the counters that follow those of the states.
 const RETRANSMITS: usize = 16;
 const UNTRACKED: usize = 17;
 const LIFETIME_SUM: usize = 18;
@@ -125,7 +125,7 @@ impl Ebpf {
     /// Connections that have been in trouble for `after`. Forgets retransmissions that have ended.
     pub(super) fn troubled(&mut self, after: Duration) -> Vec<(SocketId, Trouble)> {
         let (now, after) = (boot_ns(), after.as_nanos() as u64);
-        // An iteration begins anew when its key is deleted meanwhile.
+        // An iteration starts again if its current key is deleted meanwhile, so its length is limited.
         let suspects: Vec<_> =
             self.suspects.iter().take(2 * super::tracker::TROUBLED_MAX).flatten().collect();
         let mut troubled = Vec::new();

@@ -46,7 +46,7 @@ pub fn fold(window: &Window) -> Folded {
     folded
 }
 
-/// With those that were inlined, innermost first.
+/// The names of the functions at an address, including inlined ones, innermost first.
 fn functions(address: u64) -> Vec<String> {
     let mut names = Vec::new();
     backtrace::resolve(address as *mut _, |symbol| {
@@ -110,7 +110,7 @@ fn draw(out: &mut String, name: &str, us: u64, (x, y, width): (f64, usize, f64))
         _ if name.contains("multibeam") => format!("hsl({},90%,68%)", 12 + shade),
         _ => format!("hsl({},55%,80%)", 30 + shade),
     };
-    // The end of a path says more than its start.
+    // The label is cut at its front, because the end of a path is more specific.
     let fitting = ((width - 6.0) / CHARACTER) as usize;
     let mut starts = std::iter::once(0).chain(name.match_indices("::").map(|(at, _)| at + 2));
     let start = starts.find(|start| name.len() - start <= fitting).or(name.rfind("::").map(|at| at + 2));

@@ -16,7 +16,8 @@ pub const WINDOW: Duration = Duration::from_secs(60);
 /// Waits are sampled for at most this long after a request or a slow second: it costs microseconds for each one.
 pub const OFF_CPU_MAX: Duration = WINDOW;
 
-/// Samples of a second, of all shards; one takes about 300 bytes. Beyond that, the shortest turns lose theirs.
+/// The limit of samples per second, for all shards together; one takes about 300 bytes. Beyond it, the samples of the
+/// shortest turns are dropped.
 const SECOND_SAMPLES_MAX: usize = 4096;
 
 /// Four buckets for each doubling, up to a minute.
@@ -90,7 +91,7 @@ struct Second {
     samples: Vec<Sample>,
 }
 
-/// What the system permits.
+/// Which kind of sampling the system permits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Sampling {
     #[default]
@@ -166,7 +167,8 @@ impl Profile {
         }
     }
 
-    /// Takes what a shard has collected. `None`: another thread has the profile, and the shard does not wait.
+    /// Takes what a shard has collected, and returns what it should sample next. Returns `None` if another thread holds
+    /// the lock, because a shard must not wait.
     pub(super) fn exchange(
         &self,
         turns: &mut Turns,

@@ -17,10 +17,11 @@ const FRAMES_MAX: u16 = 127;
 /// Holds the samples of a turn of about two seconds.
 const RING_BYTES: usize = 64 * 1024;
 
-/// Interval at which samples go to the profile, and orders come from it. An idle shard does so with its next turn.
+/// Interval at which a shard passes its samples to the profile and gets a new plan. An idle shard does so in its next
+/// turn.
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Samples that wait for that.
+/// The limit of samples that wait for the next exchange.
 const PENDING_MAX: usize = 1024;
 
 /// From `linux/perf_event.h`. Addresses from `CONTEXT_MIN` on are markers.
@@ -67,7 +68,7 @@ fn parse(record: &perf_event::Record<'_>) -> Option<(u64, Box<[u64]>)> {
 }
 
 impl Sampler {
-    /// Samples the thread that calls [`Sampler::end_turn`].
+    /// Creates a sampler for the thread that calls [`Sampler::end_turn`].
     #[must_use]
     pub fn new(profile: Arc<Profile>, clock: Clock) -> Self {
         let (plan, exchange_at, turns, pending) = Default::default();

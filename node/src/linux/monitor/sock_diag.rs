@@ -19,7 +19,7 @@ const INFO: u16 = 2;
 const TIMER_RETRANSMIT: u8 = 1;
 const TIMER_PROBE: u8 = 4;
 
-/// The kernel fills at most so much at a time.
+/// The kernel returns at most this many bytes per read.
 const BUFFER_BYTES: usize = 32 * 1024;
 
 /// Names of the states of TCP by the kernel's numbers; empty for those that no accepted connection has.
@@ -52,7 +52,7 @@ pub struct Socket {
     pub is_retransmitting: bool,
     /// The client does not read, and its buffer is full.
     pub has_zero_window: bool,
-    /// These two are 0 without details.
+    /// This field and the next are 0 unless details were requested.
     pub round_trip_us: u32,
     pub retransmits: u32,
 }

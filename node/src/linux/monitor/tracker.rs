@@ -1,7 +1,8 @@
 //! Tracker: finds connections in trouble in the kernel, names their clients, and compares the kernel's table with the shards'.
 //!
-//! The eBPF programs report half-closes and retransmissions at once, however many connections there are. A *sweep* reads the
-//! whole table, as often as its share of a core allows. It finds zero windows and leaks, and without eBPF everything.
+//! The eBPF programs report half-closes and retransmissions at once, however many connections there are. A *sweep*
+//! reads the whole table, as often as its share of a core allows. It finds zero windows and leaks, and all other
+//! troubles if eBPF is not available.
 
 use super::ebpf::{Ebpf, KernelCounts};
 use super::sock_diag::{self, Socket};
@@ -23,15 +24,16 @@ use std::time::Duration;
 /// Connections in trouble that are followed at a time; as many as the map of the eBPF programs holds.
 pub(super) const TROUBLED_MAX: usize = 4096;
 
-/// Pauses between two looks at the kernel, with connections and without. Retransmissions show a cut cable after about
-/// 0.85 s, and its client has to be named within a second.
+/// Intervals between two checks of the kernel's state, with and without connections. Retransmissions show a cut cable
+/// after about 0.85 s, and its client has to be named within a second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause after a sweep is so many times its CPU time, without eBPF and with it.
+/// The pause after a sweep is this many times its CPU time, without eBPF and with it.
 const SWEEP_PAUSE: [u32; 2] = [200, 500];
 
-/// A difference counts if two comparisons in a row have it: the tables are not read at the same moment.
+/// Interval between two comparisons of the kernel's table with those of the shards. A difference counts only if two in
+/// a row show it, because the tables are not read at the same moment.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time for the shards to answer.
@@ -42,9 +44,9 @@ const NICE: i32 = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Trouble {
-    /// The client has closed its direction, and the node not the other one.
+    /// The client has closed its sending half, and the node has not closed its own.
     HalfClosed,
-    /// Retransmissions are not acknowledged, as behind a cut cable.
+    /// Retransmissions are not acknowledged, for example because a cable is cut.
     Unanswered,
     ZeroWindow,
     /// The socket has a descriptor, and no shard has it.
@@ -74,7 +76,7 @@ impl Trouble {
         }
     }
 
-    /// What one reading shows.
+    /// The trouble that the state of a socket shows, if any.
     #[must_use]
     pub fn of(socket: &Socket) -> Option<Self> {
         let signs = [socket.state == "close_wait", socket.is_retransmitting, socket.has_zero_window];
@@ -106,7 +108,7 @@ impl Source {
     }
 }
 
-/// The findings of the last look.
+/// The result of the last check.
 #[derive(Clone, Debug, Default)]
 pub struct Tracked {
     pub source: Source,
@@ -171,7 +173,7 @@ struct State {
     tracked: Tracked,
     sweep_at: Time,
     compare_at: Time,
-    /// What the last sweep has shown, and the first one that did.
+    /// The troubles that the last sweep has shown, each with the time of the first sweep that showed it.
     signs: BTreeMap<(SocketId, Trouble), Time>,
     swept_at: Time,
     /// Differences of the last comparison, and those that the one before had too.
@@ -221,7 +223,7 @@ impl Task {
         match if may { Ebpf::load(self.tracker.listening, entries) } else { lacking() } {
             Ok(ebpf) => {
                 *lock(&self.tracker.ebpf) = Some(ebpf);
-                // The types of the kernel have taken tens of megabytes.
+                // Parsing the kernel's type information has taken tens of megabytes.
                 crate::linux::heap::trim();
                 tracing::info!("tracking connections by eBPF");
                 Source::Ebpf

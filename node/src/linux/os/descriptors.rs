@@ -14,7 +14,7 @@ const FILES: usize = 64;
 /// Connections of the admin server that a node always has room for.
 const HTTP_MIN: usize = 32;
 
-/// Part of the descriptors that they may take beyond that. Each may cause a connection to the client port.
+/// Beyond that, its connections may take a 64th of the descriptors. Each may cause a connection to the client port.
 const HTTP_PART: usize = 64;
 
 /// Links in a cluster of the greatest size: four accepted and two dialled connections for each member, and pending

@@ -1,4 +1,4 @@
-//! What the link thread uses of the system.
+//! The Linux implementation of the link thread's platform.
 
 use crate::linux::clock::Clock;
 use crate::platform::LinkThread;

@@ -122,7 +122,7 @@ impl<T: LinkThread> Connection<T> {
     }
 
     /// Keeps an idle connection alive, and closes that of a silent peer. Silence is counted in intervals, so that a
-    /// process that stood still reads what has arrived before it judges.
+    /// process that was paused reads what has arrived before it decides that the peer is silent.
     fn begin_interval(&mut self) -> Result<(), LinkEnd> {
         let setup = &self.shared.setup;
         let mut to_send = self.port.to_send.borrow_mut();

@@ -1,4 +1,4 @@
-//! Framing of data connections: whole messages, each behind a prefix.
+//! Framing of data connections: each message follows a prefix with its length and partition.
 //!
 //! ```text
 //!  length u32 │ partition u32 │ message          both numbers are big-endian; a keep-alive is
@@ -7,7 +7,7 @@
 
 use multibeam_proto::{PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES};
 
-/// In place of a partition's number: the peer had nothing to send.
+/// Takes the position of the partition's number in a keep-alive.
 pub(super) const KEEP_ALIVE_PARTITION: u32 = u32::MAX;
 
 pub(super) const KEEP_ALIVE: [u8; PEER_PREFIX_BYTES] = [0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];

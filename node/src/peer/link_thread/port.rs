@@ -1,4 +1,4 @@
-//! Port: what the router and the task of one connection share.
+//! Port: the queues and flags that the router shares with the task of one connection.
 
 use multibeam_proto::{PeerMessages, Replica, ShardId};
 use std::cell::{Cell, RefCell};
@@ -32,7 +32,7 @@ pub(super) struct Port {
     pub(super) to_send: RefCell<VecDeque<Outgoing>>,
     /// Written messages, with the shards that get them back.
     pub(super) sent: RefCell<Vec<(ShardId, Box<PeerMessages>)>>,
-    /// Received messages that wait for their shards, one entry a shard. The connection is read only while this is
+    /// Received messages that wait for their shards, one entry per shard. The connection is read only while this is
     /// empty.
     pub(super) received: RefCell<Vec<(ShardId, Box<PeerMessages>)>>,
     /// The router has ended the link; the task closes the connection.
@@ -60,7 +60,7 @@ impl Port {
     }
 }
 
-/// Ports that the router has to look at, each listed once.
+/// Ports that have changed since the router last handled them, each listed once.
 #[derive(Debug, Default)]
 pub(super) struct ChangedPorts {
     ports: RefCell<VecDeque<Rc<Port>>>,

@@ -20,10 +20,10 @@ use std::rc::Rc;
 /// Unanswered [`Command::FromPeer`] for each shard and peer: the shard handles one while the next one is under way.
 pub(super) const UNANSWERED_MAX: usize = 2;
 
-/// Commands that are handled before the connections get their turn.
+/// Commands that are handled before the thread yields to the connections.
 const COMMANDS_MAX: usize = 256;
 
-/// State of one node towards one shard.
+/// What one shard knows about the link to one node.
 #[derive(Clone, Copy, Debug, Default)]
 struct ShardLink {
     /// The link that the shard knows.
@@ -93,7 +93,7 @@ impl<M: Mailbox> Router<M> {
         Some(port)
     }
 
-    /// Handles commands and news of the ports, sends what the shards can take, and arms the doorbell. Returns whether the
+    /// Handles commands and changed ports, sends what the shards can take, and arms the doorbell. Returns whether the
     /// thread can wait now.
     pub(super) fn settle(&mut self) -> bool {
         self.mailbox.disarm();
@@ -218,7 +218,7 @@ impl<M: Mailbox> Router<M> {
         received.is_empty()
     }
 
-    /// Forgets a node without a link once no shard knows one and all answers have come.
+    /// Removes a node without a link once all shards know that and have answered all its messages.
     fn forget_if_gone(&mut self, node: NodeId) {
         let is_idle = |shard_link: &ShardLink| shard_link.announced.is_none() && shard_link.unanswered == 0;
         if self.peers.get(&node).is_some_and(|peer| peer.port.is_none() && peer.shards.iter().all(is_idle)) {
@@ -239,7 +239,7 @@ impl<M: Mailbox> Router<M> {
                 "a shard does not know the link to {node:?}"
             );
             let has_received = peer.port.as_ref().is_some_and(|port| !port.received.borrow().is_empty());
-            assert!(!has_received || self.waiting.contains(node), "messages of {node:?} are forgotten");
+            assert!(!has_received || self.waiting.contains(node), "messages of {node:?} are not queued");
         }
     }
 }

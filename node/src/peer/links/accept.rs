@@ -40,7 +40,7 @@ pub(crate) fn spawn<C: ControlPlane>(control: &C, mut listener: <C::Platform as 
 struct Accept<C: ControlPlane> {
     control: C,
     from: IpAddr,
-    /// Notified when newer handshakes need the place of this one.
+    /// Notified when a newer handshake needs the slot of this one.
     displaced: Rc<Notify>,
 }
 
@@ -79,8 +79,8 @@ impl<C: ControlPlane> Accept<C> {
         control.links().table.borrow_mut().accepted -= 1;
     }
 
-    /// Waits until it is shown that the peer is the node that it says it is. For that, this node dials the
-    /// known address of the peer. The peer has its answer already: it may wait for this node in the same way.
+    /// Waits until the identity of the peer is proven. For that, this node dials the known address of the peer. The
+    /// peer has already been sent LINK_WELCOME, because it may be waiting for this node in the same way.
     async fn prove(&self, established: &Established) -> Result<(), Failed> {
         let control = &self.control;
         let is_unproven = || {
@@ -125,7 +125,7 @@ impl<C: ControlPlane> Accept<C> {
         }
     }
 
-    /// `None` after [`HANDSHAKE_MAX`], or if newer handshakes need the place.
+    /// Returns `None` after [`HANDSHAKE_MAX`], or if a newer handshake needs the slot.
     async fn in_time<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;

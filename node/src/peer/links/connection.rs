@@ -26,8 +26,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 const READ_BYTES: usize = 16 * 1024;
 
-/// Requests of a peer that are being answered or whose responses wait to be sent. Further ones get no response and
-/// time out: the heartbeats behind them must not wait for a slow disk.
+/// Requests of a peer that are being answered or whose responses wait to be sent. Further ones get no response and time
+/// out. The connection is still read, because the heartbeats after them must not wait for a slow disk.
 pub(super) const REQUESTS_MAX: usize = 32;
 
 /// Bytes of encoded metadata that arrives in parts.
@@ -36,7 +36,7 @@ const METADATA_BYTES_MAX: usize = multibeam_consensus::RPC_BYTES_MAX;
 /// Time to answer a request, unless `consensus_timeout_ms` is longer. The peer stops waiting sooner.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time to send a BYE and close. It is short because the connection keeps its place until then.
+/// Time to send a BYE and close. It is short because the connection occupies its slot until then.
 const BYE_MAX: Duration = Duration::from_millis(100);
 
 /// Result of a handshake.
@@ -241,7 +241,7 @@ impl<C: ControlPlane> Connection<C> {
         }
     }
 
-    /// Puts the number of disk writes before the output, which may depend on them.
+    /// Sends the number of disk writes ahead of the output, which may depend on those writes.
     fn send_disk_writes(&mut self) {
         let writes = self.control.disk_writes();
         if !self.output.is_empty() && std::mem::replace(&mut self.disk_writes, writes) != writes {

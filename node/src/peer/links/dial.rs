@@ -243,7 +243,8 @@ impl<C: ControlPlane> Dialler<C> {
             };
             let is_due = match self.purpose {
                 LinkPurpose::Control => true,
-                // It follows the control connection. Only the node with the lower id dials it, as one serves both.
+                // The data connection is dialled after the control connection. It serves both directions, so only the
+                // node with the lower id dials it.
                 LinkPurpose::Data => {
                     peer.is_some_and(|peer| self.control.agent().borrow().node_identity().node < peer.node)
                 }
@@ -264,7 +265,8 @@ impl<C: ControlPlane> Dialler<C> {
         false
     }
 
-    /// Half of the pause to all of it, so that two nodes do not keep dialling each other at the same time.
+    /// A random time between half of the pause and all of it, so that two nodes do not keep dialling each other at the
+    /// same time.
     fn jittered(&self, pause: Duration) -> Duration {
         let part = (self.control.links().platform.random() % 512) as u32;
         pause * (512 + part) / 1024
@@ -307,9 +309,9 @@ impl<C: ControlPlane> Dialler<C> {
         }
     }
 
-    /// Starts anew if the dial becomes due meanwhile: the system repeats a packet that was lost while the peer was down
-    /// only after a second. A forged LINK_HELLO also makes it due, so the second attempt gets its whole time, and further
-    /// ones run beside it.
+    /// Connects, and starts again if the dial becomes due meanwhile, because the system repeats a packet that was lost
+    /// while the peer was down only after a second. A forged LINK_HELLO also makes the dial due. So the second attempt
+    /// is never cancelled, and further ones run concurrently with it.
     async fn connect(&self) -> Result<(Stream<C>, SocketAddr), HandshakeError> {
         tokio::select! {
             biased;
@@ -323,7 +325,7 @@ impl<C: ControlPlane> Dialler<C> {
         }
     }
 
-    /// Makes an attempt each time the dial becomes due, in place of the last one, and at most each [`PAUSE_MIN`].
+    /// Replaces the current attempt each time the dial becomes due, at most once per [`PAUSE_MIN`].
     async fn connect_when_due(&self) -> (Stream<C>, SocketAddr) {
         let platform = &self.control.links().platform;
         let due_again = async || {
@@ -401,7 +403,8 @@ impl<C: ControlPlane> Dialler<C> {
         ended
     }
 
-    /// Also returns when the address has come to lead to another node. The connection then goes on by itself.
+    /// Runs a data connection. Also returns when the address leads to another node now; the connection then continues
+    /// in its own task.
     async fn run_data(&self, stream: MaybeTls<Stream<C>>, established: Established) -> Ended {
         let (control, peer, (end, ended)) = (self.control.clone(), established.peer.disk, oneshot::channel());
         self.control.links().platform.spawn(async move {

@@ -1,7 +1,8 @@
 //! Name cache of the links: remembers the IP addresses of each `host:port`, and looks them up in the background.
 //!
-//! Only the first dial of a name waits for the resolver. Each later one uses the known addresses at once and requests a
-//! look-up beside it, whose answer starts another dial if the name has moved. A failed look-up changes no address.
+//! Only the first dial of a name waits for the resolver. Each later one uses the cached addresses at once and starts a
+//! look-up in the background, whose answer causes another dial if the name has moved. A failed look-up changes no
+//! address.
 
 use super::{ControlPlane, DIALS_MAX};
 use crate::platform::Platform;
@@ -78,7 +79,7 @@ impl Names {
         }
     }
 
-    /// For the status: a name that is in use only thanks to this cache.
+    /// A warning for the status if a name can only be dialled because of this cache.
     pub(crate) fn warning(&self) -> Option<String> {
         self.by_text.iter().filter(|(_, name)| Rc::strong_count(name) > 2).find_map(|(text, name)| {
             let (error, address) = (name.error.borrow().clone()?, *name.addresses().first()?);
@@ -180,7 +181,7 @@ impl Addresses {
     }
 }
 
-/// Looks up a name whenever that is requested, until it is forgotten.
+/// Looks up a name whenever that is requested, until it is evicted.
 pub(super) async fn look_up<C: ControlPlane>(control: C, text: String, name: Rc<Name>) {
     let platform = &control.links().platform;
     let look_ups = Rc::clone(&control.links().table.borrow().names.look_ups);

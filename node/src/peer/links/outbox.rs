@@ -20,7 +20,7 @@ const URGENT_MAX: usize = 32;
 /// Requests in the queue. Responses have a limit of their own, so that requests can't displace them.
 const REQUESTS_MAX: usize = 64;
 
-/// Responses in the queue. The connection accepts no request for whose response there is no place.
+/// Responses in the queue. The connection accepts a request only if there is a free slot for its response.
 const RESPONSES_MAX: usize = super::connection::REQUESTS_MAX;
 
 /// Bytes of queued requests, and of queued responses: two of the largest, which is what the receiver
@@ -119,7 +119,7 @@ impl Outbox {
 
     pub(super) fn request(&self, kind: u16, bytes: Vec<u8>, response: ResponseSender) {
         let mut pending = self.pending.borrow_mut();
-        // Requests whose sender gave up make place.
+        // Requests whose sender has given up free their slots.
         pending.retain(|_, waiting| !waiting.is_closed());
         self.bulk.borrow_mut().retain(|(message, _, at)| match message {
             Bulk::Request { number, .. } => *at > 0 || pending.contains_key(number),
@@ -137,7 +137,7 @@ impl Outbox {
         self.changed.notify_one();
     }
 
-    /// Queues a response. Returns `false` and drops it if there is no place; the request then times out.
+    /// Queues a response. Returns `false` and drops it if the queue is full; the request then times out.
     pub(super) fn respond(&self, number: u64, bytes: Vec<u8>) -> bool {
         let room = self.has_room(true, bytes.len());
         if room {
@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(request(&outbox, 10).try_recv(), Ok(Err(Unreachable)));
         assert!((0..RESPONSES_MAX as u64).all(|number| outbox.respond(number, vec![0; 10])));
         assert!(!outbox.respond(99, vec![0; 10]) && outbox.queued_responses() == RESPONSES_MAX);
-        // A request whose sender gave up makes place.
+        // A request whose sender has given up frees its slot.
         asked.pop();
         assert!(request(&outbox, 10).try_recv().is_err());
     }

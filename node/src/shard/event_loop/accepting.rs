@@ -104,7 +104,7 @@ impl<K: Kernel> Loop<K> {
         self.connections.occupy(token, sock);
         if let Some(connection) = self.connections.at_mut(token.slot()) {
             connection.flags.set(Flags::OPENING);
-            // The listener reports it with its first bytes, so it is read and answered in this turn.
+            // The listener reports a connection only with its first bytes, so it is read and answered in this turn.
             connection.flags.set(Flags::READABLE);
             connection.flags.set(Flags::WRITABLE);
             if is_handshaking {

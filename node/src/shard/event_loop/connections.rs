@@ -33,7 +33,8 @@ impl Flags {
     pub(super) const OPENING: Self = Self(1 << 10);
     /// The connection has TLS or WebSocket.
     pub(super) const TRANSPORT: Self = Self(1 << 11);
-    /// Until its TLS handshake is answered or its HELLO handled, it is read in the turns of its address.
+    /// The TLS handshake is not answered yet, or the HELLO not handled. Such connections are read round-robin by
+    /// address.
     pub(super) const HANDSHAKING: Self = Self(1 << 12);
 
     pub(super) const fn has(self, flag: Self) -> bool {
@@ -101,7 +102,7 @@ pub struct Footprint {
     pub socket: usize,
     /// A half-written frame, without its bytes.
     pub tail: usize,
-    /// A half-received frame, besides its buffer.
+    /// A partial frame, without its buffer.
     pub partial: usize,
     /// Its WebSocket and TLS, without the state of rustls.
     pub transport: usize,

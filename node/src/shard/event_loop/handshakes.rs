@@ -1,7 +1,7 @@
-//! Queue of new connections whose input may need a TLS handshake or the signature of a token.
+//! Queue of pending handshakes: new connections whose input may need a TLS handshake or the check of a token.
 //!
-//! These cost a thousand times as much as a frame, and anybody can cause them. So addresses take turns, and each turn of
-//! the loop reads from connected clients before it reads from more than one newcomer.
+//! A handshake costs a thousand times as much as a frame, and needs no credentials to start. So addresses are served
+//! round-robin, and each turn of the loop reads at most one pending handshake before it reads from connected clients.
 
 use super::Loop;
 use super::connections::Flags;
@@ -21,7 +21,7 @@ impl<K: Kernel> Loop<K> {
         self.handshakes.push(is_shared.then(|| self.client_address(slot)), slot);
     }
 
-    /// Reads from at most `count` newcomers while the turn is not full.
+    /// Reads at most `count` pending handshakes while the turn is not full.
     pub(super) fn read_handshakes(&mut self, count: usize, now: Time) {
         for _ in 0..count {
             if self.shard.is_turn_full() {
@@ -32,7 +32,7 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Refuses the connections of the addresses with the most, if more wait than `handshakes_max`.
+    /// If more than `handshakes_max` handshakes are pending, refuses some from the addresses that have the most.
     pub(super) fn limit_handshakes(&mut self, now: Time) {
         while self.handshakes.len() > self.limits.handshakes_max
             && let Some(slot) = self.handshakes.pop_last()

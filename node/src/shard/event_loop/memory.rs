@@ -1,4 +1,4 @@
-//! Returns memory to the system after a peak of connections, topics or parked bytes.
+//! Returns memory to the system after a peak of connections, topics or partial frames.
 //!
 //! The allocator keeps much of it, so the driver has to trim the heap. That takes time in proportion to the heap, and
 //! other threads wait for it when they allocate. A client can cause a peak, so it is done at intervals.
@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The heap is trimmed only after at least this many connections or topics are gone.
 const ITEMS_MIN: usize = 1024;
 
-/// The heap is trimmed only after the parked bytes have fallen by this much, and to less than half.
+/// The heap is trimmed only after the bytes of partial frames have fallen by this much, and to less than half.
 const PARTIAL_BYTES_MIN: usize = 4 << 20;
 
 /// Least time between two requests to trim the heap.
@@ -22,7 +22,7 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct Peaks {
     /// Most connections or topics since the shard was last empty.
     items: usize,
-    /// Most parked bytes since they last fell.
+    /// The most bytes of partial frames since they last fell.
     partial_bytes: usize,
     /// A peak is over, and the heap was not trimmed since.
     trim_due: bool,
@@ -36,7 +36,7 @@ impl Peaks {
         self.partial_bytes = self.partial_bytes.max(partial_bytes);
     }
 
-    /// The loop is about to sleep with this many parked bytes.
+    /// Checks whether a peak is over, when the loop is about to sleep with this many bytes of partial frames.
     fn compare_partial(&mut self, partial_bytes: usize) {
         if self.partial_bytes - partial_bytes >= PARTIAL_BYTES_MIN && partial_bytes < self.partial_bytes / 2 {
             self.partial_bytes = partial_bytes;
@@ -61,7 +61,7 @@ impl Peaks {
 }
 
 impl<K: Kernel> Loop<K> {
-    /// Whether a peak of connections, topics or parked bytes is over, so that the driver should trim the heap. True
+    /// Whether a peak of connections, topics or partial frames is over, so that the driver should trim the heap. True
     /// only once for each call of [`Loop::release`].
     pub fn should_trim_heap(&mut self) -> bool {
         std::mem::take(&mut self.trim_heap)

@@ -11,8 +11,8 @@ use std::net::IpAddr;
 use std::ops::ControlFlow;
 
 impl<K: Kernel> Loop<K> {
-    /// Looks at the first `end` bytes of the scratch buffer. Continues with the length of the header once the
-    /// transport is chosen; until then it breaks with what was used of the bytes.
+    /// Inspects the first `end` bytes of the scratch buffer. Returns `Continue` with the length of the header once the
+    /// transport is chosen. Until then it returns `Break` with the number of bytes that it has used.
     pub(super) fn choose_transport(
         &mut self,
         slot: u32,
@@ -39,7 +39,7 @@ impl<K: Kernel> Loop<K> {
                     header = length;
                     self.handle_proxy_header(slot, client);
                     if flags.has(Flags::HANDSHAKING) {
-                        // The rest waits for the turn of that address.
+                        // The remaining bytes wait in the round-robin queue of the client's address.
                         return ControlFlow::Break(Received { used: header, needed: 1 });
                     }
                 }

@@ -1,16 +1,17 @@
-//! Parked bytes of a shard: the received parts of incomplete frames, and input that a stalled session has not taken.
+//! Partial frames of a shard: the received parts of incomplete frames, and input that a stalled session has not taken
+//! yet.
 //!
-//! They share a budget, in which each client address has a share. When the budget is exceeded, the oldest input has to
-//! go, and its connection with it; first that of an address above its share. So a client that begins many frames and
-//! completes none displaces itself, and a frame that arrives in several pieces finds room.
+//! They share a budget, of which each client address has a share. When the budget is exceeded, the connection with the
+//! oldest input is closed, first among the addresses that are above their share. So a client that begins many frames
+//! and completes none evicts its own connections, and other clients can still send frames in several pieces.
 
 use multibeam_proto::ClientAddress;
 use multibeam_proto::mutations::{self, Mutation};
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-/// While others need room, an address may use a quarter of the budget: enough for many clients behind one address, and
-/// too little for a few addresses to use it up.
+/// When the budget is exceeded, an address may keep a quarter of it. That is enough for many clients behind one NAT,
+/// and too little for a few addresses to use up the budget.
 const SHARES: usize = 4;
 
 /// Counted for each connection besides its buffer: its entries in the tables below, and its rarely needed state.
@@ -25,11 +26,11 @@ const _: () = assert!(
         <= ENTRY_BYTES
 );
 
-/// Identifies parked input. Newer input has a higher number.
+/// Identifies a partial frame. A newer one has a higher number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PartialId(NonZeroU64);
 
-/// Parked input of one connection.
+/// The partial frame of one connection.
 #[derive(Debug)]
 struct Input {
     slot: u32,
@@ -38,7 +39,7 @@ struct Input {
     progress: Progress,
 }
 
-/// What parked bytes consist of, and wait for.
+/// How far a partial frame has been decoded, and how many bytes it needs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Progress {
     /// Bytes at the end that the transport has not decoded. Those before them are for the session.
@@ -100,7 +101,7 @@ impl PartialFrames {
         input.bytes.len() >= (input.progress.held + input.progress.needed) as usize
     }
 
-    /// Parks the first bytes of a frame. Afterwards the budget may be exceeded; see [`PartialFrames::excess`].
+    /// Stores the first bytes of a frame. Afterwards the budget may be exceeded; see [`PartialFrames::excess`].
     pub(super) fn insert(
         &mut self,
         slot: u32,
@@ -117,10 +118,12 @@ impl PartialFrames {
         id
     }
 
-    /// Parks more bytes of the same frame, in place of the held ones. Afterwards the budget may be exceeded; see
+    /// Replaces the undecoded bytes of a partial frame with `more`. Afterwards the budget may be exceeded; see
     /// [`PartialFrames::excess`].
     pub(super) fn append(&mut self, id: PartialId, more: &[u8], progress: Progress) {
-        let Some(input) = self.inputs.get_mut(&id) else { unreachable!("{id:?} is not parked") };
+        let Some(input) = self.inputs.get_mut(&id) else {
+            unreachable!("{id:?} is not a stored partial frame")
+        };
         input.bytes.truncate(input.bytes.len() - input.progress.held as usize);
         input.progress = progress;
         // The length of what a transport holds is not known in advance.
@@ -139,7 +142,9 @@ impl PartialFrames {
     }
 
     pub(super) fn remove(&mut self, id: PartialId) {
-        let Some(input) = self.inputs.remove(&id) else { unreachable!("{id:?} is not parked") };
+        let Some(input) = self.inputs.remove(&id) else {
+            unreachable!("{id:?} is not a stored partial frame")
+        };
         self.by_address.remove(&(input.address, id));
         self.charge(input.address, input.reserved(), 0);
     }

@@ -1,4 +1,4 @@
-//! Reads sockets into a shared scratch buffer and passes the bytes to sessions. Incomplete frames are parked.
+//! Reads sockets into a shared scratch buffer and passes the bytes to sessions. Partial frames are copied out of it.
 
 use super::Loop;
 use super::connections::{Connection, Flags};
@@ -84,7 +84,8 @@ impl<K: Kernel> Loop<K> {
         let partial = self.connections.partial(slot).map_or(0, |id| self.partial.bytes(id).len());
         let chunk = self.limits.read_chunk.min(*budget);
         let Some(sock) = self.connections.sock(slot) else { return Visit::Over };
-        // It fits: parked bytes are always less than a frame and what a transport holds.
+        // The read fits, because a partial frame is always shorter than a whole frame and the undecoded bytes of a
+        // transport.
         let result = self.kernel.read(sock, &mut self.scratch[partial..partial + chunk]);
         let Some(connection) = self.connections.at_mut(slot) else { return Visit::Over };
         let flags = &mut connection.flags;
@@ -132,7 +133,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Handles the parked bytes and `count` new ones, which are behind their place in the scratch buffer.
+    /// Handles the partial frame and `count` new bytes. In the scratch buffer, the new bytes follow a gap for the
+    /// partial frame.
     fn hand_over(&mut self, slot: u32, mut count: usize, now: Time) {
         let Some(connection) = self.connections.at_mut(slot) else { return };
         if connection.closing().is_some()
@@ -194,7 +196,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Parks what was not used of the scratch buffer up to the end of the `new` bytes, and the `held` ones behind them.
+    /// Stores the unused bytes of the scratch buffer as a partial frame: those up to the end of `new`, and the `held`
+    /// ones after them.
     fn keep(
         &mut self,
         slot: u32,
@@ -203,7 +206,7 @@ impl<K: Kernel> Loop<K> {
         held: usize,
         received: Received,
     ) {
-        // Held bytes alone are nothing that the session could handle.
+        // The session can't handle bytes that the transport has not decoded.
         let needed = received.needed.max((received.used == new.end).into());
         let (end, progress) = (new.end + held, Progress { held: held as u32, needed: needed as u32 });
         match partial {
@@ -212,14 +215,14 @@ impl<K: Kernel> Loop<K> {
             }
             Some(_) | None => self.store_partial(slot, received.used..end, progress),
         }
-        // Displaces the oldest input.
+        // Evicts the oldest partial frames while the budget is exceeded.
         while let Some(slot) = self.partial.excess() {
             self.discard_partial(slot);
             self.shard.close(self.connections.id(slot), CloseCode::MemoryMax);
         }
     }
 
-    /// Parks a range of the scratch buffer in place of the connection's parked bytes.
+    /// Replaces the connection's partial frame with a range of the scratch buffer.
     fn store_partial(&mut self, slot: u32, rest: Range<usize>, progress: Progress) {
         self.discard_partial(slot);
         // An idle connection owns no buffer.
@@ -233,7 +236,7 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Discards the parked bytes.
+    /// Discards the connection's partial frame.
     pub(super) fn discard_partial(&mut self, slot: u32) {
         if let Some(id) = self.connections.at_mut(slot).and_then(Connection::take_partial) {
             self.partial.remove(id);

@@ -8,7 +8,8 @@ use multibeam_proto::{Stat, Time};
 use smallvec::SmallVec;
 use std::io::IoSlice;
 
-/// Ranges of a topic log up to this length are copied while they are in the caches. The sends before would displace them.
+/// Ranges of a topic log up to this length are copied while they are in the CPU caches, from which the earlier sends of
+/// the batch would evict them.
 const COPIED_BYTES_MAX: usize = 256;
 
 impl<K: Kernel> Loop<K> {

@@ -1,7 +1,7 @@
 //! Passes the bytes of connections with TLS or WebSocket through their transports.
 //!
-//! Encoded bytes can't be taken back. So the frames of such a connection count as sent once they are encoded, and what
-//! the socket does not accept waits in the tail. That is why they are staged in smaller amounts.
+//! Encoding can't be undone. So the frames of such a connection count as sent once they are encoded, and what the
+//! socket does not accept waits in the tail. That is why they are staged in smaller amounts.
 
 use super::connections::Flags;
 use super::{Loop, StagedSend};
@@ -16,8 +16,8 @@ use std::ops::Range;
 /// Bytes that are staged for a connection at once: one TLS record, with the header of a WebSocket frame.
 const STAGED_BYTES_MAX: usize = 16 * 1024 - 4;
 
-/// Bytes that are read from a connection in a turn: one TLS record. As a thousand tiny records they take about a third
-/// of a millisecond, which is a connection's share of a turn.
+/// Bytes that are read from a connection in a turn: one full TLS record. If they are a thousand tiny records, decoding
+/// takes about a third of a millisecond, which is a connection's share of a turn.
 pub(super) const READ_BYTES_MAX: usize = 17 * 1024;
 
 /// Buffers that all transports of a shard share.
@@ -63,7 +63,7 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Stages output behind a tail of that length, and commits it.
+    /// Stages output after the `tail` unsent bytes of the connection, and commits it.
     pub(super) fn stage_encoded(&mut self, slot: u32, tail: usize, now: Time) {
         let (start, id) = (self.staged_bytes.len(), self.connections.id(slot));
         let room = self.limits.send_bytes.min(STAGED_BYTES_MAX).saturating_sub(tail);
