@@ -1,48 +1,65 @@
-//! Data plane of a node: sessions, topic logs and partitions.
+//! Data plane of a node: clients, topic logs and partitions.
+//!
+//! The state of a shard is divided among *owners*. Each has a module here, and only imports the modules that are listed before its own.
+//! `docs/ARCHITECTURE.md` follows a publish and a failover through them.
+//!
+//! | module | owns |
+//! | --- | --- |
+//! | `base` | the state of a turn, settings, statistics, routes, containers |
+//! | `trace` | delivery history and latencies |
+//! | `log` | topic logs, the index of filters, retention |
+//! | `mail` | commands for other threads, and buffers for other nodes |
+//! | `partition` | replicas, deduplication, publishes without a result |
+//! | `feed` | copies of topic logs on other shards and nodes |
+//! | `clients` | one row for each connection, admission, access, redirects |
+//! | `subscription` | the start and end of cursors, fan-out, gaps and conflation |
+//! | `services` | consumer groups, presence, the readiness probe |
+//! | `interface` | nothing; it is what protocols call |
+//! | `native` | the native wire protocol |
+//! | `query` | the answers for `why`, `connections` and presence lists |
+//! | `shard` | the owners, and the order of a turn |
+//!
+//! An owner that works on others has two types, as the streams of quinn have: `FeedsState` is its state, and `Feeds<'_>` borrows that
+//! state together with the owners that it may use.
 
-mod client;
-mod columns;
-mod command;
-mod config;
-mod dedup;
-mod entry_pool;
+mod base;
+mod clients;
+mod feed;
 mod footprint;
-mod lagging;
-pub mod latency;
+mod interface;
+mod log;
+mod mail;
+mod native;
 mod partition;
-mod partitions;
-mod peer_message;
-mod prefetch;
-mod record;
-pub mod replication;
-mod ring_quota;
-mod routes;
-mod session;
+mod query;
+mod services;
 mod shard;
-mod slot_index;
-pub mod stations;
-mod stats;
-mod topic_log;
-mod topics;
-mod turn_queue;
-mod upstream;
-pub mod why;
-mod work;
+mod subscription;
+mod trace;
 
-pub use client::{ClientAddress, ClientId, ClientInfo, ClientName};
-pub use columns::{Column, Table};
-pub use command::{
-    CACHE_LINE_BYTES, Command, Message, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages,
-    PublishRefusal, PublishRequest, Redirect, Stored, TopicLogName, TopicLogState,
-};
-pub use config::{Access, ShardConfig};
+pub use base::ShardSetup;
+pub use base::columns::{Column, Table};
+pub use base::config::{Access, CONNECTIONS_UNCOUNTED, ShardConfig};
+pub use base::identity::{ClientAddress, ClientId, ClientInfo, ClientName};
+pub use base::numbers::{DeliveryNumber, RequestNumber};
+pub use base::prefetch::CACHE_LINE_BYTES;
+pub use base::round_robin::RoundRobin;
+pub use base::routes::Routes;
+pub use base::stats::{Stat, StatKind, Stats};
+pub use clients::{CONSOLE_PREFIX, Denial, Stall};
 pub use footprint::{Footprint, footprint};
-pub use record::RECORD_ENTRY_BYTES;
-pub use routes::Routes;
-pub use session::{FrameRange, Output, Staged, Stall};
-pub use shard::{
-    CONNECTIONS_UNCOUNTED, CONSOLE_PREFIX, ConnectionFilter, ConnectionList, ConnectionRow, Denial, Finding,
-    LISTED_MAX, Needs, PROBE_MAX, Probed, Question, Received, Room, Shard, ShardSetup, SocketId, Subscriber,
+pub use log::{TopicLogName, TopicLogState};
+pub use mail::command::{
+    Command, Message, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PublishRefusal,
+    PublishRequest, Redirect, Room, Stored,
 };
-pub use stats::{Stat, StatKind, Stats};
-pub use turn_queue::TurnQueue;
+pub use mail::query::{
+    ConnectionFilter, ConnectionList, ConnectionRow, Finding, Probed, Question, SocketId, Subscriber,
+};
+pub use native::{FrameRange, Needs, Output, Received, Staged};
+pub use partition::replication;
+pub use query::LISTED_MAX;
+pub use services::PROBE_MAX;
+pub use shard::Shard;
+pub use trace::history::RECORD_ENTRY_BYTES;
+pub use trace::{latency, stations, why};

@@ -268,7 +268,7 @@ impl multibeam_node::shard::kernel::Mailbox for ModelMailbox {
         (mailboxes.counts.digest, from, self.own, &command).hash(&mut digest);
         mailboxes.counts.digest = digest.finish();
         if let Command::Published(request) | Command::PublishedLate(request) = &command {
-            mailboxes.answered.insert((self.own, request.connection, request.seq.0));
+            mailboxes.answered.insert((self.own, request.connection, request.request.0));
         }
         if command.is_reply() {
             inbox.replies[from] -= 1;

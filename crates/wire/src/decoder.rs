@@ -32,6 +32,12 @@ pub struct Decoder {
 }
 
 impl Decoder {
+    /// Whether compact headers were agreed on.
+    #[must_use]
+    pub const fn is_compact(&self) -> bool {
+        self.compact
+    }
+
     /// Creates the decoder of a new connection.
     #[must_use]
     pub fn new(direction: Direction) -> Self {

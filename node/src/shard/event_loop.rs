@@ -38,8 +38,8 @@ use connections::{Connections, Flags};
 use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
-    CACHE_LINE_BYTES, ClientAddress, Command, FrameRange, Needs, Redirect, Shard, ShardId, Staged, Stat,
-    Time, TurnQueue,
+    CACHE_LINE_BYTES, ClientAddress, Command, FrameRange, Needs, Redirect, RoundRobin, Shard, ShardId,
+    Staged, Stat, Time,
 };
 use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_wire::HEADER_BYTES;
@@ -101,7 +101,7 @@ pub struct Loop<K: Kernel> {
     /// Slots queued for reading.
     readers: VecDeque<u32>,
     /// Slots queued for reading whose handshake is still pending. They are not in `readers`.
-    handshakes: TurnQueue<u32, Option<ClientAddress>>,
+    handshakes: RoundRobin<u32, Option<ClientAddress>>,
     /// Slots queued for sending.
     writers: VecDeque<u32>,
     /// The listener may have pending connections. Cleared only by `Again`.
@@ -188,7 +188,7 @@ impl<K: Kernel> Loop<K> {
             buffers: TransportBuffers::default(),
             unsent: Vec::new(),
             gateway: None,
-            handshakes: TurnQueue::default(),
+            handshakes: RoundRobin::default(),
             refusals: RefusalLog::default(),
             closed: vec![0; CloseReason::ALL.len()],
             turns_awake: 0,

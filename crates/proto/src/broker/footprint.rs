@@ -1,17 +1,21 @@
 //! Memory footprint: sizes of a shard's data structures, for the calculation in docs/CAPACITY.md.
 
-use crate::broker::command::{Message, PublishRequest};
-use crate::broker::dedup;
-use crate::broker::session::{REQUEST_BYTES, RUN_BYTES, RUNS_MAX, Session, Sub, TABLES_BYTES};
-use crate::broker::topic_log::frames::{ENTRY_BYTES, Frames};
-use crate::broker::topic_log::{MATCH_BYTES, Member, TopicLog};
-use multibeam_wire::{Receipt, limits::DEDUP_WINDOW};
+use crate::broker::clients::Client;
+use crate::broker::clients::cursors::Sub;
+use crate::broker::clients::requests::{REQUEST_BYTES, Receipt, TABLES_BYTES};
+use crate::broker::clients::window::{RUN_BYTES, RUNS_MAX};
+use crate::broker::log::frames::{ENTRY_BYTES, Frames};
+use crate::broker::log::topic_log::{MATCH_BYTES, SubscriberRef, TopicLog};
+use crate::broker::mail::command::{Message, PublishRequest};
+use crate::broker::native::session::Session;
+use crate::broker::partition::dedup;
+use multibeam_wire::limits::DEDUP_WINDOW;
 use std::num::NonZeroU32;
 
 /// Sizes in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Footprint {
-    /// A session with its first two subscriptions.
+    /// The row of a client and its native session, with the first two subscriptions.
     pub session: usize,
     /// Each further subscription.
     pub subscription: usize,
@@ -53,10 +57,10 @@ pub struct Footprint {
 #[must_use]
 pub const fn footprint() -> Footprint {
     Footprint {
-        session: size_of::<Option<Session>>(),
+        session: size_of::<Option<Client>>() + size_of::<Option<Session>>(),
         subscription: size_of::<Sub>(),
         topic_log: size_of::<Option<(NonZeroU32, TopicLog)>>(),
-        member: size_of::<Member>(),
+        member: size_of::<SubscriberRef>(),
         name_place: size_of::<u32>() + 1,
         name_head: 2 * size_of::<usize>(),
         log: size_of::<Frames>(),

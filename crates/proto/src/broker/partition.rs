@@ -1,465 +1,259 @@
-//! Partition on its home shard: its replica, and the publishes of this node's clients that have no result yet.
+//! [`Partitions`]: the partitions of which this is the home shard, with their replicas and the publishes that have no result yet.
 //!
-//! ```text
-//!             ┌─ this node leads ──► append to the tail ──► commit ──┐
-//!  publish ───┤                                                     ├──► result
-//!             └─ another node leads ──► send it there ──► PUBLISHED ─┘
-//! ```
+//! | module | what it does |
+//! | --- | --- |
+//! | `requests` | takes publishes from clients, shards and nodes, and returns their results |
+//! | `commit` | appends them as leader, and takes what is committed |
+//! | `forward` | forwards them to the leader on another node, and handles the messages of other nodes |
+//! | `snapshot` | reads and applies snapshots for replicas that catch up |
+//! | `replication` | the state machine of one replica |
 //!
-//! After a change of leader all unanswered publishes take this way again, marked as retries.
+//! Results and commits are return values: this module knows neither clients nor the readers of topic logs.
 
-use crate::broker::dedup::History;
-use crate::broker::replication::{Entry, PartitionFacts, Replication};
-use crate::broker::upstream::Upstream;
+mod commit;
+pub(crate) mod dedup;
+mod forward;
+pub mod replication;
+mod requests;
+mod snapshot;
+mod state;
+mod table;
+
+pub(crate) use commit::Advance;
+pub(crate) use requests::{Reply, Target};
+pub(crate) use state::Origin;
+
+use crate::broker::base::routes::Proposal;
+use crate::broker::base::{LogSlot, Turn};
+use crate::broker::log::{Full, Logs, TopicLogName};
+use crate::broker::mail::Outbox;
+use crate::broker::trace::Trace;
 use crate::class::PartitionId;
-use crate::ids::{ConnectionId, Replica};
-use crate::mutations::{self, Mutation};
+use crate::ids::Replica;
 use crate::time::Time;
+use dedup::Producers;
 use multibeam_wire::link::NodeId;
-use multibeam_wire::{Generation, Offset, Outcome, ProducerId, Seq};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
-use std::time::Duration;
+use multibeam_wire::{Offset, Position, ProducerId};
+use replication::{Replication, SlowReplicas};
+use requests::PendingRequests;
+use snapshot::CatchUp;
+use state::Partition;
+use std::collections::{BTreeSet, VecDeque};
+use table::PartitionTable;
 
-/// After a node has answered that it does not lead: metadata reaches all nodes within milliseconds.
-const NOT_LEADER_PAUSE: Duration = Duration::from_millis(20);
-
-/// Where the result of a publish goes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
-    /// A session of this shard.
-    Session(ConnectionId, Seq),
-    /// The message with that index in a request that the shard has taken.
-    Request { slot: u32, index: u32 },
-    /// A publish with that number, which another node has forwarded on that link.
-    Peer { node: NodeId, link: u64, number: u64 },
-}
-
-/// What was done with a publish.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
-    Waiting,
-    /// It is in the tail of this node, which leads.
-    Appended(Offset),
-    /// It was sent to the leader.
-    Forwarded,
-}
-
-/// A publish without a result.
+/// The state that [`Partitions`] works on.
 #[derive(Debug)]
-pub(crate) struct Publish {
-    /// Its number on this home shard.
-    pub(crate) number: u64,
-    pub(crate) entry: Arc<Entry>,
-    /// Slot in which the log of its topic probably is, which saves a search.
-    pub(crate) topic_log: u32,
-    /// Set if an earlier attempt may have been stored: generation of the first one.
-    pub(crate) retry_of: Option<Generation>,
-    /// Epoch in which this home shard has received it.
-    pub(crate) received_in: Generation,
-    /// When the shard of the publisher has read it.
-    pub(crate) accepted_at: Time,
-    pub(crate) received_at: Time,
-    pub(crate) progressed_at: Time,
-    pub(crate) origin: Origin,
-    pub(crate) progress: Progress,
-    /// No leader could take it when it came, or later.
-    has_waited: bool,
+pub(crate) struct PartitionsState {
+    table: PartitionTable,
+    /// Processes that this node has a link to.
+    links: Vec<Replica>,
+    producers: Producers,
+    requests: PendingRequests,
+    /// Bytes of publishes without a result.
+    publish_bytes: usize,
+    /// Partitions with entries that are not committed, or publishes that are not acknowledged.
+    uncommitted: VecDeque<PartitionId>,
+    /// Topic logs that will get a message with the commits of this turn, and were not prefetched yet.
+    expected: Vec<LogSlot>,
+    /// When partitions have to be checked.
+    timers: BTreeSet<(Time, PartitionId)>,
+    /// Changes of partition records that wait for a slot in the ring.
+    proposals: Vec<(PartitionId, Proposal)>,
+    /// Partitions whose leadership this node has proposed to hand over.
+    handing_over: BTreeSet<PartitionId>,
+    slow_replicas: SlowReplicas,
+    catch_up: CatchUp,
 }
 
-impl Publish {
-    /// What is known if it is given up now: whether it was, or may have been, stored.
-    pub(crate) fn outcome(&self) -> Outcome {
-        let is_fresh = self.progress == Progress::Waiting && self.retry_of.is_none();
-        if is_fresh { Outcome::NotStored } else { Outcome::Unknown }
-    }
+/// The partitions of a shard, with the owners that they use.
+pub(crate) struct Partitions<'a> {
+    pub(crate) state: &'a mut PartitionsState,
+    pub(crate) turn: &'a mut Turn,
+    pub(crate) trace: &'a mut Trace,
+    pub(crate) logs: &'a mut Logs,
+    pub(crate) outbox: &'a mut Outbox,
 }
 
-/// How far this replica has caught up with parts of the leader's state.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct AppliedState {
-    /// Where the first of the consecutive parts began.
-    pub(crate) began: Offset,
-    /// End of the last part.
-    pub(crate) to: Offset,
-    /// As in the last part: highest head of the topics that the leader has forgotten, up to `to`.
-    pub(crate) forgotten: Offset,
-    /// The leader may have forgotten topics between two parts. The next message of a topic that has none since shows a gap
-    /// up to here.
-    pub(crate) uncertain_to: Offset,
-}
-
-#[derive(Debug)]
-pub(crate) struct Partition {
-    pub(crate) replication: Replication,
-    /// The leader by the metadata.
-    pub(crate) leader: Option<NodeId>,
-    /// No replica with the newest messages is a member.
-    pub(crate) is_offline: bool,
-    /// Highest head of all forgotten topics: up to here the history of an unknown topic is uncertain.
-    forgotten: Offset,
-    pub(crate) applied_state: AppliedState,
-    /// In the order in which they came.
-    publishes: VecDeque<Publish>,
-    next_number: u64,
-    /// How many of `publishes` have made progress; they come first.
-    in_progress: usize,
-    /// The leader has given a result for a forwarded publish. Before, only one is on its way: the leader may not know yet
-    /// that it leads, turn the first away and take the second, and then the first would come too late.
-    is_leader_known: bool,
-    numbers: TailNumbers,
-    /// Topic logs of which this is the home shard.
-    pub(crate) topic_logs: BTreeSet<u32>,
-    /// This node has no in-sync replica. Readers use `proxied` instead of `topic_logs`.
-    pub(crate) is_proxy: bool,
-    pub(crate) upstream: Upstream,
-    /// Topic logs of this home shard that follow those of `upstream`.
-    pub(crate) proxied: BTreeSet<u32>,
-    /// Generations that began while this process runs.
-    resets: u16,
-    /// Whether the shard will check for publishes and entries to commit.
-    pub(crate) is_queued: bool,
-    /// Nothing is sent to the leader before: it did not know yet that it leads.
-    pub(crate) paused_until: Option<Time>,
-    /// When the shard has to check it again.
-    pub(crate) timer: Option<Time>,
-}
-
-impl Partition {
-    pub(crate) fn new(own: Replica) -> Self {
+impl PartitionsState {
+    pub(crate) fn new(turn: &Turn) -> Self {
         Self {
-            replication: Replication::new(own),
-            leader: None,
-            is_offline: false,
-            forgotten: Offset(0),
-            applied_state: AppliedState::default(),
-            publishes: VecDeque::new(),
-            next_number: 0,
-            in_progress: 0,
-            is_leader_known: false,
-            numbers: TailNumbers::default(),
-            topic_logs: BTreeSet::new(),
-            is_proxy: false,
-            upstream: Upstream::default(),
-            proxied: BTreeSet::new(),
-            resets: 0,
-            is_queued: false,
-            paused_until: None,
-            timer: None,
+            table: PartitionTable::default(),
+            links: Vec::new(),
+            producers: Producers::new(turn.setup.seed, turn.config.dedup_bytes_max),
+            requests: PendingRequests::new(turn.setup.threads()),
+            publish_bytes: 0,
+            uncommitted: VecDeque::new(),
+            expected: Vec::new(),
+            timers: BTreeSet::new(),
+            proposals: Vec::new(),
+            handing_over: BTreeSet::new(),
+            slow_replicas: SlowReplicas::default(),
+            catch_up: CatchUp::default(),
         }
     }
 
-    /// The metadata has changed. Returns whether this node has become a proxy or a replica.
-    pub(crate) fn update(&mut self, facts: PartitionFacts, now: Time) -> bool {
-        let own = self.replication.own();
-        let has_record = !facts.in_sync.is_empty();
-        // The messages of any other replica may be incomplete or old.
-        let is_proxy = has_record && !facts.in_sync.contains(&own);
-        let was_proxy = std::mem::replace(&mut self.is_proxy, is_proxy);
-        if self.is_proxy {
-            self.upstream.update(&facts);
+    /// The partition, which is created on first use.
+    #[inline]
+    fn open(&mut self, id: PartitionId, turn: &Turn, now: Time) -> &mut Partition {
+        if self.table.get(id).is_none() {
+            self.create(id, turn, now);
         }
-        let leader_epoch = self.replication.leader_epoch();
-        let leader = std::mem::replace(&mut self.leader, facts.leader);
-        self.is_offline = has_record
-            && facts.leader.is_none()
-            && facts.in_sync.iter().all(|replica| facts.absent.contains(replica));
-        self.replication.update(facts, now);
-        if self.replication.leader_epoch() != leader_epoch || self.leader != leader {
-            self.leader_changed();
-        }
-        self.is_proxy != was_proxy
+        self.known(id)
     }
 
-    /// Unanswered publishes start again. What is in the tail may have been appended by an earlier leader.
-    pub(crate) fn leader_changed(&mut self) {
-        self.publish_again();
-        self.numbers = TailNumbers::default();
-        for (entry, offset) in self.replication.tail().zip(self.replication.applied().0 + 1..) {
-            self.numbers.add(entry.producer, entry.number, Offset(offset));
-        }
+    #[cold]
+    fn create(&mut self, id: PartitionId, turn: &Turn, now: Time) {
+        let mut partition = Partition::new(turn.routes().own);
+        self.links.iter().for_each(|peer| partition.replication.connected(*peer));
+        partition.update(turn.routes().partition(id), now);
+        // Nothing was discarded: there are no messages yet.
+        while partition.replication.poll_commit(false).is_some() {}
+        self.table.insert(id, partition);
     }
 
-    /// Takes all publishes as not sent, but possibly stored.
-    pub(crate) fn publish_again(&mut self) {
-        for publish in self.publishes.iter_mut().take(self.in_progress) {
-            publish.progress = Progress::Waiting;
-            if !mutations::on(Mutation::AttemptForgotten) {
-                publish.retry_of.get_or_insert(publish.received_in);
-            }
-        }
-        self.publishes.iter_mut().for_each(|publish| publish.has_waited = false);
-        (self.in_progress, self.is_leader_known) = (0, false);
+    /// A partition that must exist. Only a change of the classes removes one.
+    #[inline]
+    #[track_caller]
+    fn known(&mut self, id: PartitionId) -> &mut Partition {
+        self.table.get_mut(id).expect("the partition is open")
     }
 
-    pub(crate) fn generation(&self) -> Generation {
-        self.replication.generation()
+    /// Applies the present routes to a partition. Returns whether this node has become a proxy or a replica.
+    pub(crate) fn update(&mut self, id: PartitionId, turn: &Turn, now: Time) -> bool {
+        self.open(id, turn, now).update(turn.routes().partition(id), now)
     }
 
-    /// Offset of the last message committed.
-    pub(crate) fn last(&self) -> Offset {
-        self.replication.applied()
+    /// Called after all partitions were updated: some hand-overs may be decided.
+    pub(crate) fn end_update(&mut self) {
+        self.handing_over
+            .retain(|id| self.table.get(*id).is_some_and(|known| known.replication.is_handing_over()));
     }
 
-    pub(crate) fn forgotten(&self) -> Offset {
-        self.forgotten
+    /// Removes the partitions of classes that do not exist any more. They must have no publishes.
+    pub(crate) fn remove_unknown(&mut self, turn: &Turn) {
+        self.table.retain(|id| turn.config.classes.contains(id));
     }
 
-    /// The history that numbers of producers belong to.
-    pub(crate) fn history(&self, partition: PartitionId) -> History {
-        History { partition, resets: self.resets }
-    }
-
-    /// A new generation begins.
-    pub(crate) fn reset(&mut self) {
-        self.forgotten = Offset(0);
-        self.applied_state = AppliedState::default();
-        self.resets = self.resets.wrapping_add(1);
-    }
-
-    /// Records that a topic whose last message is at `head` was forgotten.
-    pub(crate) fn forget(&mut self, head: Offset) {
-        // A new generation may have begun whose topic logs still have the messages of the one before.
-        self.forgotten = self.forgotten.max(head.min(self.last()));
-    }
-
-    /// Looks for an earlier attempt of a publish in the tail.
-    pub(crate) fn find_in_tail(&self, sought: &Entry) -> InTail {
-        match self.numbers.next(sought.producer, sought.number) {
-            None => InTail::No,
-            Some((number, _)) if number > sought.number => InTail::Passed,
-            Some((_, offset)) => {
-                // It may have been committed without this replica, with the state that the new leader has sent.
-                let Some(place) = offset.0.checked_sub(self.last().0 + 1) else { return InTail::Passed };
-                match self.replication.tail().nth(place as usize) {
-                    Some(known) if known.topic == sought.topic && known.body == sought.body => {
-                        InTail::At(offset)
-                    }
-                    Some(_) | None => InTail::Other,
-                }
-            }
-        }
-    }
-
-    /// An entry was appended.
-    pub(crate) fn appended(&mut self, producer: ProducerId, number: u64, offset: Offset) {
-        self.numbers.add(producer, number, offset);
-    }
-
-    /// An entry left the tail because it was committed.
-    pub(crate) fn committed(&mut self, producer: ProducerId, number: u64) {
-        self.numbers.remove(producer, number);
-    }
-
-    /// Takes a publish whose result goes to `origin`.
-    pub(crate) fn publish(
-        &mut self,
-        entry: Arc<Entry>,
-        topic_log: u32,
-        retry_of: Option<Generation>,
-        origin: Origin,
-        received_in: Generation,
-        (accepted_at, now): (Time, Time),
-    ) {
-        self.next_number += 1;
-        self.publishes.push_back(Publish {
-            number: self.next_number,
-            entry,
-            topic_log,
-            retry_of,
-            received_in,
-            accepted_at,
-            received_at: now,
-            progressed_at: now,
-            origin,
-            progress: Progress::Waiting,
-            has_waited: false,
-        });
-    }
-
-    /// The next publish that has made no progress.
-    pub(crate) fn next_waiting(&self) -> Option<&Publish> {
-        self.publishes.get(self.in_progress)
-    }
-
-    /// Slots of the requests whose publishes have begun to wait for a leader since the last call.
-    pub(crate) fn newly_waiting_requests(&mut self) -> Vec<u32> {
-        let waiting = self.publishes.iter_mut().skip(self.in_progress).rev();
-        let is_new = |publish: &mut Publish| !std::mem::replace(&mut publish.has_waited, true);
-        let new = waiting.map_while(|publish| is_new(publish).then_some(publish.origin));
-        let request = |origin| match origin {
-            Origin::Request { slot, .. } => Some(slot),
-            Origin::Session(..) | Origin::Peer { .. } => None,
-        };
-        new.filter_map(request).collect()
-    }
-
-    /// The next publish to send to the leader.
-    pub(crate) fn next_to_forward(&self, now: Time) -> Option<&Publish> {
-        let is_open = self.is_leader_known || self.in_progress == 0;
-        self.next_waiting().filter(|_| is_open && self.paused_until.is_none_or(|until| until <= now))
-    }
-
-    /// The node that should lead does not know it yet.
-    pub(crate) fn wait_for_leader(&mut self, now: Time) {
-        self.publish_again();
-        self.paused_until = Some(now + NOT_LEADER_PAUSE);
-    }
-
-    /// Records the progress of [`Partition::next_waiting`].
-    pub(crate) fn progressed(&mut self, progress: Progress, now: Time) {
-        if let Some(publish) = self.publishes.get_mut(self.in_progress) {
-            (publish.progress, publish.progressed_at) = (progress, now);
-            self.in_progress += 1;
-        }
-    }
-
-    /// Removes [`Partition::next_waiting`], which will make none.
-    pub(crate) fn remove_waiting(&mut self) -> Option<Publish> {
-        self.publishes.remove(self.in_progress)
-    }
-
-    /// Removes the publishes to certain topics.
-    pub(crate) fn remove_publishes(&mut self, mut is_meant: impl FnMut(&str) -> bool) -> Vec<Publish> {
-        let (mut removed, mut kept) = (Vec::new(), VecDeque::new());
-        for (at, publish) in std::mem::take(&mut self.publishes).into_iter().enumerate() {
-            if is_meant(&publish.entry.topic) {
-                removed.push(publish);
+    /// A link to a process is up, in place of any earlier one to its node, or there is none any more.
+    pub(crate) fn set_link(&mut self, peer: Replica, is_up: bool) {
+        self.links.retain(|known| known.node != peer.node);
+        self.links.extend(is_up.then_some(peer));
+        for partition in self.table.iter_mut() {
+            if is_up {
+                partition.replication.connected(peer);
             } else {
-                kept.push_back((at, publish));
+                partition.replication.disconnected(peer.node);
+            }
+            if partition.leader == Some(peer.node) {
+                partition.publish_again();
             }
         }
-        let in_progress = std::mem::take(&mut self.in_progress);
-        for (at, publish) in kept {
-            self.in_progress += usize::from(at < in_progress);
-            self.publishes.push_back(publish);
-        }
-        removed
     }
 
-    /// Removes a forwarded publish whose result has come.
-    pub(crate) fn remove_forwarded(&mut self, number: u64, from: NodeId) -> Option<Publish> {
-        let at = self.publishes.binary_search_by_key(&number, |publish| publish.number).ok()?;
-        if self.publishes[at].progress != Progress::Forwarded {
-            return None;
-        }
-        self.is_leader_known |= self.leader == Some(from);
-        self.in_progress -= 1;
-        self.publishes.remove(at)
+    /// Whether the partition is open here, and this node has no in-sync replica of it.
+    pub(crate) fn is_proxy(&self, id: PartitionId) -> bool {
+        self.table.get(id).is_some_and(|partition| partition.is_proxy)
     }
 
-    /// The next publish that may be acknowledged, and its offset.
-    pub(crate) fn pop_acked(&mut self) -> Option<(Offset, Publish)> {
-        let acked = self.replication.acked()?;
-        let Progress::Appended(offset) = self.publishes.front()?.progress else { return None };
-        if offset > acked {
-            return None;
-        }
-        self.in_progress -= 1;
-        let publish = self.publishes.pop_front()?;
-        if self.publishes.is_empty() {
-            // The queue begins at the start of its buffer again, so that it uses few cache lines.
-            self.publishes.clear();
-        }
-        Some((offset, publish))
+    /// As [`PartitionsState::is_proxy`], for a partition that may be new here.
+    pub(crate) fn open_is_proxy(&mut self, id: PartitionId, turn: &Turn) -> bool {
+        self.open(id, turn, Time(0)).is_proxy
     }
 
-    pub(crate) fn has_publishes(&self) -> bool {
-        !self.publishes.is_empty()
+    /// The last message of a partition that the topic logs have got.
+    fn end_of_logs(&mut self, id: PartitionId, turn: &Turn) -> Position {
+        let partition = self.open(id, turn, Time(0));
+        Position { generation: partition.generation(), offset: partition.replication.polled() }
     }
 
-    /// Whether nothing waits for a commit or a result.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.publishes.is_empty() && self.replication.end() == self.last()
-    }
-}
-
-/// A number of a producer, looked up in the tail.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum InTail {
-    No,
-    At(Offset),
-    /// It is the number of another message.
-    Other,
-    /// It is not there, and a later one is.
-    Passed,
-}
-
-/// Where the numbers of producers are in the tail.
-#[derive(Debug, Default)]
-struct TailNumbers {
-    /// The last entry. Most tails have no other.
-    newest: Option<((ProducerId, u64), Offset)>,
-    /// The entries before it.
-    before: BTreeMap<(ProducerId, u64), Offset>,
-}
-
-impl TailNumbers {
-    /// The first number of a producer from `number` on, and its offset.
-    fn next(&self, producer: ProducerId, number: u64) -> Option<(u64, Offset)> {
-        let range = (producer, number)..=(producer, u64::MAX);
-        let newest = self.newest.filter(|(newest, _)| range.contains(newest));
-        let before = self.before.range(range).next().map(|(known, offset)| (*known, *offset));
-        let first = before.into_iter().chain(newest).min()?;
-        Some((first.0.1, first.1))
+    /// Opens a topic log of this node's replica. At the limit of topic logs, an idle one is evicted.
+    pub(crate) fn open_log(
+        &mut self,
+        logs: &mut Logs,
+        turn: &Turn,
+        name: &TopicLogName,
+        topics_max: usize,
+    ) -> Result<LogSlot, Full> {
+        logs.open_home(name, turn.setup.id, self.end_of_logs(name.partition, turn), topics_max)
     }
 
-    fn add(&mut self, producer: ProducerId, number: u64, offset: Offset) {
-        self.before.extend(self.newest.replace(((producer, number), offset)));
+    /// No message of the partition after this position was ever delivered. Only a leader with a lease knows that.
+    pub(crate) fn newest(&self, id: PartitionId, turn: &Turn) -> Option<Position> {
+        let partition = self.table.get(id).filter(|it| turn.has_lease && it.replication.is_ready())?;
+        // The turn may have ended before it could commit all of that.
+        Some(Position { generation: partition.generation(), offset: partition.replication.end() })
     }
 
-    /// An entry has left the tail.
-    fn remove(&mut self, producer: ProducerId, number: u64) {
-        if self.before.remove(&(producer, number)).is_none() {
-            self.newest = self.newest.filter(|(newest, _)| *newest != (producer, number));
+    /// Whether the partition may have a message for a node. `None` if it is not open here.
+    pub(crate) fn concerns(&self, id: PartitionId, node: NodeId) -> Option<bool> {
+        self.table.get(id).map(|known| known.leader == Some(node) || known.replication.concerns(node))
+    }
+
+    /// Lets this turn, or the next one, look at the partition for something to commit.
+    pub(crate) fn queue_commit(&mut self, id: PartitionId) {
+        if !std::mem::replace(&mut self.known(id).is_queued, true) {
+            self.uncommitted.push_back(id);
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
+    /// Topic logs that will get a message with the commits of this turn. The caller prefetches and removes them.
+    pub(crate) const fn expected(&mut self) -> &mut Vec<LogSlot> {
+        &mut self.expected
+    }
 
-    #[test]
-    fn one_publish_is_forwarded_until_the_leader_has_taken_it() {
-        let (mut partition, now) = (Partition::new(Replica::default()), Time(1_000_000));
-        for seq in 1..=3 {
-            let origin = Origin::Session(ConnectionId::default(), Seq(seq));
-            partition.publish(Arc::default(), 0, None, origin, Generation(1), (now, now));
-        }
-        let forward = |partition: &mut Partition, now| {
-            let number = partition.next_to_forward(now)?.number;
-            partition.progressed(Progress::Forwarded, now);
-            Some(number)
+    pub(crate) fn ids(&self) -> Vec<PartitionId> {
+        self.table.iter().map(|(id, _)| id).collect()
+    }
+
+    pub(crate) fn replicas(&self) -> impl Iterator<Item = (PartitionId, &Replication)> {
+        self.table.iter().map(|(id, partition)| (id, &partition.replication))
+    }
+
+    /// Producers and sequence numbers of the messages that were committed after an offset, with their offsets.
+    pub(crate) fn committed_after(&self, id: PartitionId, after: Offset) -> Vec<(ProducerId, u64, Offset)> {
+        let numbers =
+            |known: &Partition| self.producers.numbers_between(known.history(id), after, Offset(u64::MAX));
+        self.table.get(id).map_or_else(Vec::new, numbers)
+    }
+
+    pub(crate) fn dedup_bytes(&self) -> usize {
+        self.producers.bytes()
+    }
+
+    /// Whether requests wait for the record of a partition, or for its leader.
+    pub(crate) fn awaits_peers(&self, logs: &Logs) -> bool {
+        let waits = |(id, partition): (PartitionId, &Partition)| {
+            let has_no_record =
+                partition.generation().0 == 0 && logs.of_partition(id, false, 0).next().is_some();
+            has_no_record || partition.has_publishes()
         };
-        assert_eq!([(); 2].map(|()| forward(&mut partition, now)), [Some(1), None]);
-        partition.wait_for_leader(now);
-        let now = now + NOT_LEADER_PAUSE;
-        assert_eq!([(); 2].map(|()| forward(&mut partition, now)), [Some(1), None]);
-        partition.leader = Some(NodeId(2));
-        assert!(partition.remove_forwarded(1, NodeId(2)).is_some());
-        assert_eq!([(); 3].map(|()| forward(&mut partition, now)), [Some(2), Some(3), None]);
+        self.table.iter().any(waits) || self.requests.awaits_late_results()
     }
 
-    proptest! {
-        #[test]
-        fn tail_numbers_agree_with_a_queue(steps in proptest::collection::vec((any::<bool>(), 0u128..3), 1..60)) {
-            let (mut numbers, mut queue) = (TailNumbers::default(), VecDeque::new());
-            for (number, (is_new, producer)) in (1..).zip(steps) {
-                if is_new {
-                    numbers.add(ProducerId(producer), number, Offset(number));
-                    queue.push_back((ProducerId(producer), number));
-                } else if let Some((producer, number)) = queue.pop_front() {
-                    numbers.remove(producer, number);
-                }
-                for (producer, from) in (0..3).flat_map(|producer| [0, number / 2, number].map(|from| (producer, from))) {
-                    let producer = ProducerId(producer);
-                    let next = queue.iter().find(|(known, number)| *known == producer && *number >= from);
-                    let next = next.map(|(_, number)| (*number, Offset(*number)));
-                    prop_assert_eq!(numbers.next(producer, from), next);
-                }
-            }
+    /// Whether commits wait for a snapshot chunk that the next turn has to make.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.catch_up.is_urgent()
+    }
+
+    pub(crate) fn next_tick(&self) -> Option<Time> {
+        let ticks =
+            [self.timers.first().map(|(at, _)| *at), self.catch_up.next_tick(), self.requests.next_check()];
+        ticks.into_iter().flatten().min()
+    }
+
+    pub(crate) fn release_memory(&mut self) {
+        self.requests.release_memory();
+    }
+
+    pub(crate) fn invariants(&self) {
+        let bytes = self.table.iter().map(|(_, partition)| partition.publish_bytes()).sum::<usize>();
+        assert_eq!(self.publish_bytes, bytes, "the bytes of publishes are miscounted");
+        for (id, partition) in self.table.iter() {
+            assert_eq!(partition.is_queued, self.uncommitted.contains(&id), "{id:?}");
+            assert!(
+                partition.timer.is_none_or(|at| self.timers.contains(&(at, id))),
+                "{id:?} has lost its timer"
+            );
         }
     }
 }

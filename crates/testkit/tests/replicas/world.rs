@@ -6,7 +6,7 @@ use super::oracle::Oracle;
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Departure, Op, RenewReason};
 use multibeam_proto::replication::{
     Committed, Entry, PartitionFacts, Proposal, ReplicaMessage, Replication, Retained, SlowReplicas,
-    StatePart,
+    SnapshotChunk,
 };
 use multibeam_proto::{ClassId, NodeId, PartitionId, Replica, Time};
 use multibeam_random::Random;
@@ -292,11 +292,11 @@ impl World {
             let first = usize::try_from(after.0).unwrap();
             let entries = (after.0 + 1..).map(Offset).zip(state[first..].iter().cloned());
             let retained = |(offset, entry)| Retained { offset, prev: Offset(0), entry };
-            StatePart {
+            SnapshotChunk {
                 from: after,
                 to: Offset(state.len() as u64),
                 retained: entries.map(retained).collect(),
-                ..StatePart::default()
+                ..SnapshotChunk::default()
             }
         };
         if let Some(message) = process.replication.poll_message(node(to), read) {

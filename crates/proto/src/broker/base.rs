@@ -1,0 +1,121 @@
+//! Foundations of a shard: the state of a [`Turn`], settings, statistics, routes, and containers.
+//!
+//! Every owner may use this module, and it knows none of them.
+
+pub(crate) mod columns;
+pub(crate) mod config;
+pub(crate) mod entry;
+pub(crate) mod identity;
+pub(crate) mod numbers;
+pub(crate) mod prefetch;
+pub(crate) mod round_robin;
+pub(crate) mod routes;
+pub(crate) mod slot_index;
+pub(crate) mod stats;
+pub(crate) mod work;
+
+use crate::ids::{ConnectionId, ShardId};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use config::ShardConfig;
+use multibeam_random::{Random, mix};
+use multibeam_wire::SubscriptionId;
+use routes::Routes;
+use stats::Stats;
+use std::sync::Arc;
+
+/// Slot of a topic log in its shard. A [`crate::TopicLogId`] also tells whether the log still exists.
+pub(crate) type LogSlot = u32;
+
+/// Slot of a client in its shard. A [`crate::ConnectionId`] also tells whether the client still exists.
+pub(crate) type ClientSlot = u32;
+
+/// Index of a cursor among those of its client.
+pub(crate) type SubIndex = u32;
+
+/// Properties of one shard.
+#[derive(Clone, Debug)]
+pub struct ShardSetup {
+    pub id: ShardId,
+    /// Number of shards of this node.
+    pub shards: u16,
+    /// What the node knows about all partitions when it starts. The shard replaces it with each change.
+    pub routes: Arc<Routes>,
+    /// Secret seed of this process for jitter and hash keys.
+    pub seed: u64,
+}
+
+impl ShardSetup {
+    /// Number of threads that exchange commands: the shards, the runtime and the link thread.
+    #[must_use]
+    pub fn threads(&self) -> usize {
+        usize::from(self.shards) + 2
+    }
+
+    /// The thread that takes [`crate::Command::Propose`].
+    #[must_use]
+    pub const fn runtime_thread(&self) -> ShardId {
+        ShardId(self.shards)
+    }
+
+    /// The thread that takes [`crate::Command::SendToPeer`].
+    #[must_use]
+    pub const fn link_thread(&self) -> ShardId {
+        ShardId(self.shards + 1)
+    }
+}
+
+/// What all owners of a shard share during a turn, which is one iteration of the event loop.
+#[derive(Debug)]
+pub(crate) struct Turn {
+    pub(crate) config: ShardConfig,
+    pub(crate) setup: ShardSetup,
+    pub(crate) stats: Stats,
+    pub(crate) random: Random,
+    /// Work done for clients in this turn, see [`work`].
+    pub(crate) work: u64,
+    /// Start of the turn or of its commits, for whatever needs no exact time.
+    pub(crate) now: Time,
+    /// Whether this node had a lease when the shard last committed.
+    pub(crate) has_lease: bool,
+}
+
+impl Turn {
+    pub(crate) fn new(config: ShardConfig, setup: ShardSetup) -> Self {
+        let random = Random::new(setup.seed ^ (u64::from(setup.id.0) << 48));
+        Self {
+            config,
+            setup,
+            stats: Stats::default(),
+            random,
+            work: 0,
+            now: Time::default(),
+            has_lease: false,
+        }
+    }
+
+    /// Whether the work of this turn has reached its limit, so that the rest has to wait for the next turn.
+    pub(crate) fn is_work_done(&self) -> bool {
+        self.work >= self.config.turn_work_max && !mutations::on(Mutation::WorkUnlimited)
+    }
+
+    /// The value of `work` at which a task that starts now has used the share of one connection.
+    pub(crate) const fn end_of_share(&self) -> u64 {
+        self.work + self.config.connection_work_max
+    }
+
+    pub(crate) fn routes(&self) -> &Routes {
+        &self.setup.routes
+    }
+
+    /// The number by which clients and operators know a session.
+    pub(crate) fn session_number(&self, id: ConnectionId) -> u64 {
+        u64::from(self.setup.id.0) << 32 | u64::from(id.generation)
+    }
+
+    /// A number for a subscription that no other subscription in the cluster has.
+    pub(crate) fn subscription_number(&self, id: ConnectionId, subscription: SubscriptionId) -> u64 {
+        let shard = mix(self.setup.seed ^ mix(self.setup.id.0.into()));
+        mix(shard) ^ mix(shard ^ (u64::from(id.generation) << 32 | u64::from(subscription.0)))
+    }
+}

@@ -1,0 +1,301 @@
+//! Slot tables that return unused memory to the system.
+//!
+//! ```text
+//!   slot = chunk · 1024 + place        chunk 0        chunk 1      chunk 2
+//!                                    ┌──┬──┬──┬──┐     (none)    ┌──┬──┬──┬──┐
+//!                                    │  │▒▒│▒▒│  │               │▒▒│  │  │  │
+//!                                    └──┴──┴──┴──┘               └──┴──┴──┴──┘
+//! ```
+//!
+//! A chunk is allocated while one of its slots is in use. [`Column`] is indexed by slots of another table.
+//! [`Table`] assigns slots itself, lowest first, so that high chunks become empty after a peak. Growing never
+//! moves values.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::num::NonZeroU32;
+use std::ops::{Index, IndexMut};
+
+/// Slots per chunk: enough that the allocator maps a chunk separately and can return it, few enough that a
+/// few connections stay cheap.
+const CHUNK: usize = 1024;
+
+/// A slot that takes no chunk, and that [`Column::iter`] leaves out.
+pub(crate) const EXTRA_SLOT: u32 = u32::MAX;
+
+impl crate::ids::ConnectionId {
+    /// Whether this is the internal client of the shard, which has no socket.
+    pub(crate) const fn is_internal(self) -> bool {
+        self.slot == EXTRA_SLOT
+    }
+}
+
+/// Values by slot.
+#[derive(Debug)]
+pub struct Column<T> {
+    chunks: Vec<Option<Chunk<T>>>,
+    extra: Option<Box<T>>,
+}
+
+#[derive(Debug)]
+struct Chunk<T> {
+    places: Box<[Option<T>]>,
+    taken: usize,
+}
+
+impl<T> Default for Column<T> {
+    fn default() -> Self {
+        Self { chunks: Vec::new(), extra: None }
+    }
+}
+
+impl<T> Column<T> {
+    #[must_use]
+    #[inline]
+    pub fn at(&self, slot: u32) -> Option<&T> {
+        let (chunk, place) = split(slot);
+        let Some(chunk) = self.chunks.get(chunk) else {
+            return self.extra.as_deref().filter(|_| slot == EXTRA_SLOT);
+        };
+        chunk.as_ref()?.places[place].as_ref()
+    }
+
+    #[must_use]
+    #[inline]
+    pub fn at_mut(&mut self, slot: u32) -> Option<&mut T> {
+        let (chunk, place) = split(slot);
+        let Some(chunk) = self.chunks.get_mut(chunk) else {
+            return self.extra.as_deref_mut().filter(|_| slot == EXTRA_SLOT);
+        };
+        chunk.as_mut()?.places[place].as_mut()
+    }
+
+    #[inline]
+    pub(crate) fn prefetch(&self, slot: u32) {
+        let (chunk, place) = split(slot);
+        if let Some(Some(chunk)) = self.chunks.get(chunk) {
+            super::prefetch::prefetch(&chunk.places[place]);
+        }
+    }
+
+    /// Stores `value` in `slot`.
+    ///
+    /// # Panics
+    /// If the slot is in use.
+    pub fn put(&mut self, slot: u32, value: T) {
+        if slot == EXTRA_SLOT {
+            return assert!(self.extra.replace(Box::new(value)).is_none(), "slot {slot} is taken");
+        }
+        let (chunk, place) = split(slot);
+        if self.chunks.len() <= chunk {
+            self.chunks.resize_with(chunk + 1, || None);
+        }
+        let chunk = self.chunks[chunk]
+            .get_or_insert_with(|| Chunk { places: (0..CHUNK).map(|_| None).collect(), taken: 0 });
+        assert!(chunk.places[place].is_none(), "slot {slot} is taken");
+        chunk.places[place] = Some(value);
+        chunk.taken += 1;
+    }
+
+    /// Removes the value in `slot`.
+    pub fn take(&mut self, slot: u32) -> Option<T> {
+        if slot == EXTRA_SLOT {
+            return self.extra.take().map(|value| *value);
+        }
+        let (at, place) = split(slot);
+        let chunk = self.chunks.get_mut(at)?.as_mut()?;
+        let value = chunk.places[place].take()?;
+        chunk.taken -= 1;
+        if chunk.taken == 0 {
+            self.chunks[at] = None;
+            while matches!(self.chunks.last(), Some(None)) {
+                self.chunks.pop();
+            }
+        }
+        Some(value)
+    }
+
+    /// All slots in use are below this.
+    #[must_use]
+    pub fn slots(&self) -> u32 {
+        (self.chunks.len() * CHUNK) as u32
+    }
+
+    /// All values with their slots, ordered by slot.
+    pub fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
+        self.chunks.iter().enumerate().filter_map(|(at, chunk)| Some((at, chunk.as_ref()?))).flat_map(
+            |(at, chunk)| {
+                let places = chunk.places.iter().enumerate();
+                places.filter_map(move |(place, value)| Some(((at * CHUNK + place) as u32, value.as_ref()?)))
+            },
+        )
+    }
+}
+
+/// # Panics
+/// If the slot is not in use.
+impl<T> Index<u32> for Column<T> {
+    type Output = T;
+
+    #[inline]
+    #[track_caller]
+    fn index(&self, slot: u32) -> &T {
+        self.at(slot).expect("the slot is in use")
+    }
+}
+
+impl<T> IndexMut<u32> for Column<T> {
+    #[inline]
+    #[track_caller]
+    fn index_mut(&mut self, slot: u32) -> &mut T {
+        self.at_mut(slot).expect("the slot is in use")
+    }
+}
+
+const fn split(slot: u32) -> (usize, usize) {
+    (slot as usize / CHUNK, slot as usize % CHUNK)
+}
+
+/// A table that assigns slots. Each use of a slot has a unique number, so that an outdated id finds nothing.
+#[derive(Debug)]
+pub struct Table<T> {
+    /// `NonZeroU32` saves eight bytes per empty slot.
+    column: Column<(NonZeroU32, T)>,
+    free: BinaryHeap<Reverse<u32>>,
+    /// Slots from here on are unused since the table was last empty.
+    fresh: u32,
+    taken: usize,
+    uses: NonZeroU32,
+}
+
+impl<T> Default for Table<T> {
+    fn default() -> Self {
+        Self { column: Column::default(), free: BinaryHeap::new(), fresh: 0, taken: 0, uses: NonZeroU32::MIN }
+    }
+}
+
+impl<T> Table<T> {
+    /// Number of values.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.taken
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.taken == 0
+    }
+
+    /// The first slot that was never used since the table was last empty.
+    #[must_use]
+    pub fn end(&self) -> u32 {
+        self.fresh
+    }
+
+    /// Slot and use number that the next [`Table::insert`] will return.
+    #[must_use]
+    pub fn vacancy(&self) -> (u32, u32) {
+        (self.free.peek().map_or(self.fresh, |Reverse(slot)| *slot), self.uses.get())
+    }
+
+    /// Adds a value; returns its slot and use number.
+    pub fn insert(&mut self, value: T) -> (u32, u32) {
+        let ((slot, _), used) = (self.vacancy(), self.uses);
+        if self.free.pop().is_none() {
+            self.fresh += 1;
+        } else if self.free.len() < self.free.capacity() / 4 {
+            self.free.shrink_to(2 * self.free.len());
+        }
+        self.uses = used.checked_add(1).unwrap_or(NonZeroU32::MIN);
+        self.taken += 1;
+        self.column.put(slot, (used, value));
+        (slot, used.get())
+    }
+
+    /// The value in `slot`, regardless of the use number.
+    #[must_use]
+    #[inline]
+    pub fn at(&self, slot: u32) -> Option<&T> {
+        self.column.at(slot).map(|(_, value)| value)
+    }
+
+    #[must_use]
+    #[inline]
+    pub fn at_mut(&mut self, slot: u32) -> Option<&mut T> {
+        self.column.at_mut(slot).map(|(_, value)| value)
+    }
+
+    #[inline]
+    pub(crate) fn prefetch(&self, slot: u32) {
+        self.column.prefetch(slot);
+    }
+
+    /// Present use number of `slot`.
+    #[must_use]
+    #[inline]
+    pub fn used(&self, slot: u32) -> Option<u32> {
+        self.column.at(slot).map(|(used, _)| used.get())
+    }
+
+    /// Removes the value in `slot`.
+    pub fn remove(&mut self, slot: u32) -> Option<T> {
+        let (_, value) = self.column.take(slot)?;
+        self.taken -= 1;
+        if self.taken == 0 {
+            self.free = BinaryHeap::new();
+            self.fresh = 0;
+        } else {
+            self.free.push(Reverse(slot));
+        }
+        Some(value)
+    }
+
+    /// All values with slot and use number, ordered by slot.
+    pub fn iter(&self) -> impl Iterator<Item = (u32, u32, &T)> {
+        self.column.iter().map(|(slot, (used, value))| (slot, used.get(), value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn chunk_is_freed_with_its_last_value() {
+        let mut table = Table::default();
+        for n in 0..3 * CHUNK {
+            assert_eq!(table.insert(n).0, n as u32);
+        }
+        for slot in CHUNK..3 * CHUNK {
+            table.remove(slot as u32);
+        }
+        assert_eq!(table.column.chunks.len(), 1);
+        assert_eq!(table.insert(7).0, CHUNK as u32);
+    }
+
+    proptest! {
+        #[test]
+        fn agrees_with_a_map(steps in proptest::collection::vec((any::<bool>(), 0u32..40), 0..300)) {
+            let mut table = Table::default();
+            let mut map = BTreeMap::new();
+            for (add, slot) in steps {
+                if add {
+                    let expected = (0..).find(|slot| !map.contains_key(slot)).unwrap();
+                    let vacancy = table.vacancy();
+                    let (slot, used) = table.insert(slot);
+                    prop_assert_eq!((slot, used), vacancy);
+                    prop_assert_eq!(slot, expected);
+                    prop_assert!(map.values().all(|other| *other != used));
+                    map.insert(slot, used);
+                } else {
+                    prop_assert_eq!(table.remove(slot).is_some(), map.remove(&slot).is_some());
+                }
+                prop_assert_eq!(table.len(), map.len());
+                let all: Vec<_> = table.iter().map(|(slot, used, _)| (slot, used)).collect();
+                prop_assert_eq!(all, map.clone().into_iter().collect::<Vec<_>>());
+            }
+        }
+    }
+}

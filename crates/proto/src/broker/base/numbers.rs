@@ -1,0 +1,30 @@
+//! Serial numbers of a client's requests and deliveries. They wrap around, and are compared as in RFC 1982.
+
+macro_rules! serial_number {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+        pub struct $name(pub u32);
+
+        impl $name {
+            pub(crate) const fn plus(self, count: u32) -> Self {
+                Self(self.0.wrapping_add(count))
+            }
+
+            /// `later - self`, which is negative if `self` is the later one.
+            pub(crate) const fn distance(self, later: Self) -> i32 {
+                later.0.wrapping_sub(self.0).cast_signed()
+            }
+        }
+    };
+}
+
+serial_number! {
+    /// Counts the publishes, subscribes and unsubscribes of a client, from 1 on. Answers refer to it.
+    RequestNumber
+}
+
+serial_number! {
+    /// Counts the messages and gaps that were sent to a client, from 1 on. Acknowledgements refer to it.
+    DeliveryNumber
+}

@@ -1,0 +1,165 @@
+//! Routes: what the cluster metadata says about each partition, as one immutable snapshot for all shards.
+
+use crate::class::{ClassSet, PartitionId};
+use crate::ids::Replica;
+use multibeam_token::Revocations;
+use multibeam_wire::Generation;
+use multibeam_wire::limits::{ADDRESS_BYTES_MAX, ADDRESSES_MAX};
+use multibeam_wire::link::NodeId;
+use smallvec::SmallVec;
+use smol_str::SmolStr;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What the cluster metadata says about a partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct PartitionFacts {
+    pub generation: Generation,
+    /// Grows with each change of the record.
+    pub partition_epoch: u64,
+    /// Number of the present leadership.
+    pub leader_epoch: u64,
+    pub leader: Option<NodeId>,
+    /// Replicas that have every acknowledged message, sorted by node.
+    pub in_sync: Vec<Replica>,
+    /// Those of `in_sync` that are not members now.
+    pub absent: Vec<Replica>,
+    /// Replicas that the partition should have, first the one that should lead. All are members.
+    pub placed: Vec<Replica>,
+    /// With a smaller in-sync set, no publish is acknowledged.
+    pub min_in_sync: usize,
+    /// `min_in_sync` would be higher if the record was made now. The leader proposes the same set again.
+    pub is_outdated: bool,
+}
+
+#[cfg(test)]
+impl PartitionFacts {
+    /// A partition with two replicas, both in sync and required. The first one leads.
+    pub(crate) fn of_two(in_sync: [Replica; 2]) -> Self {
+        Self {
+            generation: Generation(1),
+            partition_epoch: 1,
+            leader_epoch: 1,
+            leader: Some(in_sync[0].node),
+            in_sync: in_sync.into(),
+            min_in_sync: 2,
+            ..Self::default()
+        }
+    }
+}
+
+/// A change of the partition record, for the controller.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Proposal {
+    /// The partition_epoch that the record must have.
+    pub if_epoch: u64,
+    /// The proposer, or the replica that it hands its leadership to.
+    pub leader: NodeId,
+    pub in_sync: Vec<Replica>,
+}
+
+/// See the module's documentation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Routes {
+    /// This process.
+    pub own: Replica,
+    /// Epoch of the metadata.
+    pub epoch: u64,
+    /// Set for a node without a cluster: the generation of all partitions, which it leads.
+    alone: Option<Generation>,
+    /// `None` until the cluster has set them. Then the node's configuration applies.
+    pub classes: Option<Arc<ClassSet>>,
+    pub revoked: Arc<Revocations>,
+    /// Ordered by node.
+    pub members: Vec<Replica>,
+    /// Former members, each with the epoch in which it was removed.
+    pub removed: BTreeMap<Replica, u64>,
+    partitions: BTreeMap<PartitionId, PartitionFacts>,
+    /// Client addresses of other nodes.
+    others: Vec<SmolStr>,
+}
+
+impl Routes {
+    #[must_use]
+    pub fn new(
+        own: Replica,
+        epoch: u64,
+        classes: Option<Arc<ClassSet>>,
+        partitions: BTreeMap<PartitionId, PartitionFacts>,
+    ) -> Self {
+        Self { own, epoch, classes, partitions, ..Self::default() }
+    }
+
+    /// Adds the client addresses of other nodes, in the order in which clients should try them.
+    #[must_use]
+    pub fn with_others(self, addresses: impl Iterator<Item = SmolStr>) -> Self {
+        let others = addresses.filter(|address| address.len() <= ADDRESS_BYTES_MAX).take(ADDRESSES_MAX);
+        Self { others: others.collect(), ..self }
+    }
+
+    pub(crate) fn others(&self) -> SmallVec<[&str; ADDRESSES_MAX]> {
+        self.others.iter().map(SmolStr::as_str).collect()
+    }
+
+    /// Routes of a node that leads all partitions, without other replicas.
+    #[must_use]
+    pub fn alone(own: Replica, generation: Generation) -> Self {
+        let routes = Self::new(own, generation.0, None, BTreeMap::new());
+        Self { alone: Some(generation), members: vec![own], ..routes }
+    }
+
+    pub(crate) fn is_member(&self, node: Replica) -> bool {
+        self.members.binary_search(&node).is_ok()
+    }
+
+    pub(crate) fn leader(&self, id: PartitionId) -> Option<NodeId> {
+        if self.alone.is_some() { Some(self.own.node) } else { self.partitions.get(&id)?.leader }
+    }
+
+    /// The record of a partition in a cluster.
+    pub(crate) fn record(&self, id: PartitionId) -> Option<&PartitionFacts> {
+        self.partitions.get(&id)
+    }
+
+    /// The records of all partitions.
+    pub fn iter(&self) -> impl Iterator<Item = (PartitionId, &PartitionFacts)> {
+        self.partitions.iter().map(|(id, facts)| (*id, facts))
+    }
+
+    /// Ids of all partitions that have a record.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = PartitionId> {
+        self.partitions.keys().copied()
+    }
+
+    /// The record of a partition. Without one, it has no leader yet.
+    #[must_use]
+    pub fn partition(&self, id: PartitionId) -> PartitionFacts {
+        if let Some(generation) = self.alone {
+            return PartitionFacts {
+                generation,
+                partition_epoch: 1,
+                leader_epoch: 1,
+                leader: Some(self.own.node),
+                in_sync: vec![self.own],
+                absent: Vec::new(),
+                placed: vec![self.own],
+                min_in_sync: 1,
+                is_outdated: false,
+            };
+        }
+        self.partitions.get(&id).cloned().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_that_do_not_fit_into_a_frame_are_left_out() {
+        let mut addresses = vec!["x".repeat(ADDRESS_BYTES_MAX + 1)];
+        addresses.extend((0..=ADDRESSES_MAX).map(|n| format!("n{n}:1")));
+        let routes = Routes::default().with_others(addresses.iter().map(SmolStr::new));
+        assert_eq!(routes.others()[..], addresses[1..=ADDRESSES_MAX]);
+    }
+}

@@ -1,0 +1,64 @@
+//! Units of work: a measure for what clients make a shard do, where time can't be measured.
+//!
+//! One unit is about 20 ns on current machines. A turn of the event loop handles input until a limit is reached;
+//! the rest waits for the next turn, see [`crate::ShardConfig::turn_work_max`]. So a client that causes
+//! expensive work delays others by a few turns at most, and its own further input by more.
+
+use std::time::Duration;
+
+/// Time that a unit takes, roughly.
+pub(crate) const UNIT: Duration = Duration::from_nanos(20);
+
+/// A frame or command: decoding, checks, the answer.
+pub(crate) const FRAME: u64 = 16;
+
+/// Storing one of the messages of a publish with keys.
+pub(crate) const MESSAGE: u64 = 32;
+
+/// One more topic log followed by a subscription, or one less.
+pub(crate) const SUBSCRIPTION: u64 = 8;
+
+/// A message added to the log of a filter.
+pub(crate) const MATCH: u64 = 4;
+
+/// A message sent to a reader on another shard or node.
+pub(crate) const READER: u64 = 8;
+
+/// A TLS record or a WebSocket frame.
+pub(crate) const PIECE: u64 = 16;
+
+/// Key exchange and signature of a TLS handshake.
+pub(crate) const HANDSHAKE: u64 = 7_500;
+
+/// Verifying the signature of a token.
+pub(crate) const SIGNATURE: u64 = 4_000;
+
+/// Parsing a token, or comparing a topic with the filters of one.
+pub(crate) const fn of_parsed(bytes: usize) -> u64 {
+    bytes as u64 / 8
+}
+
+/// Notifying the subscribers of a topic log, or a step of similar cost for so many items.
+pub(crate) const fn of_subscribers(count: usize) -> u64 {
+    count as u64 / 4
+}
+
+/// Returning memory to the system.
+pub(crate) const fn of_freed(bytes: usize) -> u64 {
+    bytes as u64 / 512
+}
+
+/// Staging output.
+pub(crate) const fn of_output(parts: usize, bytes: usize) -> u64 {
+    parts as u64 + of_bytes(bytes)
+}
+
+/// Copying a body.
+pub(crate) const fn of_bytes(bytes: usize) -> u64 {
+    bytes as u64 / 256
+}
+
+/// Number of recent messages in the rings among which a copy of a body is searched. With more, it is cheaper to copy it again.
+pub(crate) const fn look_back(bytes: usize) -> usize {
+    1 + bytes / 1024
+}

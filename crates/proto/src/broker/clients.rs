@@ -1,0 +1,417 @@
+//! [`Clients`]: one row for each connection, whatever protocol it speaks, and the decisions about who may connect.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `client` | the row: identity, rights, phase, and the three parts below |
+//! | `requests` | unanswered publishes and subscribes, and their answers |
+//! | `window` | deliveries that the client has not acknowledged |
+//! | `cursors` | the position of each subscription in its topic log |
+//! | `admission` | surge control, and the limits by address and subject |
+//! | `access` | tokens and rights |
+//! | `redirect` | asks clients to use another node |
+//!
+//! Nothing is queued as bytes here. An answer is a small value, and a delivery is a cursor that has not reached the end of its log.
+//! A protocol encodes both when its socket is writable.
+
+mod access;
+mod admission;
+mod client;
+pub(crate) mod cursors;
+mod redirect;
+pub(crate) mod requests;
+pub(crate) mod window;
+
+pub use access::{CONSOLE_PREFIX, Denial};
+pub(crate) use admission::{Admitted, Credentials};
+pub use client::Stall;
+pub(crate) use client::{Client, CloseDetail, Phase};
+pub(crate) use redirect::Redirects;
+
+use crate::broker::base::columns::Column;
+use crate::broker::base::identity::ClientAddress;
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{ClientSlot, Turn};
+use crate::broker::log::topic_log::SubscriberRef;
+use crate::broker::mail::Outbox;
+use crate::broker::mail::command::PublishResult;
+use crate::broker::partition::Reply;
+use crate::ids::{ConnectionId, ShardId};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use access::AccessChecks;
+use admission::Admission;
+use client::Gate;
+use cursors::Sub;
+use multibeam_wire::{CloseCode, ProducerId};
+use requests::Answer;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::{Index, IndexMut};
+use window::Runs;
+
+/// The state that [`Clients`] works on. Indexing by slot panics if the slot has no client.
+#[derive(Debug, Default)]
+pub(crate) struct ClientsState {
+    rows: Column<Client>,
+    runs: Runs,
+    /// Clients whose output, deadline or stall may have changed.
+    touched: VecDeque<ConnectionId>,
+    /// For each thread, the clients that wait for a free slot in the ring to it.
+    awaiting_ring: Vec<VecDeque<ConnectionId>>,
+    /// Clients whose further input waits for the next turn.
+    awaiting_turn: Vec<ConnectionId>,
+    /// The client whose input is being handled, and the value of [`Turn::work`] at which its share ends.
+    reading: Option<(ConnectionId, u64)>,
+    /// Few clients have one at any time, so it is not part of the row.
+    close_details: BTreeMap<ClientSlot, CloseDetail>,
+    redirects: Redirects,
+    admission: Admission,
+    checks: AccessChecks,
+    /// Whether the node is stopping.
+    is_stopping: bool,
+}
+
+/// The clients of a shard, with the owners that they use.
+pub(crate) struct Clients<'a> {
+    pub(crate) state: &'a mut ClientsState,
+    pub(crate) turn: &'a mut Turn,
+    pub(crate) outbox: &'a mut Outbox,
+}
+
+/// A client, with the shared state that is needed to make its output.
+pub(crate) struct ClientOutput<'a> {
+    pub(crate) client: &'a mut Client,
+    pub(crate) runs: &'a mut Runs,
+    pub(crate) redirects: &'a Redirects,
+    pub(crate) close_detail: Option<&'a CloseDetail>,
+}
+
+impl Index<ClientSlot> for ClientsState {
+    type Output = Client;
+
+    #[inline]
+    #[track_caller]
+    fn index(&self, slot: ClientSlot) -> &Client {
+        &self.rows[slot]
+    }
+}
+
+impl IndexMut<ClientSlot> for ClientsState {
+    #[inline]
+    #[track_caller]
+    fn index_mut(&mut self, slot: ClientSlot) -> &mut Client {
+        &mut self.rows[slot]
+    }
+}
+
+impl ClientsState {
+    pub(crate) fn new(threads: usize) -> Self {
+        Self { awaiting_ring: vec![VecDeque::new(); threads], ..Self::default() }
+    }
+
+    /// `None` if the connection is gone.
+    #[inline]
+    pub(crate) fn get(&self, id: ConnectionId) -> Option<&Client> {
+        self.rows.at(id.slot).filter(|client| client.generation == id.generation)
+    }
+
+    #[inline]
+    pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Client> {
+        self.rows
+            .at_mut(id.slot)
+            .filter(|client| client.generation == id.generation || mutations::on(Mutation::StaleToken))
+    }
+
+    /// The client in a slot, if there is one, with its id.
+    pub(crate) fn at(&self, slot: ClientSlot) -> Option<(ConnectionId, &Client)> {
+        self.rows.at(slot).map(|client| (ConnectionId { slot, generation: client.generation }, client))
+    }
+
+    /// The id of the client in a slot.
+    #[inline]
+    pub(crate) fn id(&self, slot: ClientSlot) -> ConnectionId {
+        ConnectionId { slot, generation: self[slot].generation }
+    }
+
+    /// `None` if the subscription has ended.
+    pub(crate) fn sub(&self, subscriber: SubscriberRef) -> Option<&Sub> {
+        self.rows.at(subscriber.client)?.cursors.at(subscriber.sub)
+    }
+
+    /// All slots in use are below this.
+    pub(crate) fn slots(&self) -> u32 {
+        self.rows.slots()
+    }
+
+    /// All clients but the internal one.
+    pub(crate) fn ids(&self) -> Vec<ConnectionId> {
+        self.rows.iter().map(|(slot, client)| ConnectionId { slot, generation: client.generation }).collect()
+    }
+
+    #[inline]
+    pub(crate) fn prefetch(&self, slot: ClientSlot) {
+        self.rows.prefetch(slot);
+    }
+
+    #[inline]
+    pub(crate) fn for_output(&mut self, slot: ClientSlot) -> ClientOutput<'_> {
+        let client = &mut self.rows[slot];
+        let close_detail = client.close_code().and_then(|_| self.close_details.get(&slot));
+        ClientOutput { client, runs: &mut self.runs, redirects: &self.redirects, close_detail }
+    }
+
+    /// Adds the internal client, which needs no admission.
+    pub(crate) fn open_internal(&mut self, id: ConnectionId, producer: ProducerId, now: Time) {
+        let mut client = Client::new(id.generation, now);
+        client.set_producer(producer);
+        client.phase = Phase::Open;
+        self.rows.put(id.slot, client);
+    }
+
+    /// The connection exceeds the limit of the shard, and will be refused when it asks for admission.
+    pub(crate) fn mark_surplus(&mut self, id: ConnectionId) {
+        self.get_mut(id).into_iter().for_each(|client| client.gate = Gate::Full);
+    }
+
+    /// Sets the address of a client, unless it was counted for another one already.
+    pub(crate) fn set_address(&mut self, id: ConnectionId, address: ClientAddress) {
+        self.get_mut(id)
+            .filter(|client| !client.was_connected)
+            .into_iter()
+            .for_each(|client| client.address = address);
+    }
+
+    /// Lets the event loop check the client in this slot.
+    #[inline]
+    pub(crate) fn touch(&mut self, slot: ClientSlot) {
+        let client = &mut self.rows[slot];
+        if !std::mem::replace(&mut client.is_touched, true) {
+            self.touched.push_back(ConnectionId { slot, generation: client.generation });
+        }
+    }
+
+    /// A subscription has something to deliver, unless it has not started yet.
+    #[inline]
+    pub(crate) fn wake(&mut self, subscriber: SubscriberRef) {
+        let client = &mut self.rows[subscriber.client];
+        if !client.cursors[subscriber.sub].is_waiting()
+            && client.cursors.push_pending(subscriber.sub)
+            && !std::mem::replace(&mut client.is_touched, true)
+        {
+            self.touched.push_back(ConnectionId { slot: subscriber.client, generation: client.generation });
+        }
+    }
+
+    /// The next client whose output, deadline or stall may have changed.
+    #[inline]
+    pub(crate) fn poll_touched(&mut self) -> Option<ConnectionId> {
+        loop {
+            let id = self.touched.pop_front()?;
+            if let Some(client) = self.get_mut(id) {
+                client.is_touched = false;
+                return Some(id);
+            }
+        }
+    }
+
+    /// Queues an answer for a client.
+    pub(crate) fn answer(&mut self, slot: ClientSlot, answer: Answer) {
+        self[slot].requests.answer(answer);
+        self.touch(slot);
+    }
+
+    /// Ends the stall of a client if it is of this kind. Returns false if it is not, or if the client has left.
+    fn resume(&mut self, id: ConnectionId, stall: Stall) -> bool {
+        let is_resumed =
+            self.get_mut(id).is_some_and(|client| client.stalled.take_if(|known| *known == stall).is_some());
+        if is_resumed {
+            self.touch(id.slot);
+        }
+        is_resumed
+    }
+
+    /// Moves a client to [`Phase::Closing`]. Returns false if it is closing already. The caller ends its subscriptions.
+    pub(crate) fn begin_close(&mut self, slot: ClientSlot, code: CloseCode) -> bool {
+        let client = &mut self[slot];
+        if client.close_code().is_some() {
+            return false;
+        }
+        (client.phase, client.stalled) = (Phase::Closing(code), None);
+        self.touch(slot);
+        true
+    }
+
+    /// Sets what a closing client is told besides its close code.
+    pub(crate) fn set_close_detail(&mut self, slot: ClientSlot, detail: CloseDetail) {
+        self.close_details.insert(slot, detail);
+    }
+
+    /// From now on, new clients are closed at once.
+    pub(crate) const fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
+    pub(crate) const fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    /// Applies an acknowledgement of `count` more deliveries, and the window in bytes that comes with it.
+    #[inline]
+    pub(crate) fn acknowledge(&mut self, slot: ClientSlot, count: u32, window: u32, now: Time) {
+        let client = &mut self.rows[slot];
+        client.window.acknowledge(&mut self.runs, count, window, now);
+        client.is_blocked = false;
+    }
+
+    /// Whether work was left for the next turn.
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.awaiting_turn.is_empty() || self.checks.has_backlog()
+    }
+
+    pub(crate) fn release_memory(&mut self) {
+        self.runs.shrink();
+        self.touched = VecDeque::new();
+    }
+
+    pub(crate) fn invariants(&self, turn: &Turn) {
+        let rows = || self.rows.iter().map(|(_, client)| client);
+        assert_eq!(rows().count() as u64, turn.stats.load(Stat::Connections), "connections are miscounted");
+        let sessions = rows().filter(|client| client.was_connected).count();
+        assert_eq!(sessions as u64, turn.stats.load(Stat::Sessions), "sessions are miscounted");
+        for client in rows().filter(|client| client.phase != Phase::Open) {
+            assert!(
+                client.cursors.iter().next().is_none(),
+                "a client has subscriptions in phase {:?}",
+                client.phase
+            );
+        }
+        assert!(
+            self.close_details.keys().all(|slot| self[*slot].close_code().is_some()),
+            "an open client has a close detail"
+        );
+        self.admission.invariants(rows());
+    }
+}
+
+impl Clients<'_> {
+    /// Adds a connection that was just accepted.
+    pub(crate) fn open(&mut self, id: ConnectionId, now: Time) {
+        self.state.rows.put(id.slot, Client::new(id.generation, now));
+        self.turn.stats.add(Stat::Connections, 1);
+        if self.state.is_stopping {
+            self.state.begin_close(id.slot, CloseCode::Shutdown);
+        }
+    }
+
+    /// Removes a client without subscriptions. Returns its row, unless it has neither been a session nor been refused.
+    pub(crate) fn remove(&mut self, id: ConnectionId) -> Option<Client> {
+        let mut client = self.state.rows.take(id.slot).expect("the slot has a client");
+        self.state.admission.uncount(&client);
+        client.window.release_all(&mut self.state.runs);
+        let connections = u64::from(!id.is_internal());
+        self.turn.stats.sub(Stat::Connections, connections);
+        self.turn.stats.add(Stat::Closed, connections);
+        self.turn.stats.sub(Stat::Sessions, client.was_connected.into());
+        let is_refused = self.state.close_details.remove(&id.slot).is_some();
+        (client.was_connected || is_refused).then_some(client)
+    }
+
+    /// Resumes the clients that have waited for this turn: for their share of it, or for admission.
+    pub(crate) fn begin_turn(&mut self, now: Time) {
+        self.state.reading = None;
+        self.admit_waiting(now);
+        for id in std::mem::take(&mut self.state.awaiting_turn) {
+            self.state.resume(id, Stall::Turn);
+        }
+    }
+
+    /// Stalls a client until the next turn if its input has used up its share of this one. Input that comes in many pieces has
+    /// one share, and the first request in a turn is always handled.
+    #[inline]
+    pub(crate) fn check_share(&mut self, id: ConnectionId) -> Result<(), Stall> {
+        let Some((_, work_max)) = self.state.reading.filter(|(reading, _)| *reading == id) else {
+            self.state.reading = Some((id, self.turn.end_of_share().min(self.turn.config.turn_work_max)));
+            return Ok(());
+        };
+        if self.turn.work < work_max || mutations::on(Mutation::WorkUnlimited) {
+            Ok(())
+        } else {
+            Err(Stall::Turn)
+        }
+    }
+
+    /// Stops reading the input of a client until the cause is gone.
+    pub(crate) fn stall(&mut self, id: ConnectionId, stall: Stall) {
+        match stall {
+            Stall::RingFull(to) => {
+                self.turn.stats.add(Stat::RingFull, 1);
+                self.state.awaiting_ring[usize::from(to.0)].push_back(id);
+            }
+            Stall::Turn => {
+                self.turn.stats.add(Stat::TurnFull, 1);
+                self.state.awaiting_turn.push(id);
+            }
+            Stall::Requests | Stall::Admission => {}
+        }
+        self.state[id.slot].stalled = Some(stall);
+        self.state.touch(id.slot);
+    }
+
+    /// Resumes as many of the clients that wait for the ring to `to` as it has free slots. Returns whether some still wait.
+    pub(crate) fn resume_for_ring(&mut self, to: ShardId) -> bool {
+        let (at, mut free) = (usize::from(to.0), self.outbox.quotas().requests(to));
+        while free > 0
+            && let Some(id) = self.state.awaiting_ring[at].pop_front()
+        {
+            free -= usize::from(self.state.resume(id, Stall::RingFull(to)));
+        }
+        !self.state.awaiting_ring[at].is_empty()
+    }
+
+    /// Resumes a client that had too many unanswered requests, if it has fewer now.
+    #[inline]
+    pub(crate) fn resume_for_requests(&mut self, id: ConnectionId) {
+        let client = &self.state[id.slot];
+        if client.stalled == Some(Stall::Requests) && !client.requests.are_full(&self.turn.config) {
+            self.state.resume(id, Stall::Requests);
+        }
+    }
+
+    /// Passes the result of a publish on to its client.
+    pub(crate) fn handle_reply(&mut self, reply: Reply) {
+        let request = match reply {
+            Reply::One(id, request, result) => return self.end_publish(id, request, result),
+            Reply::Request(request) => request,
+        };
+        let (id, number) = (request.connection, request.request);
+        if request.keys.is_empty() {
+            self.end_publish(id, number, request.results[0]);
+        } else if self.is_awaited(id, number) {
+            let results = request.keys.iter().map(|(index, _)| *index).zip(request.results.iter().copied());
+            if self.state[id.slot].requests.end_keys(number, results) {
+                self.publish_answered(id);
+            }
+        }
+        self.outbox.release_request(request);
+    }
+
+    /// Answers a publish without keys.
+    pub(crate) fn end_publish(&mut self, id: ConnectionId, request: RequestNumber, result: PublishResult) {
+        if self.is_awaited(id, request) {
+            self.state[id.slot].requests.end_publish(request, result);
+            self.publish_answered(id);
+        }
+    }
+
+    /// False if the client has left, or was already told that the deadline of the request has passed.
+    fn is_awaited(&mut self, id: ConnectionId, request: RequestNumber) -> bool {
+        let client = self.state.get_mut(id);
+        self.turn.stats.add(Stat::StaleCommands, u64::from(client.is_none()));
+        client.is_some_and(|client| client.requests.waits(request))
+    }
+
+    fn publish_answered(&mut self, id: ConnectionId) {
+        self.resume_for_requests(id);
+        self.state.touch(id.slot);
+    }
+}

@@ -1,0 +1,429 @@
+//! Admission of new clients: surge control, and the limits by address and subject.
+//!
+//! ```text
+//!  handshake ─► token bucket ──────────────────────────────────────► its token is checked ─► open
+//!                    │ empty                                     ▲
+//!                    └─► queue of new or of returning clients ───┘
+//!                              │ full, or waited too long
+//!                              └─► refused, with another node that has capacity, or a retry-after time
+//! ```
+//!
+//! Retry-after times are handed out at seven eighths of the rate, and the queue of returning clients gets at least that share of the
+//! tokens. So a client that returns on time is admitted, however many new ones arrive. Within a queue, addresses are served
+//! round-robin, and the address with the most clients is refused first. That also limits a client that falsely claims to return.
+//!
+//! The operating system chooses the shard of a connection, so a client may return at another shard than the one that refused it.
+//! Only the node as a whole gets returning clients at the planned pace. A shard that gets more than its share borrows tokens from the
+//! others, which would spend them on new clients.
+
+use super::client::Gate;
+use super::requests::Answer;
+use super::{Client, Clients, ClientsState, CloseDetail, Phase, Stall};
+use crate::broker::base::config::CONNECTIONS_UNCOUNTED;
+use crate::broker::base::identity::ClientAddress;
+use crate::broker::base::round_robin::RoundRobin;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{Turn, work};
+use crate::broker::mail::command::{Command, Redirect, Room};
+use crate::ids::{ConnectionId, ShardId};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_token::Authorization;
+use multibeam_wire::limits::ADDRESSES_MAX;
+use multibeam_wire::{CloseCode, ProducerId};
+use smol_str::SmolStr;
+use std::cmp::Reverse;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::time::Duration;
+
+const SECOND_NS: u64 = 1_000_000_000;
+
+/// One in this many admissions is kept for new clients.
+const NEW_EACH: u64 = 8;
+
+/// The longest retry-after time. With the default rate, it is that of the five millionth client.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
+
+/// A client that is refused at a limit of connections returns after one to two times this.
+const LIMIT_PAUSE: Duration = Duration::from_secs(5);
+
+/// What a client presents when it connects.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Credentials<'a> {
+    /// Empty for an anonymous client.
+    pub(crate) token: &'a str,
+    /// Identifies its publishes for deduplication.
+    pub(crate) producer: ProducerId,
+    /// It was refused before, and has waited for its retry-after time.
+    pub(crate) is_returning: bool,
+    /// It wants a receipt with the position of each message that it publishes.
+    pub(crate) wants_receipts: bool,
+    /// It wants to know the addresses of other nodes.
+    pub(crate) wants_nodes: bool,
+}
+
+/// The result of a handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admitted {
+    Yes,
+    /// The client is stalled. The handshake has to be repeated when it is resumed.
+    Later,
+    /// The client is closing.
+    No,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Admission {
+    bucket: Bucket,
+    new: Queue,
+    returning: Queue,
+    admitted: u64,
+    /// Tokens of other shards, by the time from which each may be used. At most one for each returning client.
+    borrowed: BinaryHeap<Reverse<Time>>,
+    /// Number of requests for such tokens, which go to the other shards round-robin.
+    borrow_requests: u64,
+    /// When the next client that is refused may return, in nanoseconds.
+    retry_ns: u64,
+    /// The same for addresses that fill most of a queue, so that they do not postpone the return of others.
+    crowd_retry_ns: u64,
+    /// Other nodes with spare capacity, each with the rate at which clients may be sent there.
+    other_nodes: Vec<(SmolStr, u32, Bucket)>,
+    by_address: BTreeMap<ClientAddress, u32>,
+    by_subject: BTreeMap<SmolStr, u32>,
+}
+
+type Queue = RoundRobin<ConnectionId, ClientAddress>;
+
+/// Token bucket that holds the tokens of one second, or one token.
+#[derive(Clone, Copy, Debug, Default)]
+struct Bucket {
+    full_at_ns: u64,
+}
+
+impl Bucket {
+    fn next_token(self, interval_ns: u64) -> Time {
+        Time(self.full_at_ns.saturating_sub(SECOND_NS.saturating_sub(interval_ns)).div_ceil(1000))
+    }
+
+    fn take(&mut self, interval_ns: u64, now: Time) -> bool {
+        let has_token = self.next_token(interval_ns) <= now;
+        if has_token {
+            self.reserve(interval_ns, now);
+        }
+        has_token
+    }
+
+    /// Takes the next token, even if it is not there yet. Returns the time from which it may be used.
+    fn reserve(&mut self, interval_ns: u64, now: Time) -> Time {
+        let at = self.next_token(interval_ns);
+        self.full_at_ns = self.full_at_ns.max(now.0.saturating_mul(1000)).saturating_add(interval_ns);
+        at
+    }
+}
+
+impl Admission {
+    fn waiting(&self) -> usize {
+        self.new.len() + self.returning.len()
+    }
+
+    /// Whether more returning clients wait for this shard's own tokens than it has in a second.
+    fn is_lagging(&self, interval_ns: u64) -> bool {
+        self.returning.len().saturating_sub(self.borrowed.len()) as u64 > SECOND_NS / interval_ns
+    }
+
+    fn next_token(&self, interval_ns: u64) -> Time {
+        let own = self.bucket.next_token(interval_ns);
+        self.borrowed.peek().map_or(own, |Reverse(at)| own.min(*at))
+    }
+
+    /// The next waiting client, for a token that is due.
+    fn pop(&mut self, interval_ns: u64, now: Time) -> Option<ConnectionId> {
+        // Returning clients come as fast as their share serves them, so chance alone would fill their queue.
+        let is_lagging = self.is_lagging(interval_ns) || self.has_borrowed(now);
+        let is_for_new =
+            (self.admitted.is_multiple_of(NEW_EACH) && !is_lagging) || mutations::on(Mutation::SlotNotKept);
+        if self.returning.is_empty() || (is_for_new && !self.new.is_empty()) {
+            self.new.pop()
+        } else {
+            self.returning.pop()
+        }
+    }
+
+    /// Uses a token that is due, a borrowed one first.
+    fn take_token(&mut self, interval_ns: u64, now: Time) {
+        if self.has_borrowed(now) {
+            self.borrowed.pop();
+        } else {
+            self.bucket.reserve(interval_ns, now);
+        }
+        self.admitted += 1;
+    }
+
+    fn has_borrowed(&self, now: Time) -> bool {
+        self.borrowed.peek().is_some_and(|Reverse(at)| *at <= now)
+    }
+
+    /// Stops counting a client for its address and its subject.
+    pub(super) fn uncount(&mut self, client: &Client) {
+        if client.gate == Gate::Counted {
+            decrement(&mut self.by_address, client.address);
+        }
+        if let Some(authorization) = client.authorization() {
+            decrement(&mut self.by_subject, authorization.subject.clone());
+        }
+    }
+
+    pub(super) fn invariants<'a>(&self, clients: impl Iterator<Item = &'a Client>) {
+        let count = |(addresses, subjects), client: &Client| {
+            (
+                addresses + u32::from(client.gate == Gate::Counted),
+                subjects + u32::from(client.authorization.is_some()),
+            )
+        };
+        let counted = (self.by_address.values().sum::<u32>(), self.by_subject.values().sum::<u32>());
+        assert_eq!(
+            counted,
+            clients.fold((0, 0), count),
+            "the clients of addresses or subjects are miscounted"
+        );
+    }
+}
+
+/// The time between two tokens, for one shard's share of a rate.
+fn interval_ns(turn: &Turn, per_second: u32) -> u64 {
+    SECOND_NS * u64::from(turn.setup.shards) / u64::from(per_second.max(1))
+}
+
+impl ClientsState {
+    /// Number of clients that wait for admission.
+    pub(crate) fn awaiting_admission(&self) -> usize {
+        self.admission.waiting()
+    }
+
+    /// When the next of them can be admitted.
+    pub(crate) fn next_admission(&self, turn: &Turn) -> Option<Time> {
+        (self.admission.waiting() > 0)
+            .then(|| self.admission.next_token(interval_ns(turn, turn.config.admissions_per_second)))
+    }
+
+    /// Another shard has lent a token that may be used from this time on, or has none to lend.
+    pub(crate) fn handle_lent_admission(&mut self, at: Option<Time>) {
+        if self.admission.borrowed.len() < self.admission.returning.len() {
+            self.admission.borrowed.extend(at.map(Reverse));
+        }
+    }
+
+    /// Sets the nodes to which refused clients are sent.
+    pub(crate) fn set_other_nodes(&mut self, nodes: &Room) {
+        let before = std::mem::take(&mut self.admission.other_nodes);
+        let bucket = |address: &SmolStr| before.iter().find(|known| known.0 == *address).map(|known| known.2);
+        let node =
+            |(address, rate): &(SmolStr, u32)| (address.clone(), *rate, bucket(address).unwrap_or_default());
+        self.admission.other_nodes = nodes.iter().take(ADDRESSES_MAX).map(node).collect();
+    }
+}
+
+impl Clients<'_> {
+    fn interval_ns(&self) -> u64 {
+        interval_ns(self.turn, self.turn.config.admissions_per_second)
+    }
+
+    /// Decides about the handshake of a client. If it is admitted, it is open and has [`Answer::Connected`].
+    pub(crate) fn connect(&mut self, id: ConnectionId, credentials: &Credentials<'_>, now: Time) -> Admitted {
+        if self.state.redirects.all() == Redirect::Closed {
+            self.state.begin_close(id.slot, CloseCode::Excluded);
+            return Admitted::No;
+        }
+        if self.state[id.slot].gate == Gate::Full {
+            return self.refuse_at_limit(id, CloseCode::ConnectionsMax, now);
+        }
+        if !self.take_token(id, now) {
+            return self.queue(id, credentials.is_returning, now);
+        }
+        let authorization = match self.authenticate(credentials.token, now) {
+            Ok(authorization) => authorization.map(Box::new),
+            Err(error) => {
+                self.state.begin_close(id.slot, error.close_code());
+                self.state.report_denial(id, &error);
+                return Admitted::No;
+            }
+        };
+        self.state[id.slot].set_producer(credentials.producer);
+        if let Err(code) = self.count(id, authorization.as_deref()) {
+            self.turn.random.below(256);
+            return self.refuse_at_limit(id, code, now);
+        }
+        let client = &mut self.state.rows[id.slot];
+        (client.phase, client.was_connected, client.authorization) = (Phase::Open, true, authorization);
+        if self.state.redirects.all() == Redirect::None {
+            self.state.redirects.mark_seen(client);
+        }
+        client.requests.wants_receipts = credentials.wants_receipts;
+        client.requests.answer(Answer::Connected { names_nodes: credentials.wants_nodes });
+        if client.authorization.is_some() {
+            client.requests.answer_token();
+        }
+        self.turn.stats.add(Stat::Sessions, 1);
+        Admitted::Yes
+    }
+
+    /// Whether the surge control lets a client pass now.
+    fn take_token(&mut self, id: ConnectionId, now: Time) -> bool {
+        let interval_ns = self.interval_ns();
+        let has_token = self.state[id.slot].gate == Gate::Admitted
+            || (self.state.admission.waiting() == 0 && self.state.admission.bucket.take(interval_ns, now))
+            || mutations::on(Mutation::BucketIgnored);
+        self.turn.stats.add(if has_token { Stat::Admitted } else { Stat::AdmissionsDelayed }, 1);
+        has_token
+    }
+
+    /// Lets a client wait for a token. If the queue is full, its last client is refused, which may be this one.
+    fn queue(&mut self, id: ConnectionId, is_returning: bool, now: Time) -> Admitted {
+        self.state[id.slot].gate = Gate::Queued;
+        let (interval_ns, address, admission) =
+            (self.interval_ns(), self.state[id.slot].address, &mut self.state.admission);
+        // A queue holds the clients of one second. That of returning clients holds two, because chance decides their shards.
+        let (queue, seconds, borrowed) = if is_returning && !mutations::on(Mutation::SlotNotKept) {
+            (&mut admission.returning, 2, admission.borrowed.len())
+        } else {
+            (&mut admission.new, 1, 0)
+        };
+        queue.push(address, id);
+        if queue.len() as u64 > (seconds * SECOND_NS / interval_ns).max(1) + borrowed as u64 {
+            let is_of_crowd = queue.lead_of_last() > queue.len() as u64 / 2;
+            if let Some(last) = queue.pop_last() {
+                self.refuse_in_surge(last, is_of_crowd && !mutations::on(Mutation::SlotsNotShared), now);
+            }
+        }
+        if is_returning && self.state.admission.is_lagging(interval_ns) {
+            self.borrow_admission();
+        }
+        if self.state[id.slot].close_code().is_some() { Admitted::No } else { Admitted::Later }
+    }
+
+    /// Asks another shard for a token. If that shard has none or its ring is full, the next returning client asks the next one.
+    fn borrow_admission(&mut self) {
+        let shards = u64::from(self.turn.setup.shards);
+        let Some(step) = self.state.admission.borrow_requests.checked_rem(shards - 1) else { return };
+        self.state.admission.borrow_requests += 1;
+        let to = ShardId(((u64::from(self.turn.setup.id.0) + 1 + step) % shards) as u16);
+        let quotas = self.outbox.quotas_mut();
+        if !mutations::on(Mutation::AdmissionsNotBorrowed)
+            && quotas.requests(to) > 0
+            && quotas.take_request(to)
+        {
+            self.outbox.send(to, Command::BorrowAdmission);
+        }
+    }
+
+    /// Lends the next token, unless the returning clients here would then wait for more than a second.
+    pub(crate) fn lend_admission(&mut self, to: ShardId, now: Time) {
+        let interval_ns = self.interval_ns();
+        let Admission { bucket, returning, .. } = &mut self.state.admission;
+        let served_at = bucket.next_token(interval_ns).max(now)
+            + Duration::from_nanos(returning.len() as u64 * interval_ns);
+        let at = (served_at < now + Duration::from_secs(1)).then(|| bucket.reserve(interval_ns, now));
+        self.outbox.send(to, Command::LentAdmission(at));
+    }
+
+    /// Resumes waiting clients while there are tokens.
+    pub(super) fn admit_waiting(&mut self, now: Time) {
+        if self.state.admission.waiting() == 0 {
+            return;
+        }
+        let (interval_ns, work_max) = (self.interval_ns(), self.turn.end_of_share());
+        while self.turn.work < work_max
+            && self.state.admission.next_token(interval_ns) <= now
+            && let Some(id) = self.state.admission.pop(interval_ns, now)
+        {
+            self.turn.work += work::SUBSCRIPTION;
+            if self.state.resume(id, Stall::Admission) {
+                self.state[id.slot].gate = Gate::Admitted;
+                self.state.admission.take_token(interval_ns, now);
+            }
+        }
+        if self.state.admission.waiting() == 0 {
+            // Saved tokens would add to the burst that the bucket allows.
+            self.state.admission.borrowed.clear();
+        }
+    }
+
+    /// Refuses a client in a queue, unless it has left or was closed meanwhile.
+    pub(crate) fn refuse_in_surge(&mut self, id: ConnectionId, is_of_crowd: bool, now: Time) {
+        if self.state.get(id).is_none_or(|client| client.phase != Phase::Connecting) {
+            return;
+        }
+        let (interval_ns, addresses, now_ns) =
+            (self.interval_ns(), self.other_nodes(now), now.0.saturating_mul(1000));
+        let admission = &mut self.state.admission;
+        let drained_ns = now_ns + (admission.waiting() as u64 + 1) * interval_ns;
+        let next_ns = if is_of_crowd { &mut admission.crowd_retry_ns } else { &mut admission.retry_ns };
+        let retry_ns = drained_ns.max(*next_ns);
+        let mut retry_after = Duration::from_nanos(retry_ns - now_ns);
+        if retry_after > RETRY_AFTER_MAX {
+            retry_after = Duration::from_secs(1 + self.turn.random.below(RETRY_AFTER_MAX.as_secs()));
+        } else if addresses.is_empty() && !mutations::on(Mutation::SameSlotForAll) {
+            *next_ns = retry_ns + interval_ns * NEW_EACH / (NEW_EACH - 1);
+        }
+        self.refuse(id, CloseCode::Surge, retry_after, addresses);
+    }
+
+    fn refuse_at_limit(&mut self, id: ConnectionId, code: CloseCode, now: Time) -> Admitted {
+        let addresses = if code == CloseCode::ConnectionsMax { self.other_nodes(now) } else { Vec::new() };
+        let retry_after = LIMIT_PAUSE + LIMIT_PAUSE * self.turn.random.below(1024) as u32 / 1024;
+        self.refuse(id, code, retry_after, addresses);
+        Admitted::No
+    }
+
+    fn refuse(&mut self, id: ConnectionId, code: CloseCode, retry_after: Duration, addresses: Vec<SmolStr>) {
+        self.turn.stats.add(Stat::Rejected, 1);
+        self.state.begin_close(id.slot, code);
+        let after_ms = retry_after.as_micros().div_ceil(1000) as u32;
+        self.state.set_close_detail(id.slot, CloseDetail::Retry { after_ms, addresses });
+        self.state.checks.report_close(id, code, code.sentence().to_owned());
+    }
+
+    /// Addresses for a client that is refused. It tries the first one, so it counts against the capacity of that node.
+    fn other_nodes(&mut self, now: Time) -> Vec<SmolStr> {
+        let nodes = &mut self.state.admission.other_nodes;
+        let has_capacity = |(_, rate, bucket): &mut (SmolStr, u32, Bucket)| {
+            bucket.take(interval_ns(self.turn, *rate), now) || mutations::on(Mutation::RoomUnlimited)
+        };
+        let first = nodes.iter_mut().position(has_capacity).unwrap_or(nodes.len());
+        nodes[first..].iter().map(|(address, ..)| address.clone()).collect()
+    }
+
+    /// Counts a client for its address and its subject, unless one of them has reached its limit.
+    fn count(&mut self, id: ConnectionId, authorization: Option<&Authorization>) -> Result<(), CloseCode> {
+        let (client, config) = (&mut self.state.rows[id.slot], &self.turn.config);
+        let Admission { by_address, by_subject, .. } = &mut self.state.admission;
+        let subject = authorization.map(|authorization| &authorization.subject);
+        if by_address.get(&client.address).is_some_and(|count| *count >= config.address_connections_max) {
+            return Err(CloseCode::AddressMax);
+        }
+        if subject
+            .and_then(|subject| by_subject.get(subject))
+            .is_some_and(|count| *count >= config.subject_connections_max)
+        {
+            return Err(CloseCode::SubjectMax);
+        }
+        if config.address_connections_max < CONNECTIONS_UNCOUNTED {
+            client.gate = Gate::Counted;
+            *by_address.entry(client.address).or_default() += 1;
+        }
+        if let Some(subject) = subject {
+            *by_subject.entry(subject.clone()).or_default() += 1;
+        }
+        Ok(())
+    }
+}
+
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, u32>, key: K) {
+    if let Entry::Occupied(mut count) = counts.entry(key) {
+        *count.get_mut() -= 1;
+        if *count.get() == 0 {
+            count.remove();
+        }
+    }
+}

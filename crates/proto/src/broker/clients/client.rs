@@ -1,0 +1,219 @@
+//! [`Client`]: what a shard knows about one connection, whatever protocol it speaks.
+//!
+//! ```text
+//!   Connecting ──admitted──► Open ──end of its input──► Ending ──all answered──► (closed by the event loop)
+//!        └────────────────────┴────────close code──────────┴──► Closing ──told──► (closed by the event loop)
+//! ```
+
+use super::cursors::Cursors;
+use super::requests::Requests;
+use super::window::Window;
+use crate::broker::base::config::ShardConfig;
+use crate::broker::base::identity::{ClientAddress, ClientInfo};
+use crate::broker::trace::latency::Tracing;
+use crate::broker::trace::why::Ending;
+use crate::ids::ShardId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_token::{Authorization, TokenError};
+use multibeam_wire::{CloseCode, ProducerId};
+use smol_str::SmolStr;
+use std::time::Duration;
+
+/// Longest wait for admission. The SDKs give up after 5 s.
+const QUEUED_MAX: Duration = Duration::from_secs(3);
+
+/// Time for the handshake of a client that will be refused. Few sockets are kept for those.
+const FULL_HANDSHAKE_MAX: Duration = Duration::from_secs(1);
+
+/// Why the input of a client is not read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stall {
+    /// The ring to this thread is full. The client is resumed when it has a free slot.
+    RingFull(ShardId),
+    /// The limit of unanswered requests is reached. The client is resumed by the next answer.
+    Requests,
+    /// Its input has used its share of this turn. The client is resumed in the next turn.
+    Turn,
+    /// Its handshake waits for the surge control. The client is resumed by a token of the bucket.
+    Admission,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// The handshake is not complete.
+    Connecting,
+    Open,
+    /// The client has shut down its sending direction. Its requests are answered until a deadline.
+    Ending,
+    /// The client gets its queued answers, and then this code.
+    Closing(CloseCode),
+}
+
+/// How far a client has come in the admission.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Gate {
+    New,
+    /// Its connection exceeds the limit of the shard.
+    Full,
+    Queued,
+    Admitted,
+    /// Admitted, and counted for its address.
+    Counted,
+}
+
+/// What a client is told besides its close code.
+#[derive(Debug)]
+pub(crate) enum CloseDetail {
+    Text(String),
+    /// It was not admitted, and should try again after this time, or at once at one of these nodes.
+    Retry {
+        after_ms: u32,
+        addresses: Vec<SmolStr>,
+    },
+}
+
+/// Its size determines the memory per connection, see `docs/CAPACITY.md`.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) requests: Requests,
+    pub(crate) window: Window,
+    pub(crate) cursors: Cursors,
+    /// The next delivery does not fit into its window. The next acknowledgement clears this.
+    pub(crate) is_blocked: bool,
+    pub(crate) is_in_group: bool,
+    /// What its latency sample waits for. This saves other deliveries a look at the samples.
+    pub(crate) tracing: Tracing,
+    /// Generation of its slot, see [`crate::ConnectionId`].
+    pub(super) generation: u32,
+    pub(super) phase: Phase,
+    pub(super) gate: Gate,
+    pub(super) stalled: Option<Stall>,
+    /// It is in the queue of clients that the event loop has to check.
+    pub(super) is_touched: bool,
+    /// It has been in [`Phase::Open`].
+    pub(super) was_connected: bool,
+    /// A missing right was logged.
+    pub(super) was_forbidden: bool,
+    /// The last change of the redirect that it was told, see [`super::Redirects`].
+    pub(super) redirect_seen: u8,
+    pub(super) address: ClientAddress,
+    /// `None` for a client without a token.
+    pub(super) authorization: Option<Box<Authorization>>,
+    /// An array, because a `u128` would raise the alignment of the whole row.
+    producer: [u8; 16],
+}
+
+impl Client {
+    pub(super) fn new(generation: u32, now: Time) -> Self {
+        Self {
+            requests: Requests::default(),
+            window: Window::new(now),
+            cursors: Cursors::default(),
+            is_blocked: false,
+            is_in_group: false,
+            tracing: Tracing::None,
+            generation,
+            phase: Phase::Connecting,
+            gate: Gate::New,
+            stalled: None,
+            is_touched: false,
+            was_connected: false,
+            was_forbidden: false,
+            redirect_seen: 0,
+            address: ClientAddress::UNKNOWN,
+            authorization: None,
+            producer: [0; 16],
+        }
+    }
+
+    pub(crate) const fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    pub(crate) const fn stalled(&self) -> Option<Stall> {
+        self.stalled
+    }
+
+    pub(crate) const fn was_connected(&self) -> bool {
+        self.was_connected
+    }
+
+    pub(crate) const fn address(&self) -> ClientAddress {
+        self.address
+    }
+
+    pub(crate) fn authorization(&self) -> Option<&Authorization> {
+        self.authorization.as_deref()
+    }
+
+    pub(crate) const fn producer(&self) -> ProducerId {
+        ProducerId(u128::from_ne_bytes(self.producer))
+    }
+
+    pub(super) const fn set_producer(&mut self, producer: ProducerId) {
+        self.producer = producer.0.to_ne_bytes();
+    }
+
+    pub(crate) fn info(&self) -> ClientInfo {
+        let subject = self.authorization().map(|authorization| authorization.subject.clone());
+        ClientInfo { id: self.producer().into(), subject, address: self.address }
+    }
+
+    /// Whether its input is still handled.
+    pub(crate) const fn accepts_input(&self) -> bool {
+        matches!(self.phase, Phase::Connecting | Phase::Open)
+    }
+
+    /// The client will send nothing more.
+    pub(crate) const fn end_input(&mut self) {
+        (self.phase, self.stalled) = (Phase::Ending, None);
+    }
+
+    pub(crate) const fn close_code(&self) -> Option<CloseCode> {
+        if let Phase::Closing(code) = self.phase { Some(code) } else { None }
+    }
+
+    /// `None` while it is open.
+    pub(crate) const fn ending(&self) -> Option<Ending> {
+        match self.phase {
+            Phase::Connecting | Phase::Open => None,
+            Phase::Ending => Some(Ending::Closed),
+            Phase::Closing(code) => Some(Ending::Code(code as u16)),
+        }
+    }
+
+    /// How long after the connection was accepted the handshake has to be complete, and the close code if it is not.
+    pub(crate) fn handshake_timeout(&self, config: &ShardConfig) -> (Duration, CloseCode) {
+        match self.gate {
+            Gate::New => (config.hello_timeout, CloseCode::HelloTimeout),
+            Gate::Full => (config.hello_timeout.min(FULL_HANDSHAKE_MAX), CloseCode::ConnectionsMax),
+            Gate::Queued => (QUEUED_MAX, CloseCode::Surge),
+            Gate::Admitted | Gate::Counted => (QUEUED_MAX + config.hello_timeout, CloseCode::HelloTimeout),
+        }
+    }
+
+    /// When the client is closed unless it acknowledges a delivery.
+    #[inline]
+    pub(crate) fn ack_deadline(&self, config: &ShardConfig) -> Option<Time> {
+        let factor = if mutations::on(Mutation::AckTimeoutNever) { 1000 } else { 1 };
+        self.window.waits_since().map(|since| since + config.ack_timeout * factor)
+    }
+
+    /// When its token expires.
+    #[inline]
+    pub(crate) fn token_deadline(&self, config: &ShardConfig) -> Option<Time> {
+        self.expiring_authorization().map(|authorization| config.access.time_of(authorization.expires_ms))
+    }
+
+    /// Fails if the client is open and its token has expired.
+    #[inline]
+    pub(crate) fn check_expiry(&self, config: &ShardConfig, now: Time) -> Result<(), TokenError> {
+        self.expiring_authorization()
+            .map_or(Ok(()), |authorization| authorization.check_expiry(config.access.wall_ms(now)))
+    }
+
+    fn expiring_authorization(&self) -> Option<&Authorization> {
+        self.authorization().filter(|_| self.phase == Phase::Open && !mutations::on(Mutation::ExpiryIgnored))
+    }
+}

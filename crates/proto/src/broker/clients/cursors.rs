@@ -1,0 +1,322 @@
+//! The subscriptions of a client: one cursor into a topic log for each, and a round-robin queue of those that have something to
+//! deliver.
+//!
+//! A subscription to a filter has one [`Sub`] for each partition, all with the same id. A `Sub` keeps its index, because its topic
+//! log refers to it.
+
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::{LogSlot, SubIndex};
+use multibeam_wire::{ChannelId, Position, SubscriptionId};
+use smallvec::SmallVec;
+use std::ops::{Index, IndexMut};
+
+/// In [`Sub::next`], the end of the queue. In [`Sub::log`], a free entry.
+const NONE: u32 = u32::MAX;
+
+/// In [`Sub::next`], a subscription that is not in the queue.
+const UNQUEUED: u32 = u32::MAX - 1;
+
+/// A subscription to one topic log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sub {
+    /// Chosen by the client.
+    pub(crate) id: SubscriptionId,
+    pub(crate) log: LogSlot,
+    /// Its index among the subscribers of that log.
+    pub(crate) subscriber: u32,
+    /// The next entry in the queue of pending subscriptions.
+    next: SubIndex,
+    /// The last position that was sent to the client. While it waits, the position at which it is to resume.
+    pub(crate) cursor: Position,
+    pub(crate) state: SubState,
+}
+
+// Each client has space for two of them.
+const _: () = assert!(size_of::<Sub>() == 48);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SubState {
+    Waiting(Waiting),
+    Active {
+        /// Tells its deliveries from those of the client's other subscriptions.
+        channel: ChannelId,
+        /// Index of the next message in the topic log.
+        next_index: u64,
+        has_delivered: bool,
+    },
+}
+
+/// A subscription that waits for the state of its topic log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Waiting {
+    pub(crate) start: StartKind,
+    /// `None` for the system subscription.
+    pub(crate) request: Option<RequestNumber>,
+    /// The request was answered without this partition, which starts later.
+    pub(crate) is_answered: bool,
+    /// Replies of the home shard that have to arrive before the state is newer than the subscription.
+    pub(crate) replies_needed: u8,
+}
+
+/// Where a subscription is to start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StartKind {
+    New,
+    Last,
+    First,
+    After,
+}
+
+impl Sub {
+    pub(crate) const fn new(
+        id: SubscriptionId,
+        (log, subscriber): (LogSlot, u32),
+        cursor: Position,
+        waiting: Waiting,
+    ) -> Self {
+        Self { id, log, subscriber, next: UNQUEUED, cursor, state: SubState::Waiting(waiting) }
+    }
+
+    pub(crate) const fn waiting(&self) -> Option<Waiting> {
+        if let SubState::Waiting(waiting) = self.state { Some(waiting) } else { None }
+    }
+
+    pub(crate) const fn waiting_mut(&mut self) -> Option<&mut Waiting> {
+        if let SubState::Waiting(waiting) = &mut self.state { Some(waiting) } else { None }
+    }
+
+    pub(crate) const fn is_waiting(&self) -> bool {
+        self.waiting().is_some()
+    }
+
+    /// The request of a waiting subscription.
+    pub(crate) fn request(&self) -> Option<RequestNumber> {
+        self.waiting()?.request
+    }
+
+    /// The position at which a waiting subscription is to resume, if it was given one.
+    pub(crate) fn resumes_at(&self) -> Option<Position> {
+        (self.waiting()?.start == StartKind::After).then_some(self.cursor)
+    }
+
+    pub(crate) const fn is_pending(&self) -> bool {
+        self.next != UNQUEUED
+    }
+
+    const fn is_free(&self) -> bool {
+        self.log == NONE
+    }
+}
+
+/// All subscriptions of a client. Indexing panics if there is no subscription at the index.
+#[derive(Debug)]
+pub(crate) struct Cursors {
+    /// The last entry is never free.
+    entries: SmallVec<[Sub; 2]>,
+    /// The ends of the queue of pending subscriptions.
+    first: SubIndex,
+    last: SubIndex,
+}
+
+impl Default for Cursors {
+    fn default() -> Self {
+        Self { entries: SmallVec::new(), first: NONE, last: NONE }
+    }
+}
+
+impl Index<SubIndex> for Cursors {
+    type Output = Sub;
+
+    #[inline]
+    #[track_caller]
+    fn index(&self, index: SubIndex) -> &Sub {
+        self.at(index).expect("the index has a subscription")
+    }
+}
+
+impl IndexMut<SubIndex> for Cursors {
+    #[inline]
+    #[track_caller]
+    fn index_mut(&mut self, index: SubIndex) -> &mut Sub {
+        self.entries
+            .get_mut(index as usize)
+            .filter(|sub| !sub.is_free())
+            .expect("the index has a subscription")
+    }
+}
+
+impl Cursors {
+    /// All indexes are below this, so it is an upper bound of the number of subscriptions.
+    pub(crate) fn end(&self) -> SubIndex {
+        self.entries.len() as SubIndex
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (SubIndex, &Sub)> {
+        (0..).zip(&self.entries).filter(|(_, sub)| !sub.is_free())
+    }
+
+    pub(crate) fn with_id(&self, id: SubscriptionId) -> impl Iterator<Item = (SubIndex, &Sub)> {
+        self.iter().filter(move |(_, sub)| sub.id == id)
+    }
+
+    /// Number of topic logs that unanswered requests of the client wait for.
+    pub(crate) fn unanswered(&self) -> usize {
+        self.iter()
+            .filter_map(|(_, sub)| sub.waiting())
+            .filter(|waiting| waiting.request.is_some() && !waiting.is_answered)
+            .count()
+    }
+
+    #[inline]
+    pub(crate) fn at(&self, index: SubIndex) -> Option<&Sub> {
+        self.entries.get(index as usize).filter(|sub| !sub.is_free())
+    }
+
+    /// The channel of a subscription. While it waits, it has one that no other subscription uses.
+    #[inline]
+    pub(crate) fn channel(&self, index: SubIndex) -> ChannelId {
+        match self[index].state {
+            SubState::Active { channel, .. } => channel,
+            SubState::Waiting(_) => ChannelId(u32::MAX - index),
+        }
+    }
+
+    pub(crate) fn add(&mut self, sub: Sub) -> SubIndex {
+        let Some(at) = self.entries.iter().position(Sub::is_free) else {
+            self.entries.push(sub);
+            return self.end() - 1;
+        };
+        self.entries[at] = sub;
+        at as SubIndex
+    }
+
+    /// Starts a waiting subscription after `cursor`. It gets the channel of its topic log, so that stored frames can be sent to it
+    /// unchanged, unless another subscription has that channel. It keeps its channel if it moves to another log.
+    pub(crate) fn start(&mut self, index: SubIndex, cursor: Position, next_index: u64) {
+        let shared = ChannelId(self[index].log);
+        let is_taken = self.iter().any(|(other, _)| self.channel(other) == shared);
+        let channel = if is_taken { self.channel(index) } else { shared };
+        (self[index].cursor, self[index].state) =
+            (cursor, SubState::Active { channel, next_index, has_delivered: false });
+    }
+
+    pub(crate) fn remove(&mut self, index: SubIndex) -> Sub {
+        self.remove_pending(index);
+        let sub = self[index];
+        self[index].log = NONE;
+        while self.entries.last().is_some_and(Sub::is_free) {
+            self.entries.pop();
+        }
+        if self.entries.is_empty() {
+            self.entries = SmallVec::new();
+        }
+        sub
+    }
+
+    pub(crate) const fn first_pending(&self) -> Option<SubIndex> {
+        if self.first == NONE { None } else { Some(self.first) }
+    }
+
+    /// The subscription after a pending one in the queue.
+    #[inline]
+    pub(crate) fn pending_after(&self, index: SubIndex) -> Option<SubIndex> {
+        Some(self[index].next).filter(|next| *next != NONE)
+    }
+
+    /// Appends a subscription to the queue. Returns false if it is pending already.
+    #[inline]
+    pub(crate) fn push_pending(&mut self, index: SubIndex) -> bool {
+        let sub = &mut self[index];
+        if sub.is_pending() {
+            return false;
+        }
+        sub.next = NONE;
+        match std::mem::replace(&mut self.last, index) {
+            NONE => self.first = index,
+            last => self[last].next = index,
+        }
+        true
+    }
+
+    pub(crate) fn clear_pending(&mut self) {
+        while let Some(first) = self.first_pending() {
+            self.remove_pending(first);
+        }
+    }
+
+    /// Removes a subscription from the queue, if it is there.
+    #[inline]
+    pub(crate) fn remove_pending(&mut self, index: SubIndex) {
+        let next = std::mem::replace(&mut self[index].next, UNQUEUED);
+        if next == UNQUEUED {
+            return;
+        }
+        let mut before = NONE;
+        if self.first == index {
+            self.first = next;
+        } else {
+            before = self.first;
+            while self[before].next != index {
+                before = self[before].next;
+            }
+            self[before].next = next;
+        }
+        if self.last == index {
+            self.last = before;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::{BTreeSet, VecDeque};
+
+    proptest! {
+        #[test]
+        fn queue_agrees_with_a_list(steps in proptest::collection::vec((0u8..4, 0u32..8), 0..200)) {
+            let mut subs = Cursors::default();
+            let mut taken = BTreeSet::new();
+            let mut queue = VecDeque::new();
+            for (kind, index) in steps {
+                match kind {
+                    0 if taken.len() < 8 => {
+                        let waiting = Waiting { start: StartKind::New, request: None, is_answered: false, replies_needed: 0 };
+                        let at = subs.add(Sub::new(SubscriptionId(1), (index, 0), Position::default(), waiting));
+                        prop_assert_eq!(Some(at), (0..).find(|at| !taken.contains(at)));
+                        subs.start(at, Position::default(), 0);
+                        taken.insert(at);
+                    }
+                    _ if !taken.contains(&index) => prop_assert!(subs.at(index).is_none()),
+                    1 => {
+                        subs.remove(index);
+                        taken.remove(&index);
+                        queue.retain(|other| *other != index);
+                    }
+                    2 => {
+                        let fresh = !queue.contains(&index);
+                        prop_assert_eq!(subs.push_pending(index), fresh);
+                        if fresh {
+                            queue.push_back(index);
+                        }
+                    }
+                    _ => {
+                        subs.remove_pending(index);
+                        queue.retain(|other| *other != index);
+                    }
+                }
+                let mut walked = VecDeque::new();
+                let mut at = subs.first_pending();
+                while let Some(index) = at {
+                    walked.push_back(index);
+                    at = subs.pending_after(index);
+                }
+                prop_assert_eq!(&walked, &queue);
+                prop_assert_eq!(subs.iter().count(), taken.len());
+                let channels: BTreeSet<_> = taken.iter().map(|index| subs.channel(*index)).collect();
+                prop_assert_eq!(channels.len(), taken.len(), "duplicate channel");
+            }
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Redirects ask clients to use another node: all of them while the node is isolated or about to stop, and some of them if it has
+//! more than its share.
+//!
+//! Each change that concerns all clients has a number, and each client remembers the last number that it was told. So nothing is
+//! queued, and a slow client only gets the latest change.
+
+use super::{Client, ClientsState, Phase};
+use crate::broker::base::{ClientSlot, Turn};
+use crate::broker::mail::command::Redirect;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_random::mix;
+use multibeam_wire::GoAwayReason;
+use multibeam_wire::limits::ADDRESSES_MAX;
+use smallvec::SmallVec;
+use smol_str::SmolStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Slots that are searched for clients to move: at least this many, and this many for each client.
+const SLOTS_MIN: u32 = 2048;
+const SLOTS_EACH: u32 = 64;
+
+/// Replaces the number of a change for a client that was chosen to move for the sake of balance.
+const BALANCED: u8 = u8::MAX;
+
+/// Clients that move for the sake of balance do so within this time, after which others are asked.
+const BALANCE_SPREAD: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(crate) struct Redirects {
+    all: Redirect,
+    /// Number of the latest change of `all`, or 0 if there was none. It wraps around, so a client that accepts no output during 254
+    /// changes misses the next one.
+    number: u8,
+    /// Nodes with fewer clients than their share.
+    balance_to: Arc<[SmolStr]>,
+    /// The last slot that was considered for a move to them.
+    balanced_slot: ClientSlot,
+}
+
+/// What a client is told about a redirect.
+pub(crate) struct Advice<'a> {
+    pub(crate) reason: GoAwayReason,
+    /// The node serves the client for at most this long.
+    pub(crate) deadline: Duration,
+    /// The client should not connect elsewhere any earlier. These times are evenly distributed among the clients.
+    pub(crate) retry_after_ms: u32,
+    pub(crate) addresses: SmallVec<[&'a str; ADDRESSES_MAX]>,
+}
+
+impl Redirects {
+    /// Whether a client has to be told about a redirect, or that one was withdrawn.
+    #[inline]
+    pub(crate) fn is_owed(&self, client: &Client) -> bool {
+        client.phase == Phase::Open && client.redirect_seen != self.number
+    }
+
+    /// The client was told what [`Redirects::advice`] has returned.
+    pub(crate) const fn mark_seen(&self, client: &mut Client) {
+        client.redirect_seen = self.number;
+    }
+
+    pub(super) const fn all(&self) -> Redirect {
+        self.all
+    }
+
+    /// What a client is owed.
+    pub(crate) fn advice<'a>(
+        &'a self,
+        id: ConnectionId,
+        client: &Client,
+        turn: &'a Turn,
+        now: Time,
+    ) -> Advice<'a> {
+        let (reason, deadline, spread, addresses) = match self.all {
+            Redirect::Isolated | Redirect::Closed => (
+                GoAwayReason::Isolated,
+                turn.config.goaway_spread,
+                turn.config.goaway_spread,
+                turn.routes().others(),
+            ),
+            Redirect::Drain { until, within } => {
+                (GoAwayReason::Drain, until.since(now), within, turn.routes().others())
+            }
+            Redirect::None if client.redirect_seen == BALANCED => {
+                let addresses = self.balance_to.iter().map(SmolStr::as_str).take(ADDRESSES_MAX).collect();
+                (GoAwayReason::Balance, Duration::ZERO, BALANCE_SPREAD, addresses)
+            }
+            Redirect::None => (GoAwayReason::Withdrawn, Duration::ZERO, Duration::ZERO, SmallVec::new()),
+        };
+        let key = u64::from(id.slot) << 32 ^ u64::from(id.generation) ^ turn.setup.seed;
+        let retry_after_ms =
+            u32::try_from((u128::from(mix(key)) * spread.as_millis()) >> 64).unwrap_or(u32::MAX);
+        Advice { reason, deadline, retry_after_ms, addresses }
+    }
+}
+
+impl ClientsState {
+    pub(crate) const fn redirects(&self) -> &Redirects {
+        &self.redirects
+    }
+
+    /// Redirects all clients to other nodes, or withdraws that. Returns whether this is a change.
+    pub(crate) fn set_redirect(&mut self, redirect: Redirect) -> bool {
+        let redirects = &mut self.redirects;
+        if std::mem::replace(&mut redirects.all, redirect) == redirect {
+            return false;
+        }
+        // Clients begin with 0. The number is never 0 again, so that new clients are told too.
+        redirects.number = if redirects.number + 1 < BALANCED { redirects.number + 1 } else { 1 };
+        self.ids().into_iter().for_each(|id| self.touch(id.slot));
+        true
+    }
+
+    /// Asks this many clients to use one of the nodes at these addresses. Clients are chosen round-robin.
+    pub(crate) fn balance(&mut self, clients: u32, to: Arc<[SmolStr]>) {
+        if self.redirects.all != Redirect::None || to.is_empty() {
+            return;
+        }
+        self.redirects.balance_to = to;
+        let (mut left, slots) = (clients, self.slots());
+        for _ in 0..slots.min(clients.saturating_mul(SLOTS_EACH).max(SLOTS_MIN)) {
+            if left == 0 {
+                break;
+            }
+            let slot = (self.redirects.balanced_slot + 1) % slots;
+            self.redirects.balanced_slot = slot;
+            if let Some(client) = self.rows.at_mut(slot)
+                && client.phase == Phase::Open
+                && !self.redirects.is_owed(client)
+            {
+                client.redirect_seen = BALANCED;
+                left -= 1;
+                self.touch(slot);
+            }
+        }
+    }
+}

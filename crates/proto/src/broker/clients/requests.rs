@@ -1,0 +1,489 @@
+//! The requests of a client: those without a result, the answers and receipts that it has not got yet, and the number up to which all
+//! are done.
+//!
+//! The tables are allocated on demand, and freed when they are empty. A client that publishes keeps them until it is idle.
+
+use crate::broker::base::config::ShardConfig;
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::mail::command::{PublishRefusal, PublishResult, Stored};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::limits::{DEDUP_WINDOW, RECEIPT_RANGES_MAX};
+use multibeam_wire::{ErrorCode, Offset, Outcome, Position, SubscriptionId};
+use std::collections::VecDeque;
+
+/// The result of a publish whose deadline has passed. Its message may be stored.
+const LATE: PublishRefusal = PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown };
+
+/// Consecutive publishes that were stored at consecutive offsets.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Receipt {
+    pub(crate) first: RequestNumber,
+    pub(crate) count: u32,
+    /// Where the first of them is stored.
+    pub(crate) stored: Stored,
+}
+
+/// An unsent answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Answer {
+    /// The client is admitted.
+    Connected {
+        /// With the addresses of other nodes.
+        names_nodes: bool,
+    },
+    /// The latest token was accepted.
+    Authorized,
+    /// The subscription has started. `request` is `None` for the system subscription.
+    Subscribed {
+        request: Option<RequestNumber>,
+        subscription: SubscriptionId,
+    },
+    Refused {
+        request: RequestNumber,
+        code: ErrorCode,
+        outcome: Outcome,
+    },
+    /// What became of the messages of a publish with keys, see [`Requests::results`].
+    Results {
+        request: RequestNumber,
+    },
+}
+
+impl Answer {
+    /// The request that it answers.
+    fn request(self) -> Option<RequestNumber> {
+        match self {
+            Self::Connected { .. } | Self::Authorized => None,
+            Self::Subscribed { request, .. } => request,
+            Self::Refused { request, .. } | Self::Results { request } => Some(request),
+        }
+    }
+}
+
+/// The requests of a client after the last one that is done. A publish that was stored needs no answer but that.
+#[derive(Debug, Default)]
+pub(crate) struct Requests {
+    /// All requests up to this one are done.
+    done: RequestNumber,
+    pub(crate) wants_receipts: bool,
+    /// Whether the client has published; then its tables are kept while it is active.
+    publishes: bool,
+    busy: Option<Box<Busy>>,
+}
+
+#[derive(Debug, Default)]
+struct Busy {
+    /// Requests `done + 1`, `done + 2`, …; the first is never done.
+    open: VecDeque<Request>,
+    /// Credit of the publishes in `open`.
+    credit: u64,
+    /// Number of keys of the publishes in `open`. Each has a result of its own.
+    keys: usize,
+    answers: VecDeque<Answer>,
+    receipts: VecDeque<Receipt>,
+}
+
+impl Busy {
+    fn is_idle(&self) -> bool {
+        self.open.is_empty() && self.answers.is_empty() && self.receipts.is_empty()
+    }
+}
+
+/// Size of the empty tables.
+pub(crate) const TABLES_BYTES: usize = size_of::<Busy>();
+
+/// Size of an open request.
+pub(crate) const REQUEST_BYTES: usize = size_of::<Request>();
+
+#[derive(Debug)]
+struct Request {
+    state: State,
+    credit: u32,
+    /// Set for a publish with keys.
+    keys: Option<Box<KeyResults>>,
+}
+
+#[derive(Debug)]
+struct KeyResults {
+    /// Home shards that have not returned their results.
+    parts: usize,
+    /// In the order of the keys.
+    results: Box<[PublishResult]>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// In progress; ends with outcome unknown at the deadline, if there is one.
+    Waiting(Option<Time>),
+    /// Its answer is queued; it is done when the answer was sent.
+    Answered,
+    Done,
+}
+
+impl Requests {
+    fn busy(&mut self) -> &mut Busy {
+        self.busy.get_or_insert_default()
+    }
+
+    /// The number of the last request.
+    pub(crate) fn last(&self) -> RequestNumber {
+        self.done.plus(self.len() as u32)
+    }
+
+    /// All requests up to this one are done.
+    pub(crate) fn done(&self) -> RequestNumber {
+        self.done
+    }
+
+    /// Number of requests after `done`.
+    pub(crate) fn len(&self) -> usize {
+        self.busy.as_ref().map_or(0, |busy| busy.open.len())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Whether the client has to stop reading until a request is answered.
+    pub(crate) fn are_full(&self, config: &ShardConfig) -> bool {
+        let Some(busy) = &self.busy else { return false };
+        busy.open.len() >= config.requests_in_flight_max
+            || busy.credit >= config.publish_window_bytes.into()
+            || busy.keys >= DEDUP_WINDOW
+            || busy.receipts.len() >= RECEIPT_RANGES_MAX
+    }
+
+    /// Adds the next request and returns its number. `credit` is what it uses of the window for publishes.
+    pub(crate) fn open(&mut self, credit: u32, deadline: Option<Time>) -> RequestNumber {
+        // Only publishes have a deadline.
+        self.publishes |= deadline.is_some();
+        let request = Request { state: State::Waiting(deadline), credit, keys: None };
+        let busy = self.busy();
+        busy.open.push_back(request);
+        busy.credit += u64::from(credit);
+        self.last()
+    }
+
+    /// Adds a publish with this number of keys. `parts` home shards will return results.
+    pub(crate) fn open_keys(
+        &mut self,
+        credit: u32,
+        deadline: Time,
+        keys: usize,
+        parts: usize,
+    ) -> RequestNumber {
+        let number = self.open(credit, Some(deadline));
+        let busy = self.busy();
+        busy.keys += keys;
+        if let Some(request) = busy.open.back_mut() {
+            request.keys = Some(Box::new(KeyResults { parts, results: vec![Err(LATE); keys].into() }));
+        }
+        number
+    }
+
+    fn find(&mut self, number: RequestNumber) -> Option<&mut Request> {
+        let at = self.done.plus(1).distance(number);
+        let busy = self.busy.as_mut()?;
+        usize::try_from(at).ok().and_then(|at| busy.open.get_mut(at))
+    }
+
+    /// Whether request `number` is still in progress.
+    pub(crate) fn waits(&mut self, number: RequestNumber) -> bool {
+        self.find(number).is_some_and(|request| matches!(request.state, State::Waiting(_)))
+    }
+
+    /// Answers a publish without keys.
+    pub(super) fn end_publish(&mut self, request: RequestNumber, result: PublishResult) {
+        match result {
+            Ok(stored) => {
+                if self.wants_receipts {
+                    self.add_receipt(request, stored);
+                }
+                self.finish(request);
+            }
+            Err(refusal) => {
+                self.answer(Answer::Refused { request, code: refusal.code, outcome: refusal.outcome })
+            }
+        }
+    }
+
+    /// Sets the results from one home shard, each with the index of its key. If that was the last shard, answers the publish and
+    /// returns true.
+    pub(super) fn end_keys(
+        &mut self,
+        request: RequestNumber,
+        results: impl Iterator<Item = (usize, PublishResult)>,
+    ) -> bool {
+        let keys = self
+            .find(request)
+            .and_then(|request| request.keys.as_mut())
+            .expect("the request is a publish with keys");
+        results.for_each(|(index, result)| keys.results[index] = result);
+        keys.parts -= 1;
+        let is_complete = keys.parts == 0;
+        if is_complete {
+            self.answer(Answer::Results { request });
+        }
+        is_complete
+    }
+
+    /// The results of a publish with keys, in the order of the keys.
+    pub(crate) fn results(&self, request: RequestNumber) -> &[PublishResult] {
+        let at = self.done.plus(1).distance(request) as usize;
+        let request = self.busy.as_ref().and_then(|busy| busy.open[at].keys.as_ref());
+        &request.expect("the request is a publish with keys").results
+    }
+
+    /// Answers the publishes whose deadlines have passed, and returns their number.
+    pub(crate) fn expire(&mut self, now: Time) -> u64 {
+        let mut expired = 0;
+        while let Some(request) = self.overdue(now) {
+            if self.find(request).is_some_and(|request| request.keys.is_some()) {
+                self.answer(Answer::Results { request });
+            } else {
+                self.end_publish(request, Err(LATE));
+            }
+            expired += 1;
+        }
+        expired
+    }
+
+    /// Marks a request as done, unless it is done already.
+    pub(crate) fn finish(&mut self, number: RequestNumber) {
+        if let Some(request) = self.find(number) {
+            request.state = State::Done;
+        }
+        self.pop_done();
+    }
+
+    fn pop_done(&mut self) {
+        let Some(busy) = &mut self.busy else { return };
+        while let Some(request) = busy.open.pop_front_if(|request| request.state == State::Done) {
+            busy.credit -= u64::from(request.credit);
+            busy.keys -= request.keys.map_or(0, |keys| keys.results.len());
+            self.done = self.done.plus(1);
+        }
+    }
+
+    /// The number up to which all requests will be done, if that is `done` and `answered` is done too.
+    pub(crate) fn done_with(&self, done: RequestNumber, answered: RequestNumber) -> RequestNumber {
+        if done.plus(1) != answered {
+            return done;
+        }
+        let Some(busy) = &self.busy else { return answered };
+        let after = self.done.distance(answered).max(0) as usize;
+        let finished = busy.open.iter().skip(after).take_while(|request| request.state == State::Done);
+        answered.plus(finished.count() as u32)
+    }
+
+    /// The earliest deadline.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        // Deadlines are in ascending order. Requests without a deadline are answered by this node without
+        // delay.
+        self.busy.as_ref()?.open.iter().find_map(|request| match request.state {
+            State::Waiting(deadline) => deadline,
+            State::Answered | State::Done => None,
+        })
+    }
+
+    /// The first request whose deadline has passed.
+    fn overdue(&self, now: Time) -> Option<RequestNumber> {
+        let is_overdue = |request: &Request| match request.state {
+            State::Waiting(Some(deadline)) => deadline <= now,
+            State::Waiting(None) | State::Answered | State::Done => false,
+        };
+        let at = self.busy.as_ref()?.open.iter().position(is_overdue)?;
+        Some(self.done.plus(at as u32 + 1))
+    }
+
+    /// Queues an answer. A subscription may be refused after its request is done.
+    pub(crate) fn answer(&mut self, answer: Answer) {
+        if let Some(request) = answer.request() {
+            let known = self.find(request);
+            let is_refusal = matches!(answer, Answer::Refused { .. });
+            debug_assert!(known.is_some() || is_refusal, "answer to {request:?}, which is already done");
+            if let Some(request) = known {
+                request.state = State::Answered;
+            }
+        }
+        self.busy().answers.push_back(answer);
+    }
+
+    /// Queues [`Answer::Authorized`] unless one is waiting. Its content is made when it is sent.
+    pub(crate) fn answer_token(&mut self) {
+        if !self.busy().answers.contains(&Answer::Authorized) {
+            self.busy().answers.push_back(Answer::Authorized);
+        }
+    }
+
+    /// More partitions of an answered subscription have begun.
+    pub(crate) fn answer_again(&mut self, subscription: SubscriptionId) {
+        let answer = Answer::Subscribed { request: None, subscription };
+        let is_same = |queued: &Answer| match queued {
+            Answer::Subscribed { subscription: queued, .. } => *queued == subscription,
+            Answer::Connected { .. }
+            | Answer::Authorized
+            | Answer::Refused { .. }
+            | Answer::Results { .. } => false,
+        };
+        // The content is made when it is sent.
+        if !self.busy().answers.iter().any(is_same) {
+            self.busy().answers.push_back(answer);
+        }
+    }
+
+    /// Removes the unsent [`Answer::Subscribed`] of a subscription that has ended, or of all if `ended` is `None`. Their
+    /// requests are done.
+    pub(crate) fn withdraw(&mut self, ended: Option<SubscriptionId>) {
+        let begun = |answer: &Answer| match answer {
+            Answer::Subscribed { subscription, .. } => ended.is_none_or(|ended| ended == *subscription),
+            Answer::Connected { .. }
+            | Answer::Authorized
+            | Answer::Refused { .. }
+            | Answer::Results { .. } => false,
+        };
+        while let Some(busy) = &mut self.busy
+            && let Some(at) = busy.answers.iter().position(begun)
+        {
+            if let Some(Answer::Subscribed { request: Some(request), .. }) = busy.answers.remove(at) {
+                self.finish(request);
+            }
+        }
+    }
+
+    /// Unsent answers in order.
+    pub(crate) fn answers(&self) -> impl Iterator<Item = Answer> + '_ {
+        self.busy.iter().flat_map(|busy| busy.answers.iter().copied())
+    }
+
+    pub(crate) fn has_answers(&self) -> bool {
+        self.busy.as_ref().is_some_and(|busy| !busy.answers.is_empty() || !busy.receipts.is_empty())
+    }
+
+    /// Removes the first answer, which was sent. Its request is done.
+    pub(crate) fn answer_sent(&mut self) {
+        let sent = self.busy.as_mut().and_then(|busy| busy.answers.pop_front());
+        if let Some(request) = sent.and_then(Answer::request) {
+            self.finish(request);
+        }
+    }
+
+    fn add_receipt(&mut self, request: RequestNumber, mut stored: Stored) {
+        stored.position.offset.0 += u64::from(mutations::on(Mutation::ReceiptOffByOne));
+        let receipts = &mut self.busy().receipts;
+        let continues = |last: &&mut Receipt| {
+            let offset = Offset(last.stored.position.offset.0 + u64::from(last.count));
+            last.first.plus(last.count) == request
+                && (stored.partition, stored.position)
+                    == (last.stored.partition, Position { offset, ..last.stored.position })
+        };
+        match receipts.back_mut().filter(continues) {
+            Some(last) => last.count += 1,
+            None => receipts.push_back(Receipt { first: request, count: 1, stored }),
+        }
+    }
+
+    /// Unsent receipts in order.
+    pub(crate) fn receipts(&self) -> impl Iterator<Item = &Receipt> {
+        self.busy.iter().flat_map(|busy| &busy.receipts)
+    }
+
+    /// Removes the first `count` receipts, which were sent.
+    pub(crate) fn receipts_sent(&mut self, count: usize) {
+        if let Some(busy) = &mut self.busy {
+            busy.receipts.drain(..count);
+        }
+    }
+
+    /// Frees the tables if they are empty. For a client that publishes, only if `found_idle`.
+    pub(crate) fn release_memory(&mut self, found_idle: bool) {
+        if (found_idle || !self.publishes) && self.busy.as_ref().is_some_and(|busy| busy.is_idle()) {
+            self.busy = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::class::PartitionId;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn acknowledgement_covers_the_longest_finished_prefix(count in 1usize..40, order in proptest::collection::vec(0usize..40, 1..80)) {
+            let mut requests = Requests::default();
+            let seqs: Vec<RequestNumber> = (0..count).map(|n| requests.open(n as u32, None)).collect();
+            let mut finished = vec![false; count];
+            for n in order {
+                let n = n % count;
+                finished[n] = true;
+                requests.finish(seqs[n]);
+                let prefix = finished.iter().take_while(|done| **done).count();
+                prop_assert_eq!(requests.done(), RequestNumber(prefix as u32));
+                prop_assert_eq!(requests.last(), RequestNumber(count as u32));
+                let credit: usize = (prefix..count).sum();
+                prop_assert_eq!(requests.busy.as_ref().map_or(0, |busy| busy.credit), credit as u64);
+            }
+        }
+    }
+
+    #[test]
+    fn only_open_requests_have_deadlines() {
+        let mut requests = Requests::default();
+        let a = requests.open(1, Some(Time(10)));
+        let b = requests.open(1, Some(Time(20)));
+        assert_eq!(requests.next_deadline(), Some(Time(10)));
+        assert_eq!(requests.overdue(Time(9)), None);
+        assert_eq!(requests.overdue(Time(25)), Some(a));
+        requests.answer(Answer::Refused { request: a, code: ErrorCode::Deadline, outcome: Outcome::Unknown });
+        assert!(!requests.waits(a) && requests.waits(b));
+        assert_eq!(requests.overdue(Time(25)), Some(b));
+        requests.finish(b);
+        assert_eq!(requests.done(), RequestNumber(0));
+        requests.finish(a);
+        assert_eq!(requests.done(), RequestNumber(2));
+    }
+
+    #[test]
+    fn publish_with_keys_is_answered_once_with_a_result_for_each_key() {
+        let mut requests = Requests::default();
+        let number = requests.open_keys(9, Time(10), 3, 2);
+        let stored = Stored { partition: PartitionId::default(), position: Position::new(1, 7), replicas: 1 };
+        let refusal = PublishRefusal { code: ErrorCode::TopicsMax, outcome: Outcome::NotStored };
+        assert!(!requests.end_keys(number, [(1, Ok(stored))].into_iter()));
+        assert!(requests.end_keys(number, [(0, Err(refusal)), (2, Ok(stored))].into_iter()));
+        assert!(requests.answers().eq([Answer::Results { request: number }]));
+        assert_eq!(requests.results(number), [Err(refusal), Ok(stored), Ok(stored)]);
+        requests.answer_sent();
+        assert_eq!(requests.done(), number);
+    }
+
+    #[test]
+    fn keys_with_a_result_have_it_at_the_deadline_too() {
+        let mut requests = Requests::default();
+        let number = requests.open_keys(9, Time(10), 2, 2);
+        let stored = Stored { partition: PartitionId::default(), position: Position::new(1, 7), replicas: 1 };
+        requests.end_keys(number, [(1, Ok(stored))].into_iter());
+        assert_eq!(requests.expire(Time(10)), 1);
+        assert!(requests.answers().eq([Answer::Results { request: number }]) && !requests.waits(number));
+        assert_eq!(requests.results(number), [Err(LATE), Ok(stored)]);
+    }
+
+    #[test]
+    fn consecutive_receipts_are_merged() {
+        let mut requests = Requests::default();
+        let stored = |offset| Stored {
+            partition: PartitionId::default(),
+            position: Position::new(1, offset),
+            replicas: 1,
+        };
+        for (number, offset) in [(1, 10), (2, 11), (3, 13), (5, 14)] {
+            requests.add_receipt(RequestNumber(number), stored(offset));
+        }
+        let ranges: Vec<_> =
+            requests.receipts().map(|r| (r.first.0, r.count, r.stored.position.offset.0)).collect();
+        assert_eq!(ranges, [(1, 2, 10), (3, 1, 13), (5, 1, 14)]);
+    }
+}

@@ -1,0 +1,287 @@
+//! Flow control towards a client: the deliveries that it has not acknowledged, and the window that it has granted.
+//!
+//! Each delivery uses *credit* of the window, as much as its protocol says. Deliveries in flight are stored as *runs* of equal credit
+//! (run-length encoding). The runs of all clients of a shard share a pool, so that idle clients need no memory. If a client has too
+//! many runs, further deliveries share one mixed run, whose credit counts until all of them are acknowledged. So the credit in flight
+//! is never underestimated.
+
+use crate::broker::base::numbers::DeliveryNumber;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+
+/// Maximum number of runs per client, 1 KiB.
+pub(crate) const RUNS_MAX: u16 = 64;
+
+/// Size of a run.
+pub(crate) const RUN_BYTES: usize = size_of::<Run>();
+
+const NONE: u32 = u32::MAX;
+
+/// Consecutive deliveries with the same credit, which is 0 for gaps.
+#[derive(Clone, Copy, Debug)]
+struct Run {
+    deliveries: u32,
+    bytes: u32,
+    next: u32,
+    /// Counts the runs of its client, with wrap-around.
+    number: u16,
+    /// The credits differ.
+    is_mixed: bool,
+}
+
+/// Pool of the runs of all clients of a shard.
+#[derive(Debug)]
+pub(crate) struct Runs {
+    records: Vec<Run>,
+    free: u32,
+    used: usize,
+}
+
+impl Default for Runs {
+    fn default() -> Self {
+        Self { records: Vec::new(), free: NONE, used: 0 }
+    }
+}
+
+impl Runs {
+    fn take(&mut self, run: Run) -> u32 {
+        self.used += 1;
+        if self.free == NONE {
+            self.records.push(run);
+            return (self.records.len() - 1) as u32;
+        }
+        let at = self.free;
+        self.free = self.records[at as usize].next;
+        self.records[at as usize] = run;
+        at
+    }
+
+    fn give(&mut self, at: u32) {
+        self.used -= 1;
+        self.records[at as usize].next = self.free;
+        self.free = at;
+        if self.used == 0 {
+            *self = Self { records: std::mem::take(&mut self.records), ..Self::default() };
+            self.records.clear();
+        }
+    }
+
+    /// Frees the memory of the pool if it is unused.
+    pub(crate) fn shrink(&mut self) {
+        if self.used == 0 {
+            self.records = Vec::new();
+        }
+    }
+}
+
+/// The deliveries in flight to one client, and the window that it has granted.
+#[derive(Debug)]
+pub(crate) struct Window {
+    /// Last delivery that the socket has accepted, at least in part.
+    sent: DeliveryNumber,
+    deliveries: u32,
+    bytes: u32,
+    window: u32,
+    /// When the first delivery in flight was sent, or the last acknowledgement received.
+    since: Time,
+    /// Linked list of runs, oldest first.
+    first: u32,
+    last: u32,
+}
+
+impl Window {
+    pub(crate) fn new(now: Time) -> Self {
+        Self {
+            sent: DeliveryNumber(0),
+            deliveries: 0,
+            bytes: 0,
+            window: 0,
+            since: now,
+            first: NONE,
+            last: NONE,
+        }
+    }
+
+    pub(crate) fn sent(&self) -> DeliveryNumber {
+        self.sent
+    }
+
+    /// Last delivery that the client has acknowledged.
+    pub(crate) fn acked(&self) -> DeliveryNumber {
+        DeliveryNumber(self.sent.0.wrapping_sub(self.deliveries))
+    }
+
+    pub(crate) fn bytes(&self) -> u32 {
+        self.bytes
+    }
+
+    /// The size of the window in bytes.
+    pub(crate) const fn size(&self) -> u32 {
+        self.window
+    }
+
+    /// Applies an acknowledgement of `count` more deliveries, which must be in flight, and sets the size of the window.
+    #[inline]
+    pub(super) fn acknowledge(&mut self, runs: &mut Runs, count: u32, window: u32, now: Time) {
+        self.release(runs, count);
+        if count > 0 {
+            self.since = now;
+        }
+        self.window = window;
+    }
+
+    fn release(&mut self, runs: &mut Runs, deliveries: u32) {
+        let mut left = deliveries;
+        self.deliveries -= deliveries;
+        while left > 0 {
+            let run = &mut runs.records[self.first as usize];
+            if run.deliveries <= left {
+                let (at, next) = (self.first, run.next);
+                left -= run.deliveries;
+                self.bytes -= run.bytes;
+                self.first = next;
+                runs.give(at);
+                if next == NONE {
+                    self.last = NONE;
+                }
+            } else {
+                if !run.is_mixed {
+                    let released =
+                        if mutations::on(Mutation::AckReleasesRun) { run.deliveries } else { left };
+                    let bytes = run.bytes / run.deliveries * released;
+                    run.bytes -= bytes;
+                    self.bytes -= bytes;
+                }
+                run.deliveries -= left;
+                left = 0;
+            }
+        }
+        self.invariants();
+    }
+
+    /// Returns all runs to the pool when the client ends.
+    pub(crate) fn release_all(&mut self, runs: &mut Runs) {
+        self.release(runs, self.deliveries);
+    }
+
+    /// Records that the socket has accepted this many deliveries of equal credit, the last one at least in part.
+    #[inline]
+    pub(crate) fn add(&mut self, runs: &mut Runs, deliveries: u32, each: u32, now: Time) {
+        if self.deliveries == 0 {
+            self.since = now;
+        }
+        let bytes = deliveries * each;
+        self.sent = self.sent.plus(deliveries);
+        self.deliveries += deliveries;
+        self.bytes += bytes;
+        let mut number = 0;
+        if let Some(&run) = runs.records.get(self.last as usize) {
+            let is_same =
+                !run.is_mixed && u64::from(run.bytes) == u64::from(run.deliveries) * u64::from(each);
+            if is_same || self.records(runs) >= RUNS_MAX {
+                let last = &mut runs.records[self.last as usize];
+                (last.deliveries, last.bytes, last.is_mixed) =
+                    (run.deliveries + deliveries, run.bytes + bytes, !is_same);
+                return;
+            }
+            number = run.number.wrapping_add(1);
+        }
+        let at = runs.take(Run { deliveries, bytes, next: NONE, number, is_mixed: false });
+        match self.last {
+            NONE => self.first = at,
+            last => runs.records[last as usize].next = at,
+        }
+        self.last = at;
+        self.invariants();
+    }
+
+    /// Since when an acknowledgement is outstanding.
+    pub(crate) fn waits_since(&self) -> Option<Time> {
+        if self.deliveries == 0 { None } else { Some(self.since) }
+    }
+
+    /// Number of runs, in constant time: it is needed for each delivery whose size differs from that of the last one.
+    fn records(&self, runs: &Runs) -> u16 {
+        let number = |at: u32| runs.records.get(at as usize).map(|run| run.number);
+        number(self.first).zip(number(self.last)).map_or(0, |(first, last)| last.wrapping_sub(first) + 1)
+    }
+
+    fn invariants(&self) {
+        debug_assert_eq!(self.first == NONE, self.deliveries == 0);
+        debug_assert!(self.deliveries > 0 || self.bytes == 0, "{} bytes without a delivery", self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::VecDeque;
+
+    #[test]
+    fn wait_for_an_acknowledgement_begins_anew_with_each_one() {
+        let (mut window, mut runs) = (Window::new(Time(0)), Runs::default());
+        window.add(&mut runs, 1, 10, Time(1));
+        window.add(&mut runs, 1, 0, Time(2));
+        window.acknowledge(&mut runs, 0, 100, Time(3));
+        assert_eq!((window.bytes(), window.waits_since()), (10, Some(Time(1))));
+        window.acknowledge(&mut runs, 1, 100, Time(3));
+        assert_eq!((window.bytes(), window.waits_since()), (0, Some(Time(3))));
+        window.acknowledge(&mut runs, 1, 100, Time(4));
+        assert_eq!((window.waits_since(), runs.used), (None, 0));
+    }
+
+    #[test]
+    fn runs_are_counted_when_their_numbers_wrap_around() {
+        let (mut window, mut runs) = (Window::new(Time(0)), Runs::default());
+        for delivery in 0..u32::from(u16::MAX) + 10 {
+            window.add(&mut runs, 1, 20 + delivery % 2, Time(0));
+            window.acknowledge(&mut runs, u32::from(delivery > 4), 1, Time(0));
+            assert_eq!(usize::from(window.records(&runs)), runs.used);
+        }
+        assert_eq!(runs.used, 5);
+    }
+
+    proptest! {
+        /// Equal to a list of deliveries, except that mixed runs may count more bytes.
+        #[test]
+        fn bytes_in_flight_are_never_underestimated(steps in proptest::collection::vec((0u32..3, 1u32..40, any::<bool>()), 1..400)) {
+            let mut runs = Runs::default();
+            let mut windows = [Window::new(Time(0)), Window::new(Time(0))];
+            let mut lists = [VecDeque::new(), VecDeque::new()];
+            let mut sizes = [0; 2];
+            for (kind, n, second) in steps {
+                let (window, list) = (&mut windows[usize::from(second)], &mut lists[usize::from(second)]);
+                match kind {
+                    0 => {
+                        let acked = list.drain(..(n as usize).min(list.len())).count() as u32;
+                        window.acknowledge(&mut runs, acked, 1, Time(0));
+                    }
+                    1 => {
+                        list.push_back(n);
+                        window.add(&mut runs, 1, n, Time(0));
+                    }
+                    _ => {
+                        list.extend((0..n).map(|_| 100));
+                        window.add(&mut runs, n, 100, Time(0));
+                    }
+                }
+                let bytes: u32 = list.iter().sum();
+                prop_assert_eq!(window.deliveries as usize, list.len());
+                prop_assert!(window.bytes() >= bytes);
+                sizes[usize::from(second)] = sizes[usize::from(second)].max(window.records(&runs));
+                if sizes[usize::from(second)] < RUNS_MAX {
+                    prop_assert_eq!(window.bytes(), bytes);
+                }
+                if list.is_empty() {
+                    prop_assert_eq!((window.bytes(), window.records(&runs)), (0, 0));
+                }
+                prop_assert_eq!(runs.used, usize::from(windows[0].records(&runs) + windows[1].records(&runs)));
+            }
+            for window in &mut windows {
+                window.release_all(&mut runs);
+            }
+            prop_assert_eq!(runs.used, 0);
+        }
+    }
+}

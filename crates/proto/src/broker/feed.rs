@@ -1,0 +1,187 @@
+//! [`Feeds`]: keeps copies of topic logs up to date across shards and nodes, in both directions.
+//!
+//! Only the home shard of a partition, on a node with a replica, has the original topic logs. Every other shard with a
+//! subscriber keeps a copy, and is a *reader* of the log that it *follows*.
+//!
+//! ```text
+//!  node with a replica        │ node without a replica
+//!  home shard: original log ──┼──► home shard: proxied log ──► other shard: copy
+//!     └──► other shard: copy  │
+//! ```
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `copies` | follows the logs of other shards, and applies what arrives for a copy |
+//! | `readers` | answers requests to follow, and sends messages to readers on other shards |
+//! | `nodes` | sends messages to readers on other nodes |
+//! | `proxy` | follows the logs of another node, and switches logs when a replica comes or goes |
+//!
+//! This module knows no clients. Its functions return the slots of logs that have changed, and `subscription/` tells the
+//! subscribers.
+
+mod copies;
+pub(crate) mod lagging;
+pub(crate) mod message_pool;
+mod nodes;
+mod proxy;
+mod readers;
+mod upstream;
+
+use crate::broker::base::{ClientSlot, LogSlot, Turn};
+use crate::broker::log::topic_log::Source;
+use crate::broker::log::{Full, Logs, TopicLogName};
+use crate::broker::mail::Outbox;
+use crate::broker::partition::PartitionsState;
+use crate::class::PartitionId;
+use crate::ids::{ShardId, TopicLogId};
+use copies::HomeRequests;
+use lagging::LaggingQueue;
+use message_pool::MessagePool;
+use nodes::NodeReaders;
+use readers::Follow;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use upstream::Upstream;
+
+/// The state that [`Feeds`] works on.
+#[derive(Debug, Default)]
+pub(crate) struct FeedsState {
+    /// For each thread, the requests to follow its logs.
+    requests: Vec<HomeRequests>,
+    /// Copies that can't follow their logs until the home shard reaches a node with the partition.
+    unreachable: BTreeSet<(PartitionId, TopicLogId)>,
+    /// Requests of readers. They are answered with the commits of the turn, because only then is it known whether this node has
+    /// a lease. Requests for partitions without a record stay here.
+    unanswered: Vec<Follow>,
+    /// Requests of readers for filters whose history is being searched.
+    awaiting_search: Vec<Follow>,
+    /// Shards that have to be told when a partition can be reached again.
+    awaiting_reach: BTreeSet<(PartitionId, ShardId)>,
+    /// For each thread, the logs with messages that it has not got yet.
+    lagging: Vec<LaggingQueue>,
+    message_pool: MessagePool,
+    nodes: NodeReaders,
+    upstreams: BTreeMap<PartitionId, Upstream>,
+    /// Partitions whose subscribers and readers have to switch logs, each with the next slot to look at.
+    switching: VecDeque<(PartitionId, LogSlot)>,
+}
+
+/// The feeds of a shard, with the owners that they use.
+pub(crate) struct Feeds<'a> {
+    pub(crate) state: &'a mut FeedsState,
+    pub(crate) turn: &'a mut Turn,
+    pub(crate) logs: &'a mut Logs,
+    pub(crate) outbox: &'a mut Outbox,
+    pub(crate) partitions: &'a mut PartitionsState,
+}
+
+impl FeedsState {
+    pub(crate) fn new(threads: usize) -> Self {
+        let requests = (0..threads).map(|_| HomeRequests::default()).collect();
+        Self { requests, lagging: (0..threads).map(|_| LaggingQueue::default()).collect(), ..Self::default() }
+    }
+
+    /// A client has left, and another one may get its slot.
+    pub(crate) fn forget_client(&mut self, client: ClientSlot) {
+        self.requests.iter_mut().for_each(|requests| requests.forget_client(client));
+    }
+
+    /// Drops what is known of the partitions of classes that do not exist any more.
+    pub(crate) fn remove_unknown(&mut self, turn: &Turn) {
+        self.upstreams.retain(|id, _| turn.config.classes.contains(*id));
+    }
+
+    pub(crate) fn awaits_search(&self) -> bool {
+        !self.awaiting_search.is_empty()
+    }
+
+    /// Whether work was left for the next turn.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.awaits_search() || !self.switching.is_empty() || self.nodes.has_backlog()
+    }
+
+    /// Whether a copy waits for another node.
+    pub(crate) fn awaits_peers(&self, logs: &Logs) -> bool {
+        let waits = |(id, upstream): (&PartitionId, &Upstream)| {
+            upstream.is_waiting() && logs.of_partition(*id, true, 0).next().is_some()
+        };
+        !self.unreachable.is_empty() || self.upstreams.iter().any(waits)
+    }
+
+    pub(crate) fn invariants(&self, logs: &Logs, turn: &Turn) {
+        for log in logs.iter() {
+            let is_home = log.home == turn.setup.id;
+            assert_eq!(
+                is_home,
+                log.source == Source::Home || log.is_proxied,
+                "{} has the wrong source",
+                log.text
+            );
+            assert!(is_home || log.readers().is_empty(), "a copy of {} has readers", log.text);
+            for (at, cursor) in log.readers().iter().enumerate() {
+                assert_eq!(
+                    log.find_reader(cursor.reader),
+                    Some(at),
+                    "{:?} follows {} twice",
+                    cursor.reader,
+                    log.text
+                );
+                assert!(
+                    self.nodes.knows(cursor.reader),
+                    "{:?} follows {} without a link",
+                    cursor.reader,
+                    log.text
+                );
+            }
+        }
+    }
+}
+
+impl Feeds<'_> {
+    /// Opens the topic log that subscribers on this shard use. At the limit of topic logs, an idle one is evicted.
+    pub(crate) fn open(&mut self, name: &TopicLogName) -> Result<LogSlot, Full> {
+        let (home, topics_max) = (name.partition.home(self.turn.setup.shards), self.turn.config.topics_max);
+        if home == self.turn.setup.id {
+            return self.open_on_home_shard(name, topics_max);
+        }
+        self.logs.find_name(name).map_or_else(|| self.logs.open_copy(name, home, false, topics_max), Ok)
+    }
+
+    /// Removes a topic log, or lets it be evicted, if it has neither subscribers nor readers and none will move to it.
+    pub(crate) fn release(&mut self, slot: LogSlot) {
+        let log = &self.logs[slot];
+        if !log.is_idle() || self.predecessor(slot).is_some() {
+            return;
+        }
+        if log.source == Source::Home {
+            self.logs.release(slot);
+        } else if log.is_proxied {
+            self.remove_proxied(slot);
+        } else {
+            self.remove_copy(slot);
+        }
+    }
+
+    /// Removes a topic log without subscribers whose topic has moved to another partition in a change of the classes.
+    pub(crate) fn remove_moved(&mut self, slot: LogSlot) {
+        self.end_node_readers(slot);
+        if self.logs[slot].is_proxied {
+            self.remove_proxied(slot);
+        } else if self.logs[slot].filter {
+            self.logs.remove(slot);
+        } else {
+            // Subscribers of filters stay in the partition, and miss the messages.
+            self.logs.evict_topic(slot);
+        }
+    }
+
+    /// Notes that a partition has changed, so that it may have messages for other nodes.
+    pub(crate) fn wake_peers(&mut self, partition: PartitionId) {
+        for peer in self.outbox.peers_mut() {
+            let node = peer.replica().node;
+            let is_upstream = || self.state.upstream_node(partition) == Some(node);
+            if self.partitions.concerns(partition, node).is_some_and(|concerns| concerns || is_upstream()) {
+                peer.set_pending(partition, true);
+            }
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Copies: asks home shards to send their topic logs, and applies what they send.
+//!
+//! Requests wait in a queue for each thread until the ring has a free slot, so that a subscribe never blocks its connection.
+
+use super::{Feeds, FeedsState};
+use crate::broker::base::round_robin::RoundRobin;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{ClientSlot, LogSlot, work};
+use crate::broker::log::TopicLogName;
+use crate::broker::log::topic_log::{Arrival, Match, Source, TopicLog};
+use crate::broker::mail::command::Command;
+use crate::class::PartitionId;
+use crate::ids::{ShardId, TopicLogId};
+use crate::mutations::{self, Mutation};
+use multibeam_wire::{Offset, Position};
+use std::collections::VecDeque;
+
+/// The requests to one home shard.
+#[derive(Debug, Default)]
+pub(super) struct HomeRequests {
+    unsent: VecDeque<Request>,
+    /// Unsent requests to follow filters, round-robin by client.
+    unsent_filters: RoundRobin<(TopicLogId, TopicLogName)>,
+    unanswered_filters: usize,
+}
+
+#[derive(Debug)]
+enum Request {
+    Follow(TopicLogId, TopicLogName),
+    Unfollow(TopicLogId, TopicLogName),
+}
+
+impl HomeRequests {
+    pub(super) fn forget_client(&mut self, client: ClientSlot) {
+        self.unsent_filters.forget(client);
+    }
+}
+
+/// The client whose fair share of the ring a copy uses at first.
+fn first_client(log: &TopicLog) -> ClientSlot {
+    log.subscribers.first().map_or(0, |subscriber| subscriber.client)
+}
+
+impl FeedsState {
+    /// A home shard has answered a request to follow a filter.
+    pub(crate) fn count_filter_reply(&mut self, from: ShardId) {
+        self.requests[usize::from(from.0)].unanswered_filters -= 1;
+    }
+}
+
+impl Feeds<'_> {
+    /// Follows a topic log unless that is done already. `cursor` is where a new subscription resumes. If it is past the head
+    /// here, the state is requested again, because the client may have got further on another shard. Returns the number of replies
+    /// that have to arrive before the subscription can rely on the state.
+    pub(crate) fn follow(&mut self, slot: LogSlot, cursor: Option<Position>) -> u8 {
+        let log = &self.logs[slot];
+        let is_needed = match log.source {
+            Source::Home => false,
+            Source::Requested => log.pending_replies == 0 || cursor.is_some(),
+            Source::Following => cursor > Some(log.head()),
+        };
+        // A reply that is on its way may be too old. One more request is sent after it, for all subscriptions that wait.
+        let is_requested = log.pending_replies > 0;
+        if is_needed && !is_requested {
+            self.request_state(slot);
+        }
+        if is_needed { 1 + u8::from(is_requested) } else { 0 }
+    }
+
+    /// Asks the home shard for the state of a topic log. On the home shard, asks the upstream node.
+    pub(crate) fn request_state(&mut self, slot: LogSlot) {
+        if self.logs[slot].is_proxied {
+            return self.request_from_upstream(slot);
+        }
+        let (id, log) = (self.logs.id(slot), &mut self.logs[slot]);
+        log.pending_replies += 1;
+        let (home, requests) = (log.home, &mut self.state.requests[usize::from(log.home.0)]);
+        if log.filter {
+            requests.unsent_filters.push(first_client(log), (id, log.name()));
+            requests.unsent_filters.tidy(|(id, _)| self.logs.slot(*id).is_some());
+        } else {
+            requests.unsent.push_back(Request::Follow(id, log.name()));
+        }
+        self.send_requests(home);
+    }
+
+    /// Removes a copy of another shard's log, and tells that shard.
+    pub(super) fn remove_copy(&mut self, slot: LogSlot) {
+        let (id, home, name) = (self.logs.id(slot), self.logs[slot].home, self.logs[slot].name());
+        self.state.unreachable.remove(&(name.partition, id));
+        self.logs.remove(slot);
+        self.state.requests[usize::from(home.0)].unsent.push_back(Request::Unfollow(id, name));
+        self.send_requests(home);
+    }
+
+    /// Sends queued requests while the ring has free slots. Those for filters come last.
+    pub(crate) fn send_requests(&mut self, to: ShardId) {
+        let at = usize::from(to.0);
+        while let Some(request) = self.state.requests[at].unsent.pop_front() {
+            if !self.send_request(to, &request) {
+                return self.state.requests[at].unsent.push_front(request);
+            }
+        }
+        while self.may_search(to)
+            && let Some((id, name)) = self.state.requests[at].unsent_filters.first().cloned()
+            && self.send_request(to, &Request::Follow(id, name))
+        {
+            self.state.requests[at].unsent_filters.pop();
+        }
+    }
+
+    fn may_search(&self, to: ShardId) -> bool {
+        self.state.requests[usize::from(to.0)].unanswered_filters < self.turn.config.searches_max()
+    }
+
+    /// Whether requests wait for a free slot in the ring to `to`.
+    pub(crate) fn has_requests(&self, to: ShardId) -> bool {
+        let requests = &self.state.requests[usize::from(to.0)];
+        !requests.unsent.is_empty() || (self.may_search(to) && !requests.unsent_filters.is_empty())
+    }
+
+    /// Returns false if the ring has no free slot.
+    fn send_request(&mut self, to: ShardId, request: &Request) -> bool {
+        let command = match request {
+            // Its last subscriber has left meanwhile.
+            Request::Follow(id, _) if self.logs.slot(*id).is_none() => return true,
+            Request::Follow(id, name) if self.outbox.quotas_mut().take_request(to) => {
+                self.state.requests[usize::from(to.0)].unanswered_filters += usize::from(name.filter);
+                Command::Follow {
+                    topic_log: *id,
+                    name: name.clone(),
+                    client: first_client(&self.logs[id.slot]),
+                }
+            }
+            Request::Unfollow(id, name) if self.outbox.quotas_mut().take_first(to) => {
+                Command::Unfollow { topic_log: *id, name: name.clone() }
+            }
+            Request::Follow(..) | Request::Unfollow(..) => return false,
+        };
+        self.outbox.send(to, command);
+        true
+    }
+
+    /// The slot of the copy that a command or a message of another node is for. It may have been removed since.
+    pub(crate) fn find_copy(&mut self, id: TopicLogId) -> Option<LogSlot> {
+        let slot = self.logs.slot(id);
+        self.turn.stats.add(Stat::StaleCommands, u64::from(slot.is_none()));
+        slot
+    }
+
+    /// The home shard can't reach any node with the partition of a copy, and will say when it can.
+    pub(crate) fn note_unreachable(&mut self, slot: LogSlot) {
+        self.state.unreachable.insert((self.logs[slot].partition, self.logs.id(slot)));
+    }
+
+    /// Follows the logs of a partition that could not be reached before.
+    pub(crate) fn handle_reachable(&mut self, partition: PartitionId) {
+        while let Some((of, id)) =
+            self.state.unreachable.range((partition, TopicLogId::default())..).next().copied()
+            && of == partition
+        {
+            self.state.unreachable.remove(&(of, id));
+            if let Some(slot) = self.logs.slot(id) {
+                self.follow(slot, None);
+            }
+        }
+    }
+
+    /// Whether the state of a topic log is unknown because no node with its partition can be reached. Subscriptions do not wait
+    /// for such a log.
+    pub(crate) fn is_out_of_reach(&self, slot: LogSlot) -> bool {
+        let log = &self.logs[slot];
+        if log.has_state() || mutations::on(Mutation::OutOfReachAwaited) {
+            false
+        } else if log.home == self.turn.setup.id {
+            log.is_proxied && self.state.upstream_node(log.partition).is_none()
+        } else {
+            self.state.unreachable.contains(&(log.partition, self.logs.id(slot)))
+        }
+    }
+
+    /// Appends the next message to a copy. Returns false if the copy has that message already.
+    pub(crate) fn append(&mut self, slot: LogSlot, arrival: Arrival<'_>) -> bool {
+        let log = &self.logs[slot];
+        let (mut last, is_filter, is_proxied) = (log.last(), log.filter, log.is_proxied);
+        if arrival.position <= last && !mutations::on(Mutation::OldMessagePassedOn) {
+            // The new upstream node has committed it later than the former one, and sends it again.
+            return false;
+        }
+        if is_proxied && arrival.position.generation > last.generation {
+            // Another node should have announced the generation, but its messages must never make this node panic.
+            last = Position { generation: arrival.position.generation, offset: Offset(0) };
+            self.logs.restart(slot, last.generation);
+        }
+        let is_ignored = is_proxied && mutations::on(Mutation::ProxyChainIgnored);
+        let prev = if is_ignored { last.offset } else { arrival.prev.max(last.offset) };
+        if is_filter {
+            self.logs.append_relayed(slot, &Arrival { prev, ..arrival });
+        } else {
+            self.logs.append(slot, &Arrival { prev, topic: None, ..arrival });
+        }
+        self.turn.work += work::of_bytes(arrival.body.len());
+        true
+    }
+
+    /// The log that a copy follows has lost its messages up to a position, or has begun a new generation.
+    pub(crate) fn lose(&mut self, slot: LogSlot, to: Position) {
+        if self.logs[slot].generation() < to.generation {
+            self.logs.restart(slot, to.generation);
+        }
+        let last = self.logs[slot].last();
+        if to.offset == Offset(0) || to <= last {
+            return;
+        }
+        if self.logs[slot].filter {
+            // Its subscriptions can still read the earlier messages.
+            self.logs.append_match(slot, Match::missing(to.offset, last.offset));
+        } else {
+            self.logs.lose(slot, to.offset);
+        }
+    }
+
+    /// Asks the home shard to count the messages of a copy against the fair share of this client from now on.
+    pub(crate) fn use_share_of(&mut self, slot: LogSlot, client: ClientSlot) {
+        let (topic_log, log) = (self.logs.id(slot), &self.logs[slot]);
+        if self.outbox.quotas_mut().take_first(log.home) {
+            self.outbox.send(log.home, Command::UseTurns { topic_log, name: log.name(), client });
+        }
+    }
+}

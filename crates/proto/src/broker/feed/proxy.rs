@@ -1,0 +1,257 @@
+//! Proxy: the home shard of a partition on a node that has no in-sync replica of it.
+//!
+//! Its *proxied* topic logs follow those of an upstream node, and its subscribers and readers use them like the logs of a replica.
+//! Positions are the same on all nodes, so they can switch between the two logs at any time: when this node gets a replica, and
+//! when it loses it.
+
+use super::upstream::Interest;
+use super::{Feeds, FeedsState};
+use crate::broker::base::{LogSlot, work};
+use crate::broker::log::topic_log::{Reader, ReaderCursor, TopicLog};
+use crate::broker::log::{Full, TopicLogName};
+use crate::broker::mail::command::Command;
+use crate::broker::mail::peer_message::{FollowChange, PeerMessage};
+use crate::class::PartitionId;
+use crate::mutations::{self, Mutation};
+use multibeam_wire::link::NodeId;
+use multibeam_wire::{ErrorCode, Offset, Position};
+
+/// Topic logs in one message to another node.
+const CHANGES_MAX: usize = 64;
+
+impl FeedsState {
+    /// The node whose logs of a partition this shard follows.
+    pub(crate) fn upstream_node(&self, partition: PartitionId) -> Option<NodeId> {
+        self.upstreams.get(&partition)?.node()
+    }
+
+    /// The upstream node has answered a request to follow.
+    pub(crate) fn count_upstream_reply(&mut self, partition: PartitionId) {
+        self.upstreams.entry(partition).or_default().answered();
+    }
+
+    /// This node has got a replica of a partition, or has lost it. See [`Feeds::poll_switch`].
+    pub(crate) fn begin_switch(&mut self, partition: PartitionId) {
+        self.switching.push_back((partition, 0));
+    }
+}
+
+impl Feeds<'_> {
+    /// Opens the log of the replica, or the proxied log if this node has no in-sync replica.
+    pub(super) fn open_on_home_shard(
+        &mut self,
+        name: &TopicLogName,
+        topics_max: usize,
+    ) -> Result<LogSlot, Full> {
+        if !self.partitions.open_is_proxy(name.partition, self.turn) {
+            return self.partitions.open_log(self.logs, self.turn, name, topics_max);
+        }
+        if let Some(slot) = self.logs.find_proxied(name) {
+            return Ok(slot);
+        }
+        let slot = self.logs.open_copy(name, self.turn.setup.id, true, topics_max)?;
+        // This only changes something for a partition that is new here, and so has no subscribers to tell.
+        self.choose_upstream(name.partition);
+        if self.logs[slot].pending_replies == 0 {
+            self.request_from_upstream(slot);
+        }
+        Ok(slot)
+    }
+
+    /// Whether the state of a topic log is unknown, and no node that has it can be reached.
+    pub(super) fn is_unreachable(&mut self, name: &TopicLogName) -> bool {
+        if !self.partitions.open_is_proxy(name.partition, self.turn) {
+            return false;
+        }
+        self.choose_upstream(name.partition);
+        let has_state = self.logs.find_proxied(name).is_some_and(|slot| self.logs[slot].has_state());
+        !has_state && self.state.upstream_node(name.partition).is_none()
+    }
+
+    /// Tells the shards that wait for it which partitions can be reached again.
+    pub(crate) fn send_reachable(&mut self) {
+        if self.state.awaiting_reach.is_empty() {
+            return;
+        }
+        for (partition, shard) in std::mem::take(&mut self.state.awaiting_reach) {
+            let is_reachable =
+                !self.partitions.is_proxy(partition) || self.state.upstream_node(partition).is_some();
+            if is_reachable
+                && !mutations::on(Mutation::ReachableNotTold)
+                && self.outbox.quotas_mut().take(shard)
+            {
+                self.outbox.send(shard, Command::Reachable { partition });
+            } else {
+                self.state.awaiting_reach.insert((partition, shard));
+            }
+        }
+    }
+
+    /// Passes a refusal of the upstream node on to the shards that wait for a proxied log. That may remove the log.
+    pub(crate) fn refuse_readers(&mut self, slot: LogSlot, code: ErrorCode) {
+        if mutations::on(Mutation::RefusalNotPassedOn) {
+            return;
+        }
+        let name = self.logs[slot].name();
+        for follow in std::mem::take(&mut self.state.unanswered) {
+            if follow.name == name && matches!(follow.reader, Reader::Shard(_)) {
+                self.answer(&follow, Err(code));
+            } else {
+                self.state.unanswered.push(follow);
+            }
+        }
+        self.release(slot);
+    }
+
+    /// Asks the upstream node for the state of a proxied log, and for the messages after those that it has.
+    pub(super) fn request_from_upstream(&mut self, slot: LogSlot) {
+        let partition = self.logs[slot].partition;
+        let is_new = self.state.upstreams.entry(partition).or_default().follow(self.logs.id(slot));
+        self.logs[slot].pending_replies += u16::from(is_new);
+        self.wake_peers(partition);
+    }
+
+    pub(super) fn remove_proxied(&mut self, slot: LogSlot) {
+        let (id, name) = (self.logs.id(slot), self.logs[slot].name());
+        let partition = name.partition;
+        self.logs.remove(slot);
+        self.state.upstreams.entry(partition).or_default().unfollow(id, name);
+        self.wake_peers(partition);
+    }
+
+    /// Chooses the node whose logs a proxy follows. Returns whether that has changed, possibly to no node at all.
+    pub(crate) fn choose_upstream(&mut self, partition: PartitionId) -> bool {
+        let Some(record) =
+            self.turn.routes().record(partition).filter(|_| self.partitions.is_proxy(partition))
+        else {
+            return false;
+        };
+        let upstream = self.state.upstreams.entry(partition).or_default();
+        let before = upstream.node();
+        if !upstream.choose(record, |node| self.outbox.is_linked(node)) {
+            return false;
+        }
+        if let Some(before) = before {
+            self.outbox.answer(before, partition, PeerMessage::UnfollowAll);
+        }
+        self.follow_again(partition);
+        true
+    }
+
+    /// Nothing more will arrive that a node has sent for the proxied logs of a partition: it has confirmed that, or its link has
+    /// ended. With a `new_link`, it does not know what this node follows. Returns as [`Feeds::choose_upstream`].
+    pub(crate) fn handle_upstream_ended(
+        &mut self,
+        partition: PartitionId,
+        node: NodeId,
+        new_link: bool,
+    ) -> bool {
+        if let Some(upstream) = self.state.upstreams.get_mut(&partition) {
+            upstream.has_ended(node);
+        }
+        if new_link && self.state.upstream_node(partition) == Some(node) {
+            self.follow_again(partition);
+            return false;
+        }
+        self.choose_upstream(partition)
+    }
+
+    /// Requests all proxied logs of a partition anew.
+    fn follow_again(&mut self, partition: PartitionId) {
+        self.state.upstreams.entry(partition).or_default().restart();
+        if mutations::on(Mutation::InterestNotRepeated) {
+            return;
+        }
+        for slot in self.logs.of_partition(partition, true, 0).collect::<Vec<_>>() {
+            self.logs[slot].pending_replies = 0;
+            self.request_from_upstream(slot);
+        }
+    }
+
+    /// The changes in what this node follows, if `to` is the upstream node and does not know them yet.
+    pub(crate) fn poll_follow_changes(&mut self, partition: PartitionId, to: NodeId) -> Option<PeerMessage> {
+        let mut changes = Vec::new();
+        while changes.len() < CHANGES_MAX
+            && let Some(upstream) =
+                self.state.upstreams.get_mut(&partition).filter(|upstream| upstream.node() == Some(to))
+            && let Some(interest) = upstream.pop()
+        {
+            let (topic_log, name, after) = match interest {
+                Interest::Unfollow(id, name) => (id, name, None),
+                Interest::Follow(id) => {
+                    let log = &self.logs
+                        [self.logs.slot(id).expect("a log that is removed is not requested any more")];
+                    // If subscribers will move here, this node has followed the topic before, and must not be refused.
+                    let begin =
+                        self.predecessor(id.slot).map_or(Position::default(), |log| log.position(Offset(0)));
+                    (id, log.name(), Some(log.last().max(begin)))
+                }
+            };
+            changes.push(FollowChange { topic_log, text: name.text.into(), filter: name.filter, after });
+        }
+        (!changes.is_empty()).then_some(PeerMessage::Follow(changes))
+    }
+
+    /// Continues the switch to the logs that have to be used since a replica came or went, as far as the turn allows. Returns the
+    /// next name whose new log is open, so that its subscribers can move.
+    pub(crate) fn poll_switch(&mut self) -> Option<TopicLogName> {
+        if mutations::on(Mutation::ReadersLeftBehind) {
+            self.state.switching.clear();
+        }
+        while !self.turn.is_work_done() {
+            let (partition, next) = self.state.switching.pop_front()?;
+            let Some(slot) =
+                self.logs.of_partition(partition, !self.partitions.is_proxy(partition), next).next()
+            else {
+                continue;
+            };
+            self.state.switching.push_front((partition, slot + 1));
+            self.turn.work += work::FRAME;
+            self.end_node_readers(slot);
+            let name = self.logs[slot].name();
+            // Both logs exist for a moment, also at the limit.
+            if !self.logs[slot].is_idle() && self.open_on_home_shard(&name, usize::MAX).is_ok() {
+                return Some(name);
+            }
+        }
+        None
+    }
+
+    /// The log of the same name whose subscribers and readers will move to this one, once its state is known.
+    pub(super) fn predecessor(&self, slot: LogSlot) -> Option<&TopicLog> {
+        let log = &self.logs[slot];
+        if log.home != self.turn.setup.id || self.partitions.is_proxy(log.partition) != log.is_proxied {
+            return None;
+        }
+        let other = if log.is_proxied {
+            self.logs.find_name(&log.name())
+        } else {
+            self.logs.find_proxied(&log.name())
+        };
+        other.map(|slot| &self.logs[slot]).filter(|other| !other.is_idle())
+    }
+
+    /// If a name has two logs and the state of the one to use is known, moves the readers there. Returns both slots, so that the
+    /// caller can move the subscribers too.
+    pub(crate) fn move_readers(&mut self, name: &TopicLogName) -> Option<(LogSlot, LogSlot)> {
+        let (stored, proxied) = (self.logs.find_name(name)?, self.logs.find_proxied(name)?);
+        let (from, to) =
+            if self.partitions.is_proxy(name.partition) { (stored, proxied) } else { (proxied, stored) };
+        if !self.logs[to].has_state() || self.logs[to].is_searched {
+            return None;
+        }
+        for cursor in self.logs[from].take_readers() {
+            let log = &mut self.logs[to];
+            let next_index = log.index_after(cursor.sent);
+            // A shard that has repeated its request follows this log already.
+            if let Some(at) = log.find_reader(cursor.reader) {
+                let known = &mut log.readers_mut()[at];
+                (known.sent, known.next_index) =
+                    (known.sent.min(cursor.sent), known.next_index.min(next_index));
+            } else {
+                log.add_reader(ReaderCursor { next_index, queued: false, ..cursor });
+            }
+        }
+        Some((from, to))
+    }
+}

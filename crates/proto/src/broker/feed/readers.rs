@@ -1,0 +1,264 @@
+//! Readers: answers requests to follow the topic logs of this home shard, and sends their messages to other shards.
+//!
+//! No message is queued for a reader. It has a cursor in the log, which waits while the ring is full.
+
+use super::Feeds;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{ClientSlot, LogSlot, work};
+use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor};
+use crate::broker::log::{Full, TopicLogName, TopicLogState};
+use crate::broker::mail::command::Command;
+use crate::broker::mail::peer_message::PeerMessage;
+use crate::ids::{ShardId, TopicLogId};
+use crate::mutations::{self, Mutation};
+use multibeam_wire::{ErrorCode, Generation, Position};
+
+/// A request to follow a topic log.
+#[derive(Debug)]
+pub(super) struct Follow {
+    pub(super) reader: Reader,
+    /// The reader's copy of the log.
+    pub(super) copy: TopicLogId,
+    pub(super) name: TopicLogName,
+    /// As in [`ReaderCursor`]. Not used for other nodes.
+    pub(super) client: ClientSlot,
+    /// The reader has everything up to here.
+    pub(super) after: Position,
+}
+
+impl Feeds<'_> {
+    /// Takes the request of another shard. It is answered by [`Feeds::answer_requests`].
+    pub(crate) fn handle_follow(
+        &mut self,
+        from: ShardId,
+        copy: TopicLogId,
+        name: TopicLogName,
+        client: ClientSlot,
+    ) {
+        self.state.unanswered.push(Follow {
+            reader: Reader::Shard(from),
+            copy,
+            name,
+            client,
+            after: Position::default(),
+        });
+    }
+
+    /// Answers the requests of readers whose logs have a known state. Called after the commits of a turn.
+    pub(crate) fn answer_requests(&mut self) {
+        std::mem::take(&mut self.state.unanswered).into_iter().for_each(|follow| self.serve(follow));
+    }
+
+    /// Answers the requests that have waited for a search which is over now.
+    pub(crate) fn answer_searched(&mut self) {
+        std::mem::take(&mut self.state.awaiting_search).into_iter().for_each(|follow| self.serve(follow));
+    }
+
+    /// Adds a reader to a topic log and answers with the state of the log, or keeps the request until that is known.
+    fn serve(&mut self, follow: Follow) {
+        let name = &follow.name;
+        let is_node = matches!(follow.reader, Reader::Node(_));
+        if !name.is_placed(&self.turn.config.classes) || (is_node && self.partitions.is_proxy(name.partition))
+        {
+            return self.state.unanswered.push(follow);
+        }
+        if let Reader::Shard(shard) = follow.reader
+            && self.is_unreachable(name)
+        {
+            self.state.awaiting_reach.insert((name.partition, shard));
+            if let Some(slot) = self.logs.find_proxied(name) {
+                self.release(slot);
+            }
+            return self.answer(&follow, Err(ErrorCode::Offline));
+        }
+        // A node that has followed the log elsewhere may continue here, also beyond the limit.
+        let continues =
+            follow.after.generation > Generation(0) && !mutations::on(Mutation::ContinuationRefused);
+        let topics_max = if continues { usize::MAX } else { self.turn.config.topics_max };
+        let result = match self.open_on_home_shard(name, topics_max) {
+            Err(Full) => Err(ErrorCode::TopicsMax),
+            Ok(slot) if !self.logs[slot].has_state() => return self.state.unanswered.push(follow),
+            Ok(slot) if self.logs[slot].is_searched => return self.state.awaiting_search.push(follow),
+            Ok(slot) => {
+                self.add_reader(slot, &follow);
+                Ok(TopicLogState {
+                    newest: self.partitions.newest(name.partition, self.turn),
+                    ..self.logs[slot].state()
+                })
+            }
+        };
+        self.answer(&follow, result);
+        self.send_to(follow.reader);
+    }
+
+    pub(super) fn answer(&mut self, follow: &Follow, result: Result<TopicLogState, ErrorCode>) {
+        let Follow { reader, copy: topic_log, ref name, .. } = *follow;
+        match reader {
+            Reader::Shard(to) => {
+                self.outbox.send(to, Command::Followed { topic_log, filter: name.filter, result })
+            }
+            Reader::Node(number) => {
+                let result = result.map_err(|code| code as u16);
+                self.answer_node(number, name.partition, PeerMessage::Followed { topic_log, result });
+            }
+        }
+    }
+
+    fn add_reader(&mut self, slot: LogSlot, follow: &Follow) {
+        let Follow { reader, copy, client, after, .. } = *follow;
+        let (is_new, is_node) = (after.generation == Generation(0), matches!(reader, Reader::Node(_)));
+        let log = &mut self.logs[slot];
+        if let Some(at) = log.find_reader(reader) {
+            let is_same = log.readers()[at].topic_log == copy;
+            if is_same && is_new {
+                // It only asks for a newer state.
+                return;
+            }
+            // Commands arrive in order, and a shard unfollows before it follows with another copy. Another node may not.
+            debug_assert!(is_node, "{reader:?} follows {} twice", follow.name.text);
+            log.remove_reader(at);
+        }
+        let begins_late = if is_new { Mutation::ReplayOmitted } else { Mutation::FollowedFromEnd };
+        let after = if is_node && mutations::on(begins_late) { log.last() } else { after };
+        // The state in the answer tells a new reader what was evicted before.
+        let sent = if is_new { log.lost().max(log.first_prev()) } else { after };
+        let cursor = ReaderCursor {
+            reader,
+            topic_log: copy,
+            client,
+            sent,
+            next_index: log.index_after(after),
+            queued: false,
+        };
+        log.add_reader(cursor);
+        if log.next_sent(&cursor).is_some() {
+            let at = log.readers().len() - 1;
+            self.queue(slot, at);
+        }
+    }
+
+    /// A reader stops following a topic log.
+    pub(crate) fn handle_unfollow(&mut self, reader: Reader, copy: TopicLogId, name: &TopicLogName) {
+        // Requests that still wait have reserved reply slots, so they are answered. There are several if one was repeated.
+        let mut ended = Vec::new();
+        for waiting in [&mut self.state.awaiting_search, &mut self.state.unanswered] {
+            while let Some(at) =
+                waiting.iter().position(|follow| (follow.reader, follow.copy) == (reader, copy))
+            {
+                ended.push(waiting.swap_remove(at));
+            }
+        }
+        for follow in ended {
+            self.answer(&follow, Err(ErrorCode::SubscriptionUnknown));
+        }
+        for slot in self.logs.find_both(name) {
+            if let Some(at) = self.logs[slot].find_copy(reader, copy) {
+                self.logs[slot].remove_reader(at);
+            }
+            if self.logs[slot].is_idle() {
+                self.release(slot);
+            } else {
+                self.logs.touch(slot);
+            }
+        }
+    }
+
+    /// Counts the messages for a shard's copy against the fair share of another of its clients.
+    pub(crate) fn handle_use_share(
+        &mut self,
+        from: ShardId,
+        copy: TopicLogId,
+        name: &TopicLogName,
+        client: ClientSlot,
+    ) {
+        for slot in self.logs.find_both(name) {
+            if let Some(at) = self.logs[slot].find_copy(Reader::Shard(from), copy) {
+                self.logs[slot].readers_mut()[at].client = client;
+            }
+        }
+    }
+
+    /// Sends the newest message of a topic log to the readers that had all earlier ones. The others are queued already.
+    #[inline]
+    pub(crate) fn send_appended(&mut self, slot: LogSlot) {
+        for at in 0..self.logs[slot].readers().len() {
+            let (log, cursor) = (&self.logs[slot], &self.logs[slot].readers()[at]);
+            if cursor.next_index == log.next_index() - 1 {
+                let reader = self.queue(slot, at);
+                self.send_to(reader);
+            }
+        }
+    }
+
+    /// Tells all readers of a topic log that messages are lost, or that a new generation has begun.
+    pub(crate) fn send_lost(&mut self, slot: LogSlot) {
+        for at in 0..self.logs[slot].readers().len() {
+            let reader = self.queue(slot, at);
+            self.send_to(reader);
+        }
+    }
+
+    /// Queues the reader at this index of a topic log, which has something to send to it.
+    fn queue(&mut self, slot: LogSlot, at: usize) -> Reader {
+        let was_queued = std::mem::replace(&mut self.logs[slot].readers_mut()[at].queued, true);
+        let cursor = &self.logs[slot].readers()[at];
+        match cursor.reader {
+            _ if was_queued => {}
+            Reader::Shard(to) => self.state.lagging[usize::from(to.0)].push(self.logs, slot, cursor),
+            Reader::Node(number) => self.state.nodes.queue(number, self.logs, slot, cursor),
+        }
+        cursor.reader
+    }
+
+    fn send_to(&mut self, reader: Reader) {
+        // Messages for another node are sent at the end of the turn.
+        if let Reader::Shard(to) = reader {
+            self.send_messages(to);
+        }
+    }
+
+    /// Sends the messages of queued topic logs to a shard, round-robin, while the ring has free slots.
+    pub(crate) fn send_messages(&mut self, to: ShardId) {
+        let queue = &mut self.state.lagging[usize::from(to.0)];
+        while let Some(lagging) = queue.pop() {
+            // The reader may have left since it was queued.
+            let Some((slot, at)) = lagging.find(self.logs) else { continue };
+            let cursor = self.logs[slot].readers()[at];
+            let Some(next) = self.logs.next_sent(slot, at) else {
+                self.logs[slot].caught_up(at);
+                continue;
+            };
+            if !self.outbox.quotas_mut().take(to) {
+                self.turn.stats.add(Stat::RingFull, u64::from(matches!(next, NextSent::Message(_))));
+                return queue.put_back(lagging);
+            }
+            let (has_more, topic_log) = (self.logs[slot].sent(at, next), cursor.topic_log);
+            let command = match next {
+                NextSent::Lost(to) => {
+                    if has_more {
+                        queue.put_back(lagging);
+                    }
+                    Command::Lost { topic_log, to }
+                }
+                NextSent::Message(index) => {
+                    if has_more {
+                        queue.push(self.logs, slot, &cursor);
+                    }
+                    let log = &self.logs[slot];
+                    let (entry, delivery) =
+                        self.logs.message(log, index).expect("evicted messages are passed over");
+                    let message = self.state.message_pool.lend(
+                        log.partition,
+                        log.filter,
+                        entry,
+                        &delivery,
+                        self.turn.now,
+                    );
+                    self.turn.work += work::READER;
+                    Command::Append { topic_log, prev: delivery.prev, message, waited_for: lagging.waits_for }
+                }
+            };
+            self.outbox.send(to, command);
+        }
+    }
+}

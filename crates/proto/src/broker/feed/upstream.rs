@@ -1,0 +1,160 @@
+//! Upstream: the node whose topic logs a proxy follows, and the requests to it.
+
+use crate::broker::base::routes::PartitionFacts;
+use crate::broker::log::TopicLogName;
+use crate::ids::TopicLogId;
+use multibeam_wire::link::NodeId;
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Bound;
+
+/// Requests to follow topic logs that one partition may have unanswered.
+pub(super) const FOLLOWS_MAX: usize = 256;
+
+/// A change of what is followed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Interest {
+    Follow(TopicLogId),
+    Unfollow(TopicLogId, TopicLogName),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Upstream {
+    /// The one that is followed.
+    node: Option<NodeId>,
+    /// Earlier ones that may still send messages. None of them is followed again until these have arrived.
+    former: Vec<NodeId>,
+    /// Topic logs to request, each once. There are no more than this shard has.
+    to_follow: BTreeSet<TopicLogId>,
+    /// The one that was requested last.
+    last: TopicLogId,
+    /// Topic logs that were requested.
+    followed: BTreeSet<TopicLogId>,
+    /// Those of them that were removed since.
+    to_unfollow: VecDeque<(TopicLogId, TopicLogName)>,
+    /// Requests without an answer.
+    unanswered: usize,
+}
+
+impl Upstream {
+    pub(super) fn node(&self) -> Option<NodeId> {
+        self.node
+    }
+
+    /// Keeps the present node while it has an in-sync replica and a link. Otherwise takes another one, the leader if possible.
+    /// Returns whether the node has changed.
+    pub(super) fn choose(&mut self, record: &PartitionFacts, is_linked: impl Fn(NodeId) -> bool) -> bool {
+        let leader = record.in_sync.iter().filter(|replica| Some(replica.node) == record.leader);
+        let members = record.in_sync.iter().filter(|replica| !record.absent.contains(replica));
+        let mut candidates =
+            leader.chain(members).map(|replica| replica.node).filter(|node| is_linked(*node));
+        if candidates.clone().any(|node| Some(node) == self.node) {
+            return false;
+        }
+        let node = candidates.find(|node| !self.former.contains(node));
+        let before = std::mem::replace(&mut self.node, node);
+        self.former.extend(before.filter(|node| is_linked(*node)));
+        node != before
+    }
+
+    /// Nothing more comes from a node that was followed earlier.
+    pub(super) fn has_ended(&mut self, node: NodeId) {
+        self.former.retain(|former| *former != node);
+    }
+
+    /// Everything has to be requested anew.
+    pub(super) fn restart(&mut self) {
+        self.to_follow.clear();
+        self.followed.clear();
+        self.to_unfollow.clear();
+        self.unanswered = 0;
+    }
+
+    /// Requests a topic log. Returns false if that is still to be sent. Without a node to follow there is nothing to send:
+    /// the next one gets all requests.
+    pub(super) fn follow(&mut self, id: TopicLogId) -> bool {
+        self.node.is_none() || self.to_follow.insert(id)
+    }
+
+    /// A proxied log was removed.
+    pub(super) fn unfollow(&mut self, id: TopicLogId, name: TopicLogName) {
+        self.to_follow.remove(&id);
+        if self.followed.remove(&id) {
+            self.to_unfollow.push_back((id, name));
+        }
+    }
+
+    pub(super) fn answered(&mut self) {
+        self.unanswered -= 1;
+    }
+
+    /// The next change to send. The node must not have two readers with the same name from this one, so the logs to unfollow come first.
+    pub(super) fn pop(&mut self) -> Option<Interest> {
+        if let Some((id, name)) = self.to_unfollow.pop_front() {
+            return Some(Interest::Unfollow(id, name));
+        }
+        if self.unanswered >= FOLLOWS_MAX {
+            return None;
+        }
+        let after = (Bound::Excluded(self.last), Bound::Unbounded);
+        let id = self.to_follow.range(after).next().or_else(|| self.to_follow.first()).copied()?;
+        self.to_follow.remove(&id);
+        self.followed.insert(id);
+        self.last = id;
+        self.unanswered += 1;
+        Some(Interest::Follow(id))
+    }
+
+    /// Whether answers or requests are outstanding, or there is no node to follow.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.node.is_none()
+            || self.unanswered > 0
+            || !self.to_follow.is_empty()
+            || !self.to_unfollow.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::class::PartitionId;
+    use crate::ids::Replica;
+    use multibeam_wire::link::Incarnation;
+
+    fn id(slot: u32) -> TopicLogId {
+        TopicLogId { slot, generation: 1 }
+    }
+
+    fn upstream() -> Upstream {
+        let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
+        let mut upstream = Upstream::default();
+        upstream.choose(&PartitionFacts::of_two([replica(1), replica(2)]), |node| node == NodeId(1));
+        upstream
+    }
+
+    /// As when clients subscribe and unsubscribe while the link is stalled.
+    #[test]
+    fn changes_that_cancel_out_are_not_kept() {
+        let mut upstream = upstream();
+        let name = TopicLogName { text: "a".into(), partition: PartitionId::default(), filter: false };
+        assert!(upstream.follow(id(0)) && !upstream.follow(id(0)));
+        assert_eq!(upstream.pop(), Some(Interest::Follow(id(0))));
+        for slot in 1..1000 {
+            upstream.follow(id(slot));
+            upstream.unfollow(id(slot), name.clone());
+        }
+        upstream.unfollow(id(0), name.clone());
+        upstream.follow(id(7));
+        let changes: Vec<Interest> = std::iter::from_fn(|| upstream.pop()).collect();
+        assert_eq!(changes, [Interest::Unfollow(id(0), name), Interest::Follow(id(7))]);
+    }
+
+    #[test]
+    fn topic_logs_are_requested_round_robin() {
+        let mut upstream = upstream();
+        assert!([3, 5, 9].into_iter().all(|slot| upstream.follow(id(slot))));
+        assert_eq!(upstream.pop(), Some(Interest::Follow(id(3))));
+        upstream.follow(id(1));
+        let next = [(); 3].map(|()| upstream.pop());
+        assert_eq!(next, [5, 9, 1].map(|slot| Some(Interest::Follow(id(slot)))));
+    }
+}

@@ -1,0 +1,297 @@
+//! [`Broker`]: the interface between a protocol and the rest of a shard.
+//!
+//! A protocol decodes what its clients send, calls these functions, and encodes what they have to get. `native/` and `internal/` are
+//! protocols. Another one, such as MQTT, goes beside them, with its own state in a column by the slot of the client.
+//!
+//! | step | function | result |
+//! | --- | --- | --- |
+//! | connect | [`Broker::connect`] | admitted, refused, or stalled until later |
+//! | publish | [`Broker::publish`] | later, the request is done or has an answer |
+//! | subscribe | [`Broker::subscribe`], [`Broker::unsubscribe`] | later, an answer |
+//! | next | [`Broker::outgoing`] | the answers, and for each pending subscription its messages and gaps |
+//! | sent | [`Outgoing`], then [`Broker::end_output`] | the cursors move |
+//! | acknowledged | [`Broker::acknowledge`] | the window opens, and groups make progress |
+//! | close | [`Broker::close`] | the subscriptions end |
+//!
+//! The shard never calls a protocol. It *touches* a client when there may be output for it, and the event loop then asks the protocol.
+//! All functions but [`Broker::client`] panic if the client is gone.
+
+mod publish;
+
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{Turn, work};
+use crate::broker::clients::requests::Answer;
+use crate::broker::clients::{Admitted, Client, CloseDetail, Credentials, Stall};
+use crate::broker::services::Services;
+use crate::broker::subscription::delivery::Outgoing;
+use crate::broker::trace::history::Event;
+use crate::broker::trace::latency::Tracing;
+use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_token::TokenError;
+use multibeam_wire::{CloseCode, ErrorCode, Outcome, Start, Subscribe, SubscriptionId, SystemStart};
+use smol_str::SmolStr;
+
+/// Bytes in flight to a member of a group. The shard remembers each of these deliveries, and the next member of a partition waits for
+/// them.
+const MEMBER_WINDOW_MAX: u32 = 64 * 1024;
+
+/// See the module's documentation.
+pub(crate) struct Broker<'a>(Services<'a>);
+
+/// A request was not taken, because its client is stalled or closing now. If it is stalled, the protocol has to pass the request again
+/// when the client is resumed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Halted;
+
+impl<'a> Broker<'a> {
+    #[inline]
+    pub(crate) const fn new(services: Services<'a>) -> Self {
+        Self(services)
+    }
+
+    /// Settings, routes, statistics, and the work that was done in this turn.
+    #[inline]
+    pub(crate) const fn turn(&mut self) -> &mut Turn {
+        self.0.turn
+    }
+
+    /// `None` if the connection is gone.
+    #[inline]
+    pub(crate) fn client(&mut self, id: ConnectionId) -> Option<&Client> {
+        self.0.clients.get_mut(id).map(|client| &*client)
+    }
+
+    /// Lets the event loop check the output, deadline and stall of a client.
+    #[inline]
+    pub(crate) fn touch(&mut self, id: ConnectionId) {
+        self.0.clients.touch(id.slot);
+    }
+
+    /// Handles the handshake of a client. Once it is admitted, it gets [`Answer::Connected`] and its system subscription.
+    pub(crate) fn connect(
+        &mut self,
+        id: ConnectionId,
+        credentials: &Credentials<'_>,
+        system: SystemStart,
+        now: Time,
+    ) -> Result<(), Halted> {
+        match self.0.clients().connect(id, credentials, now) {
+            Admitted::Yes => {
+                self.0.subscriptions().add_system(id, system);
+                self.touch(id);
+                Ok(())
+            }
+            Admitted::Later => self.stall(id, Stall::Admission),
+            Admitted::No => Err(Halted),
+        }
+    }
+
+    /// Replaces the token of a client. The client is closed if the token is invalid, or does not allow its subscriptions.
+    pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) {
+        match self.0.clients().renew(id, token, now) {
+            Ok(true) if !self.may_keep_subscriptions(id) => self.close(id, CloseCode::RightsReduced),
+            Ok(_) => {}
+            Err(error) => self.deny(id, &error),
+        }
+    }
+
+    /// Called before each piece of input is handled. Stalls the client if it has used up its share of this turn and `has_more` input.
+    #[inline]
+    pub(crate) fn check_share(&mut self, id: ConnectionId, has_more: bool) -> Result<(), Halted> {
+        match self.0.clients().check_share(id) {
+            Err(stall) if has_more => self.stall(id, stall),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Called before a publish, subscribe or unsubscribe. Stalls the client if it has too many unanswered requests, and closes it if
+    /// its token has expired.
+    #[inline]
+    pub(crate) fn check_request(
+        &mut self,
+        id: ConnectionId,
+        subscribes_to_filter: bool,
+        now: Time,
+    ) -> Result<(), Halted> {
+        let (client, config) = (&self.0.clients[id.slot], &self.0.turn.config);
+        // One client may only have half of the searches that a shard requests from another at once, so that it does not delay the
+        // filters of other clients.
+        let awaits_search = subscribes_to_filter
+            && client.cursors.unanswered() >= config.searches_max().div_ceil(2)
+            && !mutations::on(Mutation::WorkUnlimited);
+        if awaits_search || client.requests.are_full(config) {
+            return self.stall(id, Stall::Requests);
+        }
+        // Its timer may be late, as after the process was stopped.
+        self.check_expiry(id, now)
+    }
+
+    /// Closes the client if its token has expired.
+    #[inline]
+    pub(crate) fn check_expiry(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
+        self.0.clients[id.slot].check_expiry(&self.0.turn.config, now).map_err(|error| {
+            self.deny(id, &error);
+            Halted
+        })
+    }
+
+    /// Answers the publishes of a client whose deadlines have passed.
+    pub(crate) fn expire_requests(&mut self, id: ConnectionId, now: Time) {
+        let expired = self.0.clients[id.slot].requests.expire(now);
+        self.0.turn.stats.add(Stat::DeadlinePassed, if id.is_internal() { 0 } else { expired });
+    }
+
+    /// Frees the memory that a client only needs while it publishes.
+    pub(crate) fn handle_idle(&mut self, id: ConnectionId) {
+        self.0.clients[id.slot].requests.release_memory(true);
+    }
+
+    /// Takes the next request of a client, which is answered with [`Answer::Subscribed`] or [`Answer::Refused`].
+    pub(crate) fn subscribe(&mut self, id: ConnectionId, subscribe: &Subscribe<'_>) {
+        let Subscribe { subscription, topic, start } = *subscribe;
+        let request = self.0.clients[id.slot].requests.open(0, None);
+        let result = if subscription == SubscriptionId::SYSTEM || self.has_subscription(id, subscription) {
+            Err(ErrorCode::SubscriptionTaken)
+        } else if let Start::Group(name) = start {
+            self.0.join_group((id, subscription, request), name, topic)
+        } else {
+            self.0.subscriptions().parts(subscribe, id.is_internal()).and_then(|parts| {
+                self.0.clients().check_subscribe(id, topic)?;
+                let count = self.0.clients[id.slot]
+                    .cursors
+                    .iter()
+                    .filter(|(_, sub)| sub.id != SubscriptionId::SYSTEM)
+                    .count();
+                if count + parts.len() > self.0.turn.config.subscriptions_max && !id.is_internal() {
+                    return Err(ErrorCode::SubscriptionsMax);
+                }
+                self.0.subscriptions().add(id, subscription, Some(request), parts)
+            })
+        };
+        if let Err(code) = result {
+            self.0.trace.record_event(id, self.0.turn.now, Event::Refused { text: topic.into(), code });
+            self.0.clients.answer(id.slot, Answer::Refused { request, code, outcome: Outcome::NotStored });
+        }
+    }
+
+    /// Takes the next request of a client, which is done at once unless it is refused.
+    pub(crate) fn unsubscribe(&mut self, id: ConnectionId, subscription: SubscriptionId) {
+        let request = self.0.clients[id.slot].requests.open(0, None);
+        if !self.has_subscription(id, subscription) {
+            let (code, outcome) = (ErrorCode::SubscriptionUnknown, Outcome::NotStored);
+            return self.0.clients.answer(id.slot, Answer::Refused { request, code, outcome });
+        }
+        // This also completes the request of the subscription, if that has no answer yet.
+        let unanswered =
+            self.0.clients[id.slot].cursors.with_id(subscription).next().and_then(|(_, sub)| sub.request());
+        self.0.subscriptions().end(id, subscription);
+        unanswered
+            .into_iter()
+            .chain([request])
+            .for_each(|request| self.0.clients[id.slot].requests.finish(request));
+        self.touch(id);
+    }
+
+    fn has_subscription(&self, id: ConnectionId, subscription: SubscriptionId) -> bool {
+        self.0.clients[id.slot].cursors.with_id(subscription).next().is_some()
+            || self.0.state.is_member(id.slot, subscription)
+    }
+
+    /// What a client has to get, and the means to report what it was sent.
+    #[inline]
+    pub(crate) fn outgoing(&mut self, id: ConnectionId, now: Time) -> Outgoing<'_> {
+        self.0.subscriptions().outgoing(id, now)
+    }
+
+    /// Called after all that was sent to a client has been reported to [`Outgoing`].
+    #[inline]
+    pub(crate) fn end_output(&mut self, id: ConnectionId, now: Time) {
+        let client = &mut self.0.clients[id.slot];
+        client.requests.release_memory(false);
+        if client.is_in_group {
+            self.0.note_sent_to_member(id.slot, now);
+        }
+        self.0.clients().resume_for_requests(id);
+    }
+
+    /// The client has acknowledged `count` more of the deliveries in flight, and has granted a window of this many bytes.
+    #[inline]
+    pub(crate) fn acknowledge(&mut self, id: ConnectionId, count: u32, window: u32, now: Time) {
+        let window_max = if self.0.clients[id.slot].is_in_group { MEMBER_WINDOW_MAX } else { u32::MAX };
+        self.0.clients.acknowledge(id.slot, count, window.min(window_max), now);
+        let client = &mut self.0.clients[id.slot];
+        if client.tracing == Tracing::Ack
+            && self.0.trace.latencies().handle_ack(id, client.window.acked(), now)
+        {
+            client.tracing = Tracing::None;
+        }
+    }
+
+    /// The client will send nothing more. Its subscriptions end, and its other requests are still answered.
+    pub(crate) fn end_input(&mut self, id: ConnectionId) {
+        self.0.clients[id.slot].end_input();
+        self.0.subscriptions().end_all(id);
+    }
+
+    /// Closes a client, unless it is closing already. The protocol sends its queued answers, and then the code.
+    pub(crate) fn close(&mut self, id: ConnectionId, code: CloseCode) {
+        self.0.subscriptions().close(id, code);
+    }
+
+    /// As [`Broker::close`], with a text that says what the client has done wrong.
+    pub(crate) fn close_with(&mut self, id: ConnectionId, code: CloseCode, detail: String) {
+        self.close(id, code);
+        self.0.clients.set_close_detail(id.slot, CloseDetail::Text(detail));
+    }
+
+    /// Closes a client because of a timeout. One that has waited too long for admission is told when to return.
+    pub(crate) fn time_out(&mut self, id: ConnectionId, code: CloseCode, now: Time) {
+        if code == CloseCode::Surge {
+            self.0.clients().refuse_in_surge(id, false, now);
+        }
+        self.close(id, code);
+    }
+
+    /// Continues to check all clients after a revocation or a change of the keys, and closes those that have lost their rights.
+    pub(crate) fn check_revocations(&mut self) {
+        self.0.clients.begin_revocation_check();
+        let work_max = self.0.turn.end_of_share();
+        while self.0.turn.work < work_max
+            && let Some(id) = self.0.clients.poll_unchecked()
+        {
+            self.0.turn.work += work::SUBSCRIPTION;
+            match self.0.clients().check_revocation(id) {
+                // Only the rights of anonymous clients can change without a new token.
+                Ok(())
+                    if self.0.clients[id.slot].authorization().is_some()
+                        || self.may_keep_subscriptions(id) =>
+                {
+                    continue;
+                }
+                Ok(()) => self.close(id, CloseCode::RightsReduced),
+                Err(error) => self.deny(id, &error),
+            }
+            self.0.turn.work += work::FRAME;
+        }
+    }
+
+    fn may_keep_subscriptions(&mut self, id: ConnectionId) -> bool {
+        let subs = self.0.clients[id.slot].cursors.iter().filter(|(_, sub)| sub.id != SubscriptionId::SYSTEM);
+        let texts =
+            subs.map(|(_, sub)| self.0.logs[sub.log].text.clone()).chain(self.0.state.rights_needed(id.slot));
+        texts.collect::<Vec<SmolStr>>().iter().all(|text| self.0.clients().may_subscribe(id, text))
+    }
+
+    #[cold]
+    fn deny(&mut self, id: ConnectionId, error: &TokenError) {
+        self.close(id, error.close_code());
+        self.0.clients.report_denial(id, error);
+    }
+
+    fn stall(&mut self, id: ConnectionId, stall: Stall) -> Result<(), Halted> {
+        self.0.clients().stall(id, stall);
+        Err(Halted)
+    }
+}

@@ -1,0 +1,680 @@
+//! [`Logs`]: the topic logs of a shard, with the index of filters, retention, and the memory budget.
+//!
+//! A log is found by its name or its slot. This module knows nothing of replication: the callers say where a partition ends.
+
+mod filters;
+pub(crate) mod frames;
+mod memory;
+pub(crate) mod reading;
+mod relay;
+mod retention;
+mod search;
+pub(crate) mod topic_log;
+
+pub use topic_log::{TopicLogName, TopicLogState};
+
+use crate::broker::base::LogSlot;
+use crate::broker::base::columns::Table;
+use crate::broker::base::slot_index::SlotIndex;
+use crate::class::{ClassSet, PartitionId};
+use crate::ids::{ShardId, TopicLogId};
+use crate::mutations::{self, Mutation};
+use filters::FilterIndex;
+use memory::Pools;
+use multibeam_random::mix;
+use multibeam_wire::{ChannelId, Generation, Offset, Position};
+use relay::Relay;
+use search::Search;
+use smol_str::SmolStr;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::{Index, IndexMut};
+use std::sync::Arc;
+use topic_log::{Match, Source, TopicLog};
+
+/// See the module's documentation. Indexing panics if the slot has no log.
+#[derive(Debug)]
+pub(crate) struct Logs {
+    names: SlotIndex,
+    /// The topic log that was found last. Each publish needs its topic several times.
+    recent: Cell<u32>,
+    /// Key of the hash, secret because clients choose the names.
+    secret: u64,
+    table: Table<TopicLog>,
+    /// The partitions of which this is the home shard.
+    partitions: BTreeMap<PartitionId, PartitionLogs>,
+    classes: Arc<ClassSet>,
+    /// Filters of which this is the home shard.
+    filters: FilterIndex,
+    search: Search,
+    /// Messages that other shards relay for filters of this one.
+    relays: BTreeMap<PartitionId, Relay>,
+    pools: Pools,
+    /// Memory for messages and their indexes.
+    bytes_max: usize,
+    /// Logs with messages that expire: tick and slot.
+    expiry: BTreeSet<(u32, u32)>,
+    /// Number of stored messages.
+    messages: usize,
+    /// Removed logs with much memory, until [`Logs::free_removed`].
+    removed: Vec<TopicLog>,
+    /// Idle topic logs of this home shard, with their time of last use when they were queued.
+    idle: VecDeque<(TopicLogId, u64)>,
+    uses: u64,
+    evictions: Evictions,
+}
+
+/// The logs of one partition on its home shard.
+#[derive(Debug, Default)]
+struct PartitionLogs {
+    /// Logs of this node's replica.
+    stored: BTreeSet<LogSlot>,
+    /// Logs that follow those of another node.
+    proxied: BTreeSet<LogSlot>,
+    /// Highest head of all evicted topics. Up to here, the history of a topic without a log is uncertain.
+    evicted_to: Position,
+}
+
+/// Messages evicted by age and by the memory budget. Evictions by the limits of a topic are not counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Evictions {
+    pub(crate) by_age: u64,
+    pub(crate) by_budget: u64,
+    /// Idle topics that were evicted as a whole.
+    pub(crate) topics: u64,
+}
+
+/// The memory of smaller logs is freed when they are removed, that of others by [`Logs::free_removed`].
+const FREED_LATER_BYTES: usize = 64 << 10;
+
+/// Minimum number of outdated entries in the idle queue before it is cleaned up.
+const IDLE_DEAD_MIN: usize = 64;
+
+/// The limit of topic logs is reached, and none is idle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Full;
+
+impl Index<LogSlot> for Logs {
+    type Output = TopicLog;
+
+    #[inline]
+    #[track_caller]
+    fn index(&self, slot: LogSlot) -> &TopicLog {
+        self.table.at(slot).expect("the slot has a topic log")
+    }
+}
+
+impl IndexMut<LogSlot> for Logs {
+    #[inline]
+    #[track_caller]
+    fn index_mut(&mut self, slot: LogSlot) -> &mut TopicLog {
+        self.table.at_mut(slot).expect("the slot has a topic log")
+    }
+}
+
+impl Logs {
+    pub(crate) fn new(secret: u64, classes: Arc<ClassSet>, bytes_max: usize) -> Self {
+        Self {
+            names: SlotIndex::default(),
+            recent: Cell::new(0),
+            secret,
+            table: Table::default(),
+            partitions: BTreeMap::new(),
+            filters: FilterIndex::default(),
+            search: Search::default(),
+            relays: BTreeMap::new(),
+            pools: Pools::default(),
+            bytes_max,
+            expiry: BTreeSet::new(),
+            messages: 0,
+            removed: Vec::new(),
+            idle: VecDeque::new(),
+            uses: 0,
+            evictions: Evictions::default(),
+            classes,
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    /// Slots of topic logs are below.
+    pub(crate) fn end(&self) -> u32 {
+        self.table.end()
+    }
+
+    fn find(&self, text: &str, filter: Option<PartitionId>, is_proxied: bool) -> Option<u32> {
+        let same = |slot: &u32| {
+            self.table.at(*slot).is_some_and(|topic_log| {
+                topic_log.text.as_str() == text
+                    && topic_log.filter == filter.is_some()
+                    && topic_log.is_proxied == is_proxied
+                    && filter.is_none_or(|at| at == topic_log.partition)
+            })
+        };
+        if same(&self.recent.get()) {
+            return Some(self.recent.get());
+        }
+        let found = self.names.find(hash(self.secret, text, filter, is_proxied), same);
+        self.recent.set(found.unwrap_or_default());
+        found
+    }
+
+    /// Slot of the topic log that was found last.
+    pub(crate) fn recent(&self) -> u32 {
+        self.recent.get()
+    }
+
+    /// The next search begins at `slot`.
+    pub(crate) fn expect(&self, slot: u32) {
+        self.recent.set(slot);
+    }
+
+    pub(crate) fn find_topic(&self, topic: &str) -> Option<u32> {
+        self.find(topic, None, false)
+    }
+
+    /// As [`Logs::find_topic`], and faster if the log was found last.
+    #[inline]
+    pub(crate) fn find_known(&self, topic: &SmolStr) -> Option<u32> {
+        let is_wanted = |log: &TopicLog| log.text == *topic && !log.filter && !log.is_proxied;
+        let recent = self.recent.get();
+        if self.at(recent).is_some_and(is_wanted) { Some(recent) } else { self.find_topic(topic) }
+    }
+
+    pub(crate) fn find_name(&self, name: &TopicLogName) -> Option<u32> {
+        self.find(&name.text, name.filter.then_some(name.partition), false)
+    }
+
+    /// As [`Logs::find_name`], for a log of this home shard that follows one of another node.
+    pub(crate) fn find_proxied(&self, name: &TopicLogName) -> Option<u32> {
+        self.find(&name.text, name.filter.then_some(name.partition), true)
+    }
+
+    pub(crate) fn id(&self, slot: u32) -> TopicLogId {
+        TopicLogId { slot, generation: self.table.used(slot).unwrap_or_default() }
+    }
+
+    pub(crate) fn at(&self, slot: u32) -> Option<&TopicLog> {
+        self.table.at(slot)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &TopicLog> {
+        self.table.iter().map(|(.., log)| log)
+    }
+
+    pub(crate) fn prefetch(&self, slot: u32) {
+        self.table.prefetch(slot);
+    }
+
+    /// Prefetches the log that is most likely that of a topic.
+    pub(crate) fn prefetch_topic(&self, topic: &str) {
+        if let Some(slot) = self.names.find(hash(self.secret, topic, None, false), |_| true) {
+            self.prefetch(slot);
+        }
+    }
+
+    /// The slot of a topic log; `None` if it was removed.
+    pub(crate) fn slot(&self, id: TopicLogId) -> Option<u32> {
+        let used = self.table.used(id.slot)?;
+        if used == id.generation || mutations::on(Mutation::StaleToken) { Some(id.slot) } else { None }
+    }
+
+    /// The logs with this name: that of this node's replica or a copy of it, and the proxied one. Both exist while the readers
+    /// move from one to the other.
+    pub(crate) fn find_both(&self, name: &TopicLogName) -> impl Iterator<Item = LogSlot> + use<> {
+        [self.find_name(name), self.find_proxied(name)].into_iter().flatten()
+    }
+
+    /// The logs of a partition of this home shard, from the slot `from` on: the proxied ones, or those of this node's replica.
+    pub(crate) fn of_partition(
+        &self,
+        id: PartitionId,
+        is_proxied: bool,
+        from: LogSlot,
+    ) -> impl Iterator<Item = LogSlot> {
+        let slots =
+            self.partitions.get(&id).map(|logs| if is_proxied { &logs.proxied } else { &logs.stored });
+        slots.into_iter().flat_map(move |slots| slots.range(from..).copied())
+    }
+
+    /// Highest head of the topics of a partition that were evicted as a whole in this generation.
+    pub(crate) fn evicted_to(&self, id: PartitionId, generation: Generation) -> Offset {
+        let evicted_to = self.partitions.get(&id).map(|logs| logs.evicted_to);
+        evicted_to.filter(|to| to.generation == generation).map_or(Offset(0), |to| to.offset)
+    }
+
+    /// Records that a topic of the partition has no log although it had a message at `head`.
+    pub(crate) fn note_evicted(&mut self, id: PartitionId, head: Position) {
+        let evicted_to = &mut self.partitions.entry(id).or_default().evicted_to;
+        *evicted_to = head.max(*evicted_to);
+    }
+
+    pub(crate) fn set_classes(&mut self, classes: Arc<ClassSet>) {
+        self.classes = classes;
+    }
+
+    /// Topic logs that a change of the classes affects: their topic, or a topic of their filter, has another partition.
+    pub(crate) fn moved(&self, before: &ClassSet) -> Vec<u32> {
+        let mut filters: BTreeMap<SmolStr, bool> = BTreeMap::new();
+        let is_moved = |filter: &str| {
+            let is_system = before.on_connect() != self.classes.on_connect()
+                && before.on_connect().is_some_and(|id| before.class(id).pattern.as_filter() == filter);
+            is_system
+                || !before.partitions_with_unicast(filter).eq(self.classes.partitions_with_unicast(filter))
+        };
+        let mut is_affected = |topic_log: &TopicLog| match (&*topic_log.text, topic_log.filter) {
+            // The messages that another shard relays for filters.
+            ("", _) => false,
+            (filter, true) => *filters.entry(topic_log.text.clone()).or_insert_with(|| is_moved(filter)),
+            (topic, false) => self.classes.partition_of(topic) != topic_log.partition,
+        };
+        let logs = self.table.iter().filter(|(_, _, topic_log)| is_affected(topic_log));
+        logs.map(|(slot, ..)| slot).collect()
+    }
+
+    /// Drops what is known of the partitions of classes that do not exist any more.
+    pub(crate) fn remove_partitions(&mut self) {
+        self.partitions.retain(|id, _| self.classes.contains(*id));
+    }
+
+    /// Opens a topic log on its home shard. The history of a new filter is searched before its subscriptions
+    /// start, see [`Logs::search`]. `end` is the last message of the partition that the logs have got.
+    pub(crate) fn open_home(
+        &mut self,
+        name: &TopicLogName,
+        home: ShardId,
+        end: Position,
+        topics_max: usize,
+    ) -> Result<u32, Full> {
+        if let Some(slot) = self.find_name(name) {
+            if self.len() > topics_max && self.at(slot).is_some_and(TopicLog::is_idle) {
+                return Err(Full);
+            }
+            self.touch(slot);
+            return Ok(slot);
+        }
+        self.evict_idle(topics_max)?;
+        Ok(self.insert_home(name, home, end))
+    }
+
+    /// Opens the log of a topic with a committed message. If no other is idle, this is one beyond the limit, and no
+    /// subscription keeps it.
+    pub(crate) fn open_committed(
+        &mut self,
+        name: &TopicLogName,
+        home: ShardId,
+        end: Position,
+        topics_max: usize,
+    ) -> u32 {
+        if let Some(slot) = self.find_name(name) {
+            return slot;
+        }
+        let (Ok(()) | Err(Full)) = self.evict_idle(topics_max);
+        let slot = self.insert_home(name, home, end);
+        self.touch(slot);
+        slot
+    }
+
+    fn insert_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> u32 {
+        let Position { generation, offset: last } = end;
+        let evicted_to = self.evicted_to(name.partition, generation);
+        // Later messages reach the log of a filter by themselves.
+        let start = if name.filter { last } else { evicted_to };
+        let state = TopicLogState {
+            generation,
+            start,
+            head: start,
+            head_prev: start,
+            uncertain_to: evicted_to,
+            newest: None,
+        };
+        let slot = self.insert(name, home, Source::Home, false, state);
+        self.partitions.entry(name.partition).or_default().stored.insert(slot);
+        if name.filter {
+            self.filters.insert(&name.text, name.partition, slot);
+            if last > Offset(0) {
+                self.search_for(slot, last);
+            }
+        }
+        // Not queued as idle: the next publish or unsubscribe does that.
+        slot
+    }
+
+    /// Opens a new topic log that follows one of another shard, or with `is_proxied` of another node.
+    pub(crate) fn open_copy(
+        &mut self,
+        name: &TopicLogName,
+        home: ShardId,
+        is_proxied: bool,
+        topics_max: usize,
+    ) -> Result<u32, Full> {
+        let known = if is_proxied { self.find_proxied(name) } else { self.find_name(name) };
+        assert!(known.is_none(), "{} is already followed", name.text);
+        self.evict_idle(topics_max)?;
+        let state = TopicLogState::default();
+        let slot = self.insert(name, home, Source::Requested, is_proxied, state);
+        if is_proxied {
+            self.partitions.entry(name.partition).or_default().proxied.insert(slot);
+        }
+        if name.filter {
+            match self.relays.get_mut(&name.partition) {
+                Some(relay) => relay.filters += 1,
+                None => {
+                    let relayed = TopicLogName { text: SmolStr::default(), ..name.clone() };
+                    let slot = self.insert(&relayed, home, Source::Following, is_proxied, state);
+                    self.relays.insert(name.partition, Relay::new(slot));
+                }
+            }
+        }
+        Ok(slot)
+    }
+
+    fn insert(
+        &mut self,
+        name: &TopicLogName,
+        home: ShardId,
+        source: Source,
+        is_proxied: bool,
+        state: TopicLogState,
+    ) -> u32 {
+        let channel = ChannelId(self.table.vacancy().0);
+        let topic_log = TopicLog::new(name, channel, home, source, is_proxied, state);
+        let (slot, _) = self.table.insert(topic_log);
+        let own = hash(self.secret, &name.text, name.filter.then_some(name.partition), is_proxied);
+        self.names.insert(own, slot, rehash(self.secret, &self.table));
+        slot
+    }
+
+    /// Removes a topic log.
+    pub(crate) fn remove(&mut self, slot: u32) {
+        let topic_log = &self[slot];
+        let (memory, pool) = (topic_log.memory(), Self::pool(topic_log));
+        let own = hash(self.secret, &topic_log.text, key(topic_log), topic_log.is_proxied);
+        self.names.remove(own, slot, rehash(self.secret, &self.table));
+        let topic_log = self.table.remove(slot).expect("the slot has a topic log");
+        self.pools.resized(pool, slot, memory, 0);
+        self.expiry.remove(&(topic_log.expires, slot));
+        self.messages -= topic_log.frames().map_or(0, |frames| frames.len());
+        if let Some(partition) = self.partitions.get_mut(&topic_log.partition) {
+            partition.stored.remove(&slot);
+            partition.proxied.remove(&slot);
+        }
+        if topic_log.filter {
+            self.filter_removed(slot, &topic_log);
+        }
+        if self.table.is_empty() {
+            self.idle = VecDeque::new();
+        }
+        self.sweep_idle();
+        if memory >= FREED_LATER_BYTES {
+            self.removed.push(topic_log);
+        }
+    }
+
+    /// Frees the memory of a removed topic log, and returns how much it was. Much memory goes back to the system, which
+    /// takes long: 20 ms for the logs of 250 filters that match 65,536 messages each.
+    pub(crate) fn free_removed(&mut self) -> Option<usize> {
+        self.removed.pop().map(|topic_log| topic_log.memory())
+    }
+
+    pub(crate) fn has_removed(&self) -> bool {
+        !self.removed.is_empty()
+    }
+
+    fn filter_removed(&mut self, slot: u32, filter: &TopicLog) {
+        if filter.source == Source::Home {
+            self.filters.remove(&filter.text, filter.partition);
+            if filter.is_searched {
+                self.stop_search(slot);
+            }
+            return;
+        }
+        let Some(relay) = self.relays.get_mut(&filter.partition).filter(|relay| relay.slot != slot) else {
+            return;
+        };
+        relay.filters -= 1;
+        if relay.filters == 0 {
+            let slot = relay.slot;
+            self.relays.remove(&filter.partition);
+            self.remove(slot);
+        }
+    }
+
+    /// Begins a new generation of a topic log, without messages.
+    pub(crate) fn restart(&mut self, slot: u32, generation: Generation) {
+        self.clear(slot, |topic_log| topic_log.restart(generation));
+    }
+
+    /// Discards the messages of a topic log, because later ones, up to `lost`, may be missing.
+    pub(crate) fn lose(&mut self, slot: u32, lost: Offset) {
+        self.clear(slot, |topic_log| topic_log.lose(lost));
+    }
+
+    fn clear(&mut self, slot: u32, clear: impl FnOnce(&mut TopicLog)) {
+        if self.at(slot).is_some_and(|topic_log| topic_log.is_searched) {
+            self.stop_search(slot);
+        }
+        self.change(slot, 0, |topic_log, _| {
+            let messages = topic_log.len();
+            topic_log.is_searched = false;
+            clear(topic_log);
+            messages
+        });
+    }
+
+    /// Appends the logs of all filters that match a topic to `found`. Returns the work it took.
+    pub(crate) fn find_filters(&self, topic: &str, partition: PartitionId, found: &mut Vec<u32>) -> u64 {
+        self.filters.find(topic, partition, found).into()
+    }
+
+    /// Adds the message at `offset` to the log of a filter: the one at that index of the log `topic`, or without that a gap. Returns
+    /// false if the filter is already past it.
+    pub(crate) fn add_to_filter(
+        &mut self,
+        filter: LogSlot,
+        offset: Offset,
+        topic: Option<(TopicLogId, u64)>,
+    ) -> bool {
+        let mut prev = self[filter].last().offset;
+        if offset <= prev || (mutations::on(Mutation::FilterMissesMessage) && offset.0.is_multiple_of(8)) {
+            return false;
+        }
+        if let Some((log, index)) = topic.filter(|_| mutations::on(Mutation::ChainOfTopics)) {
+            prev = self[log.slot].prev(index).unwrap_or(prev);
+        }
+        let matched =
+            topic.map_or(Match::missing(offset, prev), |(log, index)| Match { offset, prev, log, index });
+        self.append_match(filter, matched);
+        true
+    }
+
+    /// Marks a topic log of this home shard as used, so that it is evicted last.
+    pub(crate) fn touch(&mut self, slot: u32) {
+        self.uses += 1;
+        let (used, id) = (self.uses, self.id(slot));
+        let topic_log = &mut self[slot];
+        topic_log.used = used;
+        if topic_log.source == Source::Home
+            && !topic_log.filter
+            && topic_log.is_idle()
+            && !topic_log.idle_queued
+        {
+            topic_log.idle_queued = true;
+            self.idle.push_back((id, used));
+            self.sweep_idle();
+        }
+    }
+
+    /// Removes outdated entries from the idle queue.
+    fn sweep_idle(&mut self) {
+        if self.idle.len() > 2 * self.table.len() + IDLE_DEAD_MIN {
+            let table = &self.table;
+            self.idle.retain(|(id, _)| {
+                table.used(id.slot) == Some(id.generation)
+                    && table.at(id.slot).is_some_and(|topic_log| topic_log.idle_queued)
+            });
+            self.idle.shrink_to(2 * self.idle.len());
+        }
+    }
+
+    /// Handles a topic log of this home shard without subscribers and readers. It is removed if it is that of a
+    /// filter, which only has references, or if it never had a message.
+    pub(crate) fn release(&mut self, slot: u32) {
+        let topic_log = &self[slot];
+        let evicted_to = self.evicted_to(topic_log.partition, topic_log.generation());
+        if topic_log.filter || (topic_log.len() == 0 && topic_log.head().offset <= evicted_to) {
+            self.remove(slot);
+        } else {
+            self.touch(slot);
+        }
+    }
+
+    /// Evicts the topic logs that were idle longest, until there is a free place.
+    fn evict_idle(&mut self, topics_max: usize) -> Result<(), Full> {
+        while self.len() >= topics_max {
+            let slot = self.longest_idle().ok_or(Full)?;
+            self.evict_topic(slot);
+            self.evictions.topics += 1;
+        }
+        Ok(())
+    }
+
+    /// Removes a topic log with its messages. Its partition remembers up to where there may have been some.
+    pub(crate) fn evict_topic(&mut self, slot: u32) {
+        self.note_evicted(self[slot].partition, self[slot].head());
+        self.remove(slot);
+    }
+
+    /// Takes the topic log that was idle longest from the queue.
+    fn longest_idle(&mut self) -> Option<u32> {
+        // Each entry is checked at most twice: again if it was used since it was queued.
+        for _ in 0..2 * self.idle.len() {
+            let (id, queued_at) = self.idle.pop_front()?;
+            let Some(slot) = self.slot(id) else { continue };
+            let topic_log = &mut self[slot];
+            topic_log.idle_queued = false;
+            if !topic_log.is_idle() {
+                continue;
+            }
+            if topic_log.used > queued_at {
+                topic_log.idle_queued = true;
+                let used = topic_log.used;
+                self.idle.push_back((id, used));
+                continue;
+            }
+            return Some(slot);
+        }
+        None
+    }
+
+    pub(crate) fn invariants(&self) {
+        assert_eq!(self.names.len(), self.table.len(), "names and topic logs differ");
+        assert!(self.idle.len() <= 2 * self.table.len() + IDLE_DEAD_MIN + 1 || self.table.is_empty());
+        assert_eq!(self.stored_twice(), None, "a relayed message is stored twice");
+        let logs = || self.table.iter().map(|(slot, _, topic_log)| (slot, topic_log));
+        self.pools.check(logs().map(|(slot, topic_log)| (Self::pool(topic_log), slot, topic_log.memory())));
+        assert!(
+            self.message_bytes() <= self.bytes_max || self.messages == 0,
+            "{} bytes of messages",
+            self.message_bytes()
+        );
+        for (id, partition) in &self.partitions {
+            for (slots, is_proxied) in [(&partition.stored, false), (&partition.proxied, true)] {
+                assert!(
+                    slots
+                        .iter()
+                        .all(|slot| (self[*slot].partition, self[*slot].is_proxied) == (*id, is_proxied))
+                );
+            }
+        }
+        let stored = |topic_log: &TopicLog| topic_log.frames().map_or(0, |frames| frames.len());
+        assert_eq!(self.messages, logs().map(|(_, topic_log)| stored(topic_log)).sum::<usize>());
+        for (slot, topic_log) in logs().filter(|(_, topic_log)| topic_log.expires > 0) {
+            assert!(self.expiry.contains(&(topic_log.expires, slot)), "{} never expires", topic_log.text);
+        }
+    }
+}
+
+fn key(topic_log: &TopicLog) -> Option<PartitionId> {
+    topic_log.filter.then_some(topic_log.partition)
+}
+
+/// Order of the field in which names are hashed, a Mersenne prime.
+const FIELD: u64 = (1 << 61) - 1;
+
+/// Hash of a topic log's name: the value of a polynomial at a secret point, with the words of the name as coefficients.
+///
+/// Two polynomials of degree n agree at n points at most, so clients can't find names that collide, and it takes a
+/// fraction of the time of SipHash.
+fn hash(secret: u64, text: &str, filter: Option<PartitionId>, is_proxied: bool) -> u64 {
+    let point = mix(secret) >> 3;
+    let kind = filter.map_or(0, |partition| 1 + u64::from(partition.number())) << 1 | u64::from(is_proxied);
+    // The length tells names apart whose last words are equal but for zeros.
+    let mut sum = kind << 16 | text.len() as u64;
+    let mut rest = text.as_bytes();
+    while let Some((word, after)) = rest.split_first_chunk() {
+        let [a, b, c, d, e, f, g] = *word;
+        sum = times(sum, point) + u64::from_le_bytes([a, b, c, d, e, f, g, 0]);
+        rest = after;
+    }
+    let last = rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
+    mix(times(sum, point) + last)
+}
+
+/// The product in [`FIELD`], or more by a few times its order. `a` has up to 62 bits, `b` up to 61.
+const fn times(a: u64, b: u64) -> u64 {
+    let product = a as u128 * b as u128;
+    let sum = (product as u64 & FIELD) + (product >> 61) as u64;
+    (sum & FIELD) + (sum >> 61)
+}
+
+/// Returns the hashes of the names in a table.
+fn rehash(secret: u64, table: &Table<TopicLog>) -> impl Fn(&u32) -> u64 + '_ {
+    move |slot| {
+        let hash = |log: &TopicLog| hash(secret, &log.text, key(log), log.is_proxied);
+        table.at(*slot).map_or(0, hash)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::base::config::ShardConfig;
+    use std::collections::HashSet;
+
+    #[test]
+    fn different_names_have_different_hashes() {
+        let topics = (0..10_000).map(|n| format!("user.{n}.msg")).chain((0..250).map(|n| "a".repeat(n)));
+        let partitions = [0, 1, 1 << 16].map(|number| Some(PartitionId::from_number(number)));
+        let kinds = partitions.into_iter().chain([None]);
+        let kinds: Vec<_> = kinds.flat_map(|filter| [(filter, false), (filter, true)]).collect();
+        let mut seen = HashSet::new();
+        for topic in topics {
+            for (filter, is_proxied) in &kinds {
+                assert!(seen.insert(hash(1, &topic, *filter, *is_proxied)), "{topic} {filter:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn unused_topics_leave_no_entries() {
+        let config = ShardConfig::default();
+        let mut logs = Logs::new(1, Arc::clone(&config.classes), 1 << 20);
+        let stays = "a.that.stays";
+        for topic in std::iter::once(stays.to_owned()).chain((0..10_000).map(|n| format!("user.{n}.msg"))) {
+            let partition = config.classes.partition_of(&topic);
+            let name = TopicLogName { text: (&*topic).into(), partition, filter: false };
+            let slot = logs.open_home(&name, ShardId(0), Position::new(1, 0), config.topics_max).unwrap();
+            if topic != stays {
+                // Queued as idle, and removed before its turn.
+                logs.touch(slot);
+                logs.release(slot);
+            }
+        }
+        logs.invariants();
+        assert_eq!(logs.len(), 1);
+        assert!(logs.idle.len() <= IDLE_DEAD_MIN + 3, "{} entries", logs.idle.len());
+    }
+}

@@ -1,0 +1,103 @@
+//! Memory of topic logs: a guaranteed share per class, and the largest logs of each.
+//!
+//! Each class has a pool, and the logs of filters have one. All pools are guaranteed the same share of the
+//! budget, and may use what others leave. When the budget is used up, the pool that exceeds its share most has
+//! to give memory back, and in it the largest log. So a flood of messages evicts its own topic's history, not
+//! that of others.
+
+use crate::class::ClassId;
+use crate::mutations::{self, Mutation};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The pool of a class, or that of the logs of filters.
+pub(crate) type PoolId = Option<ClassId>;
+
+#[derive(Debug, Default)]
+struct Pool {
+    bytes: usize,
+    /// Logs with messages: size class and slot.
+    by_size: BTreeSet<(u8, u32)>,
+}
+
+/// The pools of a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Pools {
+    pools: BTreeMap<PoolId, Pool>,
+    bytes: usize,
+}
+
+/// Sizes within a factor of two are one size class, so that few messages move a log to another.
+fn size_class(bytes: usize) -> u8 {
+    (usize::BITS - bytes.leading_zeros()) as u8
+}
+
+impl Pools {
+    /// Bytes of all logs.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The memory of the log in `slot` has changed.
+    pub(crate) fn resized(&mut self, pool: PoolId, slot: u32, before: usize, after: usize) {
+        if before == after {
+            return;
+        }
+        let pool = self.pools.entry(pool).or_default();
+        pool.bytes = pool.bytes + after - before;
+        self.bytes = self.bytes + after - before;
+        let (old, new) = (size_class(before), size_class(after));
+        if old != new {
+            if before > 0 {
+                pool.by_size.remove(&(old, slot));
+            }
+            if after > 0 {
+                pool.by_size.insert((new, slot));
+            }
+        }
+    }
+
+    /// The log that has to give memory back first. Among logs of similar size it is the one with the highest
+    /// slot, which tends to be the newest.
+    pub(crate) fn largest(&self) -> Option<u32> {
+        let pools = self.pools.values().filter(|pool| !pool.by_size.is_empty());
+        // All shares are equal, so the largest pool exceeds its share most.
+        let pool = if mutations::on(Mutation::ClassShareIgnored) {
+            pools.min_by_key(|pool| pool.bytes)
+        } else {
+            pools.max_by_key(|pool| pool.bytes)
+        }?;
+        let log = if mutations::on(Mutation::FloodEvictsOthers) {
+            pool.by_size.first()
+        } else {
+            pool.by_size.last()
+        };
+        log.map(|(_, slot)| *slot)
+    }
+
+    /// Whether a log of this pool with `memory` bytes is about as large as those that give memory back first. A log
+    /// that has just given back half of its memory is, so that it does not grow again at once.
+    pub(crate) fn is_largest(&self, pool: PoolId, memory: usize) -> bool {
+        if mutations::on(Mutation::ClassShareIgnored) || mutations::on(Mutation::FloodEvictsOthers) {
+            return false;
+        }
+        let Some(pool) = self.pools.get(&pool) else { return false };
+        self.pools.values().all(|other| other.bytes <= pool.bytes)
+            && pool.by_size.last().is_some_and(|(largest, _)| *largest <= size_class(memory) + 1)
+    }
+
+    pub(crate) fn check(&self, logs: impl Iterator<Item = (PoolId, u32, usize)>) {
+        let mut bytes: BTreeMap<PoolId, usize> = self.pools.keys().map(|pool| (*pool, 0)).collect();
+        let mut count = 0;
+        for (pool, slot, memory) in logs.filter(|(_, _, memory)| *memory > 0) {
+            *bytes.entry(pool).or_default() += memory;
+            count += 1;
+            assert!(
+                self.pools[&pool].by_size.contains(&(size_class(memory), slot)),
+                "slot {slot} is missing"
+            );
+        }
+        assert!(self.pools.iter().all(|(pool, of)| bytes[pool] == of.bytes), "miscounted bytes");
+        assert_eq!(count, self.pools.values().map(|pool| pool.by_size.len()).sum::<usize>());
+        assert_eq!(self.bytes, bytes.values().sum::<usize>());
+    }
+}

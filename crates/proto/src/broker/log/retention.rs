@@ -1,0 +1,173 @@
+//! Retention: evicts messages by the limits of their topic, by age, and by the memory budget of the shard.
+
+use super::memory::PoolId;
+use super::{Evictions, Logs};
+use crate::broker::log::topic_log::{Arrival, Match, TopicLog};
+use crate::class::{ClassId, Retention};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use std::time::Duration;
+
+/// Interval between checks for expired messages, in microseconds. Retention ages are at least 1 s.
+const TICK_US: u64 = 100_000;
+
+/// Longest frame of a message without its topic and body.
+const FRAME_OVERHEAD_MAX: usize = 4 + 5 + 1 + 10 + 10 + 10 + 3;
+
+impl Logs {
+    /// The pool that a log's memory counts for: that of its class, or that of all filters.
+    pub(super) fn pool(topic_log: &TopicLog) -> PoolId {
+        (!topic_log.filter).then_some(topic_log.partition.class)
+    }
+
+    /// Appends a message to the log of its topic, and evicts older ones beyond the limits of the topic.
+    pub(crate) fn append(&mut self, slot: u32, arrival: &Arrival<'_>) {
+        self.make_room(slot, arrival);
+        self.change(slot, 1, |topic_log, retain| {
+            add(topic_log, retain, |topic_log| topic_log.append(arrival))
+        });
+    }
+
+    /// At the memory budget, one of the largest logs does not grow: it evicts its own messages and uses their
+    /// space. So logs of similar size do not take memory from each other all the time.
+    pub(super) fn make_room(&mut self, slot: u32, arrival: &Arrival<'_>) {
+        let topic_log = &self[slot];
+        let bytes = arrival.body.len() + arrival.topic.map_or(0, str::len) + FRAME_OVERHEAD_MAX;
+        let (memory, pool) = (topic_log.memory(), Self::pool(topic_log));
+        let has_room = |topic_log: &TopicLog| topic_log.frames().is_none_or(|frames| frames.has_room(bytes));
+        if has_room(topic_log)
+            || self.pools.bytes() + memory.max(bytes) <= self.bytes_max
+            || !self.pools.is_largest(pool, memory)
+        {
+            return;
+        }
+        let evicted = self.change(slot, 0, |topic_log, _| {
+            let mut evicted = 0;
+            while !has_room(topic_log) && topic_log.evict() {
+                evicted += 1;
+            }
+            evicted
+        });
+        self.evictions.by_budget += evicted as u64;
+    }
+
+    /// Appends a match to the log of a filter.
+    pub(crate) fn append_match(&mut self, slot: u32, matched: Match) {
+        self.change(slot, 1, |topic_log, retain| {
+            add(topic_log, retain, |topic_log| topic_log.append_match(matched))
+        });
+    }
+
+    /// Changes the messages of a log, and counts its memory and messages. `change` returns how many messages
+    /// were evicted, after `added` ones were added.
+    pub(super) fn change(
+        &mut self,
+        slot: u32,
+        added: usize,
+        change: impl FnOnce(&mut TopicLog, &Retention) -> usize,
+    ) -> usize {
+        let topic_log = self.table.at_mut(slot).expect("the slot has a topic log");
+        let class = topic_log.partition.class;
+        let pool = Self::pool(topic_log);
+        let (memory, stored) = (topic_log.memory(), stored(topic_log));
+        let class = self.classes.class(class);
+        let evicted =
+            change(topic_log, &if topic_log.filter { class.retain_of_filter() } else { class.retain });
+        debug_assert!(added > 0 || evicted > 0 || stored == self::stored(topic_log));
+        self.messages = self.messages + self::stored(topic_log) - stored;
+        self.pools.resized(pool, slot, memory, topic_log.memory());
+        self.schedule_expiry(slot);
+        evicted
+    }
+
+    /// Schedules the expiry of a log's first message.
+    fn schedule_expiry(&mut self, slot: u32) {
+        let Some(topic_log) = self.table.at_mut(slot).filter(|topic_log| topic_log.expires == 0) else {
+            return;
+        };
+        let Some(first) = topic_log.frames().and_then(|frames| frames.first()) else { return };
+        let Some(age) = age(&self.classes.class(topic_log.partition.class).retain) else { return };
+        let tick = (first.ingress + age).0.div_ceil(TICK_US);
+        topic_log.expires = u32::try_from(tick).unwrap_or(u32::MAX).max(1);
+        self.expiry.insert((topic_log.expires, slot));
+    }
+
+    /// Evicts messages that exceed the age limit of their class.
+    pub(crate) fn expire(&mut self, now: Time) {
+        while let Some((tick, slot)) = self.expiry.first().copied()
+            && u64::from(tick) * TICK_US <= now.0
+        {
+            self.expiry.pop_first();
+            self[slot].expires = 0;
+            let evicted = self.change(slot, 0, |topic_log, retain| {
+                let Some(age) = age(retain) else { return 0 };
+                let mut evicted = 0;
+                while let Some(first) = topic_log.frames().and_then(|frames| frames.first())
+                    && first.ingress + age <= now
+                    && topic_log.evict()
+                {
+                    evicted += 1;
+                }
+                topic_log.tidy();
+                evicted
+            });
+            self.evictions.by_age += evicted as u64;
+        }
+    }
+
+    /// When [`Logs::expire`] has to be called.
+    pub(crate) fn next_expiry(&self) -> Option<Time> {
+        self.expiry.first().map(|(tick, _)| Time(u64::from(*tick) * TICK_US))
+    }
+
+    /// Evicts messages until their memory is within the budget, see [`super::memory`].
+    pub(crate) fn keep_within_budget(&mut self) {
+        while self.pools.bytes() > self.bytes_max {
+            let Some(slot) = self.pools.largest() else { break };
+            let evicted = self.change(slot, 0, |topic_log, _| topic_log.give_back());
+            self.evictions.by_budget += evicted as u64;
+        }
+    }
+
+    /// Bytes allocated for messages and their indexes.
+    pub(crate) fn message_bytes(&self) -> usize {
+        self.pools.bytes()
+    }
+
+    /// Number of stored messages.
+    pub(crate) fn messages(&self) -> usize {
+        self.messages
+    }
+
+    pub(crate) fn evictions(&self) -> Evictions {
+        self.evictions
+    }
+
+    /// How many messages the log of a filter refers to at most.
+    pub(super) fn matches_max(&self, class: ClassId) -> usize {
+        self.classes.class(class).retain_of_filter().messages as usize
+    }
+}
+
+fn stored(topic_log: &TopicLog) -> usize {
+    topic_log.frames().map_or(0, |frames| frames.len())
+}
+
+/// Adds a message, and evicts others beyond the limits. Returns how many.
+pub(super) fn add(topic_log: &mut TopicLog, retain: &Retention, append: impl FnOnce(&mut TopicLog)) -> usize {
+    let mut evicted = 0;
+    // Before the message is added: one more than the limit would double the memory of the index.
+    while topic_log.len() >= retain.messages as usize && topic_log.evict() {
+        evicted += 1;
+    }
+    append(topic_log);
+    while topic_log.exceeds(retain.bytes) && topic_log.evict() {
+        evicted += 1;
+    }
+    evicted
+}
+
+fn age(retain: &Retention) -> Option<Duration> {
+    let age = retain.age?;
+    Some(if mutations::on(Mutation::AgeTooEarly) { age / 2 } else { age })
+}

@@ -1,0 +1,103 @@
+//! [`Outbox`] and [`Inbox`]: the commands that a shard exchanges with other threads, and its messages with other nodes.
+//!
+//! Nothing queues up here for a slow receiver. Work waits at its source until a ring has a free slot or a link a free buffer.
+
+pub(crate) mod command;
+pub(crate) mod peer_message;
+mod peers;
+pub(crate) mod query;
+pub(crate) mod replica_message;
+mod ring_quota;
+
+pub(crate) use peers::{BUFFER_BYTES, Inbox, Peer, PeerInput};
+
+use crate::broker::base::entry::EntryPool;
+use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
+use crate::ids::ShardId;
+use command::{Command, PeerMessages, PublishRequest};
+use ring_quota::RingQuotas;
+use std::collections::VecDeque;
+
+/// Completed requests kept for reuse: as many as one ring has reply slots.
+const SPARE_REQUESTS_MAX: usize = 256;
+
+/// What a shard sends, and the memory that it reuses for that.
+#[derive(Debug)]
+#[allow(clippy::vec_box, reason = "commands contain boxes, which are reused")]
+pub(crate) struct Outbox {
+    commands: VecDeque<(ShardId, Command)>,
+    quotas: RingQuotas,
+    peers: Vec<Peer>,
+    spare_buffers: Vec<Box<PeerMessages>>,
+    spare_requests: Vec<Box<PublishRequest>>,
+    entries: EntryPool,
+}
+
+impl Outbox {
+    pub(crate) fn new(threads: usize, replies_max: usize) -> Self {
+        Self {
+            commands: VecDeque::new(),
+            quotas: RingQuotas::new(threads, replies_max),
+            peers: Vec::new(),
+            spare_buffers: Vec::new(),
+            spare_requests: Vec::new(),
+            entries: EntryPool::default(),
+        }
+    }
+
+    /// Queues a command whose slot in the ring is reserved: in the [quotas](Self::quotas), or by the request that it answers.
+    pub(crate) fn send(&mut self, to: ShardId, command: Command) {
+        self.commands.push_back((to, command));
+    }
+
+    pub(crate) fn poll_command(&mut self) -> Option<(ShardId, Command)> {
+        self.commands.pop_front()
+    }
+
+    pub(crate) const fn quotas(&self) -> &RingQuotas {
+        &self.quotas
+    }
+
+    pub(crate) const fn quotas_mut(&mut self) -> &mut RingQuotas {
+        &mut self.quotas
+    }
+
+    pub(crate) const fn entries(&mut self) -> &mut EntryPool {
+        &mut self.entries
+    }
+
+    /// A request with arbitrary content, whose memory is reused if possible.
+    pub(crate) fn spare_request(&mut self) -> Box<PublishRequest> {
+        let request = self.spare_requests.pop().unwrap_or_default();
+        if let [.., second, next] = &self.spare_requests[..] {
+            prefetch_bytes(next.body.as_ptr(), next.body.len());
+            prefetch(&**second);
+        }
+        request
+    }
+
+    pub(crate) fn release_request(&mut self, request: Box<PublishRequest>) {
+        if self.spare_requests.len() < SPARE_REQUESTS_MAX {
+            self.spare_requests.push(request);
+        }
+    }
+
+    pub(crate) fn release_memory(&mut self) {
+        if self.commands.is_empty() {
+            self.commands = VecDeque::new();
+        }
+        self.entries.release_memory();
+        self.spare_requests = Vec::new();
+    }
+
+    pub(crate) fn invariants(&self) {
+        self.quotas.invariants();
+        for (at, peer) in self.peers.iter().enumerate() {
+            let node = peer.replica().node;
+            assert!(
+                self.peers[..at].iter().all(|other| other.replica().node != node),
+                "two links to {node:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,326 @@
+//! Commands: messages between the threads of a node.
+//!
+//! Each command belongs to one of three kinds of flow, so that threads cannot deadlock:
+//!
+//! * *request with a reserved reply slot*: [`Command::Publish`], [`Command::Follow`], [`Command::Probe`],
+//!   [`Command::SendToPeer`], [`Command::FromPeer`], [`Command::Routes`], [`Command::BorrowAdmission`].
+//!   The sender has reserved the slot for the reply.
+//! * *cursor with credit*: [`Command::Append`], [`Command::Lost`]. Sent while the ring has space. Otherwise the follower's
+//!   cursor in the home shard's log waits; if messages are evicted meanwhile, the `prev` of the next message
+//!   shows it.
+//! * *latest value*: [`Command::Unfollow`], [`Command::Reachable`], [`Command::PublishedLate`], [`Command::PeerLink`],
+//!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::Room`],
+//!   [`Command::SettingsChanged`], [`Command::Ask`], [`Command::Answer`], [`Command::Stop`]. Kept as state of the sender until the ring has space.
+//!   [`Command::UseTurns`] needs no state: the next [`Command::Append`] shows that it is still due.
+
+use super::query::{Finding, Question};
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::prefetch::CACHE_LINE_BYTES;
+use crate::broker::base::routes::{Proposal, Routes};
+use crate::broker::log::{TopicLogName, TopicLogState};
+use crate::class::PartitionId;
+use crate::ids::{ConnectionId, Replica, TopicLogId};
+use crate::time::Time;
+use multibeam_wire::{ErrorCode, Generation, Offset, Outcome, Position, ProducerId};
+use smallvec::SmallVec;
+use smol_str::SmolStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A message from one thread of a node to another.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Command {
+    /// Shard → home shard: store a message. Answered by [`Command::Published`].
+    Publish(Box<PublishRequest>),
+    /// Home shard → shard: result of a publish. The request is returned with its results, so that its memory
+    /// can be reused.
+    Published(Box<PublishRequest>),
+    /// Home shard → shard: no leader can take a publish for now. Frees its reply slot, which publishes to other partitions
+    /// may need. The result follows as [`Command::PublishedLate`].
+    PublishWaits,
+    /// Home shard → shard: result of a publish after [`Command::PublishWaits`].
+    PublishedLate(Box<PublishRequest>),
+    /// Shard → home shard: follow a topic log. Answered by [`Command::Followed`], then by an
+    /// [`Command::Append`] for each retained and each new message. For a topic log that is already followed
+    /// it only returns the state.
+    Follow {
+        /// Topic log of the follower.
+        topic_log: TopicLogId,
+        name: TopicLogName,
+        /// Slot of the first subscriber's session. Clients take turns when the ring is full.
+        client: u32,
+    },
+    /// Home shard → shard: answer to [`Command::Follow`].
+    Followed {
+        /// Topic log of the follower.
+        topic_log: TopicLogId,
+        /// Whether it is that of a filter.
+        filter: bool,
+        result: Result<TopicLogState, ErrorCode>,
+    },
+    /// Home shard → shard: the next message of a followed topic log. For several filters that match a message
+    /// the commands follow each other and share it.
+    Append {
+        /// Topic log of the follower.
+        topic_log: TopicLogId,
+        /// Offset of the previous message in the topic log, or the floor.
+        prev: Offset,
+        message: Arc<Message>,
+        /// The client for whose turn the message had to wait, if the ring was that full.
+        waited_for: Option<u32>,
+    },
+    /// Shard → home shard: a followed topic log uses the turns of this client from now on.
+    UseTurns {
+        /// Topic log of the follower.
+        topic_log: TopicLogId,
+        name: TopicLogName,
+        client: u32,
+    },
+    /// Home shard → shard: a followed topic log has lost all messages up to that position, or begins a new generation.
+    Lost {
+        /// Topic log of the follower.
+        topic_log: TopicLogId,
+        to: Position,
+    },
+    /// Shard → home shard: stop following a topic log.
+    Unfollow {
+        /// Topic log of the follower.
+        topic_log: TopicLogId,
+        name: TopicLogName,
+    },
+    /// Home shard → shard: topic logs of the partition can be followed again. Sent after [`Command::Followed`] with
+    /// `OFFLINE`: no node that has the partition could be reached. So requests for it hold no reply slots meanwhile.
+    Reachable { partition: PartitionId },
+    /// Shard → shard: returning clients have piled up at the sender, which asks for a token of the surge control. Answered
+    /// by [`Command::LentAdmission`].
+    BorrowAdmission,
+    /// Shard → shard: from when the lent token may be used; `None` if the sender needs its tokens for returning clients.
+    LentAdmission(Option<Time>),
+    /// Shard → link thread: messages for a node. Answered by [`Command::SentToPeer`]. Messages of a shard are sent
+    /// in order.
+    SendToPeer(Box<PeerMessages>),
+    /// Link thread → shard: the messages were written, or their link has ended. Returned so that the memory can be
+    /// reused.
+    SentToPeer(Box<PeerMessages>),
+    /// Link thread → shard: messages of a node for partitions of this home shard. Answered by
+    /// [`Command::HandledFromPeer`].
+    FromPeer(Box<PeerMessages>),
+    /// Shard → link thread: the messages were handled. Returned so that the memory can be reused, with the same
+    /// `peer`.
+    HandledFromPeer(Box<PeerMessages>),
+    /// Link thread → shard: the link to a node is up, in place of any earlier one, or down. In order with
+    /// [`Command::FromPeer`].
+    PeerLink {
+        peer: Replica,
+        /// Number of the link; `None`: there is none.
+        link: Option<u64>,
+    },
+    /// Runtime → shard: the newest cluster metadata. Answered by [`Command::RoutesApplied`].
+    Routes(Arc<Routes>),
+    /// Shard → runtime: the shard acts by the metadata of this epoch now.
+    RoutesApplied { epoch: u64 },
+    /// Shard → runtime: changes of partition records that leaders propose.
+    Propose(Box<[(PartitionId, Proposal)]>),
+    /// Shard → runtime: a replica on another node keeps delaying commits, and counts as slow until that time.
+    SlowReplica { replica: Replica, until: Time },
+    /// Runtime → shard: liveness check. Answered by [`Command::Probed`].
+    Probe {
+        /// Returned in the answer.
+        id: u64,
+    },
+    /// Shard → runtime: answer to [`Command::Probe`].
+    Probed { id: u64 },
+    /// Runtime → shard: whether all present and new clients are redirected.
+    Redirect(Redirect),
+    /// Runtime → shard: ask so many clients to use one of these nodes, because this one has more than its share.
+    Balance { clients: u32, to: Arc<[SmolStr]> },
+    /// Runtime → shard: the other nodes that have room for clients.
+    Room(Room),
+    /// Runtime → shard: wakes the event loop, which reads the new settings and calls [`crate::Shard::configure`].
+    SettingsChanged,
+    /// Runtime → shard: a question with its number.
+    Ask(u64, Arc<Question>),
+    /// Shard → runtime: the answer to the question of that number.
+    Answer(u64, Box<Finding>),
+    /// Runtime → shard: stop accepting clients, send BYE to all, then exit.
+    Stop,
+}
+
+/// Other nodes that have room: the address of each, and the clients per second that this node may send there.
+pub type Room = Arc<[(SmolStr, u32)]>;
+
+/// Whether a node asks all its clients to use another one, and why.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Redirect {
+    #[default]
+    None,
+    /// The node has no lease. Clients stay until another node has welcomed them.
+    Isolated,
+    /// The node has been excluded from its cluster for some time (R12). It closes all connections, also new ones.
+    Closed,
+    /// The node is about to stop, at this time at the latest.
+    Drain {
+        until: Time,
+        /// Clients are spread over this time.
+        within: Duration,
+    },
+}
+
+impl Command {
+    /// Cache lines outside of the ring that its receiver reads or writes. Only messages are counted.
+    #[must_use]
+    pub fn cache_lines(&self) -> usize {
+        let lines = |blocks: &[usize]| blocks.iter().map(|bytes| bytes.div_ceil(CACHE_LINE_BYTES)).sum();
+        if let Self::Publish(request) | Self::Published(request) | Self::PublishedLate(request) = self {
+            let results = if request.results.spilled() { size_of_val(&request.results[..]) } else { 0 };
+            let topic = if request.topic.is_heap_allocated() { request.topic.len() } else { 0 };
+            let [topic, body] = if request.results.is_empty() { [topic, request.body.len()] } else { [0; 2] };
+            lines(&[size_of::<PublishRequest>(), topic, body, results])
+        } else if let Self::Append { message, .. } = self {
+            lines(&[size_of::<Message>(), message.topic.len(), message.body.len()])
+        } else if let Self::SendToPeer(messages) = self {
+            lines(&[size_of::<PeerMessages>(), messages.bytes.len()])
+        } else {
+            0
+        }
+    }
+
+    /// Whether this is a reply, which has a reserved slot.
+    #[must_use]
+    pub const fn is_reply(&self) -> bool {
+        match self {
+            Self::Published(_)
+            | Self::PublishWaits
+            | Self::Followed { .. }
+            | Self::LentAdmission(_)
+            | Self::SentToPeer(_)
+            | Self::HandledFromPeer(_)
+            | Self::RoutesApplied { .. }
+            | Self::Probed { .. } => true,
+            Self::Publish(_)
+            | Self::PublishedLate(_)
+            | Self::Follow { .. }
+            | Self::Append { .. }
+            | Self::UseTurns { .. }
+            | Self::Unfollow { .. }
+            | Self::Reachable { .. }
+            | Self::BorrowAdmission
+            | Self::SendToPeer(_)
+            | Self::FromPeer(_)
+            | Self::PeerLink { .. }
+            | Self::Lost { .. }
+            | Self::Routes(_)
+            | Self::Propose(_)
+            | Self::SlowReplica { .. }
+            | Self::Probe { .. }
+            | Self::Redirect(_)
+            | Self::Balance { .. }
+            | Self::Room(_)
+            | Self::SettingsChanged
+            | Self::Ask(..)
+            | Self::Answer(..)
+            | Self::Stop => false,
+        }
+    }
+
+    /// Whether this is a request that gets a reply.
+    #[must_use]
+    pub const fn is_request(&self) -> bool {
+        matches!(
+            self,
+            Self::Publish(_)
+                | Self::Follow { .. }
+                | Self::BorrowAdmission
+                | Self::SendToPeer(_)
+                | Self::FromPeer(_)
+                | Self::Routes(_)
+                | Self::Probe { .. }
+        )
+    }
+}
+
+/// Messages between the home shards of two nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct PeerMessages {
+    /// The other node, in its present incarnation.
+    pub peer: Replica,
+    /// Number of the link. Those of an earlier link are neither sent nor handled.
+    pub link: u64,
+    /// Whole messages, each behind a [`PEER_PREFIX_BYTES`] prefix: how many bytes follow the prefix, and
+    /// [`PartitionId::number`].
+    pub bytes: Vec<u8>,
+}
+
+/// Bytes before each message: two 32-bit numbers, big-endian.
+pub const PEER_PREFIX_BYTES: usize = 8;
+
+/// Most bytes of one message between home shards, without its prefix.
+pub const PEER_MESSAGE_BYTES_MAX: usize = 2 << 20;
+
+/// A publish on its way to the home shard of its partition, or of the partitions of its keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct PublishRequest {
+    pub connection: ConnectionId,
+    /// The request of that connection which gets the results.
+    pub request: RequestNumber,
+    /// Topic name; with keys, a template.
+    pub topic: SmolStr,
+    /// Keys with partitions on this home shard, each with its index in the publish.
+    pub keys: Vec<(usize, String)>,
+    pub producer: ProducerId,
+    /// The producer's number of the message; with keys, of the message for the first key.
+    pub number: u64,
+    /// Set on a retry: generation of the first attempt.
+    pub retry_of: Option<Generation>,
+    /// Time to live in milliseconds; 0 for no limit.
+    pub ttl_ms: u32,
+    /// At most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes.
+    pub body: Vec<u8>,
+    /// When the shard of the publisher has read it; `None` for the admin server.
+    pub accepted_at: Option<Time>,
+    /// Results, filled by the home shard: one per key, or one.
+    pub results: SmallVec<[Result<Stored, PublishRefusal>; 1]>,
+}
+
+/// Position of a stored message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Stored {
+    pub partition: PartitionId,
+    pub position: Position,
+    /// In-sync replicas that have it.
+    pub replicas: u8,
+}
+
+/// The result of publishing one message.
+pub(crate) type PublishResult = Result<Stored, PublishRefusal>;
+
+/// Why a message was not stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct PublishRefusal {
+    pub code: ErrorCode,
+    /// Unknown if an earlier attempt may have stored it.
+    pub outcome: Outcome,
+}
+
+/// A stored message on its way to a follower.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Message {
+    pub partition: PartitionId,
+    pub position: Position,
+    /// Start of the event loop iteration that received it from the publisher.
+    pub ingress: Time,
+    /// When the home shard passed it on.
+    pub lent_at: Time,
+    /// Time to live after `ingress` in milliseconds; 0 for no limit.
+    pub ttl_ms: u32,
+    /// Topic name if the topic log is that of a filter, else empty.
+    pub topic: String,
+    pub body: Vec<u8>,
+}
+
+impl PublishRefusal {
+    /// The refusal of a publish that this attempt has not stored. An earlier attempt may have.
+    pub(crate) const fn of_attempt(code: ErrorCode, is_retry: bool) -> Self {
+        Self { code, outcome: if is_retry { Outcome::Unknown } else { Outcome::NotStored } }
+    }
+}

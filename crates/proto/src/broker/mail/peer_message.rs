@@ -1,0 +1,187 @@
+//! Messages between the home shards of a partition on two nodes, and their encoding.
+//!
+//! ```text
+//!  length u32 │ partition u32 │ time of the sender, message (postcard)
+//! ```
+//!
+//! Clocks of nodes differ, so times are sent relative to that of the sender.
+
+use super::command::PEER_PREFIX_BYTES;
+use super::replica_message::{ReceivedEntry, ReplicaMessage};
+use crate::broker::base::entry::{Entry, EntryPool};
+use crate::broker::log::TopicLogState;
+use crate::class::PartitionId;
+use crate::ids::TopicLogId;
+use crate::time::Time;
+use multibeam_wire::{ErrorCode, Generation, Offset, Position};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PeerMessage<E = Arc<Entry>> {
+    Replica(ReplicaMessage<E>),
+    /// To the node of the leader: a publish of one of the sender's clients. They are sent in order.
+    Publish(ForwardedPublish<E>),
+    /// The result of a publish.
+    Published {
+        number: u64,
+        result: ForwardResult,
+    },
+    /// To a node with a replica: topic logs that the sender follows from now on, or no longer.
+    Follow(Vec<FollowChange>),
+    /// The sender follows no topic log of the partition any more.
+    UnfollowAll,
+    /// Answer to [`PeerMessage::UnfollowAll`]: nothing follows for those topic logs.
+    Unfollowed,
+    /// The state of a topic log, or the number of an error code. The messages behind it follow.
+    Followed {
+        topic_log: TopicLogId,
+        result: Result<TopicLogState, u16>,
+    },
+    /// The next message of topic logs that the receiver follows.
+    Delivered {
+        position: Position,
+        /// Each topic log, and the message before it there.
+        to: Vec<(TopicLogId, Offset)>,
+        entry: E,
+    },
+    /// A followed topic log was removed, as its topic may have another partition. The receiver has to follow it again.
+    Ended {
+        topic_log: TopicLogId,
+    },
+    /// As [`crate::broker::Command::Lost`].
+    Lost {
+        topic_log: TopicLogId,
+        to: Position,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FollowChange {
+    /// Topic log of the sender.
+    pub(crate) topic_log: TopicLogId,
+    /// Topic name or filter.
+    pub(crate) text: String,
+    pub(crate) filter: bool,
+    /// The sender has everything up to here. `None` if it does not follow any longer.
+    pub(crate) after: Option<Position>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ForwardedPublish<E = Arc<Entry>> {
+    /// Number of the publish at the sender.
+    pub(crate) number: u64,
+    /// Set if an earlier attempt may have been stored: generation of the first one.
+    pub(crate) retry_of: Option<Generation>,
+    pub(crate) entry: E,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ForwardResult {
+    /// With the number of in-sync replicas.
+    Stored(Position, u8),
+    Refused {
+        /// Number of the error code.
+        code: u16,
+        /// It was not stored and will not be.
+        is_definite: bool,
+    },
+    /// The receiver does not lead the partition.
+    NotLeader,
+}
+
+impl ForwardResult {
+    /// The publish was not stored, because it does not belong to this partition or generation.
+    pub(crate) const OFFLINE: Self = Self::Refused { code: ErrorCode::Offline as u16, is_definite: true };
+}
+
+#[derive(Serialize)]
+struct Outgoing<'a> {
+    now: Time,
+    message: &'a PeerMessage,
+}
+
+#[derive(Deserialize)]
+struct Incoming<'a> {
+    now: Time,
+    #[serde(borrow)]
+    message: PeerMessage<ReceivedEntry<'a>>,
+}
+
+impl PeerMessage {
+    /// Appends the message with its prefix.
+    pub(crate) fn encode(&self, partition: PartitionId, now: Time, out: &mut Vec<u8>) {
+        let start = out.len();
+        out.extend_from_slice(&[0; PEER_PREFIX_BYTES]);
+        let encoded = postcard::to_extend(&Outgoing { now, message: self }, std::mem::take(out));
+        *out = encoded.expect("postcard fails only for sequences of unknown length");
+        let length = (out.len() - start - PEER_PREFIX_BYTES) as u32;
+        out[start..start + 4].copy_from_slice(&length.to_be_bytes());
+        out[start + 4..start + PEER_PREFIX_BYTES].copy_from_slice(&partition.number().to_be_bytes());
+    }
+
+    /// Decodes the message behind a prefix, with times of this node's clock.
+    pub(crate) fn decode(bytes: &[u8], now: Time, pool: &mut EntryPool) -> Option<Self> {
+        let Incoming { now: theirs, message } = postcard::from_bytes(bytes).ok()?;
+        let mut entry = |received: ReceivedEntry<'_>| {
+            let ReceivedEntry { producer, number, topic, ttl_ms, ingress, body } = received;
+            let ingress = Time(now.0.saturating_sub(theirs.0.saturating_sub(ingress.0)));
+            pool.fill(|entry| {
+                (entry.producer, entry.number, entry.ttl_ms, entry.ingress) =
+                    (producer, number, ttl_ms, ingress);
+                entry.topic = topic.into();
+                entry.body.extend_from_slice(body);
+            })
+        };
+        Some(match message {
+            PeerMessage::Replica(message) => Self::Replica(message.with_entries(entry)),
+            PeerMessage::Publish(ForwardedPublish { number, retry_of, entry: received }) => {
+                Self::Publish(ForwardedPublish { number, retry_of, entry: entry(received) })
+            }
+            PeerMessage::Published { number, result } => Self::Published { number, result },
+            PeerMessage::Follow(changes) => Self::Follow(changes),
+            PeerMessage::UnfollowAll => Self::UnfollowAll,
+            PeerMessage::Unfollowed => Self::Unfollowed,
+            PeerMessage::Followed { topic_log, result } => Self::Followed { topic_log, result },
+            PeerMessage::Delivered { position, to, entry: received } => {
+                Self::Delivered { position, to, entry: entry(received) }
+            }
+            PeerMessage::Ended { topic_log } => Self::Ended { topic_log },
+            PeerMessage::Lost { topic_log, to } => Self::Lost { topic_log, to },
+        })
+    }
+}
+
+/// The first message in `bytes`: its partition number, and its bytes without the prefix. The rest follows.
+pub(crate) fn split_first(bytes: &[u8]) -> Option<(u32, &[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk::<4>()?;
+    let (partition, rest) = rest.split_first_chunk::<4>()?;
+    let (message, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+    Some((u32::from_be_bytes(*partition), message, rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::class::ClassId;
+
+    #[test]
+    fn message_survives_encoding_with_its_age() {
+        let entry = Entry { topic: "a".into(), ingress: Time(900), body: vec![7; 300], ..Entry::default() };
+        let publish = ForwardedPublish { number: 3, retry_of: None, entry: Arc::new(entry.clone()) };
+        let partition = PartitionId { class: ClassId(1), index: 2 };
+        let mut bytes = vec![];
+        PeerMessage::Publish(publish).encode(partition, Time(1000), &mut bytes);
+        let (number, message, rest) = split_first(&bytes).unwrap();
+        let mut pool = EntryPool::default();
+        assert_eq!((number, rest.len()), (partition.number(), 0));
+        let Some(PeerMessage::Publish(decoded)) = PeerMessage::decode(message, Time(5000), &mut pool) else {
+            panic!("{message:?}")
+        };
+        assert_eq!(*decoded.entry, Entry { ingress: Time(4900), ..entry });
+        assert!(
+            split_first(&bytes[..20]).is_none()
+                && PeerMessage::decode(&message[..9], Time(0), &mut pool).is_none()
+        );
+    }
+}

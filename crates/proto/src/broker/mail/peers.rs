@@ -1,0 +1,219 @@
+//! Other nodes as one shard sees them: the buffers that go to each node, and those that have come from it.
+
+use super::Outbox;
+use super::command::{Command, PeerMessages};
+use super::peer_message::{ForwardResult, PeerMessage};
+use crate::class::PartitionId;
+use crate::ids::{Replica, ShardId};
+use multibeam_wire::link::NodeId;
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Bound;
+
+/// Buffers on their way to one node: one is written while the next one is filled.
+const UNANSWERED_MAX: usize = 2;
+
+/// A buffer gets no further message beyond this length.
+pub(crate) const BUFFER_BYTES: usize = 256 << 10;
+
+/// Buffers kept for reuse.
+const SPARES_MAX: usize = 8;
+
+/// A node that this one has a link to.
+#[derive(Debug)]
+pub(crate) struct Peer {
+    replica: Replica,
+    link: u64,
+    /// Buffers that the link thread has not returned.
+    unanswered: usize,
+    bytes_sent: u64,
+    /// Partitions that may have messages for the node. They are served round-robin.
+    partitions: BTreeSet<PartitionId>,
+    last_served: PartitionId,
+    /// Answers to the node's requests.
+    answers: VecDeque<(PartitionId, PeerMessage)>,
+}
+
+impl Peer {
+    pub(crate) const fn replica(&self) -> Replica {
+        self.replica
+    }
+
+    /// Bytes sent on the present link.
+    pub(crate) const fn bytes_sent(&self) -> u64 {
+        self.bytes_sent
+    }
+
+    pub(crate) const fn has_free_buffer(&self) -> bool {
+        self.unanswered < UNANSWERED_MAX
+    }
+
+    pub(crate) fn has_messages(&self) -> bool {
+        !self.partitions.is_empty() || self.has_answers()
+    }
+
+    pub(crate) fn has_answers(&self) -> bool {
+        !self.answers.is_empty()
+    }
+
+    pub(crate) fn pop_answer(&mut self) -> Option<(PartitionId, PeerMessage)> {
+        self.answers.pop_front()
+    }
+
+    /// Notes whether a partition may have messages for the node.
+    pub(crate) fn set_pending(&mut self, partition: PartitionId, is_pending: bool) {
+        if is_pending {
+            self.partitions.insert(partition);
+        } else {
+            self.partitions.remove(&partition);
+        }
+    }
+
+    /// The next partition that may have messages for the node.
+    pub(crate) fn next_partition(&mut self) -> Option<PartitionId> {
+        let after = (Bound::Excluded(self.last_served), Bound::Unbounded);
+        self.last_served = *self.partitions.range(after).next().or_else(|| self.partitions.first())?;
+        Some(self.last_served)
+    }
+
+    fn is_link_of(&self, messages: &PeerMessages) -> bool {
+        (self.replica, self.link) == (messages.peer, messages.link)
+    }
+}
+
+impl Outbox {
+    pub(crate) fn peers(&self) -> &[Peer] {
+        &self.peers
+    }
+
+    pub(crate) fn peers_mut(&mut self) -> &mut [Peer] {
+        &mut self.peers
+    }
+
+    /// Replaces the link to a node by another one, or by none. All `partitions` may have messages for a new link.
+    pub(crate) fn set_link(&mut self, replica: Replica, link: Option<u64>, partitions: &[PartitionId]) {
+        self.peers.retain(|peer| peer.replica.node != replica.node);
+        self.peers.extend(link.map(|link| Peer {
+            replica,
+            link,
+            unanswered: 0,
+            bytes_sent: 0,
+            partitions: partitions.iter().copied().collect(),
+            last_served: PartitionId::default(),
+            answers: VecDeque::new(),
+        }));
+    }
+
+    pub(crate) fn is_linked(&self, node: NodeId) -> bool {
+        self.peers.iter().any(|peer| peer.replica.node == node)
+    }
+
+    /// Whether the messages belong to a link that is still up.
+    pub(crate) fn is_current(&self, messages: &PeerMessages) -> bool {
+        self.peers.iter().any(|peer| peer.is_link_of(messages))
+    }
+
+    /// Queues an answer for a node. It is dropped if there is no link.
+    pub(crate) fn answer(&mut self, node: NodeId, partition: PartitionId, answer: PeerMessage) {
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.replica.node == node) {
+            peer.answers.push_back((partition, answer));
+        }
+    }
+
+    /// Returns the result of a publish to the node that has forwarded it, unless that link has ended.
+    pub(crate) fn return_result(
+        &mut self,
+        (node, link): (NodeId, u64),
+        partition: PartitionId,
+        number: u64,
+        result: ForwardResult,
+    ) {
+        if let Some(peer) = self.peers.iter_mut().find(|peer| (peer.replica.node, peer.link) == (node, link))
+        {
+            peer.answers.push_back((partition, PeerMessage::Published { number, result }));
+        }
+    }
+
+    /// An empty buffer for the peer at this index, if it may have another one and the link thread can take it.
+    pub(crate) fn begin_buffer(&mut self, at: usize, link_thread: ShardId) -> Option<Box<PeerMessages>> {
+        let peer = &self.peers[at];
+        (peer.has_free_buffer() && self.quotas.take_request(link_thread)).then(|| {
+            let mut messages = self.spare_buffers.pop().unwrap_or_default();
+            (messages.peer, messages.link) = (peer.replica, peer.link);
+            messages
+        })
+    }
+
+    /// Sends a buffer of [`Outbox::begin_buffer`]. Returns false if it has stayed empty.
+    pub(crate) fn send_buffer(
+        &mut self,
+        at: usize,
+        link_thread: ShardId,
+        messages: Box<PeerMessages>,
+    ) -> bool {
+        if messages.bytes.is_empty() {
+            self.quotas.release_request(link_thread);
+            self.spare_buffers.push(messages);
+            return false;
+        }
+        self.peers[at].unanswered += 1;
+        self.peers[at].bytes_sent += messages.bytes.len() as u64;
+        self.send(link_thread, Command::SendToPeer(messages));
+        true
+    }
+
+    /// The link thread has written a buffer.
+    pub(crate) fn handle_sent(&mut self, mut messages: Box<PeerMessages>) {
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.is_link_of(&messages)) {
+            peer.unanswered -= 1;
+        }
+        messages.bytes.clear();
+        if self.spare_buffers.len() < SPARES_MAX && messages.bytes.capacity() <= 2 * BUFFER_BYTES {
+            self.spare_buffers.push(messages);
+        }
+    }
+}
+
+/// A buffer with messages of another node.
+#[derive(Debug)]
+pub(crate) struct PeerInput {
+    /// The thread that gets the buffer back.
+    pub(crate) from: ShardId,
+    pub(crate) messages: Box<PeerMessages>,
+    /// Bytes that were handled.
+    pub(crate) handled: usize,
+}
+
+/// Messages of other nodes that wait for the next turn, or for newer topic classes. Each node has at most two buffers here.
+#[derive(Debug, Default)]
+pub(crate) struct Inbox {
+    buffers: Vec<PeerInput>,
+    is_cut: bool,
+}
+
+impl Inbox {
+    pub(crate) fn push(&mut self, input: PeerInput) {
+        self.buffers.push(input);
+    }
+
+    /// Takes all buffers, in order. Those that cannot be finished have to be pushed again.
+    pub(crate) fn take(&mut self) -> Vec<PeerInput> {
+        self.is_cut = false;
+        std::mem::take(&mut self.buffers)
+    }
+
+    /// Whether an earlier buffer of the same link waits.
+    pub(crate) fn has_earlier(&self, messages: &PeerMessages) -> bool {
+        self.buffers
+            .iter()
+            .any(|other| (other.messages.peer, other.messages.link) == (messages.peer, messages.link))
+    }
+
+    /// Notes that the turn has ended before all messages were handled.
+    pub(crate) const fn cut(&mut self) {
+        self.is_cut = true;
+    }
+
+    pub(crate) const fn is_cut(&self) -> bool {
+        self.is_cut
+    }
+}

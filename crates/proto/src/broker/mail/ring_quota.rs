@@ -1,0 +1,127 @@
+//! Ring quotas: how many commands this shard may still send to each other thread in this iteration.
+//!
+//! A command is only built after a place in the ring, and for a request also a reply slot, was reserved here.
+//! Without one the work waits at its source: a socket is not read, a cursor does not move. Requests of
+//! sessions and appends to followers compete for a ring. While a request waits, appends leave it the last
+//! place, so that neither starves.
+
+use crate::ids::ShardId;
+
+/// Quotas for all other threads.
+#[derive(Debug)]
+pub(crate) struct RingQuotas {
+    to: Vec<Quota>,
+    replies_max: usize,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Quota {
+    /// Free places for commands.
+    commands: usize,
+    /// Requests without a reply.
+    pending_replies: usize,
+    /// Work waits for a free place. Waiting for a reply slot needs no flag: each reply resumes such work.
+    wanted: bool,
+    /// A request is among the waiting work.
+    request_waits: bool,
+}
+
+impl RingQuotas {
+    pub(crate) fn new(threads: usize, replies_max: usize) -> Self {
+        assert!(replies_max > 0, "each pair of threads needs at least one reply slot");
+        Self { to: vec![Quota::default(); threads], replies_max }
+    }
+
+    /// Sets the free places towards `to`. Returns whether waiting work should be tried again.
+    pub(crate) fn set(&mut self, to: ShardId, commands: usize) -> bool {
+        let quota = &mut self.to[usize::from(to.0)];
+        quota.commands = commands;
+        let tried = quota.wanted && quota.commands > 0;
+        quota.wanted &= !tried;
+        tried
+    }
+
+    /// Number of requests that can be sent to `to` now.
+    pub(crate) fn requests(&self, to: ShardId) -> usize {
+        let quota = &self.to[usize::from(to.0)];
+        quota.commands.min(self.replies_max - quota.pending_replies)
+    }
+
+    /// Sets whether sessions wait to send a request to `to`.
+    pub(crate) fn requests_wait(&mut self, to: ShardId, wait: bool) {
+        let replies_max = self.replies_max;
+        let quota = &mut self.to[usize::from(to.0)];
+        quota.request_waits = wait;
+        // If a reply slot is missing, the next reply resumes the work.
+        quota.wanted |= wait && quota.pending_replies < replies_max;
+    }
+
+    /// Reserves a place for a command without reply. False: wait.
+    pub(crate) fn take(&mut self, to: ShardId) -> bool {
+        let replies_max = self.replies_max;
+        let quota = &mut self.to[usize::from(to.0)];
+        let kept = quota.request_waits && quota.pending_replies < replies_max;
+        if quota.commands <= usize::from(kept) {
+            quota.wanted = true;
+            return false;
+        }
+        quota.commands -= 1;
+        true
+    }
+
+    /// Reserves a place before all other waiting work. False: wait.
+    pub(crate) fn take_first(&mut self, to: ShardId) -> bool {
+        let quota = &mut self.to[usize::from(to.0)];
+        if quota.commands == 0 {
+            quota.wanted = true;
+            return false;
+        }
+        quota.commands -= 1;
+        true
+    }
+
+    /// Reserves a place for a request and the slot for its reply. False: wait.
+    pub(crate) fn take_request(&mut self, to: ShardId) -> bool {
+        if self.requests(to) == 0 {
+            self.requests_wait(to, true);
+            return false;
+        }
+        let quota = &mut self.to[usize::from(to.0)];
+        quota.commands -= 1;
+        quota.pending_replies += 1;
+        true
+    }
+
+    /// Releases the reservation of a request that was not sent.
+    pub(crate) fn release_request(&mut self, to: ShardId) {
+        let quota = &mut self.to[usize::from(to.0)];
+        quota.commands += 1;
+        quota.pending_replies -= 1;
+    }
+
+    /// A reply from `from` was received.
+    pub(crate) fn replied(&mut self, from: ShardId) {
+        let quota = &mut self.to[usize::from(from.0)];
+        assert!(quota.pending_replies > 0, "unexpected reply from {from:?}");
+        quota.pending_replies -= 1;
+    }
+
+    pub(super) fn invariants(&self) {
+        assert!(
+            self.to.iter().all(|quota| quota.pending_replies <= self.replies_max),
+            "a request has no reply slot"
+        );
+    }
+
+    /// Whether work waits until the ring to `to` has a free place.
+    pub(crate) fn wants_ring(&self, to: ShardId) -> bool {
+        let quota = &self.to[usize::from(to.0)];
+        quota.wanted && quota.commands == 0
+    }
+
+    /// Whether work waits although there is a free place, which was kept for a request.
+    pub(crate) fn wants_turn(&self, to: ShardId) -> bool {
+        let quota = &self.to[usize::from(to.0)];
+        quota.wanted && quota.commands > 0
+    }
+}

@@ -1,0 +1,144 @@
+//! [`Native`]: Multibeam's own wire protocol, as one user of the [`Broker`] interface. `docs/PROTOCOL.md` describes it.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `session` | the state of one connection: decoder, heartbeats, deadlines |
+//! | `input` | decodes frames, and passes them to the broker |
+//! | `output` | encodes answers and deliveries when the socket is writable, and reports what the socket has accepted |
+//!
+//! The sequence numbers of a client's frames are the numbers of its requests, and those of the node's frames are the numbers of its
+//! deliveries.
+
+mod input;
+mod output;
+pub(crate) mod session;
+
+pub use input::Received;
+pub use output::{FrameRange, Output, Staged};
+pub use session::Needs;
+
+use crate::broker::base::columns::Column;
+use crate::broker::base::{ClientSlot, work};
+use crate::broker::clients::{Client, Phase};
+use crate::broker::interface::Broker;
+use crate::broker::log::reading::FilterFrames;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_wire::{Part, Receipt};
+use session::Session;
+use std::ops::Index;
+use std::time::Duration;
+
+/// The state that [`Native`] works on. Indexing by the slot of a client gives its session.
+#[derive(Debug, Default)]
+pub(crate) struct NativeState {
+    sessions: Column<Session>,
+    buffers: Buffers,
+}
+
+/// Memory that is reused for the output of all sessions.
+#[derive(Debug, Default)]
+struct Buffers {
+    filter_frames: FilterFrames,
+    parts: Vec<Part>,
+    receipts: Vec<Receipt>,
+}
+
+/// The native sessions of a shard. Its functions panic if the connection is gone.
+pub(crate) struct Native<'a> {
+    pub(crate) state: &'a mut NativeState,
+    pub(crate) broker: Broker<'a>,
+}
+
+impl Index<ClientSlot> for NativeState {
+    type Output = Session;
+
+    #[inline]
+    #[track_caller]
+    fn index(&self, slot: ClientSlot) -> &Session {
+        &self.sessions[slot]
+    }
+}
+
+impl NativeState {
+    pub(crate) fn open(&mut self, id: ConnectionId, now: Time) {
+        self.sessions.put(id.slot, Session::new(now));
+    }
+
+    pub(crate) fn open_established(&mut self, id: ConnectionId, now: Time) {
+        self.open(id, now);
+        self.sessions[id.slot].decoder.established();
+    }
+
+    pub(crate) fn remove(&mut self, id: ConnectionId) {
+        self.sessions.take(id.slot);
+    }
+
+    pub(crate) fn release_memory(&mut self) {
+        self.buffers = Buffers::default();
+    }
+
+    pub(crate) fn invariants(&self, clients: &[ConnectionId]) {
+        assert!(
+            self.sessions.iter().map(|(slot, _)| slot).eq(clients.iter().map(|id| id.slot)),
+            "sessions and clients differ"
+        );
+    }
+}
+
+impl Native<'_> {
+    #[inline]
+    #[track_caller]
+    fn session(&mut self, id: ConnectionId) -> (&mut Session, &Client) {
+        (&mut self.state.sessions[id.slot], self.broker.client(id).expect("the connection exists"))
+    }
+
+    /// See [`crate::Shard::peer_ended`].
+    pub(crate) fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
+        let deadline = now + self.broker.turn().config.publish_deadline;
+        let (session, client) = self.session(id);
+        if client.accepts_input() {
+            (session.heartbeat_at, session.is_heartbeat_owed) = (deadline, false);
+            self.broker.end_input(id);
+        }
+        self.broker.touch(id);
+    }
+
+    /// See [`crate::Shard::timeout`].
+    pub(crate) fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
+        self.broker.turn().work += work::FRAME / 2;
+        self.broker.expire_requests(id, now);
+        let (session, client) = self.session(id);
+        let phase = client.phase();
+        if is_unread && phase != Phase::Connecting {
+            session.received_at = now;
+        }
+        if phase == Phase::Open && now >= session.heartbeat_at {
+            self.owe_heartbeat(id);
+        }
+        if self.broker.check_expiry(id, now).is_err() {
+            return false;
+        }
+        let (session, out) = (&self.state.sessions[id.slot], self.broker.outgoing(id, now));
+        if let Some(code) = session.overdue(out.client, &out.turn.config, now) {
+            self.broker.time_out(id, code, now);
+            return false;
+        }
+        self.broker.touch(id);
+        phase == Phase::Ending && now >= session.heartbeat_at
+    }
+
+    /// A heartbeat is due, which means that the session has been idle.
+    fn owe_heartbeat(&mut self, id: ConnectionId) {
+        self.state.sessions[id.slot].is_heartbeat_owed = true;
+        self.broker.handle_idle(id);
+    }
+
+    /// The heartbeat interval minus a random part of up to a quarter, so that clients do not synchronise.
+    #[inline]
+    fn jittered_heartbeat(&mut self) -> Duration {
+        let turn = self.broker.turn();
+        let (interval, share) = (turn.config.heartbeat_interval, turn.random.below(256) as u32);
+        interval - interval / 4 * share / 256
+    }
+}

@@ -1,0 +1,180 @@
+//! Input: decodes the frames of a client, and passes them to the broker.
+//!
+//! A frame that has to wait is left in the input, and is decoded again when the client is resumed.
+
+use super::Native;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::work;
+use crate::broker::clients::{Client, Credentials, Phase};
+use crate::broker::interface::Halted;
+use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{
+    CloseCode, Features, Frame, Header, Hello, Incompatible, Payload, Rejection, Seq, Step, TopicFilter,
+    WindowUnit, flow,
+};
+
+/// Result of [`crate::Shard::received`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Received {
+    /// Bytes of handled frames. The rest must be passed again.
+    pub used: usize,
+    /// Bytes needed from `used` on for the next frame, or 0 if that is unknown because the session has stalled.
+    pub needed: usize,
+}
+
+/// Checks the sequence number and the acknowledgement of a frame. Returns how many deliveries it acknowledges for the first time.
+#[inline]
+fn check_header(client: &Client, header: &Header) -> Result<u32, Rejection> {
+    flow::in_order(Seq(client.requests.last().0), header)?;
+    Ok(flow::newly_acked(Seq(client.window.acked().0), header, Seq(client.window.sent().0))?)
+}
+
+impl Native<'_> {
+    /// See [`crate::Shard::received`].
+    pub(crate) fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
+        let mut used = 0;
+        loop {
+            let (session, client) = self.session(id);
+            if !client.accepts_input() {
+                return Received { used: bytes.len(), needed: 0 };
+            }
+            if client.stalled().is_some() {
+                session.hasten_heartbeat(client, now);
+                return Received { used, needed: 0 };
+            }
+            if self.broker.check_share(id, used < bytes.len()).is_err() {
+                continue;
+            }
+            // The frame is borrowed, because a copy would wait until the stores for the previous frame are done.
+            match self.state.sessions[id.slot].decoder.step(&bytes[used..]) {
+                Ok(Step::Partial(needed)) => {
+                    self.broker.touch(id);
+                    return Received { used, needed };
+                }
+                Ok(Step::Frame(ref frame, length)) => {
+                    let is_done = self.handle_frame(id, frame, now).is_ok();
+                    if is_done || mutations::on(Mutation::StalledFrameCounts) {
+                        self.state.sessions[id.slot].decoder.advance(&frame.header);
+                    }
+                    used += if is_done { length } else { 0 };
+                }
+                Err(rejection) => {
+                    self.reject(id, &rejection);
+                }
+            }
+        }
+    }
+
+    /// Closes the session because of an invalid frame. BYE says what is wrong with it.
+    #[cold]
+    fn reject(&mut self, id: ConnectionId, rejection: &Rejection) -> Halted {
+        self.broker.close_with(id, rejection.close_code(), rejection.to_string());
+        Halted
+    }
+
+    fn handle_frame(&mut self, id: ConnectionId, frame: &Frame<'_>, now: Time) -> Result<(), Halted> {
+        self.broker.turn().work += work::FRAME;
+        if self.session(id).1.phase() == Phase::Connecting {
+            return self.handle_first_frame(id, frame, now);
+        }
+        if frame.header.frame_type.sequenced() {
+            let is_filter = matches!(&frame.payload, Payload::Subscribe(subscribe) if TopicFilter::has_wildcard(subscribe.topic));
+            self.broker.check_request(id, is_filter, now)?;
+        }
+        let acked = check_header(self.session(id).1, &frame.header)
+            .map_err(|rejection| self.reject(id, &rejection))?;
+        self.apply_header(id, &frame.header, acked, now);
+        match &frame.payload {
+            Payload::Publish(publish) => {
+                self.broker.publish(id, publish, flow::credit(frame.header.len.into()), now)?
+            }
+            Payload::Subscribe(subscribe) => self.broker.subscribe(id, subscribe),
+            Payload::Unsubscribe(subscription) => self.broker.unsubscribe(id, *subscription),
+            Payload::Token(token) => self.broker.renew(id, token, now),
+            Payload::Ack | Payload::WindowUpdate => {}
+            Payload::Heartbeat => self.answer_heartbeat(id, now),
+            Payload::Ping => {
+                self.broker.turn().stats.add(Stat::Pings, 1);
+                self.answer_heartbeat(id, now);
+                // This is a flag and not a queue, so the next frame answers any number of them.
+                self.state.sessions[id.slot].is_heartbeat_owed |= !mutations::on(Mutation::PingUnanswered);
+            }
+            Payload::Bye(_) => self.broker.close(id, CloseCode::Normal),
+            Payload::Hello(_) => self.broker.close(id, CloseCode::HelloTwice),
+            // The decoder rejects these in this direction.
+            Payload::Delivery(_)
+            | Payload::Welcome(_)
+            | Payload::Subscribed(_)
+            | Payload::Gap(_)
+            | Payload::Error(_)
+            | Payload::GoAway(_)
+            | Payload::Reject(_)
+            | Payload::Results(_)
+            | Payload::Receipts(_)
+            | Payload::Authorized(_) => self.broker.close(id, CloseCode::WrongDirection),
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn apply_header(&mut self, id: ConnectionId, header: &Header, acked: u32, now: Time) {
+        let session = &mut self.state.sessions[id.slot];
+        session.received_at = now;
+        self.broker.acknowledge(id, acked, session.unit.bytes(header.window), now);
+    }
+
+    fn handle_first_frame(&mut self, id: ConnectionId, frame: &Frame<'_>, now: Time) -> Result<(), Halted> {
+        if let Payload::Hello(hello) = &frame.payload {
+            return self.handle_hello(id, &frame.header, hello, now);
+        } else if let Payload::Bye(_) = frame.payload {
+            self.broker.close(id, CloseCode::Normal);
+        } else {
+            self.broker.close_with(
+                id,
+                CloseCode::HelloExpected,
+                format!("{} came before HELLO", frame.header.frame_type.label()),
+            );
+        }
+        Err(Halted)
+    }
+
+    fn handle_hello(
+        &mut self,
+        id: ConnectionId,
+        header: &Header,
+        hello: &Hello<'_>,
+        now: Time,
+    ) -> Result<(), Halted> {
+        let unit = WindowUnit::from_number(hello.window_unit_log2)
+            .ok_or(Incompatible::WindowUnit(hello.window_unit_log2).into());
+        let checked = unit.and_then(|unit| check_header(self.session(id).1, header).map(|_| unit));
+        let unit = checked.map_err(|rejection| self.reject(id, &rejection))?;
+        let credentials = Credentials {
+            token: hello.token,
+            producer: hello.producer,
+            is_returning: hello.features.has(Features::RETURNING),
+            wants_receipts: hello.features.has(Features::RECEIPTS),
+            wants_nodes: hello.features.has(Features::NODES),
+        };
+        self.broker.connect(id, &credentials, hello.system, now)?;
+        self.state.sessions[id.slot].unit = unit;
+        self.apply_header(id, header, 0, now);
+        let (heartbeat_at, session) = (now + self.jittered_heartbeat(), &mut self.state.sessions[id.slot]);
+        session.heartbeat_at = heartbeat_at;
+        if hello.features.has(Features::COMPACT) {
+            session.decoder.agree_compact();
+        }
+        session.decoder.established();
+        Ok(())
+    }
+
+    /// Answers a HEARTBEAT if the node's next one is due soon, so that the client's radio wakes up only once for both directions.
+    fn answer_heartbeat(&mut self, id: ConnectionId, now: Time) {
+        if now + self.broker.turn().config.heartbeat_interval / 2 >= self.state.sessions[id.slot].heartbeat_at
+        {
+            self.owe_heartbeat(id);
+        }
+    }
+}

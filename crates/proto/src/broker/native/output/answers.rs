@@ -1,0 +1,170 @@
+//! Encodes the frames that are not deliveries: receipts, answers, redirects, and the close frame.
+
+use super::Sender;
+use super::staged::{Effect, OutputBuilder};
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::clients::CloseDetail;
+use crate::broker::clients::requests::{self, Answer};
+use crate::broker::mail::command::{PublishRefusal, PublishResult, Stored};
+use crate::broker::subscription::delivery::{Outgoing, Started};
+use multibeam_wire::limits::RECEIPT_RANGES_MAX;
+use multibeam_wire::{
+    Addresses, Authorized, Bye, CloseCode, Features, Generation, GoAway, KeyResult, Part, Parts, Payload,
+    Position, Receipt, Receipts, Refusal, Reject, Results, Seq, Subscribed, SubscriptionId, Topics, Welcome,
+};
+use smallvec::SmallVec;
+use smol_str::SmolStr;
+
+fn millis(millis: impl TryInto<u32>) -> u32 {
+    millis.try_into().unwrap_or(u32::MAX)
+}
+
+impl Sender<'_> {
+    pub(super) fn stage_answers(&mut self, output: &mut OutputBuilder<'_>) {
+        self.stage_receipts(output);
+        let client = &*self.out.client;
+        for answer in client.requests.answers() {
+            if output.full() {
+                break;
+            }
+            match answer {
+                Answer::Connected { names_nodes } => self.stage_welcome(names_nodes, output),
+                Answer::Authorized => {
+                    let authorization =
+                        client.authorization().expect("only clients with a token get this answer");
+                    let valid_ms = millis(
+                        authorization
+                            .expires_ms
+                            .saturating_sub(self.out.turn.config.access.wall_ms(self.out.now)),
+                    );
+                    let topics: Vec<&str> = authorization.topics.iter().collect();
+                    output.frame(
+                        &Payload::Authorized(Authorized { valid_ms, topics: Topics::new(&topics) }),
+                        Effect::Answer,
+                    );
+                }
+                Answer::Subscribed { request, subscription } => {
+                    if let Some(request) = request {
+                        output.ack = Seq(client.requests.done_with(RequestNumber(output.ack.0), request).0);
+                    }
+                    list_parts(&self.out, subscription, &mut self.buffers.parts);
+                    output.frame(
+                        &Payload::Subscribed(Subscribed {
+                            subscription,
+                            parts: Parts::new(&self.buffers.parts),
+                        }),
+                        Effect::Answer,
+                    );
+                }
+                Answer::Refused { request, code, outcome } => {
+                    output
+                        .frame(&Payload::Error(Refusal::new(Seq(request.0), code, outcome)), Effect::Answer);
+                }
+                Answer::Results { request } => {
+                    let results: Vec<KeyResult> =
+                        client.requests.results(request).iter().map(key_result).collect();
+                    output.frame(&Payload::Results(Results::new(Seq(request.0), &results)), Effect::Answer);
+                }
+            }
+        }
+    }
+
+    /// Receipts are sent no later than the acknowledgement of their publishes.
+    fn stage_receipts(&mut self, output: &mut OutputBuilder<'_>) {
+        let (sent, done, receipts) = (output.sent_ack, output.ack, &mut self.buffers.receipts);
+        receipts.clear();
+        receipts.extend(self.out.client.requests.receipts().map(|receipt| {
+            let requests::Receipt { first, count, stored: Stored { partition, position, replicas } } =
+                *receipt;
+            Receipt {
+                seq: Seq(first.0),
+                count,
+                partition: partition.number(),
+                position,
+                replicas: replicas.into(),
+            }
+        }));
+        for (at, ranges) in receipts.chunks(RECEIPT_RANGES_MAX).enumerate() {
+            output.ack = if (at + 1) * RECEIPT_RANGES_MAX >= receipts.len() { done } else { sent };
+            output.frame(&Payload::Receipts(Receipts::new(ranges)), Effect::Receipts(ranges.len()));
+        }
+    }
+
+    fn stage_welcome(&self, names_nodes: bool, output: &mut OutputBuilder<'_>) {
+        let (client, turn) = (&*self.out.client, &*self.out.turn);
+        let flag = |is_set, features| if is_set { features } else { Features::NONE };
+        let addresses = if names_nodes { turn.routes().others() } else { SmallVec::new() };
+        let welcome = Welcome {
+            features: flag(output.compact, Features::COMPACT)
+                .with(flag(client.requests.wants_receipts, Features::RECEIPTS))
+                .with(flag(names_nodes, Features::NODES))
+                .with(flag(client.authorization().is_some(), Features::TOKEN)),
+            window_unit: self.session.unit,
+            heartbeat_interval_ms: millis(turn.config.heartbeat_interval.as_millis()),
+            // Clients return it when they retry a publish.
+            generation: Generation(turn.routes().epoch),
+            session: turn.session_number(self.out.id),
+            requests_in_flight_max: turn.config.requests_in_flight_max as u32,
+            has_lease: turn.has_lease,
+            addresses: Addresses::new(&addresses),
+        };
+        output.frame(&Payload::Welcome(welcome), Effect::Answer);
+    }
+
+    pub(super) fn stage_redirect(&self, output: &mut OutputBuilder<'_>) {
+        let advice = self.out.redirects.advice(self.out.id, self.out.client, self.out.turn, self.out.now);
+        let go_away = GoAway {
+            reason: advice.reason as u16,
+            deadline_ms: millis(advice.deadline.as_millis()),
+            retry_after_ms: advice.retry_after_ms,
+            addresses: Addresses::new(&advice.addresses),
+        };
+        output.frame(&Payload::GoAway(go_away), Effect::Redirect);
+    }
+
+    pub(super) fn stage_close(&self, code: CloseCode, output: &mut OutputBuilder<'_>) {
+        let (detail, code) = (code.sentence(), code as u16);
+        match self.out.close_detail {
+            None => output.frame(&Payload::Bye(Bye { code, detail }), Effect::Bye),
+            Some(CloseDetail::Text(detail)) => output.frame(&Payload::Bye(Bye { code, detail }), Effect::Bye),
+            Some(CloseDetail::Retry { after_ms, addresses }) => {
+                let addresses: Vec<&str> = addresses.iter().map(SmolStr::as_str).collect();
+                let reject =
+                    Reject { code, retry_after_ms: *after_ms, addresses: Addresses::new(&addresses), detail };
+                output.frame(&Payload::Reject(reject), Effect::Bye);
+            }
+        }
+    }
+}
+
+/// Replaces `parts` by those of a subscription, ordered by partition.
+fn list_parts(out: &Outgoing<'_>, subscription: SubscriptionId, parts: &mut Vec<Part>) {
+    parts.clear();
+    for (index, sub) in out.client.cursors.with_id(subscription) {
+        let (channel, partition) = (out.client.cursors.channel(index), out.logs[sub.log].partition.number());
+        parts.push(match out.started(index) {
+            Some(Started { from, head, count, has_gap }) => {
+                Part { channel, partition, from, head, count, gap: has_gap, waits: false }
+            }
+            None => Part {
+                channel,
+                partition,
+                from: Position::default(),
+                head: Position::default(),
+                count: 0,
+                gap: false,
+                waits: true,
+            },
+        });
+    }
+    parts.sort_unstable_by_key(|part| part.partition);
+}
+
+fn key_result(result: &PublishResult) -> KeyResult {
+    match *result {
+        Ok(Stored { partition, position, replicas }) => {
+            KeyResult::Stored { partition: partition.number(), position, replicas: replicas.into() }
+        }
+        Err(PublishRefusal { code, outcome }) => KeyResult::Refused { code: code as u16, outcome },
+    }
+}

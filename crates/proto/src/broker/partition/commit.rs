@@ -1,0 +1,361 @@
+//! Appends publishes to the tail of a leader, and takes what is committed.
+//!
+//! A commit is decided with a clock that was read after everything that it counts. That is the only place where the
+//! lease matters: whatever was committed may be acknowledged and delivered at any later time.
+
+use super::dedup::Verdict;
+use super::replication::{Committed, Entry};
+use super::requests::REPLY_SLOT_MAX;
+use super::state::{InTail, Progress, Publish};
+use super::{Origin, Partitions, Reply};
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{LogSlot, work};
+use crate::broker::log::topic_log::Arrival;
+use crate::broker::log::{Full, TopicLogName};
+use crate::broker::mail::command::{Command, PublishRefusal, Stored};
+use crate::broker::trace::history::MessageEvent;
+use crate::broker::trace::latency::{Stage, Timed};
+use crate::broker::trace::stations::Station;
+use crate::class::PartitionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{ErrorCode, Generation, Offset, Position};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A publish waits this long for a leader that can take it, as during a takeover. Then it is refused.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// A partition that waits for something overdue is checked again after this time.
+const OVERDUE_RETRY: Duration = Duration::from_millis(100);
+
+/// Partitions whose leadership is handed over at the same time. Publishes to them wait for the new record.
+const HAND_OVERS_MAX: usize = 16;
+
+/// Bytes of publishes without a result at which a shard lets none wait for a leader any more.
+pub(super) const WAITING_BYTES_MAX: usize = 64 << 20;
+
+/// What [`Partitions::advance`] has done with the next waiting publish.
+pub(crate) enum Advance {
+    /// No publish is waiting.
+    Idle,
+    Appended,
+    Refused(Option<Reply>),
+    /// It goes on waiting. If this node `leads`, a commit may make space for it in the tail.
+    Waits {
+        leads: bool,
+    },
+}
+
+impl Partitions<'_> {
+    /// Number of partitions that may have something to commit.
+    pub(crate) fn queued(&self) -> usize {
+        self.state.uncommitted.len()
+    }
+
+    /// The next of them, which stays first until [`Partitions::end_commits`] is called for it. `None` if a change of the
+    /// classes has removed that partition.
+    pub(crate) fn next_queued(&mut self) -> Option<PartitionId> {
+        let state = &mut *self.state;
+        let removed = state.uncommitted.pop_front_if(|id| state.table.get(*id).is_none());
+        state.uncommitted.front().copied().filter(|_| removed.is_none())
+    }
+
+    /// Appends the next waiting publish if this node leads, or refuses it if it has waited too long for a leader.
+    pub(crate) fn advance(&mut self, partition: PartitionId, now: Time) -> Advance {
+        let known = self.state.known(partition);
+        let Some(publish) = known.next_waiting() else { return Advance::Idle };
+        let (entry, retry_of, waited) =
+            (Arc::clone(&publish.entry), publish.retry_of, now.since(publish.received_at));
+        self.logs.expect(publish.topic_log);
+        let leads = known.replication.leader_epoch().is_some();
+        let is_late = known.is_offline || waited >= LEADER_WAIT_MAX;
+        // Those for another node that leads are sent at the end of the turn.
+        let is_full = self.state.publish_bytes > WAITING_BYTES_MAX
+            && (leads || waited >= REPLY_SLOT_MAX || !self.has_leader(partition));
+        match if leads { self.append(partition, entry, retry_of, now) } else { Ok(None) } {
+            Ok(Some(offset)) => {
+                self.state.known(partition).progressed(Progress::Appended(offset), now);
+                Advance::Appended
+            }
+            Ok(None) if is_late || is_full => self.refuse_waiting(partition, ErrorCode::Offline),
+            Ok(None) => Advance::Waits { leads },
+            Err(code) => self.refuse_waiting(partition, code),
+        }
+    }
+
+    /// The waiting publishes make no progress in this turn. Without a leader, they give up their reply slots.
+    pub(crate) fn wait(&mut self, partition: PartitionId) {
+        if !self.has_leader(partition) && !mutations::on(Mutation::ReplySlotsHeld) {
+            for slot in self.state.known(partition).newly_waiting_requests() {
+                self.free_reply_slot(slot);
+            }
+        }
+    }
+
+    /// Whether this node leads the partition, or has a link to the leader.
+    fn has_leader(&mut self, partition: PartitionId) -> bool {
+        let known = self.state.known(partition);
+        known.replication.leader_epoch().is_some()
+            || known.leader.is_some_and(|node| self.outbox.is_linked(node))
+    }
+
+    fn refuse_waiting(&mut self, partition: PartitionId, code: ErrorCode) -> Advance {
+        let publish = self.state.known(partition).remove_waiting().expect("a publish is waiting");
+        self.turn.stats.add(Stat::Refused, 1);
+        let is_retry = publish.retry_of.is_some() && !mutations::on(Mutation::RetryRefusedAsDefinite);
+        Advance::Refused(self.finish(partition, publish, Err(PublishRefusal::of_attempt(code, is_retry))))
+    }
+
+    /// Appends a message to the tail unless an earlier attempt is there, and returns its offset. What clients can notice
+    /// changes only when it is committed. `None`: the leader can't take it now.
+    fn append(
+        &mut self,
+        partition: PartitionId,
+        entry: Arc<Entry>,
+        retry_of: Option<Generation>,
+        now: Time,
+    ) -> Result<Option<Offset>, ErrorCode> {
+        let known = self.state.known(partition);
+        if retry_of.is_some_and(|first| first < known.generation())
+            && !mutations::on(Mutation::FirstGenerationIgnored)
+        {
+            return Err(ErrorCode::DedupExpired);
+        }
+        let in_tail = if mutations::on(Mutation::TailNotDeduplicated) {
+            InTail::No
+        } else {
+            known.find_in_tail(&entry)
+        };
+        let (history, producer, number) = (known.history(partition), entry.producer, entry.number);
+        match (
+            self.state.producers.look_up(history, producer, number, || entry.content(), retry_of.is_some()),
+            in_tail,
+        ) {
+            (Verdict::Fresh, InTail::No) => {}
+            (Verdict::Fresh, InTail::At(offset)) | (Verdict::Stored(offset), _) => {
+                self.turn.stats.add(Stat::Duplicates, 1);
+                return Ok(Some(offset));
+            }
+            (Verdict::Fresh, InTail::Other) | (Verdict::Reused, _) => return Err(ErrorCode::NumberReused),
+            (Verdict::Fresh, InTail::Passed) | (Verdict::Passed, _) => return Err(ErrorCode::NumberPassed),
+            (Verdict::Expired, _) => return Err(ErrorCode::DedupExpired),
+        }
+        if self.logs.find_known(&entry.topic).is_none() {
+            let topic = TopicLogName { text: entry.topic.clone(), partition, filter: false };
+            let opened = self.state.open_log(self.logs, self.turn, &topic, self.turn.config.topics_max);
+            opened.map_err(|Full| ErrorCode::TopicsMax)?;
+        }
+        if mutations::on(Mutation::EvictedOnAppend)
+            && let Some(slot) = self.logs.find_topic(&entry.topic)
+        {
+            self.logs.lose(slot, self.logs[slot].head().offset);
+        }
+        let known = self.state.known(partition);
+        let Ok(offset) = known.replication.append(entry, now) else { return Ok(None) };
+        known.appended(producer, number, offset);
+        Ok(Some(offset))
+    }
+
+    /// Offset of the last message that was committed; `None` if the partition is not open.
+    pub(crate) fn applied(&self, partition: PartitionId) -> Option<Offset> {
+        self.state.table.get(partition).map(|known| known.last())
+    }
+
+    /// Takes the next change that is committed; as leader only with a lease. The caller applies it to the topic logs.
+    pub(crate) fn poll_commit(&mut self, partition: PartitionId, has_lease: bool) -> Option<Committed> {
+        let known = self.state.known(partition);
+        let committed = known.replication.poll_commit(has_lease)?;
+        match &committed {
+            Committed::Entry(offset, entry) => {
+                known.committed(entry.producer, entry.number);
+                let history = known.history(partition);
+                self.state.producers.stored(
+                    history,
+                    entry.producer,
+                    entry.number,
+                    *offset,
+                    Some(entry.content()),
+                );
+                // Not those of probes and groups, so that an idle node shows none.
+                self.turn.stats.add(Stat::Stored, u64::from(!entry.topic.starts_with("$.")));
+            }
+            Committed::Reset(_) => known.reset(),
+            Committed::State(_) => {}
+        }
+        Some(committed)
+    }
+
+    /// The log of a committed message's topic, which is opened if needed. `None` if the topic has moved to another partition since
+    /// the message was appended.
+    pub(crate) fn log_for(
+        &mut self,
+        partition: PartitionId,
+        offset: Offset,
+        entry: &Entry,
+    ) -> Option<LogSlot> {
+        let slot = self.logs.find_known(&entry.topic).or_else(|| {
+            // Another node leads, or the topic was evicted since the message was appended.
+            let name = TopicLogName { text: entry.topic.clone(), partition, filter: false };
+            let (end, home) = (self.state.end_of_logs(partition, self.turn), self.turn.setup.id);
+            name.is_placed(&self.turn.config.classes)
+                .then(|| self.logs.open_committed(&name, home, end, self.turn.config.topics_max))
+        });
+        let slot = slot.filter(|slot| self.logs[*slot].partition == partition);
+        if slot.is_none() {
+            self.logs.note_evicted(
+                partition,
+                Position { generation: self.state.known(partition).generation(), offset },
+            );
+        }
+        slot
+    }
+
+    /// Appends a committed message to the log of its topic. `prev` is the message before it there, if this node may have missed
+    /// that. Returns false if a snapshot has said that later messages of the topic are lost.
+    pub(crate) fn append_to_log(
+        &mut self,
+        slot: LogSlot,
+        offset: Offset,
+        prev: Option<Offset>,
+        entry: &Entry,
+    ) -> bool {
+        let (log, Entry { ingress, ttl_ms, body, .. }) = (&self.logs[slot], entry);
+        self.turn.work += work::of_bytes(body.len()) + work::of_subscribers(log.subscribers.len());
+        let head = log.head();
+        if offset <= head.offset {
+            return false;
+        }
+        let prev =
+            prev.unwrap_or(self.state.known(log.partition).applied_snapshot.uncertain_to).max(head.offset);
+        let position = Position { offset, ..head };
+        self.logs
+            .append(slot, &Arrival { position, prev, ingress: *ingress, ttl_ms: *ttl_ms, topic: None, body });
+        self.logs.touch(slot);
+        true
+    }
+
+    /// Acknowledges committed publishes, until one of them is of a client of this shard.
+    pub(crate) fn poll_acknowledged(&mut self, partition: PartitionId, now: Time) -> Option<Reply> {
+        loop {
+            let known = self.state.known(partition);
+            let (offset, publish) = known.pop_acked()?;
+            let position = Position { generation: known.generation(), offset };
+            let stored = Stored { partition, position, replicas: known.replication.in_sync() as u8 };
+            if let Some(reply) = self.finish_stored(stored, publish, now) {
+                return Some(reply);
+            }
+        }
+    }
+
+    /// This node has committed a publish as leader, or has got the result from the leader.
+    pub(super) fn finish_stored(&mut self, stored: Stored, publish: Publish, now: Time) -> Option<Reply> {
+        let Publish {
+            ref entry,
+            origin,
+            progress,
+            accepted_at,
+            received_at: received,
+            progressed_at: progressed,
+            ..
+        } = publish;
+        let Stored { partition, position, .. } = stored;
+        if self.trace.includes(&entry.topic) {
+            let accepted = (!matches!(origin, Origin::Peer { .. })).then_some(accepted_at);
+            if let Some(accepted) = accepted.filter(|_| !mutations::on(Mutation::PublishNotTimed)) {
+                let (stage, us) = (Stage::Stored, now.0.saturating_sub(accepted.0));
+                self.trace.latencies().record((partition.class, stage), us, now, || {
+                    let (topic, client) = (entry.topic.clone(), entry.producer.into());
+                    Timed { stage, us, ended: now, partition, position, topic, client }
+                });
+            }
+            let (topic, is_forwarded) = (entry.topic.clone(), progress == Progress::Forwarded);
+            let event = MessageEvent::Publish { topic, accepted, received, progressed, is_forwarded };
+            self.trace.record_message(partition, position, now, event);
+        }
+        self.finish(partition, publish, Ok(stored))
+    }
+
+    /// Traces that this replica has added the messages after `before` to its tail, or has applied them.
+    pub(crate) fn trace_replica(
+        &mut self,
+        partition: PartitionId,
+        station: Station,
+        before: Offset,
+        now: Time,
+    ) {
+        let known = self.state.known(partition);
+        let offset = if station == Station::Replicated { known.replication.end() } else { known.last() };
+        if offset > before && known.replication.leader_epoch().is_none() {
+            let to = Position { generation: known.generation(), offset };
+            self.trace.record_message(partition, to, now, MessageEvent::Range { before, station });
+        }
+    }
+
+    /// Ends this turn's commits of the first queued partition: takes its proposal, and sets its timer. Returns whether it has
+    /// further commits for the next turn.
+    pub(crate) fn end_commits(&mut self, partition: PartitionId, now: Time) -> bool {
+        let state = &mut *self.state;
+        assert_eq!(state.uncommitted.pop_front(), Some(partition));
+        let known = state.table.get_mut(partition).expect("the partition is open");
+        let may_hand_over = state.handing_over.len() < HAND_OVERS_MAX;
+        if let Some(proposal) = known.replication.poll_proposal(may_hand_over, &mut state.slow_replicas, now)
+        {
+            state.handing_over.extend(known.replication.is_handing_over().then_some(partition));
+            state.proposals.retain(|(known, _)| *known != partition);
+            state.proposals.push((partition, proposal));
+        }
+        let are_commits_due = known.replication.take_due_commits();
+        let waits = known.next_waiting().map(|publish| publish.received_at + LEADER_WAIT_MAX);
+        let waits = Time::earliest(waits, known.paused_until.filter(|until| *until > now));
+        // What is overdue can't be done now: a silent replica has to stay while too few others are in sync.
+        let later = |at| if at > now { at } else { now + OVERDUE_RETRY };
+        let timer = Time::earliest(waits, known.replication.next_proposal()).map(later);
+        let before = std::mem::replace(&mut known.timer, timer);
+        if before != timer {
+            if let Some(before) = before {
+                state.timers.remove(&(before, partition));
+            }
+            state.timers.extend(timer.map(|at| (at, partition)));
+        }
+        known.is_queued = !known.is_settled() && known.replication.leader_epoch().is_some();
+        state.uncommitted.extend(known.is_queued.then_some(partition));
+        are_commits_due
+    }
+
+    /// Sends proposed changes of partition records to the runtime thread. They are made again if they get lost. Also
+    /// tells it of slow replicas.
+    pub(crate) fn send_proposals(&mut self) {
+        let runtime = self.turn.setup.runtime_thread();
+        if !self.state.proposals.is_empty() && self.outbox.quotas_mut().take(runtime) {
+            self.outbox.send(runtime, Command::Propose(std::mem::take(&mut self.state.proposals).into()));
+        }
+        while self.state.slow_replicas.has_news()
+            && self.outbox.quotas_mut().take(runtime)
+            && let Some((replica, until)) = self.state.slow_replicas.poll_news()
+        {
+            self.outbox.send(runtime, Command::SlowReplica { replica, until });
+        }
+    }
+
+    /// Queues the partitions whose timers have expired.
+    pub(crate) fn run_timers(&mut self, now: Time) {
+        while let Some((at, partition)) = self.state.timers.first().copied()
+            && at <= now
+        {
+            self.state.timers.pop_first();
+            // A change of the classes may have removed it.
+            if let Some(known) = self.state.table.get_mut(partition) {
+                known.timer = None;
+                self.state.queue_commit(partition);
+            }
+        }
+    }
+}
+
+impl super::PartitionsState {
+    /// Whether publishes or entries wait for a commit.
+    pub(crate) fn has_uncommitted(&self) -> bool {
+        !self.uncommitted.is_empty()
+    }
+}

@@ -1,0 +1,443 @@
+//! Deduplication: recognises retried publishes by the numbers of their producer.
+//!
+//! Producers number their messages upwards. For each producer and partition the shard remembers the last
+//! [`DEDUP_WINDOW`] stored numbers with their offsets. A higher number is new, and a remembered one was stored
+//! before. Any other number of the window was passed by a later one, and will never be stored, because the
+//! order of a producer's messages is that of its numbers. A hash of the content shows whether a producer has used
+//! a number again for another message.
+//!
+//! All producers share one memory budget. At the limit, those that have not stored anything for longest are
+//! forgotten.
+
+use crate::broker::base::slot_index::SlotIndex;
+use crate::class::PartitionId;
+use crate::mutations::{self, Mutation};
+use multibeam_random::mix;
+use multibeam_wire::limits::DEDUP_WINDOW;
+use multibeam_wire::{Offset, ProducerId};
+use std::cell::Cell;
+use std::collections::{BTreeSet, VecDeque};
+
+/// A partition since it last began without messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct History {
+    pub(crate) partition: PartitionId,
+    /// Generations that began while this process runs. Numbers of the earlier ones are found no more.
+    pub(crate) resets: u16,
+}
+
+/// Result of a lookup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// Not stored yet.
+    Fresh,
+    /// The message is stored at this offset.
+    Stored(Offset),
+    /// Another message is stored under this number.
+    Reused,
+    /// Not stored, and a later number is: it can't be stored any more.
+    Passed,
+    /// Unknown: outside of the window.
+    Expired,
+}
+
+/// Recent numbers of producers.
+#[derive(Debug)]
+pub(crate) struct Producers {
+    index: SlotIndex,
+    /// Key of the hash, secret because clients choose their ids.
+    secret: u64,
+    recent: Vec<Recent>,
+    /// The record that was found last. Each publish needs that of its producer twice.
+    found: Cell<usize>,
+    /// Ends of the list by time of the last stored message.
+    oldest: usize,
+    newest: usize,
+    bytes: usize,
+    bytes_max: usize,
+    /// Where a producer was forgotten. There an unknown one may have stored messages before.
+    forgot: BTreeSet<History>,
+}
+
+/// A producer in a partition, linked into a list by time of its last stored message.
+#[derive(Debug)]
+struct Recent {
+    producer: ProducerId,
+    history: History,
+    /// All numbers that the producer ever stored in the partition are remembered.
+    is_complete: bool,
+    /// The highest stored number. Kept here because most lookups need nothing else, which saves a cache miss.
+    last: u64,
+    /// By number and offset, both ascending.
+    stored: VecDeque<Numbered>,
+    older: usize,
+    newer: usize,
+}
+
+/// A stored number.
+#[derive(Clone, Copy, Debug)]
+struct Numbered {
+    number: u64,
+    offset: Offset,
+    /// [`crate::broker::partition::replication::Entry::content`] of its message. `None` if this replica has never had the message.
+    content: Option<u32>,
+}
+
+/// Bytes of a producer without its numbers: its record and index entry.
+pub(crate) const PRODUCER_BYTES: usize = size_of::<Recent>() + size_of::<u32>() + 1;
+
+/// Bytes of one remembered number.
+pub(crate) const NUMBER_BYTES: usize = size_of::<Numbered>();
+
+const NONE: usize = usize::MAX;
+
+impl Recent {
+    fn bytes(&self) -> usize {
+        PRODUCER_BYTES + self.stored.capacity() * NUMBER_BYTES
+    }
+}
+
+impl Producers {
+    pub(crate) fn new(secret: u64, bytes_max: usize) -> Self {
+        Self {
+            index: SlotIndex::default(),
+            secret,
+            recent: Vec::new(),
+            found: Cell::new(0),
+            oldest: NONE,
+            newest: NONE,
+            bytes: 0,
+            bytes_max,
+            forgot: BTreeSet::new(),
+        }
+    }
+
+    /// Memory of all producers.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn hash(secret: u64, history: History, producer: ProducerId) -> u64 {
+        let (high, low) = ((producer.0 >> 64) as u64, producer.0 as u64);
+        let history = u64::from(history.partition.number()) << 16 | u64::from(history.resets);
+        mix(mix(secret ^ high) ^ low ^ history.rotate_left(16))
+    }
+
+    fn find(&self, history: History, producer: ProducerId) -> Option<usize> {
+        let is_wanted = |known: &Recent| known.producer == producer && known.history == history;
+        if self.recent.get(self.found.get()).is_some_and(is_wanted) {
+            return Some(self.found.get());
+        }
+        let hash = Self::hash(self.secret, history, producer);
+        let found = self.index.find(hash, |at| is_wanted(&self.recent[*at as usize]))? as usize;
+        self.found.set(found);
+        Some(found)
+    }
+
+    /// Looks up `number`; `is_retry` means that it may have been sent before. `content` is only called if the number
+    /// was stored.
+    pub(crate) fn look_up(
+        &self,
+        history: History,
+        producer: ProducerId,
+        number: u64,
+        content: impl FnOnce() -> u32,
+        is_retry: bool,
+    ) -> Verdict {
+        let Some(at) = self.find(history, producer) else {
+            return if is_retry && self.forgot.contains(&history) {
+                Verdict::Expired
+            } else {
+                Verdict::Fresh
+            };
+        };
+        let Recent { last, stored, is_complete, .. } = &self.recent[at];
+        if *last < number {
+            return Verdict::Fresh;
+        }
+        match stored.binary_search_by_key(&number, |known| known.number) {
+            Ok(_) if mutations::on(Mutation::RetryStoredTwice) => Verdict::Fresh,
+            Ok(at) if stored[at].content.is_some_and(|known| known != content()) => Verdict::Reused,
+            Ok(at) => Verdict::Stored(stored[at].offset),
+            Err(0) if !is_complete => Verdict::Expired,
+            Err(_) => Verdict::Passed,
+        }
+    }
+
+    /// Remembers a number that was stored.
+    pub(crate) fn stored(
+        &mut self,
+        history: History,
+        producer: ProducerId,
+        number: u64,
+        offset: Offset,
+        content: Option<u32>,
+    ) {
+        let at = match self.find(history, producer) {
+            Some(at) => at,
+            None => self.add(history, producer),
+        };
+        self.use_now(at);
+        let recent = &mut self.recent[at];
+        if !recent.stored.is_empty() && number <= recent.last {
+            // The leader had forgotten the producer, and took an earlier number for a new one.
+            recent.stored.clear();
+            recent.is_complete = false;
+        }
+        let before = recent.bytes();
+        recent.last = number;
+        if recent.stored.len() == DEDUP_WINDOW {
+            recent.stored.pop_front();
+            recent.is_complete = false;
+        }
+        recent.stored.push_back(Numbered { number, offset, content });
+        self.bytes = self.bytes + recent.bytes() - before;
+        while self.bytes > self.bytes_max && self.oldest != self.newest {
+            self.forget_oldest();
+        }
+        self.invariants();
+    }
+
+    /// Number of producers, each counted for every partition to which it publishes.
+    pub(crate) fn len(&self) -> usize {
+        self.recent.len()
+    }
+
+    /// Numbers that were stored after `after` and up to `to`, in any order.
+    pub(crate) fn numbers_between(
+        &self,
+        history: History,
+        after: Offset,
+        to: Offset,
+    ) -> Vec<(ProducerId, u64, Offset)> {
+        let mut numbers = Vec::new();
+        for known in self.recent.iter().filter(|known| known.history == history) {
+            let first = known.stored.partition_point(|stored| stored.offset <= after);
+            let new = known.stored.iter().skip(first).take_while(|stored| stored.offset <= to);
+            numbers.extend(new.map(|stored| (known.producer, stored.number, stored.offset)));
+        }
+        numbers
+    }
+
+    /// Whether numbers of forgotten producers are unknown.
+    pub(crate) fn has_forgotten(&self, history: History) -> bool {
+        self.forgot.contains(&history)
+    }
+
+    /// Another replica has forgotten producers.
+    pub(crate) fn forget(&mut self, history: History) {
+        self.forgot.insert(history);
+    }
+
+    fn add(&mut self, history: History, producer: ProducerId) -> usize {
+        let at = self.recent.len();
+        let is_complete = !self.forgot.contains(&history);
+        let (stored, older, newer) = (VecDeque::new(), NONE, NONE);
+        self.recent.push(Recent { producer, history, is_complete, last: 0, stored, older, newer });
+        self.bytes += PRODUCER_BYTES;
+        let (secret, recent) = (self.secret, &self.recent);
+        self.index.insert(Self::hash(secret, history, producer), at as u32, |at| {
+            let known = &recent[*at as usize];
+            Self::hash(secret, known.history, known.producer)
+        });
+        self.link_newest(at);
+        at
+    }
+
+    fn forget_oldest(&mut self) {
+        let at = self.oldest;
+        self.unlink(at);
+        self.remove_from_index(at);
+        // The last record takes the free place.
+        let end = self.recent.len() - 1;
+        if at != end {
+            let Recent { older, newer, .. } = self.recent[end];
+            self.remove_from_index(end);
+            self.recent.swap(at, end);
+            match self.recent.get_mut(older) {
+                Some(before) => before.newer = at,
+                None => self.oldest = at,
+            }
+            match self.recent.get_mut(newer) {
+                Some(behind) => behind.older = at,
+                None => self.newest = at,
+            }
+        }
+        let Some(gone) = self.recent.pop() else { return };
+        self.bytes -= gone.bytes();
+        self.forgot.insert(gone.history);
+        if at != end {
+            let (secret, recent) = (self.secret, &self.recent);
+            let hash_of = |at: &u32| {
+                let known = &recent[*at as usize];
+                Self::hash(secret, known.history, known.producer)
+            };
+            self.index.insert(hash_of(&(at as u32)), at as u32, hash_of);
+        }
+        if self.recent.len() < self.recent.capacity() / 4 {
+            self.recent.shrink_to(2 * self.recent.len());
+        }
+    }
+
+    fn remove_from_index(&mut self, at: usize) {
+        let (secret, recent) = (self.secret, &self.recent);
+        let hash_of = |at: &u32| {
+            let known = &recent[*at as usize];
+            Self::hash(secret, known.history, known.producer)
+        };
+        self.index.remove(hash_of(&(at as u32)), at as u32, hash_of);
+    }
+
+    fn use_now(&mut self, at: usize) {
+        if self.newest != at {
+            self.unlink(at);
+            self.link_newest(at);
+        }
+    }
+
+    fn unlink(&mut self, at: usize) {
+        let Recent { older, newer, .. } = self.recent[at];
+        match self.recent.get_mut(older) {
+            Some(before) => before.newer = newer,
+            None => self.oldest = newer,
+        }
+        match self.recent.get_mut(newer) {
+            Some(behind) => behind.older = older,
+            None => self.newest = older,
+        }
+    }
+
+    fn link_newest(&mut self, at: usize) {
+        let older = std::mem::replace(&mut self.newest, at);
+        match self.recent.get_mut(older) {
+            Some(before) => before.newer = at,
+            None => self.oldest = at,
+        }
+        (self.recent[at].older, self.recent[at].newer) = (older, NONE);
+    }
+
+    fn invariants(&self) {
+        debug_assert_eq!(self.index.len(), self.recent.len());
+        debug_assert!(self.bytes <= self.bytes_max || self.recent.len() == 1);
+        debug_assert!(self.oldest != NONE && self.recent[self.newest].newer == NONE);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::class::ClassId;
+    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+
+    const P: ProducerId = ProducerId(1);
+    const A: History = History { partition: PartitionId { class: ClassId(0), index: 0 }, resets: 0 };
+    const B: History = History { partition: PartitionId { class: ClassId(0), index: 1 }, resets: 0 };
+
+    fn producers() -> Producers {
+        Producers::new(1, 1 << 20)
+    }
+
+    /// It has forgotten the producer, and another replica has not.
+    #[test]
+    fn leader_may_store_an_earlier_number() {
+        let history = History { partition: PartitionId::default(), resets: 0 };
+        let (mut producers, producer) = (Producers::new(1, 1 << 20), ProducerId(7));
+        producers.stored(history, producer, 100, Offset(1), None);
+        producers.stored(history, producer, 1, Offset(2), None);
+        let known = |number| producers.look_up(history, producer, number, || 0, true);
+        assert_eq!([known(1), known(2)], [Verdict::Stored(Offset(2)), Verdict::Fresh]);
+    }
+
+    #[test]
+    fn number_below_the_window_is_expired() {
+        let mut producers = producers();
+        let last = DEDUP_WINDOW as u64 + 1;
+        for number in 1..=last {
+            assert_eq!(producers.look_up(A, P, number, || 0, false), Verdict::Fresh);
+            producers.stored(A, P, number, Offset(number * 10), Some(0));
+        }
+        assert_eq!(producers.look_up(A, P, 1, || 0, true), Verdict::Expired);
+        assert_eq!(producers.look_up(A, P, 2, || 0, true), Verdict::Stored(Offset(20)));
+        assert_eq!(producers.look_up(A, P, last, || 0, true), Verdict::Stored(Offset(last * 10)));
+    }
+
+    #[test]
+    fn number_that_was_skipped_is_passed_for_good() {
+        let mut producers = producers();
+        producers.stored(A, P, 2, Offset(1), Some(0));
+        producers.stored(A, P, 5, Offset(2), Some(0));
+        for number in [1, 3, 4] {
+            assert_eq!(producers.look_up(A, P, number, || 0, true), Verdict::Passed, "{number}");
+        }
+        assert_eq!(producers.look_up(B, P, 1, || 0, true), Verdict::Fresh, "another partition");
+    }
+
+    #[test]
+    fn first_number_may_be_zero_or_the_maximum() {
+        for number in [0, u64::MAX] {
+            let mut producers = producers();
+            assert_eq!(producers.look_up(A, P, number, || 0, false), Verdict::Fresh);
+            producers.stored(A, P, number, Offset(5), Some(0));
+            assert_eq!(producers.look_up(A, P, number, || 0, true), Verdict::Stored(Offset(5)));
+        }
+    }
+
+    #[test]
+    fn least_recently_used_producer_is_forgotten() {
+        let mut producers = Producers::new(1, 2 * (PRODUCER_BYTES + 4 * NUMBER_BYTES));
+        let id = |n| ProducerId(n);
+        for (at, producer) in (1..).zip([1, 2, 1, 3]) {
+            producers.stored(A, id(producer), at, Offset(at), Some(0));
+        }
+        assert_eq!(producers.look_up(A, id(1), 3, || 0, true), Verdict::Stored(Offset(3)));
+        assert_eq!(producers.look_up(A, id(3), 4, || 0, true), Verdict::Stored(Offset(4)));
+        assert_eq!(producers.look_up(A, id(2), 2, || 0, true), Verdict::Expired);
+        assert_eq!(producers.look_up(A, id(2), 3, || 0, false), Verdict::Fresh, "it may continue");
+        assert_eq!(
+            producers.look_up(B, id(2), 2, || 0, true),
+            Verdict::Fresh,
+            "nothing of this partition was forgotten"
+        );
+        producers.stored(A, id(2), 5, Offset(5), Some(0));
+        assert_eq!(producers.look_up(A, id(1), 3, || 0, true), Verdict::Expired);
+        assert_eq!(
+            producers.look_up(A, id(2), 2, || 0, true),
+            Verdict::Expired,
+            "its earlier numbers are unknown"
+        );
+    }
+
+    proptest! {
+        /// Compares with a list of all numbers ever stored, per producer and partition.
+        #[test]
+        fn agrees_with_lists(
+            steps in proptest::collection::vec((0u128..6, any::<bool>(), 0u64..600), 1..900),
+            records in 2usize..20,
+        ) {
+            let mut producers = Producers::new(7, records * (PRODUCER_BYTES + 64 * NUMBER_BYTES));
+            let mut lists: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+            for (producer, second, number) in steps {
+                let (producer, partition) = (ProducerId(producer), if second { A } else { B });
+                let list = lists.entry((producer, partition)).or_default();
+                let stored = list.iter().position(|known| *known == number);
+                let is_higher = list.last().is_none_or(|last| *last < number);
+                let verdict = producers.look_up(partition, producer, number, || 0, true);
+                match verdict {
+                    Verdict::Fresh => prop_assert!(is_higher),
+                    Verdict::Stored(offset) => prop_assert_eq!(stored, Some(offset.0 as usize - 1)),
+                    Verdict::Passed => prop_assert!(stored.is_none() && !is_higher),
+                    Verdict::Reused => prop_assert!(false, "all messages have the same content"),
+                    Verdict::Expired => {}
+                }
+                if producers.forgot.is_empty() && list.len() <= DEDUP_WINDOW {
+                    prop_assert_ne!(verdict, Verdict::Expired);
+                }
+                if is_higher {
+                    list.push(number);
+                    producers.stored(partition, producer, number, Offset(list.len() as u64), Some(0));
+                }
+            }
+        }
+    }
+}

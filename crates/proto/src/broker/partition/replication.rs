@@ -1,0 +1,402 @@
+//! Replication of one partition: the state machine of a replica, which may be the leader.
+//!
+//! It owns the *tail*, the entries that are not committed yet, and decides when they are. The committed state
+//! (topic logs, deduplication) belongs to the home shard, which applies what [`Replication::poll_commit`] returns.
+//!
+//! ```text
+//!           leader                                          other replicas
+//!  append ──► tail ─────────── OPEN, ENTRIES ─────────────► tail
+//!               │ lowest ACK of the required replicas  ◄──── ACK
+//!               ▼                                            │ commit offset of the leader
+//!  poll_commit: topic logs                                   ▼ poll_commit: topic logs
+//! ```
+//!
+//! # Contract
+//!
+//! The home shard reports what happens (`update`, `connected`, `disconnected`, `handle`, `append`) and then drains
+//! [`Replication::poll_commit`], and [`Replication::poll_message`] for each connected node while there is space for
+//! its messages. The rules, and the history that breaks each one if it is missing, are in `docs/REPLICATION.md`.
+
+mod leader;
+mod pace;
+
+pub use crate::broker::base::entry::Entry;
+pub use crate::broker::base::routes::{PartitionFacts, Proposal};
+pub use crate::broker::mail::replica_message::{ReplicaMessage, Retained, SnapshotChunk};
+pub use leader::{HAND_OVER_AFTER, PROPOSAL_RETRY, PublishStop, REPLICA_STALL_MAX, TAIL_BYTES_MAX};
+pub use pace::{PROBATION_MAX, SlowReplicas};
+
+use crate::ids::Replica;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use leader::Leader;
+use multibeam_wire::link::NodeId;
+use multibeam_wire::{Generation, Offset};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// A change of the committed state, for the home shard to apply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Committed {
+    /// A new generation begins: discard all messages, numbers of producers and floors.
+    Reset(Generation),
+    State(SnapshotChunk),
+    Entry(Offset, Arc<Entry>),
+}
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub struct Replication {
+    own: Replica,
+    generation: Generation,
+    /// Highest leader_epoch accepted from any leader. Survives a new generation.
+    accepted_epoch: u64,
+    /// Everything up to here is committed and applied.
+    applied: Offset,
+    /// What the leader said is committed; at most the end of the tail.
+    commit: Offset,
+    /// Entries after `applied`.
+    tail: VecDeque<Arc<Entry>>,
+    tail_bytes: usize,
+    /// Changes to apply before further entries.
+    changes: VecDeque<Committed>,
+    /// The leader whose OPEN was applied on its present link, and which therefore may send ENTRIES.
+    source: Option<NodeId>,
+    /// The latest answer to each node, until it is sent.
+    answers: Vec<(NodeId, ReplicaMessage)>,
+    connected: Vec<Replica>,
+    leader: Option<Leader>,
+}
+
+impl Replication {
+    /// An empty replica in the process `own`.
+    #[must_use]
+    pub fn new(own: Replica) -> Self {
+        Self {
+            own,
+            generation: Generation(0),
+            accepted_epoch: 0,
+            applied: Offset(0),
+            commit: Offset(0),
+            tail: VecDeque::new(),
+            tail_bytes: 0,
+            changes: VecDeque::new(),
+            source: None,
+            answers: Vec::new(),
+            connected: Vec::new(),
+            leader: None,
+        }
+    }
+
+    #[must_use]
+    pub fn own(&self) -> Replica {
+        self.own
+    }
+
+    #[must_use]
+    pub fn generation(&self) -> Generation {
+        self.generation
+    }
+
+    /// Everything up to here is committed, and may be delivered.
+    #[must_use]
+    pub fn applied(&self) -> Offset {
+        self.applied
+    }
+
+    /// Everything up to here was returned by [`Replication::poll_commit`]: topic logs have no later message.
+    #[must_use]
+    pub fn polled(&self) -> Offset {
+        match self.changes.front() {
+            Some(Committed::Reset(_)) => Offset(0),
+            Some(Committed::State(part)) => part.from,
+            Some(Committed::Entry(..)) | None => self.applied,
+        }
+    }
+
+    /// Entries that are not committed yet.
+    pub fn tail(&self) -> impl Iterator<Item = &Arc<Entry>> {
+        self.tail.iter()
+    }
+
+    /// Offset of the last entry.
+    #[must_use]
+    pub fn end(&self) -> Offset {
+        Offset(self.applied.0 + self.tail.len() as u64)
+    }
+
+    /// The metadata has changed.
+    pub fn update(&mut self, facts: PartitionFacts, now: Time) {
+        let in_sync = facts.in_sync.contains(&self.own);
+        let leads = facts.leader == Some(self.own.node)
+            && in_sync
+            && facts.generation >= self.generation
+            && (facts.leader_epoch >= self.accepted_epoch || mutations::on(Mutation::LeadsBelowAccepted));
+        if !leads {
+            self.leader = None;
+            return;
+        }
+        if self.leader.as_ref().is_none_or(|leader| leader.epoch() != facts.leader_epoch) {
+            let is_state = |change: &Committed| matches!(change, Committed::State(_));
+            debug_assert!(!self.changes.iter().any(is_state), "a replica that misses state can't lead");
+            self.accepted_epoch = facts.leader_epoch;
+            self.source = None;
+            self.begin(facts.generation);
+            if mutations::on(Mutation::InheritedTailCommitted) {
+                self.commit = self.end();
+            }
+            self.leader = Some(Leader::new(self.own, now));
+        }
+        let end = self.end();
+        if let Some(leader) = &mut self.leader {
+            leader.update(facts, &self.connected, end, now);
+        }
+    }
+
+    /// Discards everything if `generation` is a new one.
+    fn begin(&mut self, generation: Generation) {
+        if generation <= self.generation {
+            return;
+        }
+        self.generation = generation;
+        if mutations::on(Mutation::OldGenerationKept) {
+            return;
+        }
+        (self.applied, self.commit) = (Offset(0), Offset(0));
+        self.tail.clear();
+        self.tail_bytes = 0;
+        self.changes.clear();
+        self.changes.push_back(Committed::Reset(generation));
+    }
+
+    /// A link to a process is up. It replaces any earlier one to that node.
+    pub fn connected(&mut self, peer: Replica) {
+        self.disconnected(peer.node);
+        self.connected.push(peer);
+        if let Some(leader) = &mut self.leader {
+            leader.connected(peer);
+        }
+    }
+
+    /// The link to a node has ended. Its unread messages must not be handled any more.
+    pub fn disconnected(&mut self, node: NodeId) {
+        self.connected.retain(|peer| peer.node != node);
+        self.answers.retain(|(to, _)| *to != node);
+        if self.source == Some(node) {
+            self.source = None;
+        }
+        if let Some(leader) = &mut self.leader {
+            leader.disconnected(node);
+        }
+    }
+
+    /// Handles a message that arrived on the present link to `from`.
+    pub fn handle(&mut self, from: Replica, message: ReplicaMessage, now: Time) {
+        match message {
+            ReplicaMessage::Ask { generation, leader_epoch } => {
+                if self.accepts(from.node, generation, leader_epoch) {
+                    self.answer_have(from.node, generation);
+                }
+            }
+            ReplicaMessage::State { generation, leader_epoch, part } => {
+                if self.accepts(from.node, generation, leader_epoch) {
+                    // What an earlier leader still sends must not continue this state.
+                    (self.accepted_epoch, self.leader, self.source) = (leader_epoch, None, None);
+                    self.begin(generation);
+                    self.apply_state(part);
+                    self.answer_have(from.node, generation);
+                }
+            }
+            ReplicaMessage::Open { generation, leader_epoch, commit, entries } => {
+                if self.accepts(from.node, generation, leader_epoch) {
+                    self.open(from.node, generation, leader_epoch, commit, entries);
+                }
+            }
+            ReplicaMessage::Entries { commit, entries } => self.extend(from.node, commit, entries),
+            ReplicaMessage::Have { generation, commit } => {
+                let commit = if generation == self.generation { commit } else { Offset(0) };
+                if let Some(leader) = &mut self.leader {
+                    leader.has(from, commit, self.applied, now);
+                }
+            }
+            ReplicaMessage::Ack { leader_epoch, last } => {
+                let tail = (self.applied, self.end());
+                if let Some(leader) = &mut self.leader {
+                    leader.acked(from, leader_epoch, last, tail, now);
+                }
+            }
+            ReplicaMessage::Refused { accepted_epoch } => {
+                if accepted_epoch > self.accepted_epoch {
+                    self.accepted_epoch = accepted_epoch;
+                    self.leader = None;
+                }
+            }
+        }
+        self.invariants();
+    }
+
+    /// R6: rejects a leader that is older than one accepted before.
+    fn accepts(&mut self, from: NodeId, generation: Generation, leader_epoch: u64) -> bool {
+        let is_old = leader_epoch < self.accepted_epoch && !mutations::on(Mutation::LowerEpochAccepted);
+        if is_old || generation < self.generation {
+            let accepted_epoch = self.accepted_epoch;
+            self.answer(from, ReplicaMessage::Refused { accepted_epoch });
+            return false;
+        }
+        true
+    }
+
+    fn answer(&mut self, to: NodeId, answer: ReplicaMessage) {
+        self.answers.retain(|(node, _)| *node != to);
+        self.answers.push((to, answer));
+    }
+
+    fn answer_have(&mut self, to: NodeId, generation: Generation) {
+        let commit = if generation == self.generation { self.applied } else { Offset(0) };
+        self.answer(to, ReplicaMessage::Have { generation, commit });
+    }
+
+    /// Applies committed state. The tail after it stays: the record may already name this replica as in sync.
+    fn apply_state(&mut self, mut part: SnapshotChunk) {
+        debug_assert!(self.applied == self.commit, "committed entries have to be applied first");
+        if part.to <= self.applied {
+            return;
+        }
+        part.from = part.from.max(self.applied);
+        part.retained.retain(|retained| retained.offset > self.applied);
+        part.numbers.retain(|(_, _, offset)| *offset > self.applied);
+        while self.applied < part.to {
+            self.pop_tail();
+            self.applied.0 += 1;
+        }
+        self.commit = self.applied;
+        self.changes.push_back(Committed::State(part));
+    }
+
+    /// R4: replaces everything after the commit offset by the leader's tail.
+    fn open(
+        &mut self,
+        from: NodeId,
+        generation: Generation,
+        leader_epoch: u64,
+        commit: Offset,
+        entries: Vec<Arc<Entry>>,
+    ) {
+        self.accepted_epoch = leader_epoch;
+        self.leader = None;
+        self.begin(generation);
+        if commit > self.end() {
+            // The leader believed this replica to be in sync.
+            self.source = None;
+            self.answer_have(from, generation);
+            return;
+        }
+        let kept = commit.max(self.commit);
+        let is_longer = self.end().0 >= commit.0 + entries.len() as u64;
+        if !(is_longer && mutations::on(Mutation::TailKeptByLength)) {
+            while self.end() > kept {
+                let last = self.tail.pop_back();
+                self.tail_bytes -= last.map_or(0, |entry| entry.bytes());
+            }
+            let known = usize::try_from(kept.0 - commit.0).unwrap_or(usize::MAX);
+            for entry in entries.into_iter().skip(known) {
+                self.push_tail(entry);
+            }
+        }
+        self.commit = kept;
+        self.source = Some(from);
+        self.answer_ack(from);
+    }
+
+    /// Appends the next entries of the leader.
+    fn extend(&mut self, from: NodeId, commit: Offset, entries: Vec<Arc<Entry>>) {
+        if self.source != Some(from) {
+            if mutations::on(Mutation::CommitBeforeOpen) {
+                self.commit = self.commit.max(commit.min(self.end()));
+            }
+            return;
+        }
+        let has_more = !entries.is_empty();
+        for entry in entries {
+            self.push_tail(entry);
+        }
+        let commit = if mutations::on(Mutation::TailDelivered) { self.end() } else { commit };
+        self.commit = self.commit.max(commit.min(self.end()));
+        if has_more {
+            self.answer_ack(from);
+        }
+    }
+
+    fn answer_ack(&mut self, to: NodeId) {
+        let (leader_epoch, last) = (self.accepted_epoch, self.end());
+        self.answer(to, ReplicaMessage::Ack { leader_epoch, last });
+    }
+
+    fn push_tail(&mut self, entry: Arc<Entry>) {
+        self.tail_bytes += entry.bytes();
+        self.tail.push_back(entry);
+    }
+
+    fn pop_tail(&mut self) -> Option<Arc<Entry>> {
+        let entry = self.tail.pop_front()?;
+        self.tail_bytes -= entry.bytes();
+        Some(entry)
+    }
+
+    /// Returns the next change to apply to the committed state. A leader commits only with a lease: `has_lease` has
+    /// to be read after everything that was handled.
+    pub fn poll_commit(&mut self, has_lease: bool) -> Option<Committed> {
+        if let Some(change) = self.changes.pop_front() {
+            return Some(change);
+        }
+        if self.applied == self.commit
+            && let Some(leader) = &mut self.leader
+            && (has_lease || mutations::on(Mutation::CommitWithoutLease))
+            && !leader.awaits_join()
+        {
+            let end = Offset(self.applied.0 + self.tail.len() as u64);
+            self.commit = self.commit.max(leader.commit_offset(end).unwrap_or_default());
+            if self.applied == self.commit {
+                leader.settle_acks(self.applied);
+            }
+        }
+        if self.applied >= self.commit {
+            return None;
+        }
+        let entry = self.pop_tail()?;
+        self.applied.0 += 1;
+        Some(Committed::Entry(self.applied, entry))
+    }
+
+    /// Whether there may be messages to a node.
+    #[must_use]
+    pub fn concerns(&self, node: NodeId) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.concerns(node))
+            || self.answers.iter().any(|(to, _)| *to == node)
+    }
+
+    /// If the next message to a node is STATE: the offset after which the replica needs it.
+    #[must_use]
+    pub fn state_needed(&self, to: NodeId) -> Option<Offset> {
+        let is_answered = self.answers.iter().any(|(node, _)| *node == to);
+        self.leader.as_ref().filter(|_| !is_answered)?.state_needed(to, self.applied)
+    }
+
+    /// Returns the next message to a node. `state` reads the committed state after an offset.
+    pub fn poll_message(
+        &mut self,
+        to: NodeId,
+        state: impl FnOnce(Offset) -> SnapshotChunk,
+    ) -> Option<ReplicaMessage> {
+        if let Some(at) = self.answers.iter().position(|(node, _)| *node == to) {
+            return Some(self.answers.swap_remove(at).1);
+        }
+        let leader = self.leader.as_mut()?;
+        leader.poll_message(to, self.generation, self.applied, &self.tail, state)
+    }
+
+    fn invariants(&self) {
+        debug_assert!(self.commit >= self.applied && self.commit <= self.end());
+        debug_assert_eq!(self.tail_bytes, self.tail.iter().map(|entry| entry.bytes()).sum::<usize>());
+    }
+}

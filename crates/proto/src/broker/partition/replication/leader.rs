@@ -1,0 +1,752 @@
+//! Leader of a partition: sends its tail to the other replicas, counts their acknowledgements, and proposes changes
+//! of the in-sync set.
+//!
+//! ```text
+//!  replica in the in-sync set:       link ──► OPEN ──► ENTRIES …
+//!  any other:  link ──► ASK ──► HAVE ──► STATE … ──► OPEN ──► ENTRIES … ──► proposed ──► in the set
+//! ```
+//!
+//! A proposal is settled only by a later partition_epoch in the metadata: a time-out or a rejection does not show
+//! that an earlier attempt will not be applied. Until then, the replicas that it would add are required too.
+
+use super::pace::{Probe, Sample, SlowReplicas};
+use super::{Entry, PartitionFacts, Proposal, ReplicaMessage, Replication, SnapshotChunk};
+use crate::ids::Replica;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::link::NodeId;
+use multibeam_wire::{Generation, Offset};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A replica that acknowledges nothing for so long is dropped from the in-sync set. Well below the publish deadline.
+pub const REPLICA_STALL_MAX: Duration = Duration::from_millis(1500);
+
+/// A proposal that was not applied after this time is made again.
+pub const PROPOSAL_RETRY: Duration = Duration::from_millis(1000);
+
+/// The first replica of the placement gets the leadership back once the record has not changed for this time. Each
+/// hand-over delays publishes by some tens of milliseconds.
+pub const HAND_OVER_AFTER: Duration = Duration::from_secs(5);
+
+/// Commits wait for a replica that has almost caught up, so that it can join the in-sync set while messages come without a
+/// pause. The first wait has this length. Catching up takes up to three round trips, so each wait that was in vain doubles it.
+const JOIN_WAIT_MIN: Duration = Duration::from_millis(100);
+const JOIN_WAIT_MAX: Duration = Duration::from_millis(800);
+
+/// Time from the end of one such wait to the next.
+const JOIN_WAIT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A replica that lacks more messages has not almost caught up.
+const JOIN_DISTANCE_MAX: u64 = 1024;
+
+/// A slow replica is dropped only if so many others remain, even if `min_in_sync` is lower: latency is no reason to give up the
+/// second copy.
+const COPIES_WITHOUT_SLOW_MIN: usize = 2;
+
+/// Most bytes of entries that are not committed, per partition. Then publishes wait.
+pub const TAIL_BYTES_MAX: usize = 1 << 20;
+
+/// Why a publish cannot be appended now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PublishStop {
+    /// Another node leads the partition, or none.
+    NotLeader,
+    /// Fewer than `min_in_sync` replicas can be reached.
+    TooFewReplicas,
+    /// The other replicas are behind.
+    TailFull,
+    /// Leadership is handed over.
+    HandOver,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// There is no link.
+    Unlinked,
+    /// Nothing was sent yet.
+    Linked,
+    /// HAVE is awaited.
+    Asked,
+    /// The replica has everything up to this offset.
+    Has(Offset),
+    /// ENTRIES follow.
+    Open { sent: Offset, commit_sent: Offset },
+}
+
+/// Another replica, as the leader sees it.
+#[derive(Debug)]
+struct ReaderCursor {
+    replica: Replica,
+    phase: Phase,
+    /// It has everything up to here, as acknowledged in this leader_epoch (R5).
+    acked: Option<Offset>,
+    /// Since when it has lacked something without any progress.
+    behind_since: Option<Time>,
+    probe: Option<Probe>,
+    /// The last probe, until [`SlowReplicas`] has it.
+    sample: Option<Sample>,
+    /// The verdict of [`SlowReplicas`].
+    slow_until: Option<Time>,
+}
+
+impl ReaderCursor {
+    const fn new(replica: Replica, phase: Phase, now: Time) -> Self {
+        Self {
+            replica,
+            phase,
+            acked: None,
+            behind_since: Some(now),
+            probe: None,
+            sample: None,
+            slow_until: None,
+        }
+    }
+
+    fn is_stalled(&self, now: Time) -> bool {
+        self.behind_since.is_some_and(|since| now.since(since) >= REPLICA_STALL_MAX)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Leader {
+    own: Replica,
+    facts: PartitionFacts,
+    followers: Vec<ReaderCursor>,
+    /// Replicas that unsettled proposals would add (R2).
+    proposed: Vec<Replica>,
+    /// The member that leadership is handed to.
+    successor: Option<NodeId>,
+    /// The hand-over is proposed: nothing may be committed until the record changes.
+    is_stopped: bool,
+    /// When the last unsettled proposal was made.
+    proposed_at: Option<Time>,
+    /// The replica that commits wait for, and until when.
+    joining: Option<(Replica, Time)>,
+    /// Length of the next wait.
+    join_wait: Duration,
+    /// Commits wait for no replica before.
+    next_join: Time,
+    /// They do not wait any longer, and have not been made yet.
+    are_commits_due: bool,
+    /// Publishes up to here may be acknowledged.
+    acked: Offset,
+    /// When the record last changed.
+    changed_at: Time,
+}
+
+impl Leader {
+    pub(super) fn new(own: Replica, now: Time) -> Self {
+        Self {
+            own,
+            facts: PartitionFacts::default(),
+            followers: Vec::new(),
+            proposed: Vec::new(),
+            successor: None,
+            is_stopped: false,
+            proposed_at: None,
+            joining: None,
+            join_wait: JOIN_WAIT_MIN,
+            next_join: now,
+            are_commits_due: false,
+            acked: Offset(0),
+            changed_at: now,
+        }
+    }
+
+    /// Whether commits wait for a replica that is about to join.
+    pub(super) fn awaits_join(&self) -> bool {
+        self.joining.is_some()
+    }
+
+    pub(super) fn epoch(&self) -> u64 {
+        self.facts.leader_epoch
+    }
+
+    pub(super) fn update(&mut self, facts: PartitionFacts, connected: &[Replica], end: Offset, now: Time) {
+        if facts.partition_epoch > self.facts.partition_epoch {
+            self.proposed.clear();
+            self.proposed_at = None;
+            self.is_stopped = false;
+            self.successor = None;
+            self.end_join(|_, _| true);
+            (self.changed_at, self.join_wait) = (now, JOIN_WAIT_MIN);
+        }
+        self.facts = facts;
+        let (own, facts, proposed) = (self.own, &self.facts, &self.proposed);
+        let others = || {
+            let listed = facts.in_sync.iter().chain(proposed).chain(&facts.placed);
+            listed.copied().filter(|replica| *replica != own)
+        };
+        self.followers.retain(|follower| others().any(|replica| replica == follower.replica));
+        for replica in others() {
+            if self.followers.iter().any(|follower| follower.replica == replica) {
+                continue;
+            }
+            let phase = if connected.contains(&replica) { Phase::Linked } else { Phase::Unlinked };
+            self.followers.push(ReaderCursor::new(replica, phase, now));
+        }
+        debug_assert!(self.followers.iter().all(|follower| follower.acked.is_none_or(|acked| acked <= end)));
+    }
+
+    pub(super) fn connected(&mut self, peer: Replica) {
+        for follower in self.followers.iter_mut().filter(|follower| follower.replica == peer) {
+            follower.phase = Phase::Linked;
+        }
+    }
+
+    pub(super) fn disconnected(&mut self, node: NodeId) {
+        for follower in self.followers.iter_mut().filter(|follower| follower.replica.node == node) {
+            follower.phase = Phase::Unlinked;
+        }
+        self.end_probes(false, |follower, _| follower.node == node);
+        self.end_join(|joining, _| joining.node == node);
+    }
+
+    /// Commits go on, if they wait for a replica that is meant.
+    fn end_join(&mut self, is_meant: impl FnOnce(Replica, Time) -> bool) {
+        self.are_commits_due |= self.joining.take_if(|(joining, until)| is_meant(*joining, *until)).is_some();
+    }
+
+    fn follower(&mut self, replica: Replica) -> Option<&mut ReaderCursor> {
+        let is_meant = |known: Replica| {
+            known == replica
+                || (known.node == replica.node && mutations::on(Mutation::AckOfEarlierIncarnation))
+        };
+        self.followers.iter_mut().find(|follower| is_meant(follower.replica))
+    }
+
+    /// HAVE: the replica has everything up to `commit`. `applied`: what is committed.
+    pub(super) fn has(&mut self, from: Replica, commit: Offset, applied: Offset, now: Time) {
+        let Some(follower) = self.follower(from).filter(|known| known.phase != Phase::Unlinked) else {
+            return;
+        };
+        follower.phase = Phase::Has(commit);
+        self.time_answer(from, commit, now);
+        self.begin_join(from, commit, applied, now);
+    }
+
+    /// Lets commits wait for a replica that has everything up to `last`, if it has almost caught up.
+    fn begin_join(&mut self, replica: Replica, last: Offset, applied: Offset, now: Time) {
+        let is_wanted = self.facts.placed.contains(&replica) && !self.facts.in_sync.contains(&replica);
+        let is_near = applied.0.saturating_sub(last.0) <= JOIN_DISTANCE_MAX;
+        if is_wanted
+            && is_near
+            && !self.is_left_out(replica, now)
+            && self.proposed_at.is_none()
+            && now >= self.next_join
+            && !mutations::on(Mutation::JoinNotAwaited)
+        {
+            let until = now + self.join_wait;
+            (self.joining, self.next_join) = (Some((replica, until)), until + JOIN_WAIT_INTERVAL);
+            self.join_wait = (self.join_wait * 2).min(JOIN_WAIT_MAX);
+        }
+    }
+
+    /// ACK: the replica has everything up to `last`. `end`: of the leader's own tail, which begins after `applied`.
+    pub(super) fn acked(
+        &mut self,
+        from: Replica,
+        leader_epoch: u64,
+        last: Offset,
+        (applied, end): (Offset, Offset),
+        now: Time,
+    ) {
+        if (leader_epoch != self.epoch() && !mutations::on(Mutation::AckOfEarlierEpoch)) || last > end {
+            return;
+        }
+        let Some(follower) = self.follower(from) else { return };
+        if follower.acked.is_none_or(|acked| acked < last) {
+            follower.acked = Some(last);
+            follower.behind_since = Some(now);
+        }
+        if last == end {
+            follower.behind_since = None;
+        }
+        self.time_answer(from, last, now);
+        if last < applied {
+            self.begin_join(from, last, applied, now);
+        }
+    }
+
+    /// An entry was appended, so that replicas that were level are behind.
+    fn appended(&mut self, offset: Offset, now: Time) {
+        for follower in &mut self.followers {
+            follower.behind_since.get_or_insert(now);
+            // A new replica that still copies the state is expected to be late.
+            let is_timed = || follower.slow_until.is_some() || self.facts.in_sync.contains(&follower.replica);
+            if follower.probe.is_none() && follower.phase != Phase::Unlinked && is_timed() {
+                follower.probe = Some(Probe::new(offset, now));
+            }
+        }
+    }
+
+    /// Whether the other in-sync replicas with which `replica` is compared have an entry; `None` if there are too few.
+    fn others_have(&self, replica: Replica, offset: Offset) -> Option<bool> {
+        let needed = self.copies_without_slow() - 1;
+        let others = self.followers.iter().filter(|other| other.replica != replica);
+        let others = others.filter(|other| self.facts.in_sync.contains(&other.replica));
+        (others.clone().count() >= needed)
+            .then(|| others.filter(|other| other.acked >= Some(offset)).count() >= needed)
+    }
+
+    /// A replica has answered that it has everything up to `last`.
+    fn time_answer(&mut self, from: Replica, last: Offset, now: Time) {
+        for at in 0..self.followers.len() {
+            let ReaderCursor { replica, probe: Some(mut probe), .. } = self.followers[at] else { continue };
+            probe.check(now);
+            if self.others_have(replica, probe.offset) == Some(true) {
+                probe.others_have_it();
+            }
+            self.followers[at].probe = Some(probe);
+        }
+        self.end_probes(true, |follower, offset| follower == from && offset <= last);
+    }
+
+    fn end_probes(&mut self, is_answered: bool, matches: impl Fn(Replica, Offset) -> bool) {
+        for at in 0..self.followers.len() {
+            let replica = self.followers[at].replica;
+            if let Some(probe) = self.followers[at].probe.take_if(|probe| matches(replica, probe.offset)) {
+                let has_others = self.others_have(replica, probe.offset).is_some();
+                self.followers[at].sample = Some(probe.end(is_answered, has_others));
+            }
+        }
+    }
+
+    /// Passes on the samples, and takes the verdicts.
+    fn update_paces(&mut self, slow: &mut SlowReplicas, now: Time) {
+        for follower in &mut self.followers {
+            if let Some(probe) = &mut follower.probe {
+                probe.check(now);
+            }
+            if let Some(sample) = follower.sample.take() {
+                slow.record(follower.replica, &sample, now);
+            }
+            follower.slow_until = slow.until(follower.replica, now);
+        }
+    }
+
+    /// Other replicas that a commit needs: those of the record, and those that may have been added to it (R2).
+    fn required(&self) -> impl Iterator<Item = Replica> {
+        let proposed = self.proposed.iter().filter(|_| !mutations::on(Mutation::RecordedSetOnly));
+        let is_dropped = |replica: &Replica| {
+            self.proposed_at.is_some()
+                && self.facts.absent.contains(replica)
+                && mutations::on(Mutation::DroppedReplicaIgnored)
+        };
+        let required = self.facts.in_sync.iter().chain(proposed).copied();
+        required.filter(move |replica| *replica != self.own && !is_dropped(replica))
+    }
+
+    /// The lowest acknowledgement of the required replicas; `None` until all have acknowledged an OPEN of this
+    /// leader_epoch, and while leadership is handed over.
+    pub(super) fn commit_offset(&self, end: Offset) -> Option<Offset> {
+        if self.is_stopped && !mutations::on(Mutation::HandOverNotStopped) {
+            return None;
+        }
+        let acked = |replica: Replica| {
+            self.followers.iter().find(|follower| follower.replica == replica).and_then(|known| known.acked)
+        };
+        if mutations::on(Mutation::OneAckEnough) {
+            return self.required().map(acked).max().unwrap_or(Some(end));
+        }
+        self.required().try_fold(end, |lowest, replica| Some(lowest.min(acked(replica)?)))
+    }
+
+    /// Allows acknowledgements of what is committed, unless the recorded set is too small.
+    pub(super) fn settle_acks(&mut self, applied: Offset) {
+        let unsettled = if mutations::on(Mutation::ProposedCountAsInSync) { self.proposed.len() } else { 0 };
+        if self.facts.in_sync.len() + unsettled >= self.facts.min_in_sync {
+            self.acked = applied;
+        }
+    }
+
+    /// As [`Replication::state_needed`].
+    pub(super) fn state_needed(&self, to: NodeId, applied: Offset) -> Option<Offset> {
+        // An earlier incarnation may still be in the set.
+        let is_linked = |known: &&ReaderCursor| known.replica.node == to && known.phase != Phase::Unlinked;
+        match self.followers.iter().find(is_linked)?.phase {
+            Phase::Has(offset) if offset < applied => Some(offset),
+            Phase::Open { sent, commit_sent } if sent < applied => Some(commit_sent),
+            Phase::Unlinked | Phase::Linked | Phase::Asked | Phase::Has(_) | Phase::Open { .. } => None,
+        }
+    }
+
+    pub(super) fn poll_message(
+        &mut self,
+        to: NodeId,
+        generation: Generation,
+        applied: Offset,
+        tail: &VecDeque<Arc<Entry>>,
+        state: impl FnOnce(Offset) -> SnapshotChunk,
+    ) -> Option<ReplicaMessage> {
+        let leader_epoch = self.epoch();
+        let is_linked =
+            |known: &&mut ReaderCursor| known.replica.node == to && known.phase != Phase::Unlinked;
+        let follower = self.followers.iter_mut().find(is_linked)?;
+        let end = Offset(applied.0 + tail.len() as u64);
+        match follower.phase {
+            Phase::Asked if mutations::on(Mutation::CommitBeforeOpen) => {
+                Some(ReplicaMessage::Entries { commit: applied, entries: Vec::new() })
+            }
+            Phase::Unlinked | Phase::Asked => None,
+            // Replicas of the in-sync set have everything that is committed, so they get the tail at once.
+            Phase::Linked if !self.facts.in_sync.contains(&follower.replica) => {
+                follower.phase = Phase::Asked;
+                Some(ReplicaMessage::Ask { generation, leader_epoch })
+            }
+            Phase::Has(offset) if offset < applied => {
+                follower.phase = Phase::Asked;
+                Some(ReplicaMessage::State { generation, leader_epoch, part: state(offset) })
+            }
+            Phase::Has(_) | Phase::Linked if mutations::on(Mutation::TailClearedFirst) => {
+                follower.phase = Phase::Open { sent: applied, commit_sent: applied };
+                Some(ReplicaMessage::Open { generation, leader_epoch, commit: applied, entries: Vec::new() })
+            }
+            Phase::Has(_) | Phase::Linked => {
+                follower.phase = Phase::Open { sent: end, commit_sent: applied };
+                let entries = tail.iter().cloned().collect();
+                Some(ReplicaMessage::Open { generation, leader_epoch, commit: applied, entries })
+            }
+            // The replica is not required, and so much was committed meanwhile that the tail has a gap.
+            Phase::Open { sent, commit_sent } if sent < applied => {
+                follower.phase = Phase::Asked;
+                Some(ReplicaMessage::State { generation, leader_epoch, part: state(commit_sent) })
+            }
+            Phase::Open { sent, commit_sent } if sent < end || commit_sent < applied => {
+                follower.phase = Phase::Open { sent: end, commit_sent: applied };
+                let first = usize::try_from(sent.0 - applied.0).unwrap_or(usize::MAX);
+                let entries = tail.iter().skip(first).cloned().collect();
+                Some(ReplicaMessage::Entries { commit: applied, entries })
+            }
+            Phase::Open { .. } => None,
+        }
+    }
+
+    /// Whether this node may have something for another one.
+    pub(super) fn concerns(&self, node: NodeId) -> bool {
+        self.followers.iter().any(|follower| follower.replica.node == node)
+    }
+
+    fn known(&self, replica: Replica) -> Option<&ReaderCursor> {
+        self.followers.iter().find(|known| known.replica == replica)
+    }
+
+    /// Whether a replica of the in-sync set is neither absent, stalled nor left out.
+    fn stays(&self, replica: Replica, now: Time) -> bool {
+        let is_wanted = || !self.is_surplus(replica, now) && !self.is_left_out(replica, now);
+        replica == self.own || (self.is_present(replica, now) && is_wanted())
+    }
+
+    fn is_present(&self, replica: Replica, now: Time) -> bool {
+        !self.facts.absent.contains(&replica)
+            && self.known(replica).is_some_and(|known| !known.is_stalled(now))
+    }
+
+    fn is_slow(&self, replica: Replica) -> bool {
+        self.known(replica).is_some_and(|known| known.slow_until.is_some())
+    }
+
+    fn copies_without_slow(&self) -> usize {
+        self.facts.min_in_sync.max(COPIES_WITHOUT_SLOW_MIN)
+    }
+
+    /// Whether a replica is slow, and enough sound ones are in sync without it.
+    fn is_left_out(&self, replica: Replica, now: Time) -> bool {
+        let is_linked = |other| self.known(other).is_some_and(|known| known.phase != Phase::Unlinked);
+        let is_sound = |other: &&Replica| {
+            let keeps_up = || is_linked(**other) && self.is_present(**other, now) && !self.is_slow(**other);
+            self.facts.placed.contains(other) && (**other == self.own || keeps_up())
+        };
+        self.is_slow(replica)
+            && self.facts.in_sync.iter().filter(is_sound).count() >= self.copies_without_slow()
+    }
+
+    /// Whether the partition has a replica more than it should: all others are in sync, or left out.
+    fn is_surplus(&self, replica: Replica, now: Time) -> bool {
+        let PartitionFacts { placed, in_sync, .. } = &self.facts;
+        !mutations::on(Mutation::SurplusKept)
+            && !placed.is_empty()
+            && !placed.contains(&replica)
+            && placed.iter().all(|other| in_sync.contains(other) || self.is_left_out(*other, now))
+    }
+
+    /// Whether a replica outside of the in-sync set has caught up, and is not left out.
+    fn is_level(&self, replica: Replica, applied: Offset, now: Time) -> bool {
+        let has_all = |known: &ReaderCursor| {
+            known.acked.is_some_and(|acked| acked >= applied) || mutations::on(Mutation::AddedBelowCommit)
+        };
+        let is_ready = || self.commit_offset(applied).is_some();
+        !self.facts.in_sync.contains(&replica)
+            && !self.is_left_out(replica, now)
+            && (!mutations::on(Mutation::AddedOnlyWhenReady) || is_ready())
+            && self
+                .known(replica)
+                .is_some_and(|known| matches!(known.phase, Phase::Open { .. }) && has_all(known))
+    }
+
+    /// Whether the record is as the leader wants it. Most calls end here, without an allocation.
+    fn is_content(&self, applied: Offset, now: Time) -> bool {
+        self.proposed_at.is_none()
+            && self.successor.is_none()
+            && !self.facts.is_outdated
+            && self.facts.in_sync.iter().all(|replica| self.stays(*replica, now))
+            && !self.facts.placed.iter().any(|replica| self.is_level(*replica, applied, now))
+    }
+
+    /// The in-sync set that the leader wants: without replicas that are absent, stalled or slow, with those that have
+    /// caught up.
+    fn wanted(&self, applied: Offset, now: Time) -> Vec<Replica> {
+        let stays = |replica: &&Replica| self.stays(**replica, now);
+        let is_level = |replica: &&Replica| self.is_level(**replica, applied, now);
+        let added: Vec<Replica> = self.facts.placed.iter().filter(is_level).copied().collect();
+        let mut set: Vec<Replica> = self.facts.in_sync.iter().filter(stays).copied().collect();
+        let least = self.facts.min_in_sync.min(self.facts.in_sync.len());
+        if set.len() + added.len() < least && !mutations::on(Mutation::DropBelowMinInSync) {
+            set.clone_from(&self.facts.in_sync);
+        }
+        set.extend(added);
+        set.sort_unstable();
+        set
+    }
+
+    /// The in-sync replica that should lead by the placement, if it is another one. A slow one is chosen only if this
+    /// node has to give up the partition and all others are slow too.
+    fn preferred(&self, now: Time) -> Option<NodeId> {
+        let is_other = |first: &&Replica| **first != self.own && !mutations::on(Mutation::LeadershipKept);
+        let (placed, is_quick) = (&self.facts.placed, |replica: &&Replica| !self.is_slow(**replica));
+        let first = if placed.contains(&self.own) {
+            placed.first().filter(is_quick)
+        } else {
+            placed.iter().find(is_quick).or(placed.first())
+        };
+        let first = first.filter(is_other)?;
+        (self.facts.in_sync.contains(first) && self.stays(*first, now)).then_some(first.node)
+    }
+
+    /// When leadership may be handed to [`Leader::preferred`]: at once by a node that should not have a replica any more,
+    /// such as one that drains.
+    fn hand_over_at(&self) -> Time {
+        let stays = self.facts.placed.contains(&self.own);
+        self.changed_at + if stays { HAND_OVER_AFTER } else { Duration::ZERO }
+    }
+
+    fn poll_proposal(&mut self, applied: Offset, now: Time) -> Option<Proposal> {
+        self.end_join(|_, until| until <= now);
+        if self.is_content(applied, now) {
+            return None;
+        }
+        let retry_at = self.proposed_at.map(|at| at + PROPOSAL_RETRY);
+        if retry_at.is_some_and(|at| now < at) {
+            return None;
+        }
+        if retry_at.is_some() && mutations::on(Mutation::TimeoutIsRejection) {
+            self.proposed.clear();
+        }
+        let in_sync = self.wanted(applied, now);
+        // The successor has to be in sync before the proposal.
+        let may_lead = |replica: &&Replica| in_sync.contains(replica) && Some(replica.node) == self.successor;
+        let leader = self.facts.in_sync.iter().find(may_lead).map_or(self.own.node, |replica| replica.node);
+        let is_same = in_sync == self.facts.in_sync && leader == self.own.node && !self.facts.is_outdated;
+        if is_same && self.proposed_at.is_none() {
+            return None;
+        }
+        self.is_stopped |= leader != self.own.node;
+        let new = in_sync.iter().filter(|replica| !self.facts.in_sync.contains(replica));
+        let new: Vec<Replica> = new.filter(|replica| !self.proposed.contains(replica)).copied().collect();
+        self.proposed.extend(new);
+        self.end_join(|_, _| true);
+        self.proposed_at = Some(now);
+        Some(Proposal { if_epoch: self.facts.partition_epoch, leader, in_sync })
+    }
+
+    /// Whether it reaches as many in-sync replicas as an acknowledgement needs.
+    fn has_enough_replicas(&self) -> bool {
+        let is_open = |replica: &&Replica| {
+            **replica == self.own
+                || self
+                    .followers
+                    .iter()
+                    .any(|known| known.replica == **replica && matches!(known.phase, Phase::Open { .. }))
+        };
+        self.facts.in_sync.iter().filter(is_open).count() >= self.facts.min_in_sync
+    }
+
+    /// When [`Replication::poll_proposal`] has to be called again.
+    fn next_proposal(&self) -> Option<Time> {
+        let retry = self.proposed_at.map(|at| at + PROPOSAL_RETRY);
+        let in_sync = |known: &&ReaderCursor| self.facts.in_sync.contains(&known.replica);
+        let stalls = self.followers.iter().filter(in_sync).filter_map(|known| known.behind_since);
+        let hand_over = self.preferred(self.changed_at).map(|_| self.hand_over_at());
+        let own =
+            retry.or_else(|| Time::earliest(stalls.min().map(|since| since + REPLICA_STALL_MAX), hand_over));
+        let paces = self
+            .followers
+            .iter()
+            .flat_map(|known| [known.probe.and_then(|probe| probe.next_check()), known.slow_until]);
+        paces.chain([own, self.joining.map(|(_, until)| until)]).flatten().min()
+    }
+}
+
+impl Replication {
+    /// Whether commits wait for a replica that has almost caught up.
+    #[must_use]
+    pub fn awaits_join(&self) -> bool {
+        self.leader.as_ref().is_some_and(Leader::awaits_join)
+    }
+
+    /// Whether commits that have waited for another replica can be made now. True once.
+    pub fn take_due_commits(&mut self) -> bool {
+        self.leader.as_mut().is_some_and(|leader| std::mem::take(&mut leader.are_commits_due))
+    }
+
+    /// Appends a publish, and returns its offset. It is committed later, or never.
+    ///
+    /// # Errors
+    /// If this replica cannot take it now.
+    pub fn append(&mut self, entry: Arc<Entry>, now: Time) -> Result<Offset, PublishStop> {
+        let Some(leader) = &mut self.leader else { return Err(PublishStop::NotLeader) };
+        if leader.is_stopped && !mutations::on(Mutation::HandOverNotStopped) {
+            return Err(PublishStop::HandOver);
+        }
+        if !leader.has_enough_replicas() {
+            return Err(PublishStop::TooFewReplicas);
+        }
+        if self.tail_bytes >= TAIL_BYTES_MAX {
+            return Err(PublishStop::TailFull);
+        }
+        leader.appended(Offset(self.applied.0 + self.tail.len() as u64 + 1), now);
+        self.push_tail(entry);
+        Ok(self.end())
+    }
+
+    /// The present leadership, if this replica leads. Once it has changed, publishes that were appended before have to
+    /// be published again: their offsets may belong to other messages now.
+    #[must_use]
+    pub fn leader_epoch(&self) -> Option<u64> {
+        self.leader.as_ref().map(Leader::epoch)
+    }
+
+    /// As leader: publishes up to here may be acknowledged.
+    #[must_use]
+    pub fn acked(&self) -> Option<Offset> {
+        self.leader.as_ref().map(|leader| leader.acked)
+    }
+
+    /// As leader: size of the in-sync set.
+    #[must_use]
+    pub fn in_sync(&self) -> usize {
+        self.leader.as_ref().map_or(0, |leader| leader.facts.in_sync.len())
+    }
+
+    /// Whether this is a leader that knows everything that was ever committed: all required replicas have
+    /// acknowledged an OPEN of its leader_epoch.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.commit_offset(self.end()).is_some())
+    }
+
+    /// As leader: hands the partition over to another replica of the in-sync set with the next proposal.
+    pub fn hand_over(&mut self, to: NodeId) {
+        let is_ready = self.is_ready();
+        if let Some(leader) = &mut self.leader
+            && is_ready
+            && to != self.own.node
+        {
+            leader.successor = Some(to);
+        }
+    }
+
+    /// Whether this leader has proposed another one, and commits nothing until that is decided.
+    #[must_use]
+    pub fn is_handing_over(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.is_stopped)
+    }
+
+    /// As leader: returns a change of the partition record to propose, if one is needed. A change that was not
+    /// applied in time is proposed again.
+    ///
+    /// `may_hand_over`: whether leadership may go to the replica that should have it. `slow` is shared by the leaders of a
+    /// shard.
+    pub fn poll_proposal(
+        &mut self,
+        may_hand_over: bool,
+        slow: &mut SlowReplicas,
+        now: Time,
+    ) -> Option<Proposal> {
+        let leader = self.leader.as_mut()?;
+        leader.update_paces(slow, now);
+        if may_hand_over
+            && leader.proposed_at.is_none()
+            && now >= leader.hand_over_at()
+            && let Some(preferred) = leader.preferred(now)
+        {
+            self.hand_over(preferred);
+        }
+        self.leader.as_mut()?.poll_proposal(self.applied, now)
+    }
+
+    /// When [`Replication::poll_proposal`] has to be called again, if nothing else happens.
+    #[must_use]
+    pub fn next_proposal(&self) -> Option<Time> {
+        self.leader.as_ref()?.next_proposal()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use multibeam_wire::link::Incarnation;
+
+    #[test]
+    fn surplus_replica_is_dropped_once_the_others_are_in_sync() {
+        let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
+        let proposed = |placed: &[u64]| {
+            let facts = PartitionFacts {
+                in_sync: [1, 2, 3].map(replica).into(),
+                placed: placed.iter().copied().map(replica).collect(),
+                ..PartitionFacts::of_two([replica(1), replica(2)])
+            };
+            let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
+            leader.update(facts, now);
+            leader.poll_proposal(true, &mut SlowReplicas::default(), now).map(|proposal| proposal.in_sync)
+        };
+        assert_eq!(proposed(&[1, 2, 4]), None);
+        assert_eq!(proposed(&[1, 2]), Some([1, 2].map(replica).into()));
+    }
+
+    /// The leader can't drop the earlier one, since too few replicas would be left.
+    #[test]
+    fn restarted_replica_gets_state_while_its_earlier_incarnation_is_in_sync() {
+        let replica =
+            |node, incarnation| Replica { node: NodeId(node), incarnation: Incarnation(incarnation) };
+        let (own, earlier, restarted) = (replica(1, 1), replica(2, 1), replica(2, 2));
+        let (mut leader, now) = (Replication::new(own), Time(1_000_000));
+        let alone =
+            PartitionFacts { in_sync: vec![own], min_in_sync: 1, ..PartitionFacts::of_two([own, earlier]) };
+        leader.update(alone, now);
+        leader.append(Arc::default(), now).unwrap();
+        while leader.poll_commit(true).is_some() {}
+        let placed = vec![own, restarted];
+        let facts = PartitionFacts { placed, partition_epoch: 2, ..PartitionFacts::of_two([own, earlier]) };
+        leader.update(facts, now);
+        leader.connected(restarted);
+        let ask = leader.poll_message(restarted.node, |_| unreachable!("nothing is known of it"));
+        assert!(matches!(ask, Some(ReplicaMessage::Ask { .. })), "{ask:?}");
+        leader.handle(restarted, ReplicaMessage::Have { generation: Generation(1), commit: Offset(0) }, now);
+        assert_eq!(leader.state_needed(restarted.node), Some(Offset(0)));
+    }
+
+    #[test]
+    fn outdated_record_is_proposed_again() {
+        let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
+        let proposed = |is_outdated| {
+            let facts = PartitionFacts { is_outdated, ..PartitionFacts::of_two([1, 2].map(replica)) };
+            let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
+            leader.update(facts, now);
+            leader.poll_proposal(true, &mut SlowReplicas::default(), now).map(|proposal| proposal.in_sync)
+        };
+        assert_eq!([false, true].map(proposed), [None, Some([1, 2].map(replica).into())]);
+    }
+}

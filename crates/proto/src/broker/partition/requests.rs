@@ -1,0 +1,329 @@
+//! Requests to publish: takes the messages of clients, other shards and other nodes, and returns their results.
+
+use super::commit::WAITING_BYTES_MAX;
+use super::{Origin, Partitions};
+use crate::broker::base::entry::Entry;
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::work;
+use crate::broker::mail::command::{Command, PublishRefusal, PublishRequest, PublishResult};
+use crate::broker::mail::peer_message::ForwardResult;
+use crate::class::PartitionId;
+use crate::ids::{ConnectionId, ShardId};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{ErrorCode, Generation, Outcome, ProducerId, Publish, fill_template};
+use smol_str::SmolStr;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A topic, and where its messages are stored.
+pub(crate) struct Target {
+    /// Long names are shared with the log of the topic.
+    pub(crate) topic: SmolStr,
+    pub(crate) partition: PartitionId,
+    pub(crate) home: ShardId,
+}
+
+/// The result of a publish for a client of this shard.
+#[must_use]
+pub(crate) enum Reply {
+    One(ConnectionId, RequestNumber, PublishResult),
+    /// A request with its results: a publish, or those of its keys that have one home shard.
+    Request(Box<PublishRequest>),
+}
+
+impl Partitions<'_> {
+    pub(crate) fn target(&self, topic: &str) -> Target {
+        self.known_target(topic).unwrap_or_else(|| self.new_target(topic))
+    }
+
+    /// Target of a topic that has a log on this shard.
+    pub(crate) fn known_target(&self, topic: &str) -> Option<Target> {
+        let log = &self.logs[self.logs.find_topic(topic)?];
+        Some(Target { topic: log.text.clone(), partition: log.partition, home: log.home })
+    }
+
+    pub(crate) fn new_target(&self, topic: &str) -> Target {
+        let partition = self.turn.config.classes.partition_of(topic);
+        Target { topic: topic.into(), partition, home: partition.home(self.turn.setup.shards) }
+    }
+
+    /// Takes a message for a partition of this home shard. The topic and the keys of `publish` are ignored. `origin` gets the
+    /// result after a later commit.
+    pub(crate) fn store(
+        &mut self,
+        target: Target,
+        producer: ProducerId,
+        publish: &Publish<'_>,
+        origin: Origin,
+        (accepted_at, now): (Time, Time),
+    ) {
+        self.turn.work += work::of_bytes(publish.body.len());
+        let entry = self.outbox.entries().fill(|entry| {
+            (entry.producer, entry.number, entry.ingress) = (producer, publish.number, now);
+            (entry.topic, entry.ttl_ms) = (target.topic, publish.ttl_ms.unwrap_or(0));
+            entry.body.extend_from_slice(publish.body);
+        });
+        self.store_entry(target.partition, entry, publish.retry_of, origin, (accepted_at, now));
+    }
+
+    pub(crate) fn store_entry(
+        &mut self,
+        partition: PartitionId,
+        entry: Arc<Entry>,
+        retry_of: Option<Generation>,
+        origin: Origin,
+        times: (Time, Time),
+    ) {
+        self.state.publish_bytes += entry.bytes();
+        let (epoch, log) = (Generation(self.turn.routes().epoch), self.logs.recent());
+        if self.state.expected.last() != Some(&log) {
+            self.state.expected.push(log);
+        }
+        self.state.open(partition, self.turn, times.1).publish(entry, log, retry_of, origin, epoch, times);
+        self.state.queue_commit(partition);
+    }
+
+    /// Takes the messages of a request. It is returned to `from` once all have a result.
+    pub(crate) fn store_request(&mut self, from: ShardId, mut request: Box<PublishRequest>, now: Time) {
+        let (own, slot) = (self.turn.setup.id, self.state.requests.vacancy());
+        let missing = request.keys.len().max(1);
+        self.turn.work += work::MESSAGE * request.keys.len() as u64;
+        request.results.clear();
+        request
+            .results
+            .resize(missing, Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown }));
+        let PublishRequest { producer, retry_of, ttl_ms, ref body, .. } = *request;
+        let times = (request.accepted_at.unwrap_or(now), now);
+        // Messages whose topic has another home shard by the classes of this one.
+        let mut moved = Vec::new();
+        let mut store = |topic: &str, number: u64, index: u32| {
+            let target = self.target(topic);
+            if target.home != own {
+                return moved.push((target.partition, index));
+            }
+            let publish = Publish { retry_of, ttl_ms: Some(ttl_ms), ..Publish::new(number, topic, body) };
+            self.store(target, producer, &publish, Origin::Request { slot, index }, times);
+        };
+        if request.keys.is_empty() {
+            store(&request.topic, request.number, 0);
+        }
+        let mut filled = String::new();
+        for (at, (index, key)) in (0..).zip(&request.keys) {
+            let later = if mutations::on(Mutation::KeyNumbersReused) { 0 } else { *index as u64 };
+            let checked = fill_template(&request.topic, key, &mut filled);
+            debug_assert!(checked.is_ok(), "{key:?} was checked");
+            store(&filled, request.number + later, at);
+        }
+        // The runtime thread has one publish at a time.
+        let is_of_shard = from != own && from.0 < self.turn.setup.shards;
+        self.state.requests.insert(PendingRequest { from, request, missing, is_of_shard, waits: false }, now);
+        for (partition, index) in moved {
+            let refusal = PublishRefusal::of_attempt(ErrorCode::Offline, retry_of.is_some());
+            let reply = self.route_result(partition, Origin::Request { slot, index }, Err(refusal));
+            assert!(reply.is_none(), "a client of this shard has used the same classes");
+        }
+    }
+
+    /// Ends a publish that was stored, or will not be. Returns the reply if a client of this shard is waiting for it.
+    pub(super) fn finish(
+        &mut self,
+        partition: PartitionId,
+        publish: super::state::Publish,
+        result: PublishResult,
+    ) -> Option<Reply> {
+        self.state.publish_bytes -= publish.entry.bytes();
+        self.outbox.entries().release(publish.entry);
+        self.route_result(partition, publish.origin, result)
+    }
+
+    fn route_result(
+        &mut self,
+        partition: PartitionId,
+        origin: Origin,
+        result: PublishResult,
+    ) -> Option<Reply> {
+        match origin {
+            Origin::Client(id, request) => return Some(Reply::One(id, request, result)),
+            Origin::Request { slot, index } => {
+                let PendingRequest { from, request, waits, .. } =
+                    self.state.requests.settle(slot, index, result)?;
+                if from == self.turn.setup.id {
+                    return Some(Reply::Request(request));
+                } else if waits {
+                    self.state.requests.late_results[usize::from(from.0)].push_back(request);
+                    self.send_late_results(from);
+                } else {
+                    self.outbox.send(from, Command::Published(request));
+                }
+            }
+            Origin::Peer { node, link, number } => {
+                let result = match result {
+                    Ok(stored) => ForwardResult::Stored(stored.position, stored.replicas),
+                    Err(PublishRefusal { code, outcome }) => ForwardResult::Refused {
+                        code: code as u16,
+                        is_definite: outcome == Outcome::NotStored,
+                    },
+                };
+                self.outbox.return_result((node, link), partition, number, result);
+            }
+        }
+        None
+    }
+
+    /// Refuses the publishes of a partition whose topics have left it in a change of the classes.
+    pub(crate) fn refuse_moved(&mut self, partition: PartitionId) -> Vec<Reply> {
+        let classes = &self.turn.config.classes;
+        let moved =
+            self.state.known(partition).remove_publishes(|topic| classes.partition_of(topic) != partition);
+        let refuse = |publish: super::state::Publish| {
+            let refusal = PublishRefusal { code: ErrorCode::Offline, outcome: publish.outcome() };
+            self.finish(partition, publish, Err(refusal))
+        };
+        moved.into_iter().filter_map(refuse).collect()
+    }
+
+    /// Frees the reply slot of a request, so that its shard can publish to other partitions meanwhile.
+    pub(super) fn free_reply_slot(&mut self, slot: u32) {
+        if let Some(from) = self.state.requests.free_reply_slot(slot) {
+            self.outbox.send(from, Command::PublishWaits);
+        }
+    }
+
+    /// Frees the reply slots of requests that take longer than usual, whatever they wait for.
+    pub(crate) fn free_old_reply_slots(&mut self, now: Time) {
+        while let Some((slot, number)) = self.state.requests.pop_old(now) {
+            if self.state.publish_bytes > WAITING_BYTES_MAX {
+                // With so many publishes, clients have to wait.
+                self.state.requests.recent.push_back((now, slot, number));
+            } else {
+                self.free_reply_slot(slot);
+            }
+        }
+    }
+
+    /// Sends results whose reply slot was freed, while the ring has free slots.
+    pub(crate) fn send_late_results(&mut self, to: ShardId) {
+        let results = &mut self.state.requests.late_results[usize::from(to.0)];
+        while let Some(request) = results.pop_front_if(|_| self.outbox.quotas_mut().take(to)) {
+            self.outbox.send(to, Command::PublishedLate(request));
+        }
+    }
+
+    /// Another shard has announced that a result comes late, or has sent that result.
+    pub(crate) fn count_late_result(&mut self, has_arrived: bool) {
+        let awaited = &mut self.state.requests.late_awaited;
+        *awaited = if has_arrived { *awaited - 1 } else { *awaited + 1 };
+    }
+}
+
+/// A request of a shard whose messages have no result yet.
+#[derive(Debug)]
+pub(super) struct PendingRequest {
+    from: ShardId,
+    request: Box<PublishRequest>,
+    /// Messages without a result.
+    missing: usize,
+    /// It comes from another shard, which has a reply slot for it.
+    is_of_shard: bool,
+    /// That slot was freed: the result comes late.
+    waits: bool,
+}
+
+/// Requests that take longer free their reply slots.
+pub(super) const REPLY_SLOT_MAX: Duration = Duration::from_millis(20);
+
+/// Pending requests by slot. Each has a reply slot, or counts against the bytes of waiting publishes.
+#[derive(Debug)]
+pub(super) struct PendingRequests {
+    slots: Vec<Option<(u64, PendingRequest)>>,
+    free: Vec<u32>,
+    next_number: u64,
+    /// Requests of other shards in the order in which they came, with slot and number. Some have ended.
+    recent: VecDeque<(Time, u32, u64)>,
+    /// For each thread: results of requests whose reply slot was freed before.
+    late_results: Vec<VecDeque<Box<PublishRequest>>>,
+    /// Requests of this shard to others whose results come late.
+    late_awaited: usize,
+}
+
+impl PendingRequests {
+    pub(super) fn new(threads: usize) -> Self {
+        let late_results = vec![VecDeque::new(); threads];
+        Self {
+            slots: Vec::new(),
+            free: Vec::new(),
+            next_number: 0,
+            recent: VecDeque::new(),
+            late_results,
+            late_awaited: 0,
+        }
+    }
+
+    pub(super) const fn awaits_late_results(&self) -> bool {
+        self.late_awaited > 0
+    }
+
+    /// The slot of the next request.
+    fn vacancy(&self) -> u32 {
+        self.free.last().copied().unwrap_or(self.slots.len() as u32)
+    }
+
+    fn insert(&mut self, request: PendingRequest, now: Time) {
+        let (slot, number) = (self.vacancy(), self.next_number);
+        self.next_number += 1;
+        if request.is_of_shard {
+            self.recent.push_back((now, slot, number));
+        }
+        match self.free.pop() {
+            Some(slot) => self.slots[slot as usize] = Some((number, request)),
+            None => self.slots.push(Some((number, request))),
+        }
+    }
+
+    /// When [`PendingRequests::pop_old`] has to be called.
+    pub(super) fn next_check(&self) -> Option<Time> {
+        self.recent.front().map(|(since, ..)| *since + REPLY_SLOT_MAX)
+    }
+
+    /// Slot and number of the next request that takes longer than usual.
+    fn pop_old(&mut self, now: Time) -> Option<(u32, u64)> {
+        while let Some((_, slot, number)) =
+            self.recent.pop_front_if(|(since, ..)| *since + REPLY_SLOT_MAX <= now)
+        {
+            if self
+                .slots
+                .get(slot as usize)
+                .is_some_and(|known| known.as_ref().is_some_and(|it| it.0 == number))
+            {
+                return Some((slot, number));
+            }
+        }
+        None
+    }
+
+    /// Sets the result of one message. Returns the request if it was the last.
+    fn settle(&mut self, slot: u32, index: u32, result: PublishResult) -> Option<PendingRequest> {
+        let entry = &mut self.slots[slot as usize];
+        let (_, pending) = entry.as_mut().expect("a request stays until all its messages have a result");
+        pending.request.results[index as usize] = result;
+        pending.missing -= 1;
+        let (_, settled) = entry.take_if(|(_, pending)| pending.missing == 0)?;
+        self.free.push(slot);
+        Some(settled)
+    }
+
+    /// Frees the reply slot of a request, unless it has none. Returns the shard that has to be told.
+    fn free_reply_slot(&mut self, slot: u32) -> Option<ShardId> {
+        let (_, request) = self.slots[slot as usize].as_mut()?;
+        let is_freed = request.is_of_shard && !std::mem::replace(&mut request.waits, true);
+        is_freed.then_some(request.from)
+    }
+
+    pub(super) fn release_memory(&mut self) {
+        if self.free.len() == self.slots.len() {
+            (self.slots, self.free, self.recent) = Default::default();
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Snapshots: the committed state of a partition, which a leader sends in chunks to a replica that has missed some of it.
+
+use super::replication::{Entry, Retained, SnapshotChunk};
+use super::state::AppliedSnapshot;
+use super::{Partitions, PartitionsState};
+use crate::broker::base::{LogSlot, work};
+use crate::class::PartitionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{Offset, Position};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Bytes of messages in one chunk. A replica applies a chunk at once, which makes its clients wait for less than a millisecond.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// Replaces [`CHUNK_BYTES`] if there are so many topics or producers that it takes long to find the messages.
+const CHUNK_BYTES_MAX: usize = 1 << 20;
+
+/// Offsets that are searched for the messages of one chunk, so that the time does not grow with the whole partition.
+const CHUNK_OFFSETS: u64 = 4 << 10;
+
+/// Sequence numbers of producers in one chunk.
+const NUMBERS_MAX: usize = 4 << 10;
+
+/// Logs without messages in one chunk.
+const EMPTIED_MAX: usize = 1 << 10;
+
+/// Time per byte, so that a shard sends at most 64 MiB of snapshots per second.
+const BYTE_INTERVAL: Duration = Duration::from_nanos(15);
+
+/// Chunks that are expensive to make take at most one part in this many of a shard's time.
+const TIME_SHARE: u32 = 4;
+
+/// Limits how fast a shard sends snapshots.
+#[derive(Debug, Default)]
+pub(super) struct CatchUp {
+    /// The earliest time for the next chunk.
+    next_at: Time,
+    /// Partitions that wait for that time. They are served round-robin.
+    waiting: BTreeSet<PartitionId>,
+    last_served: PartitionId,
+    /// Whether a chunk was made in this turn.
+    is_chunk_made: bool,
+    /// Partitions whose commits wait for a chunk. They get it in one of the next turns.
+    urgent: BTreeSet<PartitionId>,
+}
+
+impl CatchUp {
+    /// When [`PartitionsState::poll_catch_up`] has to be called.
+    pub(super) fn next_tick(&self) -> Option<Time> {
+        (!self.waiting.is_empty()).then_some(self.next_at)
+    }
+
+    /// Whether a chunk has to be made in the next turn.
+    pub(super) fn is_urgent(&self) -> bool {
+        !self.urgent.is_empty()
+    }
+}
+
+impl PartitionsState {
+    #[cfg(test)]
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.catch_up.next_tick().is_some()
+    }
+
+    /// Allows one urgent chunk in this turn, and returns the partitions whose commits wait for one.
+    pub(crate) fn take_urgent_catch_ups(&mut self) -> BTreeSet<PartitionId> {
+        self.catch_up.is_chunk_made = false;
+        std::mem::take(&mut self.catch_up.urgent)
+    }
+
+    /// The next partition that may send a chunk now, after it had to wait for the rate limit.
+    pub(crate) fn poll_catch_up(&mut self, now: Time) -> Option<PartitionId> {
+        let CatchUp { next_at, waiting, last_served, .. } = &mut self.catch_up;
+        let after = (Bound::Excluded(*last_served), Bound::Unbounded);
+        *last_served =
+            *waiting.range(after).next().or_else(|| waiting.first()).filter(|_| now >= *next_at)?;
+        waiting.take(last_served)
+    }
+}
+
+impl Partitions<'_> {
+    /// The chunk that begins after an offset, unless the rate limit delays it. A chunk that commits wait for is only delayed
+    /// until the next turn.
+    pub(super) fn next_chunk(
+        &mut self,
+        partition: PartitionId,
+        from: Offset,
+        now: Time,
+    ) -> Option<SnapshotChunk> {
+        let is_urgent = self.state.known(partition).replication.awaits_join();
+        let catch_up = &mut self.state.catch_up;
+        let is_delayed = if is_urgent { catch_up.is_chunk_made } else { now < catch_up.next_at };
+        if is_delayed && !mutations::on(Mutation::CatchUpUnlimited) {
+            if is_urgent { &mut catch_up.urgent } else { &mut catch_up.waiting }.insert(partition);
+            return None;
+        }
+        catch_up.is_chunk_made = true;
+        let before = self.turn.work;
+        let chunk = self.read_chunk(partition, from);
+        let took = work::UNIT * u32::try_from(self.turn.work - before).unwrap_or(u32::MAX);
+        let bytes: usize = chunk.retained.iter().map(|retained| retained.entry.bytes()).sum();
+        self.state.catch_up.next_at = now + (BYTE_INTERVAL * bytes as u32).max(took * TIME_SHARE);
+        Some(chunk)
+    }
+
+    fn read_chunk(&mut self, partition: PartitionId, from: Offset) -> SnapshotChunk {
+        let known = self.state.known(partition);
+        let (mut to, history) = (known.last(), known.history(partition));
+        let evicted_to = self.logs.evicted_to(partition, known.generation());
+        let (mut looked_at, mut found, mut emptied) = (self.state.producers.len(), Vec::new(), Vec::new());
+        let end = Offset(from.0 + CHUNK_OFFSETS);
+        for slot in self.logs.of_partition(partition, false, 0) {
+            let log = &self.logs[slot];
+            looked_at += 1;
+            if log.filter {
+                continue;
+            }
+            for index in log.index_after(log.position(from))..log.next_index() {
+                let offset = log.offset(index).expect("the index is in the log");
+                if offset > end {
+                    to = to.min(Offset(offset.0 - 1));
+                    break;
+                }
+                found.push((offset, slot, index));
+            }
+            if log.len() == 0 && log.head().offset > from {
+                emptied.push((log.text.to_string(), log.head().offset));
+            }
+        }
+        let bytes_max = (8 * looked_at).clamp(CHUNK_BYTES, CHUNK_BYTES_MAX);
+        self.turn.work += (looked_at + found.len()) as u64;
+        let mut numbers = self.state.producers.numbers_between(history, from, to);
+        if mutations::on(Mutation::NumbersNotSent) {
+            numbers.clear();
+        }
+        cut(&mut numbers, NUMBERS_MAX, |(_, _, offset)| *offset, &mut to);
+        cut(&mut emptied, EMPTIED_MAX, |(_, head)| *head, &mut to);
+        found.sort_unstable();
+        let (mut retained, mut bytes) = (Vec::new(), 0);
+        for (offset, slot, index) in found {
+            if offset > to || bytes >= bytes_max {
+                to = to.min(Offset(offset.0 - 1));
+                break;
+            }
+            let log = &self.logs[slot];
+            let (stored, delivery) = log.message(index).expect("the index is in the log");
+            let (topic, body) = (log.text.clone(), delivery.body.to_vec());
+            let entry =
+                Entry { topic, ttl_ms: stored.ttl_ms(), ingress: stored.ingress, body, ..Entry::default() };
+            bytes += entry.bytes();
+            self.turn.work += work::FRAME + work::of_bytes(entry.body.len());
+            retained.push(Retained { offset, prev: delivery.prev, entry: Arc::new(entry) });
+        }
+        emptied.retain(|(_, head)| *head <= to);
+        numbers.retain(|(_, _, offset)| *offset <= to);
+        let forgot_producers = self.state.producers.has_forgotten(history);
+        SnapshotChunk {
+            from,
+            to,
+            retained,
+            emptied,
+            forgotten: evicted_to.min(to),
+            numbers,
+            forgot_producers,
+        }
+    }
+
+    /// Begins to apply a chunk, and remembers its sequence numbers. Returns the logs that have missed messages which the leader
+    /// has evicted, each with the offset up to which they may be missing. The caller discards the messages of those logs, adds
+    /// the retained messages of the chunk, and then calls [`Partitions::end_chunk`].
+    pub(crate) fn begin_chunk(
+        &mut self,
+        partition: PartitionId,
+        chunk: &SnapshotChunk,
+    ) -> Vec<(LogSlot, Offset)> {
+        let known = self.state.known(partition);
+        let (history, before) = (known.history(partition), known.applied_snapshot);
+        let began = if before.to == chunk.from { before.began } else { chunk.from };
+        // The leader still has what earlier chunks contained, unless it has evicted more topics since. That only shows if the
+        // last value of `forgotten` was not cut off at the end of its chunk.
+        let is_known = before.forgotten < before.to || began == chunk.from;
+        let has_grown = is_known && before.forgotten < chunk.forgotten;
+        let uncertain_to = before.uncertain_to.max(if is_known { Offset(0) } else { chunk.forgotten });
+        known.applied_snapshot =
+            AppliedSnapshot { began, to: chunk.to, forgotten: chunk.forgotten, uncertain_to };
+        let evicted = last_missing(chunk);
+        let retained: BTreeSet<&str> = chunk.retained.iter().map(|retained| &*retained.entry.topic).collect();
+        let emptied: BTreeMap<&str, Offset> =
+            chunk.emptied.iter().map(|(topic, head)| (&**topic, *head)).collect();
+        let mut losses = Vec::new();
+        for slot in self.logs.of_partition(partition, false, 0) {
+            let log = &self.logs[slot];
+            self.turn.work += 1;
+            let lost = match emptied.get(&*log.text) {
+                _ if log.filter => evicted,
+                Some(head) => *head,
+                None if chunk.forgotten > chunk.from
+                    && !retained.contains(&*log.text)
+                    && (has_grown || log.len() == 0 || log.head().offset <= began) =>
+                {
+                    chunk.forgotten
+                }
+                None => Offset(0),
+            };
+            losses.extend((lost > log.head().offset).then_some((slot, lost)));
+        }
+        self.turn.work += chunk.numbers.len() as u64;
+        for (producer, number, offset) in &chunk.numbers {
+            let retained = chunk.retained.binary_search_by_key(offset, |retained| retained.offset).ok();
+            let content = retained.map(|at| chunk.retained[at].entry.content());
+            self.state.producers.stored(history, *producer, *number, *offset, content);
+        }
+        if chunk.forgot_producers {
+            self.state.producers.forget(history);
+        }
+        losses
+    }
+
+    /// Records up to where the topics that have no log here may have had messages.
+    pub(crate) fn end_chunk(&mut self, partition: PartitionId, chunk: &SnapshotChunk) {
+        let offset = chunk.emptied.iter().map(|(_, head)| *head).fold(chunk.forgotten, Offset::max);
+        self.logs.note_evicted(
+            partition,
+            Position { generation: self.state.known(partition).generation(), offset },
+        );
+    }
+}
+
+/// Keeps the `max` first items by offset. The chunk then ends at `to`.
+fn cut<T>(items: &mut Vec<T>, max: usize, offset: impl Fn(&T) -> Offset, to: &mut Offset) {
+    items.sort_unstable_by_key(&offset);
+    items.truncate(max + 1);
+    if items.len() > max
+        && let Some(next) = items.pop()
+    {
+        *to = (*to).min(Offset(offset(&next).0 - 1));
+    }
+}
+
+/// The last offset in a chunk whose message was evicted.
+fn last_missing(chunk: &SnapshotChunk) -> Offset {
+    let mut last = chunk.to;
+    for retained in chunk.retained.iter().rev() {
+        if retained.offset < last {
+            break;
+        }
+        last.0 -= 1;
+    }
+    if last > chunk.from { last } else { Offset(0) }
+}

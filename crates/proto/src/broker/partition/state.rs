@@ -1,0 +1,444 @@
+//! Partition on its home shard: its replica, and the publishes of this node's clients that have no result yet.
+//!
+//! ```text
+//!             ┌─ this node leads ──► append to the tail ──► commit ──┐
+//!  publish ───┤                                                     ├──► result
+//!             └─ another node leads ──► send it there ──► PUBLISHED ─┘
+//! ```
+//!
+//! After a change of leader all unanswered publishes take this way again, marked as retries.
+
+use super::dedup::History;
+use super::replication::{Entry, PartitionFacts, Replication};
+use crate::broker::base::numbers::RequestNumber;
+use crate::class::PartitionId;
+use crate::ids::{ConnectionId, Replica};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::link::NodeId;
+use multibeam_wire::{Generation, Offset, Outcome, ProducerId};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// After a node has answered that it does not lead: metadata reaches all nodes within milliseconds.
+const NOT_LEADER_PAUSE: Duration = Duration::from_millis(20);
+
+/// Where the result of a publish goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A client of this shard.
+    Client(ConnectionId, RequestNumber),
+    /// The message with that index in a request that the shard has taken.
+    Request { slot: u32, index: u32 },
+    /// A publish with that number, which another node has forwarded on that link.
+    Peer { node: NodeId, link: u64, number: u64 },
+}
+
+/// What was done with a publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Progress {
+    Waiting,
+    /// It is in the tail of this node, which leads.
+    Appended(Offset),
+    /// It was sent to the leader.
+    Forwarded,
+}
+
+/// A publish without a result.
+#[derive(Debug)]
+pub(super) struct Publish {
+    /// Its number on this home shard.
+    pub(super) number: u64,
+    pub(super) entry: Arc<Entry>,
+    /// Slot in which the log of its topic probably is, which saves a search.
+    pub(super) topic_log: u32,
+    /// Set if an earlier attempt may have been stored: generation of the first one.
+    pub(super) retry_of: Option<Generation>,
+    /// Epoch in which this home shard has received it.
+    pub(super) received_in: Generation,
+    /// When the shard of the publisher has read it.
+    pub(super) accepted_at: Time,
+    pub(super) received_at: Time,
+    pub(super) progressed_at: Time,
+    pub(super) origin: Origin,
+    pub(super) progress: Progress,
+    /// No leader could take it when it came, or later.
+    has_waited: bool,
+}
+
+impl Publish {
+    /// What is known if it is given up now: whether it was, or may have been, stored.
+    pub(super) fn outcome(&self) -> Outcome {
+        let is_fresh = self.progress == Progress::Waiting && self.retry_of.is_none();
+        if is_fresh { Outcome::NotStored } else { Outcome::Unknown }
+    }
+}
+
+/// How far this replica has caught up with parts of the leader's state.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct AppliedSnapshot {
+    /// Where the first of the consecutive parts began.
+    pub(super) began: Offset,
+    /// End of the last part.
+    pub(super) to: Offset,
+    /// As in the last part: highest head of the topics that the leader has forgotten, up to `to`.
+    pub(super) forgotten: Offset,
+    /// The leader may have forgotten topics between two parts. The next message of a topic that has none since shows a gap
+    /// up to here.
+    pub(super) uncertain_to: Offset,
+}
+
+#[derive(Debug)]
+pub(super) struct Partition {
+    pub(super) replication: Replication,
+    /// The leader by the metadata.
+    pub(super) leader: Option<NodeId>,
+    /// No replica with the newest messages is a member.
+    pub(super) is_offline: bool,
+    pub(super) applied_snapshot: AppliedSnapshot,
+    /// In the order in which they came.
+    publishes: VecDeque<Publish>,
+    next_number: u64,
+    /// How many of `publishes` have made progress; they come first.
+    in_progress: usize,
+    /// The leader has given a result for a forwarded publish. Before, only one is on its way: the leader may not know yet
+    /// that it leads, turn the first away and take the second, and then the first would come too late.
+    is_leader_known: bool,
+    numbers: TailNumbers,
+    /// This node has no in-sync replica. Readers use the proxied topic logs.
+    pub(super) is_proxy: bool,
+    /// Generations that began while this process runs.
+    resets: u16,
+    /// Whether the shard will check for publishes and entries to commit.
+    pub(super) is_queued: bool,
+    /// Nothing is sent to the leader before: it did not know yet that it leads.
+    pub(super) paused_until: Option<Time>,
+    /// When the shard has to check it again.
+    pub(super) timer: Option<Time>,
+}
+
+impl Partition {
+    pub(super) fn new(own: Replica) -> Self {
+        Self {
+            replication: Replication::new(own),
+            leader: None,
+            is_offline: false,
+            applied_snapshot: AppliedSnapshot::default(),
+            publishes: VecDeque::new(),
+            next_number: 0,
+            in_progress: 0,
+            is_leader_known: false,
+            numbers: TailNumbers::default(),
+            is_proxy: false,
+            resets: 0,
+            is_queued: false,
+            paused_until: None,
+            timer: None,
+        }
+    }
+
+    /// The metadata has changed. Returns whether this node has become a proxy or a replica.
+    pub(super) fn update(&mut self, facts: PartitionFacts, now: Time) -> bool {
+        let own = self.replication.own();
+        let has_record = !facts.in_sync.is_empty();
+        // The messages of any other replica may be incomplete or old.
+        let is_proxy = has_record && !facts.in_sync.contains(&own);
+        let was_proxy = std::mem::replace(&mut self.is_proxy, is_proxy);
+        let leader_epoch = self.replication.leader_epoch();
+        let leader = std::mem::replace(&mut self.leader, facts.leader);
+        self.is_offline = has_record
+            && facts.leader.is_none()
+            && facts.in_sync.iter().all(|replica| facts.absent.contains(replica));
+        self.replication.update(facts, now);
+        if self.replication.leader_epoch() != leader_epoch || self.leader != leader {
+            self.leader_changed();
+        }
+        self.is_proxy != was_proxy
+    }
+
+    /// Unanswered publishes start again. What is in the tail may have been appended by an earlier leader.
+    pub(super) fn leader_changed(&mut self) {
+        self.publish_again();
+        self.numbers = TailNumbers::default();
+        for (entry, offset) in self.replication.tail().zip(self.replication.applied().0 + 1..) {
+            self.numbers.add(entry.producer, entry.number, Offset(offset));
+        }
+    }
+
+    /// Takes all publishes as not sent, but possibly stored.
+    pub(super) fn publish_again(&mut self) {
+        for publish in self.publishes.iter_mut().take(self.in_progress) {
+            publish.progress = Progress::Waiting;
+            if !mutations::on(Mutation::AttemptForgotten) {
+                publish.retry_of.get_or_insert(publish.received_in);
+            }
+        }
+        self.publishes.iter_mut().for_each(|publish| publish.has_waited = false);
+        (self.in_progress, self.is_leader_known) = (0, false);
+    }
+
+    pub(super) fn generation(&self) -> Generation {
+        self.replication.generation()
+    }
+
+    /// Offset of the last message committed.
+    pub(super) fn last(&self) -> Offset {
+        self.replication.applied()
+    }
+
+    /// The history that numbers of producers belong to.
+    pub(super) fn history(&self, partition: PartitionId) -> History {
+        History { partition, resets: self.resets }
+    }
+
+    /// A new generation begins.
+    pub(super) fn reset(&mut self) {
+        self.applied_snapshot = AppliedSnapshot::default();
+        self.resets = self.resets.wrapping_add(1);
+    }
+
+    /// Looks for an earlier attempt of a publish in the tail.
+    pub(super) fn find_in_tail(&self, sought: &Entry) -> InTail {
+        match self.numbers.next(sought.producer, sought.number) {
+            None => InTail::No,
+            Some((number, _)) if number > sought.number => InTail::Passed,
+            Some((_, offset)) => {
+                // It may have been committed without this replica, with the state that the new leader has sent.
+                let Some(place) = offset.0.checked_sub(self.last().0 + 1) else { return InTail::Passed };
+                match self.replication.tail().nth(place as usize) {
+                    Some(known) if known.topic == sought.topic && known.body == sought.body => {
+                        InTail::At(offset)
+                    }
+                    Some(_) | None => InTail::Other,
+                }
+            }
+        }
+    }
+
+    /// An entry was appended.
+    pub(super) fn appended(&mut self, producer: ProducerId, number: u64, offset: Offset) {
+        self.numbers.add(producer, number, offset);
+    }
+
+    /// An entry left the tail because it was committed.
+    pub(super) fn committed(&mut self, producer: ProducerId, number: u64) {
+        self.numbers.remove(producer, number);
+    }
+
+    /// Takes a publish whose result goes to `origin`.
+    pub(super) fn publish(
+        &mut self,
+        entry: Arc<Entry>,
+        topic_log: u32,
+        retry_of: Option<Generation>,
+        origin: Origin,
+        received_in: Generation,
+        (accepted_at, now): (Time, Time),
+    ) {
+        self.next_number += 1;
+        self.publishes.push_back(Publish {
+            number: self.next_number,
+            entry,
+            topic_log,
+            retry_of,
+            received_in,
+            accepted_at,
+            received_at: now,
+            progressed_at: now,
+            origin,
+            progress: Progress::Waiting,
+            has_waited: false,
+        });
+    }
+
+    /// The next publish that has made no progress.
+    pub(super) fn next_waiting(&self) -> Option<&Publish> {
+        self.publishes.get(self.in_progress)
+    }
+
+    /// Slots of the requests whose publishes have begun to wait for a leader since the last call.
+    pub(super) fn newly_waiting_requests(&mut self) -> Vec<u32> {
+        let waiting = self.publishes.iter_mut().skip(self.in_progress).rev();
+        let is_new = |publish: &mut Publish| !std::mem::replace(&mut publish.has_waited, true);
+        let new = waiting.map_while(|publish| is_new(publish).then_some(publish.origin));
+        let request = |origin| match origin {
+            Origin::Request { slot, .. } => Some(slot),
+            Origin::Client(..) | Origin::Peer { .. } => None,
+        };
+        new.filter_map(request).collect()
+    }
+
+    /// The next publish to send to the leader.
+    pub(super) fn next_to_forward(&self, now: Time) -> Option<&Publish> {
+        let is_open = self.is_leader_known || self.in_progress == 0;
+        self.next_waiting().filter(|_| is_open && self.paused_until.is_none_or(|until| until <= now))
+    }
+
+    /// The node that should lead does not know it yet.
+    pub(super) fn wait_for_leader(&mut self, now: Time) {
+        self.publish_again();
+        self.paused_until = Some(now + NOT_LEADER_PAUSE);
+    }
+
+    /// Records the progress of [`Partition::next_waiting`].
+    pub(super) fn progressed(&mut self, progress: Progress, now: Time) {
+        if let Some(publish) = self.publishes.get_mut(self.in_progress) {
+            (publish.progress, publish.progressed_at) = (progress, now);
+            self.in_progress += 1;
+        }
+    }
+
+    /// Removes [`Partition::next_waiting`], which will make none.
+    pub(super) fn remove_waiting(&mut self) -> Option<Publish> {
+        self.publishes.remove(self.in_progress)
+    }
+
+    /// Removes the publishes to certain logs.
+    pub(super) fn remove_publishes(&mut self, mut is_removed: impl FnMut(&str) -> bool) -> Vec<Publish> {
+        let (mut removed, mut kept) = (Vec::new(), VecDeque::new());
+        for (at, publish) in std::mem::take(&mut self.publishes).into_iter().enumerate() {
+            if is_removed(&publish.entry.topic) {
+                removed.push(publish);
+            } else {
+                kept.push_back((at, publish));
+            }
+        }
+        let in_progress = std::mem::take(&mut self.in_progress);
+        for (at, publish) in kept {
+            self.in_progress += usize::from(at < in_progress);
+            self.publishes.push_back(publish);
+        }
+        removed
+    }
+
+    /// Removes a forwarded publish whose result has come.
+    pub(super) fn remove_forwarded(&mut self, number: u64, from: NodeId) -> Option<Publish> {
+        let at = self.publishes.binary_search_by_key(&number, |publish| publish.number).ok()?;
+        if self.publishes[at].progress != Progress::Forwarded {
+            return None;
+        }
+        self.is_leader_known |= self.leader == Some(from);
+        self.in_progress -= 1;
+        self.publishes.remove(at)
+    }
+
+    /// The next publish that may be acknowledged, and its offset.
+    pub(super) fn pop_acked(&mut self) -> Option<(Offset, Publish)> {
+        let acked = self.replication.acked()?;
+        let Progress::Appended(offset) = self.publishes.front()?.progress else { return None };
+        if offset > acked {
+            return None;
+        }
+        self.in_progress -= 1;
+        let publish = self.publishes.pop_front()?;
+        if self.publishes.is_empty() {
+            // The queue begins at the start of its buffer again, so that it uses few cache lines.
+            self.publishes.clear();
+        }
+        Some((offset, publish))
+    }
+
+    pub(super) fn publish_bytes(&self) -> usize {
+        self.publishes.iter().map(|publish| publish.entry.bytes()).sum()
+    }
+
+    pub(super) fn has_publishes(&self) -> bool {
+        !self.publishes.is_empty()
+    }
+
+    /// Whether nothing waits for a commit or a result.
+    pub(super) fn is_settled(&self) -> bool {
+        self.publishes.is_empty() && self.replication.end() == self.last()
+    }
+}
+
+/// A number of a producer, looked up in the tail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum InTail {
+    No,
+    At(Offset),
+    /// It is the number of another message.
+    Other,
+    /// It is not there, and a later one is.
+    Passed,
+}
+
+/// Where the numbers of producers are in the tail.
+#[derive(Debug, Default)]
+struct TailNumbers {
+    /// The last entry. Most tails have no other.
+    newest: Option<((ProducerId, u64), Offset)>,
+    /// The entries before it.
+    before: BTreeMap<(ProducerId, u64), Offset>,
+}
+
+impl TailNumbers {
+    /// The first number of a producer from `number` on, and its offset.
+    fn next(&self, producer: ProducerId, number: u64) -> Option<(u64, Offset)> {
+        let range = (producer, number)..=(producer, u64::MAX);
+        let newest = self.newest.filter(|(newest, _)| range.contains(newest));
+        let before = self.before.range(range).next().map(|(known, offset)| (*known, *offset));
+        let first = before.into_iter().chain(newest).min()?;
+        Some((first.0.1, first.1))
+    }
+
+    fn add(&mut self, producer: ProducerId, number: u64, offset: Offset) {
+        self.before.extend(self.newest.replace(((producer, number), offset)));
+    }
+
+    /// An entry has left the tail.
+    fn remove(&mut self, producer: ProducerId, number: u64) {
+        if self.before.remove(&(producer, number)).is_none() {
+            self.newest = self.newest.filter(|(newest, _)| *newest != (producer, number));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn one_publish_is_forwarded_until_the_leader_has_taken_it() {
+        let (mut partition, now) = (Partition::new(Replica::default()), Time(1_000_000));
+        for seq in 1..=3 {
+            let origin = Origin::Client(ConnectionId::default(), RequestNumber(seq));
+            partition.publish(Arc::default(), 0, None, origin, Generation(1), (now, now));
+        }
+        let forward = |partition: &mut Partition, now| {
+            let number = partition.next_to_forward(now)?.number;
+            partition.progressed(Progress::Forwarded, now);
+            Some(number)
+        };
+        assert_eq!([(); 2].map(|()| forward(&mut partition, now)), [Some(1), None]);
+        partition.wait_for_leader(now);
+        let now = now + NOT_LEADER_PAUSE;
+        assert_eq!([(); 2].map(|()| forward(&mut partition, now)), [Some(1), None]);
+        partition.leader = Some(NodeId(2));
+        assert!(partition.remove_forwarded(1, NodeId(2)).is_some());
+        assert_eq!([(); 3].map(|()| forward(&mut partition, now)), [Some(2), Some(3), None]);
+    }
+
+    proptest! {
+        #[test]
+        fn tail_numbers_agree_with_a_queue(steps in proptest::collection::vec((any::<bool>(), 0u128..3), 1..60)) {
+            let (mut numbers, mut queue) = (TailNumbers::default(), VecDeque::new());
+            for (number, (is_new, producer)) in (1..).zip(steps) {
+                if is_new {
+                    numbers.add(ProducerId(producer), number, Offset(number));
+                    queue.push_back((ProducerId(producer), number));
+                } else if let Some((producer, number)) = queue.pop_front() {
+                    numbers.remove(producer, number);
+                }
+                for (producer, from) in (0..3).flat_map(|producer| [0, number / 2, number].map(|from| (producer, from))) {
+                    let producer = ProducerId(producer);
+                    let next = queue.iter().find(|(known, number)| *known == producer && *number >= from);
+                    let next = next.map(|(_, number)| (*number, Offset(*number)));
+                    prop_assert_eq!(numbers.next(producer, from), next);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Partitions of a shard by id. Each publish needs its partition many times, so no search is needed to find one.
+
+use crate::broker::partition::state::Partition;
+use crate::class::{ClassId, PartitionId};
+
+#[derive(Debug, Default)]
+pub(super) struct PartitionTable {
+    /// By number of the class, and by index. Each class that the cluster ever had takes 24 bytes.
+    classes: Vec<Vec<Option<Box<Partition>>>>,
+}
+
+impl PartitionTable {
+    #[inline]
+    pub(super) fn get(&self, id: PartitionId) -> Option<&Partition> {
+        self.classes.get(usize::from(id.class.0))?.get(usize::from(id.index))?.as_deref()
+    }
+
+    #[inline]
+    pub(super) fn get_mut(&mut self, id: PartitionId) -> Option<&mut Partition> {
+        self.classes.get_mut(usize::from(id.class.0))?.get_mut(usize::from(id.index))?.as_deref_mut()
+    }
+
+    pub(super) fn insert(&mut self, id: PartitionId, partition: Partition) {
+        let (class, index) = (usize::from(id.class.0), usize::from(id.index));
+        if self.classes.len() <= class {
+            self.classes.resize_with(class + 1, Vec::new);
+        }
+        let partitions = &mut self.classes[class];
+        if partitions.len() <= index {
+            partitions.resize_with(index + 1, || None);
+        }
+        partitions[index] = Some(Box::new(partition));
+    }
+
+    pub(super) fn retain(&mut self, is_kept: impl Fn(PartitionId) -> bool) {
+        for (class, partitions) in (0..).map(ClassId).zip(&mut self.classes) {
+            for (index, place) in (0..).zip(partitions.iter_mut()) {
+                place.take_if(|_| !is_kept(PartitionId { class, index }));
+            }
+            if partitions.iter().all(Option::is_none) {
+                *partitions = Vec::new();
+            }
+        }
+    }
+
+    /// Ids and partitions, ordered by id.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (PartitionId, &Partition)> {
+        (0..).map(ClassId).zip(&self.classes).flat_map(|(class, partitions)| {
+            let places = (0..).zip(partitions);
+            places.filter_map(move |(index, place)| Some((PartitionId { class, index }, place.as_deref()?)))
+        })
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Partition> {
+        self.classes.iter_mut().flatten().filter_map(Option::as_deref_mut)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::Replica;
+
+    #[test]
+    fn partitions_are_found_and_ordered_by_id() {
+        let id = |class, index| PartitionId { class: ClassId(class), index };
+        let mut partitions = PartitionTable::default();
+        let ids = [id(7, 0), id(2, 5), id(2, 1), id(9, 3)];
+        for id in ids {
+            let mut partition = Partition::new(Replica::default());
+            partition.leader = Some(multibeam_wire::link::NodeId(u64::from(id.index)));
+            partitions.insert(id, partition);
+        }
+        for known in ids {
+            let leader = partitions.get(known).and_then(|partition| partition.leader);
+            assert_eq!(leader.map(|node| node.0), Some(u64::from(known.index)));
+        }
+        let all = |partitions: &PartitionTable| partitions.iter().map(|(id, _)| id).collect::<Vec<_>>();
+        assert_eq!(all(&partitions), [id(2, 1), id(2, 5), id(7, 0), id(9, 3)]);
+        assert!(partitions.get(id(2, 2)).is_none() && partitions.get_mut(id(3, 1)).is_none());
+        partitions.retain(|known| known != id(2, 5) && known != id(7, 0));
+        assert_eq!(all(&partitions), [id(2, 1), id(9, 3)]);
+        assert_eq!(partitions.classes[7].capacity(), 0, "a class without partitions keeps memory");
+        assert_eq!(partitions.iter_mut().count(), 2);
+    }
+}

@@ -1,0 +1,148 @@
+//! [`Queries`]: answers the runtime thread's queries about the clients and messages of a shard, for `multibeam why`,
+//! `multibeam connections`, presence lists, the metrics, and readiness.
+//!
+//! It only reads the other owners, except that it starts the readiness probe. A result may take many turns, so it has no reply slot,
+//! and waits until the ring has a free one. The runtime gives up on a query after a while.
+
+mod connections;
+mod message;
+mod sessions;
+
+use crate::broker::base::columns::Column;
+use crate::broker::base::{ClientSlot, LogSlot, work};
+use crate::broker::log::TopicLogName;
+use crate::broker::mail::command::Command;
+use crate::broker::mail::query::{ConnectionList, Finding, Question, SocketId};
+use crate::broker::services::{Services, subscriber};
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use smol_str::SmolStr;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Subscribers that a result lists.
+pub const LISTED_MAX: usize = 1000;
+
+/// Unanswered queries. The runtime has fewer open, so it has given up on the oldest one, which is dropped beyond this limit.
+const QUERIES_MAX: usize = 32;
+
+/// The state that [`Queries`] works on.
+#[derive(Debug, Default)]
+pub(crate) struct QueriesState {
+    open: VecDeque<OpenQuery>,
+    results: VecDeque<(u64, Finding)>,
+    /// The socket of each connection, by its slot.
+    sockets: Column<SocketId>,
+}
+
+#[derive(Debug)]
+struct OpenQuery {
+    id: u64,
+    query: Arc<Question>,
+    /// The search among the clients has not looked at the slots below this.
+    unchecked: ClientSlot,
+    found: Vec<ConnectionId>,
+    connections: ConnectionList,
+}
+
+/// The queries of a shard, with the owners that they read.
+pub(crate) struct Queries<'a> {
+    pub(crate) state: &'a mut QueriesState,
+    pub(crate) shard: Services<'a>,
+}
+
+impl QueriesState {
+    pub(crate) fn set_socket(&mut self, client: ClientSlot, socket: SocketId) {
+        self.sockets.put(client, socket);
+    }
+
+    pub(crate) fn remove_socket(&mut self, client: ClientSlot) {
+        self.sockets.take(client);
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    pub(crate) fn invariants(&self) {
+        // The result of a probe comes on top.
+        assert!(self.open.len() + self.results.len() <= QUERIES_MAX + 1, "too many queries are kept");
+    }
+}
+
+impl Queries<'_> {
+    pub(crate) fn handle_query(&mut self, id: u64, query: Arc<Question>) {
+        let QueriesState { open, results, .. } = self.state;
+        if open.len() + results.len() >= QUERIES_MAX && results.pop_front().is_none() {
+            open.pop_front();
+        }
+        let (unchecked, found, connections) =
+            (self.shard.clients.slots(), Vec::new(), ConnectionList::default());
+        open.push_back(OpenQuery { id, query, unchecked, found, connections });
+    }
+
+    /// Works on one query, and sends results.
+    pub(crate) fn advance(&mut self, now: Time) {
+        if let Some(mut open) = self.state.open.pop_front() {
+            let result = match &*Arc::clone(&open.query) {
+                Question::Probe => self.shard.begin_probe(open.id, now).map(Finding::Probe),
+                Question::Presence { topic, listed } => Some(self.find_subscribers(topic, *listed)),
+                Question::Why { client, topic, last } if self.find_sessions(client, &mut open) => {
+                    Some(Finding::Why(self.report(client, topic, *last, &open.found, now)))
+                }
+                Question::Message { partition, position, topic } => {
+                    Some(Finding::Message(self.trace_message((*partition, *position), topic.as_deref(), now)))
+                }
+                Question::Load => {
+                    let bytes_sent = self
+                        .shard
+                        .outbox
+                        .peers()
+                        .iter()
+                        .map(|peer| (peer.replica().node, peer.bytes_sent()))
+                        .collect();
+                    Some(Finding::Load { latencies: self.shard.trace.latencies().report(now), bytes_sent })
+                }
+                Question::Connections(filter) if self.find_connections(filter, &mut open) => {
+                    Some(Finding::Connections(open.connections))
+                }
+                Question::Why { .. } | Question::Connections(_) => return self.state.open.push_back(open),
+            };
+            self.state.results.extend(result.map(|result| (open.id, result)));
+        }
+        self.state
+            .results
+            .extend(self.shard.poll_probe(now).map(|(id, probed)| (id, Finding::Probe(probed))));
+        let runtime = self.shard.turn.setup.runtime_thread();
+        while let Some((id, result)) =
+            self.state.results.pop_front_if(|_| self.shard.outbox.quotas_mut().take(runtime))
+        {
+            self.shard.outbox.send(runtime, Command::Answer(id, Box::new(result)));
+        }
+    }
+
+    /// The logs of a topic on this shard. There are two while a replica begins or ends.
+    fn logs_of(&self, topic: &SmolStr) -> impl Iterator<Item = LogSlot> + use<> {
+        let partition = self.shard.turn.config.classes.partition_of(topic);
+        self.shard.logs.find_both(&TopicLogName { text: topic.clone(), partition, filter: false })
+    }
+
+    fn find_subscribers(&mut self, topic: &SmolStr, listed: usize) -> Finding {
+        let Services { turn, logs, clients, .. } = &self.shard;
+        let count = self.logs_of(topic).map(|slot| logs[slot].subscribers.len() as u64).sum();
+        let listed = self
+            .logs_of(topic)
+            .flat_map(|slot| &logs[slot].subscribers)
+            .take(listed.min(LISTED_MAX))
+            .filter_map(|listed| {
+                let client = &clients[listed.client];
+                Some((
+                    turn.routes().own,
+                    subscriber(turn, (clients.id(listed.client), client), client.cursors[listed.sub].id)?,
+                ))
+            });
+        let subscribers: Vec<_> = listed.collect();
+        self.shard.turn.work += work::MATCH * subscribers.len() as u64;
+        Finding::Presence { count, subscribers }
+    }
+}

@@ -1,0 +1,101 @@
+//! The trace of one message on this shard, for `multibeam why --message`.
+
+use super::Queries;
+use crate::broker::base::work;
+use crate::broker::trace::history::{Event, MessageEvent, Recorded, Send};
+use crate::broker::trace::stations::{MessageReport, NodeStations, Station};
+use crate::class::PartitionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{Position, TopicFilter};
+use smol_str::SmolStr;
+use std::collections::BTreeMap;
+
+impl Queries<'_> {
+    /// Sends are only counted if the `topic` is known, because a subscription also passes the positions of other topics.
+    pub(super) fn trace_message(
+        &mut self,
+        (partition, position): (PartitionId, Position),
+        topic: Option<&str>,
+        now: Time,
+    ) -> MessageReport {
+        let (mut found, mut known_topic) = (NodeStations { now, ..NodeStations::default() }, None);
+        for Recorded { at, what: (of, to, event), .. } in self.shard.trace.history().messages.iter() {
+            if (*of, to.generation) != (partition, position.generation) || to.offset < position.offset {
+                continue;
+            }
+            match *event {
+                MessageEvent::Range { before, station } if before < position.offset => {
+                    found.add(station, *at)
+                }
+                MessageEvent::Publish { ref topic, accepted, received, progressed, is_forwarded }
+                    if *to == position =>
+                {
+                    known_topic = Some(topic.clone());
+                    accepted.into_iter().for_each(|accepted| found.add(Station::Accepted, accepted));
+                    if accepted != Some(received) {
+                        found.add(
+                            if accepted.is_some() { Station::AtHomeShard } else { Station::AtLeader },
+                            received,
+                        );
+                    }
+                    found.add(if is_forwarded { Station::Forwarded } else { Station::Appended }, progressed);
+                    found.add(if is_forwarded { Station::Answered } else { Station::Committed }, *at);
+                }
+                MessageEvent::Range { .. } | MessageEvent::Publish { .. } => {}
+            }
+        }
+        self.shard.turn.work += work::of_subscribers(self.shard.trace.history().messages.len());
+        if let Some(topic) = topic {
+            self.count_sends((partition, position), topic, &mut found);
+        }
+        found.complete_since = self.shard.trace.history().complete_since();
+        MessageReport { topic: known_topic, nodes: [(self.shard.turn.routes().own.node, found)].into() }
+    }
+
+    fn count_sends(
+        &mut self,
+        (partition, position): (PartitionId, Position),
+        topic: &str,
+        found: &mut NodeStations,
+    ) {
+        // The subscriptions to the partition that have ended after the message.
+        let mut ended = BTreeMap::<_, Vec<(Time, &SmolStr)>>::new();
+        for Recorded { connection, at, what } in self.shard.trace.history().events.iter() {
+            if let Event::Left { sub, text, partition: of, to, .. } = what
+                && (*of == partition && *to >= position)
+            {
+                ended.entry((*connection, *sub)).or_default().push((*at, text));
+            }
+        }
+        let includes = |send: &Send| {
+            (send.partition, send.to.generation) == (partition, position.generation)
+                && send
+                    .to
+                    .offset
+                    .0
+                    .checked_sub(position.offset.0)
+                    .is_some_and(|after| after <= send.span.into())
+        };
+        for Recorded { connection, at, what: send } in
+            self.shard.trace.history().sends.iter().filter(|it| includes(&it.what))
+        {
+            let left =
+                ended.get(&(*connection, send.sub)).and_then(|it| it.iter().find(|(left, _)| left >= at));
+            let open = || {
+                Some(&self.shard.logs[self.shard.clients.get(*connection)?.cursors.at(send.sub)?.log].text)
+            };
+            let text = left.map(|(_, text)| *text).or_else(open);
+            if text.is_some_and(|text| {
+                TopicFilter::matches(text, topic) || mutations::on(Mutation::OtherTopicsCounted)
+            }) {
+                found.sent += 1;
+                found.add(Station::FirstSent, *at);
+                found.add(Station::LastSent, *at);
+            }
+        }
+        self.shard.turn.work += work::of_subscribers(
+            self.shard.trace.history().sends.len() + self.shard.trace.history().events.len(),
+        );
+    }
+}

@@ -1,0 +1,215 @@
+//! Report of a shard for `multibeam why`: the open and the remembered sessions of a client, as far as they concern a topic.
+
+use super::{OpenQuery, Queries};
+use crate::broker::base::SubIndex;
+use crate::broker::base::identity::{ClientInfo, ClientName};
+use crate::broker::base::numbers::DeliveryNumber;
+use crate::broker::base::work;
+use crate::broker::clients::Client;
+use crate::broker::trace::history::{Event, Recorded};
+use crate::broker::trace::why::{Ending, MESSAGES_MAX, Report, SESSIONS_MAX, SessionReport, Span};
+use crate::class::PartitionId;
+use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{ErrorCode, TopicFilter};
+use smol_str::SmolStr;
+use std::collections::BTreeMap;
+
+/// Subscriptions of a session in a report, and gaps and unacknowledged sends of each: the last ones.
+const ITEMS_MAX: usize = 16;
+
+/// A session while its entries are read.
+struct Draft {
+    report: SessionReport,
+    acked: DeliveryNumber,
+    /// What is known of the subscription at each index, before its topic is.
+    begun: BTreeMap<SubIndex, Span>,
+    /// For each span of the report: its index, and the last delivery that it may have sent.
+    indexes: Vec<(SubIndex, Option<DeliveryNumber>)>,
+}
+
+fn push_last<T>(items: &mut Vec<T>, item: T) {
+    if items.len() == ITEMS_MAX {
+        items.remove(0);
+    }
+    items.push(item);
+}
+
+impl Draft {
+    fn add_span(&mut self, span: Span, index: SubIndex, last: Option<DeliveryNumber>) {
+        push_last(&mut self.report.spans, span);
+        push_last(&mut self.indexes, (index, last));
+    }
+
+    fn handle_event(&mut self, event: &Event, is_wanted: impl Fn(&str, Option<PartitionId>) -> bool) {
+        match *event {
+            Event::Began { sub: index, from } => {
+                drop(self.begun.insert(index, Span { from: Some(from), ..Span::default() }))
+            }
+            Event::Gap { sub: index, from, to, reason } => {
+                let span = self.begun.entry(index).or_default();
+                if span.gaps.len() == ITEMS_MAX {
+                    // What is before the dropped gap can't be judged any more.
+                    (span.from, self.report.reach_ms.0) = (None, 0);
+                }
+                push_last(&mut span.gaps, (from, to, reason.number()));
+            }
+            Event::Left { sub: index, ref text, partition, to, last_sent, is_by_close } => {
+                let span = self.begun.remove(&index).unwrap_or_default();
+                if is_wanted(text, Some(partition)) {
+                    let span = Span { text: text.clone(), is_open: is_by_close, to: Some(to), ..span };
+                    self.add_span(span, index, Some(last_sent));
+                }
+            }
+            Event::Refused { ref text, code } if is_wanted(text, None) => {
+                self.report.refusal = Some(code as u16);
+                self.report.lacks_right |= code == ErrorCode::Forbidden && self.report.ended.is_some();
+            }
+            Event::Refused { .. } | Event::Closed { .. } => {}
+        }
+    }
+}
+
+impl Queries<'_> {
+    /// Continues the search for the open sessions of a client. Returns whether it is complete.
+    pub(super) fn find_sessions(&mut self, client: &ClientName, query: &mut OpenQuery) -> bool {
+        let work_max = self.shard.turn.end_of_share();
+        while self.shard.turn.work < work_max
+            && query.found.len() <= SESSIONS_MAX
+            && let Some(slot) = query.unchecked.checked_sub(1)
+        {
+            query.unchecked = slot;
+            let Some((id, session)) =
+                self.shard.clients.at(slot).filter(|(_, session)| session.was_connected())
+            else {
+                continue;
+            };
+            self.shard.turn.work += work::MATCH;
+            if client.matches(&session.info()) {
+                query.found.push(id);
+            }
+        }
+        query.unchecked == 0 || query.found.len() > SESSIONS_MAX
+    }
+
+    pub(super) fn report(
+        &mut self,
+        client: &ClientName,
+        topic: &SmolStr,
+        last: usize,
+        open: &[ConnectionId],
+        now: Time,
+    ) -> Report {
+        let partition = self.shard.turn.config.classes.partition_of(topic);
+        let is_wanted = |text: &str, of: Option<PartitionId>| {
+            of.is_none_or(|of| of == partition) && TopicFilter::matches(text, topic)
+        };
+        let mut drafts = self.drafts(client, topic, open, now);
+        for Recorded { connection, what, .. } in self.shard.trace.history().events.iter() {
+            if let Some(draft) = drafts.get_mut(connection) {
+                draft.handle_event(what, is_wanted);
+            }
+        }
+        for (id, draft) in &mut drafts {
+            for (index, sub) in self.shard.clients.get(*id).iter().flat_map(|session| session.cursors.iter())
+            {
+                if let Some(log) =
+                    Some(&self.shard.logs[sub.log]).filter(|log| is_wanted(&log.text, Some(log.partition)))
+                {
+                    let (span, to) = (draft.begun.remove(&index).unwrap_or_default(), Some(sub.cursor));
+                    let to = to.filter(|_| !sub.is_waiting());
+                    draft.add_span(Span { text: log.text.clone(), is_open: true, to, ..span }, index, None);
+                }
+            }
+        }
+        if drafts.values().any(|draft| !draft.report.is_all_acked) {
+            self.add_sends(&mut drafts);
+        }
+        self.shard.turn.work += work::of_subscribers(self.shard.trace.history().events.len());
+        let mut messages = BTreeMap::new();
+        for log in self.logs_of(topic).map(|slot| &self.shard.logs[slot]) {
+            let retained = (log.first_index()..log.next_index()).rev().take(last.min(MESSAGES_MAX));
+            let entries = retained.filter_map(|index| log.entry(index));
+            messages.extend(entries.map(|entry| (log.position(entry.offset), now.ms_since(entry.ingress))));
+        }
+        let sessions = drafts.into_values().map(|draft| draft.report).collect();
+        let mut report = Report::default();
+        report.merge(Report { messages, sessions, is_cut: false }, last);
+        report
+    }
+
+    /// The open sessions, and those of the client that ended last.
+    fn drafts(
+        &self,
+        name: &ClientName,
+        topic: &str,
+        open: &[ConnectionId],
+        now: Time,
+    ) -> BTreeMap<ConnectionId, Draft> {
+        let draft = |client: ClientInfo,
+                     ended: Option<(Ending, u64)>,
+                     sent: DeliveryNumber,
+                     acked: DeliveryNumber| Draft {
+            report: SessionReport {
+                node: self.shard.turn.routes().own.node,
+                client,
+                ended,
+                lacks_right: false,
+                refusal: None,
+                is_blocked: false,
+                is_all_acked: sent == acked || mutations::on(Mutation::SentCalledAcknowledged),
+                reach_ms: (
+                    self.shard.trace.history().events.reach_ms(now),
+                    self.shard.trace.history().sends.reach_ms(now),
+                ),
+                spans: Vec::new(),
+            },
+            acked,
+            begun: BTreeMap::new(),
+            indexes: Vec::new(),
+        };
+        let of_open = |session: &Client| {
+            let ended = session.ending().map(|ending| (ending, 0));
+            let mut draft = draft(session.info(), ended, session.window.sent(), session.window.acked());
+            let (policy, authorization) = (&self.shard.turn.config.access.policy, session.authorization());
+            draft.report.lacks_right = !policy.allows(authorization, |rights| rights.subscribe.allow(topic));
+            draft.report.is_blocked = session.is_blocked;
+            draft
+        };
+        let ended = self.shard.trace.history().events.iter().rev().filter_map(|entry| match &entry.what {
+            Event::Closed { client, ending, sent, acked } if name.matches(client) => {
+                let ended = Some((*ending, now.ms_since(entry.at)));
+                Some((entry.connection, draft(client.clone(), ended, *sent, *acked)))
+            }
+            Event::Closed { .. }
+            | Event::Began { .. }
+            | Event::Gap { .. }
+            | Event::Left { .. }
+            | Event::Refused { .. } => None,
+        });
+        let open = open.iter().filter_map(|id| Some((*id, of_open(self.shard.clients.get(*id)?))));
+        open.chain(ended).take(SESSIONS_MAX + 1).collect()
+    }
+
+    fn add_sends(&mut self, drafts: &mut BTreeMap<ConnectionId, Draft>) {
+        self.shard.turn.work += work::of_subscribers(self.shard.trace.history().sends.len());
+        for Recorded { connection, what: send, .. } in self.shard.trace.history().sends.iter() {
+            let Some(draft) = drafts.get_mut(connection) else { continue };
+            let is_of = |(index, last): &(SubIndex, Option<DeliveryNumber>)| {
+                *index == send.sub && last.is_none_or(|last| send.number.distance(last) >= 0)
+            };
+            let Some(span) = draft.indexes.iter().position(is_of).map(|at| &mut draft.report.spans[at])
+            else {
+                continue;
+            };
+            // A subscription to another topic may have had the index before.
+            if span.from < Some(send.to) && Some(send.to) <= span.to {
+                match u32::try_from(draft.acked.distance(send.number)) {
+                    Ok(frames @ 1..) => push_last(&mut span.unacked, (send.to, frames)),
+                    Ok(0) | Err(_) => span.acked_to = Some(send.to),
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,417 @@
+//! Consumer groups: the members of a group divide the partitions of a topic or filter, at any node.
+//!
+//! There is no coordinator. The shards that have members agree through two kinds of retained messages, which are in one
+//! partition and so in one order:
+//!
+//! ```text
+//!  $.GROUP.shard.NODE-SHARD   record of a shard: its members, and the partitions that it claims
+//!  $.GROUP.cursor.PARTITION   progress: members have acknowledged everything up to this position
+//! ```
+//!
+//! A record counts while the incarnation of its node is in the cluster metadata, so there are no heartbeats. Each shard
+//! computes the same assignment from the records. A partition changes its member in these steps:
+//!
+//! ```text
+//!  former shard   stop sending ─► await acknowledgements ─► store progress ─► drop claim ─┐
+//!  next shard     claim ─► read own claim back ─► await that no other shard claims it ◄───┘─► read progress ─► send
+//! ```
+//!
+//! While nodes disagree about the members of the cluster, two members may have a partition. That only repeats messages.
+
+mod assignment;
+mod claim;
+
+use super::internal_client::{Watched, Watcher};
+use super::{Services, ServicesState};
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::routes::Routes;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{ClientSlot, work};
+use crate::broker::clients::requests::Answer;
+use crate::broker::clients::{Client, ClientsState};
+use crate::broker::subscription::partitions_of;
+use crate::class::{PartitionId, stable_hash};
+use crate::ids::{ConnectionId, Replica, ShardId};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use claim::Claim;
+use multibeam_wire::limits::PARTS_MAX;
+use multibeam_wire::link::NodeId;
+use multibeam_wire::{ErrorCode, SubscriptionId, TopicName};
+use serde::{Deserialize, Serialize};
+use smol_str::{SmolStr, format_smolstr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Groups of one client, so that one client can't take all those of a shard.
+const GROUPS_PER_CLIENT_MAX: usize = 16;
+
+/// Members of a group on one shard. A group has no more partitions than that.
+const MEMBERS_MAX: usize = PARTS_MAX;
+
+/// Interval at which progress is stored. What members acknowledge within it is repeated if their node dies.
+const SAVE_EACH: Duration = Duration::from_millis(100);
+
+/// Interval at which a group is checked while a partition changes its member.
+const HAND_OVER_EACH: Duration = Duration::from_millis(20);
+
+/// A shard repeats its record after this many records of others, so that the log of the filter has it for a shard that joins.
+const REPEAT_AFTER: u32 = crate::class::UNICAST_FILTER_MESSAGES / 4;
+
+/// Start of the topics of a group, made of its name and its topic or filter.
+pub(crate) type GroupKey = SmolStr;
+
+#[derive(Debug, Default)]
+pub(super) struct Groups {
+    all: BTreeMap<GroupKey, Group>,
+    /// The group of each member, by the slot of its client.
+    memberships: BTreeMap<(ClientSlot, SubscriptionId), GroupKey>,
+    due: BTreeSet<(Time, GroupKey)>,
+}
+
+#[derive(Debug)]
+struct Group {
+    /// Topic or filter.
+    text: SmolStr,
+    watch: SubscriptionId,
+    /// Members on this shard.
+    members: BTreeMap<u64, Member>,
+    /// The last record of each other shard.
+    records: BTreeMap<(NodeId, u16), Record>,
+    /// The last record that this shard has put.
+    own: Record,
+    /// Its first version since the watch may have missed a record, and the last of those that was read back.
+    first_version: u64,
+    read_back: Option<u64>,
+    /// Records of others since then.
+    records_since: u32,
+    /// `None` if it has to be computed again.
+    assigned: Option<BTreeMap<PartitionId, u64>>,
+    claims: BTreeMap<PartitionId, Claim>,
+    due_at: Option<Time>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Member {
+    connection: ConnectionId,
+    subscription: SubscriptionId,
+    /// The request with which it has subscribed.
+    request: RequestNumber,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    node: Replica,
+    shard: u16,
+    version: u64,
+    members: Vec<u64>,
+    claims: Vec<PartitionId>,
+}
+
+impl Groups {
+    pub(super) fn next_tick(&self) -> Option<Time> {
+        self.due.first().map(|(at, _)| *at)
+    }
+
+    fn of_client(&self, slot: ClientSlot) -> impl Iterator<Item = (SubscriptionId, &GroupKey)> {
+        let all = (slot, SubscriptionId(0))..=(slot, SubscriptionId(u32::MAX));
+        self.memberships.range(all).map(|((_, subscription), key)| (*subscription, key))
+    }
+
+    /// A group that must exist, because it has members, claims, watches or a due time.
+    #[track_caller]
+    fn known(&mut self, key: &GroupKey) -> &mut Group {
+        self.all.get_mut(key).expect("the group exists")
+    }
+
+    /// Lets a group be checked at this time at the latest.
+    fn schedule(&mut self, key: &GroupKey, at: Time) {
+        let group = self.known(key);
+        if group.due_at.is_none_or(|due| at < due) {
+            if let Some(before) = group.due_at.replace(at) {
+                self.due.remove(&(before, key.clone()));
+            }
+            self.due.insert((at, key.clone()));
+        }
+    }
+
+    /// Ends one membership of a client, or all of them. Later acknowledgements do not count, because a client also acknowledges the
+    /// messages that it discards.
+    pub(super) fn leave(
+        &mut self,
+        (id, client): (ConnectionId, &mut Client),
+        subscription: Option<SubscriptionId>,
+        now: Time,
+    ) {
+        let acked = if mutations::on(Mutation::ProgressOfSent) {
+            client.window.sent()
+        } else {
+            client.window.acked()
+        };
+        let left =
+            self.of_client(id.slot).filter(|(known, _)| subscription.is_none_or(|ended| ended == *known));
+        for (subscription, key) in left.map(|(known, key)| (known, key.clone())).collect::<Vec<_>>() {
+            self.memberships.remove(&(id.slot, subscription));
+            let group = self.known(&key);
+            let is_gone =
+                |member: &Member| (member.connection.slot, member.subscription) == (id.slot, subscription);
+            group.members.retain(|_, member| !is_gone(member));
+            group.claims.values_mut().for_each(|claim| claim.end_consumer_if(is_gone, acked));
+            group.assigned = None;
+            self.schedule(&key, now);
+        }
+        client.is_in_group = self.of_client(id.slot).next().is_some();
+    }
+
+    /// Handles what the watch on the progress of a partition has received.
+    pub(super) fn handle_progress(
+        &mut self,
+        key: &GroupKey,
+        partition: PartitionId,
+        watched: Watched<'_>,
+        now: Time,
+    ) {
+        let claim = self.known(key).claims.get_mut(&partition).expect("a watch ends with its claim");
+        if claim.handle_watched(watched) {
+            self.schedule(key, now);
+        }
+    }
+
+    pub(super) fn invariants(&self, clients: &ClientsState) {
+        let members = || {
+            self.all.iter().flat_map(|(key, group)| group.members.values().map(move |member| (key, member)))
+        };
+        assert_eq!(members().count(), self.memberships.len(), "members and memberships differ");
+        for (key, Member { connection, subscription, .. }) in members() {
+            assert_eq!(self.memberships.get(&(connection.slot, *subscription)), Some(key));
+            assert!(
+                clients.get(*connection).is_some_and(|client| client.is_in_group),
+                "a member of {key} has left"
+            );
+        }
+        assert!(
+            self.due.iter().all(|(at, key)| self.all[key].due_at == Some(*at)),
+            "a group has two due times"
+        );
+    }
+}
+
+/// A member needs the right to subscribe to this topic.
+fn right_of(name: &str) -> SmolStr {
+    format_smolstr!("$group.{name}")
+}
+
+impl ServicesState {
+    /// Number of groups with members on this shard.
+    pub(crate) fn groups(&self) -> usize {
+        self.groups.all.len()
+    }
+
+    pub(crate) fn is_member(&self, client: ClientSlot, subscription: SubscriptionId) -> bool {
+        self.groups.memberships.contains_key(&(client, subscription))
+    }
+
+    /// The topics and filters that a client needs the right to subscribe to, for its groups.
+    pub(crate) fn rights_needed(&self, client: ClientSlot) -> impl Iterator<Item = SmolStr> {
+        self.groups.of_client(client).flat_map(|(_, key)| {
+            let (name, _hash) = key["$.".len()..].rsplit_once('-').expect("a key ends with a hash");
+            [right_of(name), self.groups.all[key].text.clone()]
+        })
+    }
+
+    /// Computes all assignments again, because the members of the cluster or the topic classes have changed.
+    pub(crate) fn reassign_groups(&mut self, now: Time) {
+        for key in self.groups.all.keys().cloned().collect::<Vec<_>>() {
+            self.groups.known(&key).assigned = None;
+            self.groups.schedule(&key, now);
+        }
+    }
+}
+
+impl Services<'_> {
+    /// Makes a subscription, whose id is not in use, a member of a group. It gets its partitions later.
+    pub(crate) fn join_group(
+        &mut self,
+        (connection, subscription, request): (ConnectionId, SubscriptionId, RequestNumber),
+        name: &str,
+        text: &str,
+    ) -> Result<(), ErrorCode> {
+        // A filter in the class of the nodes would match the secret topic of the console.
+        if text.starts_with("$.") {
+            return Err(ErrorCode::TopicReserved);
+        }
+        if name.contains('.') || TopicName::check(name).is_err() {
+            return Err(ErrorCode::GroupInvalid);
+        }
+        partitions_of(&self.turn.config.classes, text, true)?;
+        self.clients().check_subscribe(connection, text)?;
+        self.clients().check_subscribe(connection, &right_of(name))?;
+        if !self.turn.config.classes.has_own_class() {
+            return Err(ErrorCode::GroupsUnavailable);
+        }
+        let (groups, now) = (&mut self.state.groups, self.turn.now);
+        let key = format_smolstr!("$.{name}-{:016x}", stable_hash(text.as_bytes()));
+        let has_capacity = match groups.all.get(&key) {
+            // The rights were checked for this text, and not for another one with its hash.
+            Some(group) => group.text == text && group.members.len() < MEMBERS_MAX,
+            None => groups.all.len() < self.turn.config.groups_max,
+        };
+        if !has_capacity || groups.of_client(connection.slot).count() >= GROUPS_PER_CLIENT_MAX {
+            return Err(ErrorCode::GroupsMax);
+        }
+        let group = groups.all.entry(key.clone()).or_insert_with(|| Group {
+            text: text.into(),
+            watch: self.state.topics.watch(format_smolstr!("{key}.shard.*"), Watcher::Members(key.clone())),
+            members: BTreeMap::new(),
+            records: BTreeMap::new(),
+            own: Record { version: now.0, ..Record::default() },
+            // This is above the versions of any earlier time at which this shard had members.
+            first_version: now.0 + 1,
+            read_back: None,
+            records_since: 0,
+            assigned: None,
+            claims: BTreeMap::new(),
+            due_at: None,
+        });
+        group.members.insert(
+            self.turn.subscription_number(connection, subscription),
+            Member { connection, subscription, request },
+        );
+        group.assigned = None;
+        groups.schedule(&key, now);
+        groups.memberships.insert((connection.slot, subscription), key);
+        self.clients[connection.slot].is_in_group = true;
+        self.clients.answer(connection.slot, Answer::Subscribed { request: Some(request), subscription });
+        Ok(())
+    }
+
+    /// Notes, for the deliveries that a member was just sent, which acknowledgement will cover each position.
+    pub(crate) fn note_sent_to_member(&mut self, client: ClientSlot, now: Time) {
+        let groups = &mut self.state.groups;
+        for sends in self.subscriptions.take_sent_to_member().chunk_by(|a, b| a.sub == b.sub) {
+            self.turn.work += work::SUBSCRIPTION + work::of_subscribers(sends.len());
+            let sub = &self.clients[client].cursors[sends[0].sub];
+            // The client may also have subscriptions without a group.
+            if let Some(key) = groups.memberships.get(&(client, sub.id)).cloned()
+                && let Some(claim) = groups.known(&key).claims.get_mut(&self.logs[sub.log].partition)
+            {
+                sends.iter().for_each(|send| claim.note_sent(send.number, send.to));
+                groups.schedule(&key, now + SAVE_EACH);
+            }
+        }
+    }
+
+    /// Handles what the watch on the records of a group has received.
+    pub(super) fn handle_member_record(&mut self, key: &GroupKey, watched: Watched<'_>, now: Time) {
+        let group = self.state.groups.known(key);
+        match watched {
+            // The record of another shard may have been replaced by one that comes after the present record of this shard, but
+            // before its next one. After a loss, the records of others stay until their shards put them again.
+            Watched::Current | Watched::Skipped | Watched::Lost => {
+                (group.first_version, group.read_back) = (group.own.version + 1, None);
+                group.records_since = REPEAT_AFTER;
+            }
+            Watched::Message(body) => {
+                let Ok(record) = postcard::from_bytes::<Record>(body) else { return };
+                self.turn.work += work::of_parsed(body.len());
+                if (record.node, ShardId(record.shard)) == (self.turn.routes().own, self.turn.setup.id) {
+                    let is_complete =
+                        record.version >= group.first_version && self.state.topics.is_current(group.watch);
+                    group.read_back = is_complete.then_some(record.version);
+                } else {
+                    group.handle_record(record);
+                }
+            }
+        }
+        self.state.groups.schedule(key, now);
+    }
+
+    /// Checks the groups that are due, as far as the turn allows.
+    pub(super) fn advance_groups(&mut self, now: Time) {
+        let work_max = self.turn.end_of_share();
+        while self.state.groups.next_tick().is_some_and(|at| at <= now)
+            && self.turn.work < work_max
+            && let Some((_, key)) = self.state.groups.due.pop_first()
+        {
+            self.state.groups.known(&key).due_at = None;
+            if let Some(pause) = self.advance_group(&key, work_max, now) {
+                self.state.groups.schedule(&key, now + pause);
+            }
+        }
+    }
+
+    /// Returns after what time the group has to be checked again.
+    fn advance_group(&mut self, key: &GroupKey, work_max: u64, now: Time) -> Option<Duration> {
+        self.assign_partitions(key);
+        let claimed: Vec<PartitionId> = self.state.groups.known(key).claims.keys().copied().collect();
+        self.turn.work += work::FRAME + work::of_subscribers(claimed.len());
+        let pause = claimed
+            .into_iter()
+            .filter_map(|partition| self.advance_claim(key, partition, work_max, now))
+            .min();
+        let (node, shard) = (self.turn.routes().own, self.turn.setup.id.0);
+        let topic = format_smolstr!("{key}.shard.{:x}-{shard}", node.node.0);
+        let (group, topics) = (self.state.groups.known(key), &mut self.state.topics);
+        let (members, claims) =
+            (group.members.keys().copied().collect(), group.claims.keys().copied().collect());
+        let record = Record { node, shard, version: group.own.version, members, claims };
+        if record != group.own || group.records_since >= REPEAT_AFTER {
+            (group.own, group.records_since) = (Record { version: record.version + 1, ..record }, 0);
+            topics.put(&topic, postcard::to_extend(&group.own, Vec::new()).unwrap_or_default());
+        }
+        if !group.members.is_empty() || !group.claims.is_empty() {
+            return pause;
+        }
+        if !topics.is_stored(&topic) {
+            return Some(SAVE_EACH);
+        }
+        topics.unwatch(group.watch);
+        self.state.groups.all.remove(key);
+        None
+    }
+
+    /// Computes the assignment if it is outdated, and claims the partitions of the members here.
+    fn assign_partitions(&mut self, key: &GroupKey) {
+        let group = self.state.groups.known(key);
+        // The records of the other shards come before the first one of this shard.
+        if group.assigned.is_some() || group.read_back.is_none() {
+            return;
+        }
+        let partitions = partitions_of(&self.turn.config.classes, &group.text, true).unwrap_or_default();
+        let others = group.live_records(self.turn.routes()).flat_map(|record| record.members.iter());
+        let members: Vec<u64> = group.members.keys().chain(others).copied().collect();
+        self.turn.work +=
+            work::of_subscribers(members.len() + partitions.len() * members.len().min(partitions.len()));
+        let assigned = assignment::assign(&partitions, members);
+        for (partition, _) in assigned.iter().filter(|(_, member)| group.members.contains_key(member)) {
+            group
+                .claims
+                .entry(*partition)
+                .or_insert_with(|| Claim::new(key, *partition, group.own.version + 1));
+        }
+        group.assigned = Some(assigned);
+        self.turn.stats.add(Stat::GroupAssignments, 1);
+    }
+}
+
+impl Group {
+    /// The records of other shards whose nodes are members of the cluster.
+    fn live_records<'a>(&'a self, routes: &'a Routes) -> impl Iterator<Item = &'a Record> {
+        self.records
+            .values()
+            .filter(|record| routes.is_member(record.node) || mutations::on(Mutation::DeadMembersKept))
+    }
+
+    fn handle_record(&mut self, record: Record) {
+        let shard = (record.node.node, record.shard);
+        self.records_since += 1;
+        let before = if record.members.is_empty() && record.claims.is_empty() {
+            self.records.remove(&shard)
+        } else {
+            self.records.insert(shard, record.clone())
+        };
+        if before.is_none_or(|before| (before.node, before.members) != (record.node, record.members)) {
+            self.assigned = None;
+        }
+    }
+}

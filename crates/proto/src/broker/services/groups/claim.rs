@@ -1,0 +1,191 @@
+//! Claim of a shard on one partition of a group: its progress, and the member that reads it.
+
+use super::{GroupKey, HAND_OVER_EACH, Member, SAVE_EACH};
+use crate::broker::base::numbers::DeliveryNumber;
+use crate::broker::base::work;
+use crate::broker::log::TopicLogName;
+use crate::broker::services::Services;
+use crate::broker::services::internal_client::{Watched, Watcher};
+use crate::class::PartitionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{Position, SubscriptionId, TopicFilter};
+use smol_str::{SmolStr, format_smolstr};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// Time for a member to acknowledge what it got of a partition that it has lost. Then the next member gets that again.
+const REVOKED_MAX: Duration = Duration::from_secs(5);
+
+/// Unacknowledged deliveries that are told apart, which is more than fit into the window of a member. Gaps use no credit, so later ones are merged.
+const SENDS_MAX: usize = 4096;
+
+#[derive(Debug)]
+pub(super) struct Claim {
+    /// Topic of the progress.
+    topic: SmolStr,
+    /// Version of the first record with this claim.
+    version: u64,
+    watch: Option<SubscriptionId>,
+    /// The stored progress was read.
+    is_loaded: bool,
+    /// The most that any member is known to have acknowledged.
+    progress: Option<Position>,
+    /// The most that was read from the topic, or put there.
+    stored: Option<Position>,
+    consumer: Option<Consumer>,
+}
+
+/// The member that gets the messages of a partition.
+#[derive(Debug)]
+struct Consumer {
+    member: Member,
+    /// Last position that it was sent.
+    cursor: Option<Position>,
+    /// Positions that it was sent, each with the delivery whose acknowledgement covers it.
+    sends: VecDeque<(DeliveryNumber, Position)>,
+    /// Set once it gets nothing more: the end of the wait for its acknowledgements.
+    revoked_until: Option<Time>,
+}
+
+impl Claim {
+    pub(super) fn new(key: &GroupKey, partition: PartitionId, version: u64) -> Self {
+        let topic = format_smolstr!("{key}.cursor.{}", partition.number());
+        Self { topic, version, watch: None, is_loaded: false, progress: None, stored: None, consumer: None }
+    }
+
+    pub(super) fn note_sent(&mut self, number: DeliveryNumber, cursor: Position) {
+        if let Some(consumer) = &mut self.consumer {
+            consumer.cursor = Some(cursor);
+            consumer.sends.truncate(SENDS_MAX - 1);
+            consumer.sends.push_back((number, cursor));
+        }
+    }
+
+    fn handle_ack(&mut self, acked: DeliveryNumber) {
+        let is_done = |(number, _): &mut (DeliveryNumber, Position)| number.distance(acked) >= 0;
+        while let Some((_, position)) =
+            self.consumer.as_mut().and_then(|consumer| consumer.sends.pop_front_if(is_done))
+        {
+            self.progress = self.progress.max(Some(position));
+        }
+        if let Some(consumer) = self.consumer.as_mut().filter(|consumer| consumer.sends.is_empty()) {
+            consumer.sends.shrink_to(16);
+        }
+    }
+
+    /// Ends the consumer if its member has left. `acked` is its last acknowledgement.
+    pub(super) fn end_consumer_if(&mut self, is_gone: impl Fn(&Member) -> bool, acked: DeliveryNumber) {
+        if self.consumer.as_ref().is_some_and(|consumer| is_gone(&consumer.member)) {
+            self.handle_ack(acked);
+            self.consumer = None;
+        }
+    }
+
+    /// Returns whether the claim has to be checked.
+    pub(super) fn handle_watched(&mut self, watched: Watched<'_>) -> bool {
+        match watched {
+            Watched::Current => self.is_loaded = true,
+            Watched::Skipped => return false,
+            Watched::Lost => self.stored = None,
+            Watched::Message(body) => {
+                let read =
+                    postcard::from_bytes(body).ok().filter(|_| !mutations::on(Mutation::ProgressNotRead));
+                let is_news = read > self.progress;
+                (self.progress, self.stored) = (self.progress.max(read), self.stored.max(read));
+                return is_news;
+            }
+        }
+        true
+    }
+}
+
+impl Services<'_> {
+    /// Takes the next steps for a partition. Returns when it has to be checked again.
+    pub(super) fn advance_claim(
+        &mut self,
+        key: &GroupKey,
+        partition: PartitionId,
+        work_max: u64,
+        now: Time,
+    ) -> Option<Duration> {
+        let group = self.state.groups.known(key);
+        let assigned = group.assigned.as_ref()?.get(&partition);
+        let next = assigned.and_then(|member| group.members.get(member)).copied();
+        let claim = group.claims.get_mut(&partition).expect("the partition is claimed");
+        if let Some(consumer) = &claim.consumer {
+            claim.handle_ack(self.clients[consumer.member.connection.slot].window.acked());
+        }
+        let is_done = |consumer: &mut Consumer| {
+            let is_awaited = !consumer.sends.is_empty() && !mutations::on(Mutation::AcksNotAwaited);
+            consumer.revoked_until.is_some_and(|until| !is_awaited || until <= now)
+        };
+        claim.consumer.take_if(is_done);
+        if self.turn.work >= work_max {
+            return Some(Duration::ZERO);
+        }
+        if let Some(progress) = claim.progress.filter(|_| claim.progress > claim.stored) {
+            self.turn.work += work::MATCH;
+            claim.stored = claim.progress;
+            self.state
+                .topics
+                .put(&claim.topic, postcard::to_extend(&progress, Vec::new()).unwrap_or_default());
+        }
+        match (&mut claim.consumer, next) {
+            (Some(Consumer { revoked_until: Some(_), .. }), _) => Some(HAND_OVER_EACH),
+            // The progress is ahead of it if another member has had the partition meanwhile.
+            (Some(consumer), _) if Some(consumer.member) == next && consumer.cursor >= claim.progress => {
+                (!consumer.sends.is_empty()).then_some(SAVE_EACH)
+            }
+            (Some(consumer), _) => {
+                consumer.revoked_until = Some(now + REVOKED_MAX);
+                let Member { connection, subscription, .. } = consumer.member;
+                if !mutations::on(Mutation::RevokedPartKept) {
+                    self.subscriptions().end_partition(connection, subscription, partition);
+                }
+                Some(Duration::ZERO)
+            }
+            (None, Some(member)) => {
+                self.begin_consumer(key, partition, member);
+                None
+            }
+            (None, None) if self.state.topics.is_stored(&claim.topic) => {
+                claim.watch.into_iter().for_each(|watch| self.state.topics.unwatch(watch));
+                group.claims.remove(&partition);
+                None
+            }
+            (None, None) => Some(HAND_OVER_EACH),
+        }
+    }
+
+    /// Gives the partition to a member once no other shard claims it, and its progress is known.
+    fn begin_consumer(&mut self, key: &GroupKey, partition: PartitionId, member: Member) {
+        let group = self.state.groups.known(key);
+        self.turn.work += work::of_subscribers(group.records.len());
+        let is_alone = group.read_back >= Some(group.claims[&partition].version)
+            && !group
+                .live_records(self.turn.routes())
+                .any(|record| record.claims.binary_search(&partition).is_ok());
+        if !is_alone && !mutations::on(Mutation::ClaimsIgnored) {
+            return;
+        }
+        let claim = group.claims.get_mut(&partition).expect("the partition is claimed");
+        claim.watch.get_or_insert_with(|| {
+            self.state.topics.watch(claim.topic.clone(), Watcher::Progress(key.clone(), partition))
+        });
+        if claim.is_loaded {
+            let cursor = claim.progress;
+            claim.consumer = Some(Consumer { member, cursor, sends: VecDeque::new(), revoked_until: None });
+            let name = TopicLogName {
+                text: group.text.clone(),
+                partition,
+                filter: TopicFilter::has_wildcard(&group.text),
+            };
+            self.subscriptions().add_partition(
+                (member.connection, member.subscription, member.request),
+                name,
+                cursor,
+            );
+        }
+    }
+}

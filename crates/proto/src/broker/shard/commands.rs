@@ -1,0 +1,195 @@
+//! The commands of other threads, among them the changes of the cluster metadata.
+
+use super::Shard;
+use crate::broker::base::config::ShardConfig;
+use crate::broker::base::routes::Routes;
+use crate::broker::base::work;
+use crate::broker::log::topic_log::{Arrival, Reader};
+use crate::broker::mail::PeerInput;
+use crate::broker::mail::command::{Command, Message, Redirect};
+use crate::broker::partition::Reply;
+use crate::broker::subscription::prefetch::{GROUP, prefetch_commands};
+use crate::class::{ClassSet, PartitionId};
+use crate::ids::ShardId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::CloseCode;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+impl Shard {
+    /// Handles a command from another thread.
+    pub fn command(&mut self, from: ShardId, command: Command, now: Time) {
+        self.turn.work += work::FRAME;
+        if command.is_reply() {
+            self.outbox.quotas_mut().replied(from);
+            if let Command::Followed { filter: true, .. } = command {
+                self.feeds.count_filter_reply(from);
+            }
+            self.resume_requests(from);
+        }
+        match command {
+            Command::Publish(request) => {
+                self.partitions().store_request(from, request, now);
+                self.subscriptions().prefetch_expected(GROUP);
+            }
+            Command::Published(request) => self.clients().handle_reply(Reply::Request(request)),
+            Command::PublishWaits => self.partitions().count_late_result(false),
+            Command::PublishedLate(request) => {
+                self.partitions().count_late_result(true);
+                self.clients().handle_reply(Reply::Request(request));
+            }
+            Command::Follow { topic_log, name, client } => {
+                self.feeds().handle_follow(from, topic_log, name, client)
+            }
+            Command::Followed { topic_log, result, .. } => {
+                self.subscriptions().handle_followed(topic_log, result)
+            }
+            Command::Append { topic_log, prev, message, waited_for } => {
+                let Message { position, ingress, lent_at, ttl_ms, ref topic, ref body, .. } = *message;
+                self.subscriptions().add_to_copy(
+                    topic_log,
+                    Arrival { position, prev, ingress, ttl_ms, topic: Some(topic), body },
+                    lent_at,
+                );
+                if let Some(client) = waited_for {
+                    self.subscriptions().choose_share(topic_log, client);
+                }
+            }
+            Command::UseTurns { topic_log, name, client } => {
+                self.feeds().handle_use_share(from, topic_log, &name, client)
+            }
+            Command::Unfollow { topic_log, name } => {
+                self.feeds().handle_unfollow(Reader::Shard(from), topic_log, &name)
+            }
+            Command::Lost { topic_log, to } => self.subscriptions().handle_lost(topic_log, to),
+            Command::Reachable { partition } => self.feeds().handle_reachable(partition),
+            Command::BorrowAdmission => self.clients().lend_admission(from, now),
+            Command::LentAdmission(at) => self.clients.handle_lent_admission(at),
+            Command::PeerLink { peer, link } => self.handle_link(peer, link, now),
+            Command::FromPeer(messages) => {
+                self.inbox.push(PeerInput { from, messages, handled: 0 });
+                self.handle_peer_input(now);
+            }
+            Command::SentToPeer(messages) => self.outbox.handle_sent(messages),
+            Command::Routes(routes) => {
+                self.set_routes(routes, now);
+                self.outbox.send(from, Command::RoutesApplied { epoch: self.turn.routes().epoch });
+            }
+            Command::Probe { id } => self.outbox.send(from, Command::Probed { id }),
+            Command::Redirect(redirect) => {
+                if self.clients.set_redirect(redirect) && redirect == Redirect::Closed {
+                    self.close_all(CloseCode::Excluded);
+                }
+            }
+            Command::Balance { clients, to } => self.clients.balance(clients, to),
+            Command::Room(nodes) => self.clients.set_other_nodes(&nodes),
+            Command::SettingsChanged => {}
+            Command::Ask(id, query) => self.queries().handle_query(id, query),
+            Command::Stop => {
+                self.clients.stop();
+                self.close_all(CloseCode::Shutdown);
+            }
+            Command::SendToPeer(_)
+            | Command::HandledFromPeer(_)
+            | Command::RoutesApplied { .. }
+            | Command::Answer(..)
+            | Command::SlowReplica { .. }
+            | Command::Propose(_)
+            | Command::Probed { .. } => unreachable!("{command:?} is for another kind of thread"),
+        }
+    }
+
+    /// Prefetches for the commands that will be handled next.
+    pub fn prefetch_commands<'a>(&self, commands: impl Iterator<Item = &'a Command> + Clone) {
+        prefetch_commands(&self.logs, &self.clients, commands);
+    }
+
+    /// The next command for another thread. Its slot in the ring is already reserved.
+    pub fn poll_command(&mut self) -> Option<(ShardId, Command)> {
+        self.outbox.poll_command()
+    }
+
+    /// Sets how many commands the ring to `to` can take. Called at the start of each turn.
+    pub fn set_quota(&mut self, to: ShardId, commands: usize) {
+        if self.outbox.quotas_mut().set(to, commands) {
+            self.partitions().send_late_results(to);
+            self.feeds().send_requests(to);
+            self.feeds().send_messages(to);
+            self.resume_requests(to);
+        }
+    }
+
+    /// Whether the shard has to be woken when the ring to `to` has a free slot.
+    #[must_use]
+    pub fn wants_ring(&self, to: ShardId) -> bool {
+        self.outbox.quotas().wants_ring(to)
+    }
+
+    /// Resumes as many of the waiting requests to `to` as the ring has free slots.
+    fn resume_requests(&mut self, to: ShardId) {
+        self.feeds().send_requests(to);
+        let is_waiting = self.clients().resume_for_ring(to) || self.feeds().has_requests(to);
+        self.outbox.quotas_mut().requests_wait(to, is_waiting);
+    }
+
+    fn close_all(&mut self, code: CloseCode) {
+        for id in self.clients.ids() {
+            self.subscriptions().close(id, code);
+        }
+    }
+
+    /// Replaces the settings, including the keys for tokens. The classes stay, because they come with the routes.
+    pub fn configure(&mut self, config: &ShardConfig) {
+        self.clients().set_access(config.access.clone());
+        if !mutations::on(Mutation::ReloadIgnored) {
+            self.turn.config =
+                ShardConfig { classes: Arc::clone(&self.turn.config.classes), ..config.clone() };
+        }
+    }
+
+    /// Applies new cluster metadata to all partitions of this home shard. A failover begins here.
+    fn set_routes(&mut self, routes: Arc<Routes>, now: Time) {
+        if let Some(classes) = routes.classes.as_ref().filter(|classes| **classes != self.turn.config.classes)
+        {
+            self.set_classes(classes, now);
+        }
+        if routes.revoked != self.turn.routes().revoked {
+            self.clients.request_revocation_check();
+        }
+        if routes.members != self.turn.routes().members {
+            self.services.handle_members_changed(&self.turn, &routes, now);
+        }
+        let is_own = |partition: &PartitionId| partition.home(self.turn.setup.shards) == self.turn.setup.id;
+        let partitions: BTreeSet<PartitionId> =
+            routes.ids().filter(is_own).chain(self.partitions.ids()).collect();
+        self.turn.setup.routes = routes;
+        for partition in partitions {
+            if self.partitions.update(partition, &self.turn, now) {
+                self.feeds.begin_switch(partition);
+            }
+            if self.feeds().choose_upstream(partition) {
+                self.subscriptions().handle_upstream_changed(partition);
+            }
+            self.partitions.queue_commit(partition);
+        }
+        self.partitions.end_update();
+        self.handle_peer_input(now);
+    }
+
+    /// A topic that gets another partition loses its log here, and publishes on their way to its former partition are refused.
+    fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {
+        let before = std::mem::replace(&mut self.turn.config.classes, Arc::clone(classes));
+        self.logs.set_classes(Arc::clone(classes));
+        self.subscriptions().remove_moved(&before);
+        for partition in self.partitions.ids() {
+            for reply in self.partitions().refuse_moved(partition) {
+                self.clients().handle_reply(reply);
+            }
+        }
+        self.logs.remove_partitions();
+        self.partitions.remove_unknown(&self.turn);
+        self.feeds.remove_unknown(&self.turn);
+        self.services.reassign_groups(now);
+    }
+}

@@ -1,0 +1,290 @@
+//! Tests of owners that work together, and the rig that they share: home shards on several nodes with links between them.
+
+mod commit;
+mod peers;
+mod proxy;
+mod readers;
+mod snapshots;
+
+use super::*;
+use crate::broker::base::entry::{Entry, EntryPool};
+use crate::broker::base::routes::{PartitionFacts, Routes};
+use crate::broker::log::{TopicLogName, TopicLogState};
+use crate::broker::mail::command::{Command, PeerMessages};
+use crate::broker::mail::peer_message::{ForwardResult, PeerMessage, split_first};
+use crate::broker::mail::replica_message::ReplicaMessage;
+use crate::broker::partition::Origin;
+use crate::class::ClassSet;
+use crate::ids::{Replica, TopicLogId};
+use multibeam_wire::link::{Incarnation, NodeId};
+use multibeam_wire::{ErrorCode, Generation, Position};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const NOW: Time = Time(1_000_000);
+
+/// The other threads of a node with two shards. The tests run shard 0.
+const READER: ShardId = ShardId(1);
+const RUNTIME: ShardId = ShardId(2);
+const LINKS: ShardId = ShardId(3);
+
+fn replica(node: u64) -> Replica {
+    Replica { node: NodeId(node), incarnation: Incarnation(1) }
+}
+
+fn shard(config: ShardConfig, routes: Arc<Routes>) -> Shard {
+    Shard::new(config, ShardSetup { id: ShardId(0), shards: 2, seed: routes.own.node.0, routes })
+}
+
+/// A shard of a node without a cluster.
+fn alone(config: ShardConfig) -> Shard {
+    shard(config, Arc::new(Routes::alone(replica(1), Generation(1))))
+}
+
+/// The routes of a node, with the default classes.
+fn routes(own: u64, epoch: u64, records: impl Into<BTreeMap<PartitionId, PartitionFacts>>) -> Arc<Routes> {
+    Arc::new(Routes::new(replica(own), epoch, Some(Arc::default()), records.into()))
+}
+
+/// A partition whose home is shard 0, and topics `a.N` in it.
+fn partition() -> (PartitionId, impl Iterator<Item = String>) {
+    let (classes, topics) = (ClassSet::default(), (0..).map(|n| format!("a.{n}")));
+    let partition =
+        topics.clone().map(|topic| classes.partition_of(&topic)).find(|id| id.home(2) == ShardId(0)).unwrap();
+    (partition, topics.filter(move |topic| classes.partition_of(topic) == partition))
+}
+
+fn topic() -> String {
+    partition().1.next().unwrap()
+}
+
+fn name(text: &str, partition: PartitionId) -> TopicLogName {
+    TopicLogName { text: text.into(), partition, filter: text.contains(['*', '>']) }
+}
+
+fn copy(slot: u32) -> TopicLogId {
+    TopicLogId { slot, generation: 1 }
+}
+
+fn entry(topic: &str, number: u64) -> Entry {
+    Entry { topic: topic.into(), number, ..Entry::default() }
+}
+
+/// Passes a publish whose result goes nowhere.
+fn store(shard: &mut Shard, entry: Entry, now: Time) {
+    let origin = Origin::Peer { node: NodeId(99), link: 1, number: entry.number };
+    let partition = shard.turn.config.classes.partition_of(&entry.topic);
+    shard.partitions().store_entry(partition, Arc::new(entry), None, origin, (now, now));
+}
+
+/// Runs a turn with these commands and this many free slots in each ring. Returns the commands that the shard sends.
+fn turn(
+    shard: &mut Shard,
+    commands: Vec<(ShardId, Command)>,
+    free: usize,
+    now: Time,
+) -> Vec<(ShardId, Command)> {
+    shard.turn_started(now);
+    [READER, RUNTIME, LINKS].into_iter().for_each(|thread| shard.set_quota(thread, free));
+    commands.into_iter().for_each(|(from, command)| shard.command(from, command, now));
+    shard.tick(now);
+    shard.commit_publishes(true, now);
+    std::iter::from_fn(|| shard.poll_command()).collect()
+}
+
+fn from_peer(node: u64, partition: PartitionId, message: &PeerMessage) -> (ShardId, Command) {
+    let mut messages = PeerMessages { peer: replica(node), link: 1, bytes: Vec::new() };
+    message.encode(partition, NOW, &mut messages.bytes);
+    (LINKS, Command::FromPeer(Box::new(messages)))
+}
+
+fn decode(messages: &PeerMessages) -> impl Iterator<Item = PeerMessage> {
+    let mut bytes = &messages.bytes[..];
+    std::iter::from_fn(move || {
+        let (_, message, rest) = split_first(bytes)?;
+        bytes = rest;
+        Some(PeerMessage::decode(message, NOW, &mut EntryPool::default()).unwrap())
+    })
+}
+
+/// Checks the result of a history, and that it shows an injected bug.
+#[track_caller]
+fn check<T: PartialEq + std::fmt::Debug>(history: fn() -> T, expected: &T, bug: Mutation) {
+    assert_eq!(history(), *expected);
+    mutations::activate(Some(bug));
+    let result = std::panic::catch_unwind(history);
+    mutations::activate(None);
+    assert_ne!(result.ok().as_ref(), Some(expected), "{} was not detected", bug.name());
+}
+
+/// Time from one turn to the next.
+const TURN: Duration = Duration::from_micros(100);
+
+/// The home shards of a partition on nodes with links to each other.
+struct Nodes {
+    now: Time,
+    shards: BTreeMap<u64, Shard>,
+    partition: PartitionId,
+    /// What each node has sent to other nodes.
+    sent: Vec<(u64, PeerMessage)>,
+    /// Commands for [`READER`] by node.
+    read: BTreeMap<u64, Vec<Command>>,
+    /// In-sync sets that leaders have proposed.
+    proposed: Vec<Vec<Replica>>,
+    /// Messages from one node to another do not arrive yet, except for so many buffers.
+    held: Option<(u64, u64)>,
+    passed: u32,
+    late: Vec<(u64, Box<PeerMessages>)>,
+}
+
+impl Nodes {
+    fn new(count: u64) -> Self {
+        let mut nodes = Self {
+            now: NOW,
+            shards: (1..=count)
+                .map(|node| (node, shard(ShardConfig::default(), routes(node, 0, []))))
+                .collect(),
+            partition: partition().0,
+            sent: Vec::new(),
+            read: BTreeMap::new(),
+            proposed: Vec::new(),
+            held: None,
+            passed: 0,
+            late: Vec::new(),
+        };
+        (1..=count).for_each(|node| (1..node).for_each(|peer| nodes.set_link(node, peer, Some(1))));
+        nodes
+    }
+
+    fn shard(&mut self, node: u64) -> &mut Shard {
+        self.shards.get_mut(&node).unwrap()
+    }
+
+    fn set_link(&mut self, a: u64, b: u64, link: Option<u64>) {
+        self.command(a, LINKS, Command::PeerLink { peer: replica(b), link });
+        self.command(b, LINKS, Command::PeerLink { peer: replica(a), link });
+    }
+
+    fn command(&mut self, node: u64, from: ShardId, command: Command) {
+        self.shards.get_mut(&node).unwrap().command(from, command, self.now);
+    }
+
+    /// The first of these nodes leads; all have a replica.
+    fn set_replicas(&mut self, epoch: u64, generation: u64, nodes: &[u64]) {
+        self.set_in_sync(epoch, generation, nodes, nodes);
+    }
+
+    /// As [`Nodes::set_replicas`]. Those that are only placed have replicas that lag behind.
+    fn set_in_sync(&mut self, epoch: u64, generation: u64, nodes: &[u64], placed: &[u64]) {
+        let in_sync: Vec<Replica> = nodes.iter().copied().map(replica).collect();
+        let facts = PartitionFacts {
+            generation: Generation(generation),
+            partition_epoch: epoch,
+            leader_epoch: epoch,
+            leader: Some(NodeId(nodes[0])),
+            placed: placed.iter().copied().map(replica).collect(),
+            in_sync,
+            min_in_sync: 1,
+            ..PartitionFacts::default()
+        };
+        for node in 1..=self.shards.len() as u64 {
+            self.command(
+                node,
+                RUNTIME,
+                Command::Routes(routes(node, epoch, [(self.partition, facts.clone())])),
+            );
+        }
+        self.run();
+    }
+
+    fn store(&mut self, node: u64, entry: Entry) {
+        store(self.shards.get_mut(&node).unwrap(), entry, self.now);
+    }
+
+    fn publish(&mut self, node: u64, number: u64) {
+        self.store(node, entry(&topic(), number));
+        self.run();
+    }
+
+    /// Lets [`READER`] of a node follow a topic log.
+    fn follow(&mut self, node: u64, slot: u32, text: &str) {
+        self.command(
+            node,
+            READER,
+            Command::Follow { topic_log: copy(slot), name: name(text, self.partition), client: 0 },
+        );
+        self.run();
+    }
+
+    /// Runs all nodes until none has anything to say.
+    fn run(&mut self) {
+        while self.turn() {}
+    }
+
+    /// Runs one turn of all nodes. Returns whether more has to follow.
+    fn turn(&mut self) -> bool {
+        let mut sent = Vec::new();
+        self.now = self.now + TURN;
+        for (node, shard) in &mut self.shards {
+            for (to, command) in turn(shard, Vec::new(), 1000, self.now) {
+                if let Command::SendToPeer(messages) = command {
+                    sent.push((*node, messages));
+                } else if let Command::Propose(proposals) = command {
+                    self.proposed.extend(proposals.into_iter().map(|(_, proposal)| proposal.in_sync));
+                } else if to == READER {
+                    self.read.entry(*node).or_default().push(command);
+                }
+            }
+        }
+        let is_busy = |shard: &Shard| shard.has_backlog() || shard.partitions.is_catching_up();
+        if sent.is_empty() && !self.shards.values().any(is_busy) {
+            return false;
+        }
+        for (node, messages) in sent {
+            if self.held == Some((node, messages.peer.node.0)) {
+                if self.passed == 0 {
+                    self.late.push((node, messages));
+                    continue;
+                }
+                self.passed -= 1;
+            }
+            self.transfer(node, messages);
+        }
+        true
+    }
+
+    fn transfer(&mut self, from: u64, messages: Box<PeerMessages>) {
+        self.sent.extend(decode(&messages).map(|message| (from, message)));
+        let (to, received) =
+            (messages.peer.node.0, PeerMessages { peer: replica(from), ..(*messages).clone() });
+        self.command(from, LINKS, Command::SentToPeer(messages));
+        self.command(to, LINKS, Command::FromPeer(Box::new(received)));
+    }
+
+    /// Lets the messages arrive that were held.
+    fn release(&mut self) {
+        self.held = None;
+        std::mem::take(&mut self.late).into_iter().for_each(|(from, messages)| self.transfer(from, messages));
+        self.run();
+    }
+
+    /// Positions that a topic log of [`READER`] got.
+    fn positions(&self, node: u64, slot: u32) -> Vec<(u64, u64)> {
+        let commands = self.read.get(&node).into_iter().flatten();
+        let got = commands.filter_map(|command| {
+            if let Command::Append { topic_log, message, .. } = command {
+                return (topic_log.slot == slot).then_some(message.position);
+            }
+            let Command::Lost { topic_log, to } = command else { return None };
+            (topic_log.slot == slot).then_some(*to)
+        });
+        got.map(|position| (position.generation.0, position.offset.0)).collect()
+    }
+
+    fn state(&self, node: u64, slot: u32) -> Option<TopicLogState> {
+        self.read.get(&node).into_iter().flatten().find_map(|command| {
+            let Command::Followed { topic_log, result, .. } = command else { return None };
+            result.ok().filter(|_| topic_log.slot == slot)
+        })
+    }
+}

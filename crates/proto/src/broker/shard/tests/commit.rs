@@ -1,0 +1,99 @@
+//! Publishes that wait for a leader, and commits.
+
+use super::*;
+use crate::broker::mail::command::PublishRequest;
+
+fn publish(number: u64) -> (ShardId, Command) {
+    (
+        READER,
+        Command::Publish(Box::new(PublishRequest {
+            number,
+            topic: topic().into(),
+            ..PublishRequest::default()
+        })),
+    )
+}
+
+#[test]
+fn leader_that_cannot_drop_a_silent_replica_sleeps() {
+    let routes = routes(1, 1, [(partition().0, PartitionFacts::of_two([1, 2].map(replica)))]);
+    let mut shard = shard(ShardConfig::default(), Arc::clone(&routes));
+    shard.command(RUNTIME, Command::Routes(routes), NOW);
+    for now in (0..10).map(|seconds| NOW + Duration::from_secs(seconds)) {
+        turn(&mut shard, Vec::new(), 0, now);
+        assert!(shard.next_tick().is_none_or(|at| at > now), "the shard never sleeps");
+    }
+}
+
+/// As after a change of the topic classes, while the message was in the tail.
+#[test]
+fn committed_message_of_a_topic_in_another_partition_is_a_gap_for_filters() {
+    let (mut shard, partition, topic) = (alone(ShardConfig::default()), partition().0, topic());
+    let moved = (0..)
+        .map(|n| format!("a.{n}"))
+        .find(|topic| ClassSet::default().partition_of(topic) != partition)
+        .unwrap();
+    let slot = shard.feeds().open(&name("a.>", partition)).unwrap();
+    for (number, topic) in (1..).zip([&topic, &moved, &topic]) {
+        shard.subscriptions().add_committed(partition, Offset(number), None, &entry(topic, number));
+    }
+    let log = &shard.logs[slot];
+    let step = shard.logs.next_step(log, log.position(Offset(1)), 1, NOW).unwrap();
+    assert_eq!((step.gap.map(|(to, _)| to.offset), step.message), (Some(Offset(2)), Some(2)));
+}
+
+/// Publishes to other partitions need them.
+#[test]
+fn publishes_without_a_leader_hold_no_reply_slots() {
+    let led_by = |epoch, leader| {
+        let facts = PartitionFacts::of_two([leader, 3].map(replica));
+        let facts = PartitionFacts {
+            min_in_sync: 1,
+            in_sync: vec![replica(leader)],
+            leader_epoch: epoch,
+            partition_epoch: epoch,
+            ..facts
+        };
+        (RUNTIME, Command::Routes(routes(1, epoch, [(partition().0, facts)])))
+    };
+    let mut shard = shard(ShardConfig::default(), routes(1, 0, []));
+    // The number of each late result, and 0 for each slot that is freed.
+    let mut answers = |commands| {
+        let answers = turn(&mut shard, commands, 2, NOW).into_iter().filter(|(to, _)| *to == READER).map(
+            |(_, command)| {
+                if let Command::PublishedLate(request) = &command {
+                    assert!(request.results[0].is_ok(), "{command:?}");
+                    return request.number;
+                }
+                assert_eq!(command, Command::PublishWaits);
+                0
+            },
+        );
+        answers.collect::<Vec<_>>()
+    };
+    answers(vec![led_by(1, 2)]);
+    (1..=3).for_each(|number| assert_eq!(answers(vec![publish(number)]), [0]));
+    assert_eq!(answers(vec![led_by(2, 1)]), [1, 2]);
+    assert_eq!(answers(Vec::new()), [3]);
+    answers(vec![led_by(3, 2)]);
+    mutations::activate(Some(Mutation::ReplySlotsHeld));
+    let held = answers(vec![publish(4)]);
+    mutations::activate(None);
+    assert!(held.is_empty(), "the mutation has no effect");
+}
+
+/// As when its replicas do not answer.
+#[test]
+fn publish_that_the_leader_does_not_answer_holds_no_reply_slot_for_long() {
+    let mut shard = shard(
+        ShardConfig::default(),
+        routes(1, 1, [(partition().0, PartitionFacts::of_two([2, 1].map(replica)))]),
+    );
+    let mut is_freed = |commands, ms| {
+        turn(&mut shard, commands, 10, NOW + Duration::from_millis(ms))
+            .contains(&(READER, Command::PublishWaits))
+    };
+    let link = (LINKS, Command::PeerLink { peer: replica(2), link: Some(1) });
+    assert!(!is_freed(vec![link, publish(1)], 0) && !is_freed(Vec::new(), 19));
+    assert!(is_freed(Vec::new(), 20));
+}

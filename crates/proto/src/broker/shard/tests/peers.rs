@@ -1,0 +1,71 @@
+//! Messages of other nodes while the topic classes change.
+
+use super::*;
+use crate::broker::mail::peer_message::ForwardedPublish;
+use crate::class::{Class, built_in};
+
+/// Classes that replace the default ones, and routes with them.
+fn later_classes() -> (ClassSet, (ShardId, Command)) {
+    let classes =
+        ClassSet::default().replaced_by(vec![Class { partitions: 1, ..built_in().pop().unwrap() }]).unwrap();
+    let routes = Routes::new(replica(1), 2, Some(Arc::new(classes.clone())), BTreeMap::new());
+    (classes, (RUNTIME, Command::Routes(Arc::new(routes))))
+}
+
+/// With the classes of its file, a node could take a partition for another one.
+#[test]
+fn messages_wait_until_the_classes_of_their_partitions_are_known() {
+    let mut shard =
+        shard(ShardConfig::default(), Arc::new(Routes::new(replica(1), 0, None, BTreeMap::new())));
+    shard.command(LINKS, Command::PeerLink { peer: replica(2), link: Some(1) }, NOW);
+    let (first, (second, second_routes)) = (ClassSet::default(), later_classes());
+    let ask = |classes: &ClassSet| {
+        from_peer(
+            2,
+            classes.partition_of("a"),
+            &PeerMessage::Replica(ReplicaMessage::Ask { generation: Generation(1), leader_epoch: 1 }),
+        )
+    };
+    let mut handled = |commands| {
+        turn(&mut shard, commands, 0, NOW)
+            .iter()
+            .filter(|(_, command)| matches!(command, Command::HandledFromPeer(_)))
+            .count()
+    };
+    assert_eq!(handled(vec![ask(&first)]), 0);
+    assert_eq!(handled(vec![(RUNTIME, Command::Routes(routes(1, 1, [])))]), 1);
+    // The second message has to wait for the first.
+    assert_eq!(handled(vec![ask(&second), ask(&first)]), 0);
+    assert_eq!(handled(vec![second_routes]), 2);
+}
+
+/// Its entry is in the tail of the replicas, and may still be committed.
+#[test]
+fn refused_publish_in_the_tail_has_an_unknown_outcome() {
+    let (partition, topic) = (partition().0, topic());
+    let routes = routes(1, 1, [(partition, PartitionFacts::of_two([1, 2].map(replica)))]);
+    let mut shard = shard(ShardConfig::default(), Arc::clone(&routes));
+    let mut sent = |commands| {
+        let mut sent = Vec::new();
+        for (_, command) in turn(&mut shard, commands, 100, NOW) {
+            if let Command::SendToPeer(messages) = command {
+                sent.extend(decode(&messages));
+                shard.command(LINKS, Command::SentToPeer(messages), NOW);
+            }
+        }
+        sent
+    };
+    sent(vec![
+        (RUNTIME, Command::Routes(routes)),
+        (LINKS, Command::PeerLink { peer: replica(2), link: Some(1) }),
+    ]);
+    let publish = PeerMessage::Publish(ForwardedPublish {
+        number: 7,
+        retry_of: None,
+        entry: Arc::new(entry(&topic, 1)),
+    });
+    let is_entry = |message: &PeerMessage| matches!(message, PeerMessage::Replica(ReplicaMessage::Entries { entries, .. }) if entries.len() == 1);
+    assert!(sent(vec![from_peer(2, partition, &publish)]).iter().any(is_entry));
+    let result = ForwardResult::Refused { code: ErrorCode::Offline as u16, is_definite: false };
+    assert_eq!(sent(vec![later_classes().1]), [PeerMessage::Published { number: 7, result }]);
+}

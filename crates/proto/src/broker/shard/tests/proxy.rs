@@ -1,0 +1,265 @@
+//! Nodes that follow the topic logs of other nodes.
+
+use super::*;
+
+#[test]
+fn message_crosses_once_however_many_topic_logs_have_it() {
+    let mut nodes = Nodes::new(2);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.publish(1, 1);
+    let topic = topic();
+    for (slot, text) in (0..).zip([&*topic, "a.*", "a.>"]) {
+        nodes.follow(2, slot, text);
+    }
+    nodes.sent.clear();
+    nodes.publish(1, 2);
+    nodes.publish(1, 3);
+    for slot in 0..3 {
+        assert_eq!(nodes.positions(2, slot), [(1, 1), (1, 2), (1, 3)], "topic log {slot}");
+        assert_eq!(nodes.state(2, slot).map(|state| state.head), Some(Offset(1)));
+    }
+    let is_delivery = |(_, message): &&(u64, PeerMessage)| matches!(message, PeerMessage::Delivered { .. });
+    assert_eq!(nodes.sent.iter().filter(is_delivery).count(), 2, "{:?}", nodes.sent);
+}
+
+/// As after a stall of their link.
+#[test]
+fn answer_comes_before_the_messages_although_many_others_wait() {
+    let mut nodes = Nodes::new(2);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.publish(1, 1);
+    let (partition, result) = (nodes.partition, ForwardResult::NotLeader);
+    (0..200_000).for_each(|number| {
+        nodes.shard(1).outbox.answer(NodeId(2), partition, PeerMessage::Published { number, result })
+    });
+    nodes.follow(2, 0, "a.*");
+    assert_eq!(nodes.positions(2, 0), [(1, 1)]);
+}
+
+#[test]
+fn readers_wait_until_the_partition_has_a_record() {
+    let mut nodes = Nodes::new(2);
+    let topic = topic();
+    nodes.follow(2, 0, &topic);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.publish(1, 1);
+    assert_eq!(nodes.positions(2, 0), [(1, 1)]);
+}
+
+#[test]
+fn readers_continue_when_replicas_move() {
+    let mut nodes = Nodes::new(3);
+    nodes.set_replicas(1, 1, &[1, 2]);
+    let topic = topic();
+    nodes.publish(1, 1);
+    for node in 1..=3 {
+        nodes.follow(node, 0, &topic);
+        nodes.follow(node, 1, "a.*");
+    }
+    nodes.publish(1, 2);
+    // Node 3 gets a replica, and node 1 loses its own.
+    nodes.set_replicas(2, 1, &[2, 1, 3]);
+    nodes.publish(2, 3);
+    nodes.set_replicas(3, 1, &[3, 2]);
+    nodes.publish(3, 4);
+    nodes.set_replicas(4, 1, &[2, 3]);
+    nodes.publish(2, 5);
+    for (node, slot) in [(1, 0), (2, 0), (3, 0), (1, 1), (2, 1), (3, 1)] {
+        let expected: Vec<_> = (1..=5).map(|offset| (1, offset)).collect();
+        assert_eq!(nodes.positions(node, slot), expected, "node {node}, topic log {slot}");
+    }
+}
+
+/// The leader has dropped its replica, as their link is down. Both reach the third node.
+#[test]
+fn replica_that_is_not_in_sync_is_not_read() {
+    let mut nodes = Nodes::new(3);
+    nodes.set_replicas(1, 1, &[1, 2, 3]);
+    let topic = topic();
+    nodes.follow(3, 0, &topic);
+    nodes.follow(3, 1, "a.*");
+    nodes.publish(1, 1);
+    nodes.set_link(1, 3, None);
+    nodes.set_in_sync(2, 1, &[1, 2], &[1, 2, 3]);
+    nodes.publish(1, 2);
+    assert_eq!([0, 1].map(|slot| nodes.positions(3, slot)), [(); 2].map(|()| vec![(1, 1), (1, 2)]));
+}
+
+/// The answer of the node that was followed before comes after that of the next one, and does not count as an
+/// answer to later requests.
+#[test]
+fn former_upstream_is_not_read() {
+    let history = || {
+        let mut nodes = Nodes::new(3);
+        nodes.set_replicas(1, 1, &[1, 3]);
+        nodes.held = Some((1, 2));
+        nodes.follow(2, 0, "a.*");
+        nodes.set_replicas(2, 1, &[3]);
+        nodes.publish(3, 1);
+        nodes.release();
+        nodes.publish(3, 2);
+        nodes.follow(2, 1, "a.>");
+        [0, 1].map(|slot| nodes.positions(2, slot))
+    };
+    check(history, &[(); 2].map(|()| vec![(1, 1), (1, 2)]), Mutation::FormerUpstreamRead);
+}
+
+/// Node 3 has the second message of node 1. Node 2, which it follows next, commits it later.
+#[test]
+fn message_that_another_replica_commits_later_is_not_repeated() {
+    let history = || {
+        let mut nodes = Nodes::new(3);
+        nodes.set_replicas(1, 1, &[1, 2]);
+        nodes.follow(3, 0, "a.*");
+        nodes.publish(1, 1);
+        (nodes.held, nodes.passed) = (Some((1, 2)), 1);
+        nodes.publish(1, 2);
+        nodes.set_link(1, 3, None);
+        nodes.run();
+        nodes.release();
+        nodes.publish(1, 3);
+        nodes.positions(3, 0)
+    };
+    check(history, &vec![(1, 1), (1, 2), (1, 3)], Mutation::OldMessagePassedOn);
+}
+
+/// A node that begins to follow a topic gets its history over several turns, so that clients of this one don't wait.
+#[test]
+fn history_for_another_node_is_sent_over_several_turns() {
+    const MESSAGES: u64 = 200;
+    let history = || {
+        let mut nodes = Nodes::new(2);
+        nodes.set_replicas(1, 1, &[1]);
+        (1..=MESSAGES).for_each(|number| nodes.publish(1, number));
+        nodes.shard(1).turn.config.turn_work_max = 100;
+        let topic = topic();
+        nodes.follow(2, 0, &topic);
+        let work = nodes.shard(1).stats().load(Stat::TurnWorkMax);
+        (nodes.positions(2, 0).len() as u64, work < 200)
+    };
+    check(history, &(MESSAGES, true), Mutation::WorkUnlimited);
+}
+
+#[test]
+fn node_that_lags_gets_all_messages() {
+    let history = || {
+        let mut nodes = Nodes::new(2);
+        nodes.set_replicas(1, 1, &[1]);
+        (1..=3).for_each(|number| nodes.publish(1, number));
+        nodes.follow(2, 0, "a.*");
+        nodes.positions(2, 0)
+    };
+    check(history, &vec![(1, 1), (1, 2), (1, 3)], Mutation::CaughtUpTooEarly);
+}
+
+/// Requests that wait would hold the reply slots that publishes to other partitions need.
+#[test]
+fn partition_out_of_reach_holds_no_reply_slots() {
+    let mut nodes = Nodes::new(2);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.publish(1, 1);
+    nodes.command(2, LINKS, Command::PeerLink { peer: replica(1), link: None });
+    let topic = topic();
+    nodes.follow(2, 0, &topic);
+    nodes.follow(2, 1, "a.*");
+    let refused = Err(ErrorCode::Offline);
+    let answers = |nodes: &Nodes| {
+        let commands = nodes.read[&2].iter();
+        let answers = commands.filter(
+            |command| matches!(command, Command::Followed { result, .. } if result.map(|_| ()) == refused),
+        );
+        answers.count()
+    };
+    assert_eq!(answers(&nodes), 2);
+    let is_reachable = |command: &Command| matches!(command, Command::Reachable { .. });
+    assert!(!nodes.read[&2].iter().any(is_reachable));
+    nodes.set_link(1, 2, Some(1));
+    nodes.run();
+    assert!(nodes.read[&2].iter().any(is_reachable));
+    nodes.follow(2, 0, &topic);
+    assert_eq!(nodes.positions(2, 0), [(1, 1)]);
+}
+
+#[test]
+fn refusal_of_the_upstream_reaches_the_readers() {
+    let history = || {
+        let mut nodes = Nodes::new(2);
+        nodes.set_replicas(1, 1, &[1]);
+        nodes.shard(1).turn.config.topics_max = 0;
+        nodes.follow(2, 0, "a.*");
+        let is_refused = |command: &Command| {
+            matches!(command, Command::Followed { result: Err(ErrorCode::TopicsMax), .. })
+        };
+        (nodes.read.values().flatten().any(is_refused), nodes.shards[&2].topics())
+    };
+    check(history, &(true, 0), Mutation::RefusalNotPassedOn);
+}
+
+/// A client that fills the topics of one node does not end the subscriptions of another.
+#[test]
+fn readers_continue_at_a_node_that_is_full() {
+    let history = || {
+        let mut nodes = Nodes::new(2);
+        nodes.set_replicas(1, 1, &[1, 2]);
+        let topic = topic();
+        nodes.follow(2, 0, &topic);
+        nodes.follow(2, 1, "a.*");
+        nodes.shard(1).turn.config.topics_max = 0;
+        nodes.set_replicas(2, 1, &[1]);
+        nodes.publish(1, 1);
+        [0, 1].map(|slot| nodes.positions(2, slot))
+    };
+    check(history, &[vec![(1, 1)], vec![(1, 1)]], Mutation::ContinuationRefused);
+}
+
+/// A message comes in each turn, and the leader commits it at once.
+#[test]
+fn replica_joins_while_messages_come_without_a_pause() {
+    let history = || {
+        let mut nodes = Nodes::new(2);
+        nodes.set_link(1, 2, None);
+        nodes.set_in_sync(1, 1, &[1], &[1, 2]);
+        nodes.publish(1, 1);
+        nodes.set_link(1, 2, Some(2));
+        for number in 2..100 {
+            nodes.store(1, entry(&topic(), number));
+            nodes.turn();
+        }
+        nodes.proposed.contains(&vec![replica(1), replica(2)])
+    };
+    check(history, &true, Mutation::JoinNotAwaited);
+}
+
+#[test]
+fn replica_catches_up_at_a_limited_rate() {
+    let history = || {
+        let mut nodes = Nodes::new(2);
+        nodes.set_in_sync(1, 1, &[1], &[1]);
+        for (number, topic) in (1..=2_000).zip(partition().1) {
+            nodes.store(1, Entry { body: vec![7; 400], ..entry(&topic, number) });
+        }
+        nodes.run();
+        let before = nodes.now;
+        nodes.set_in_sync(2, 1, &[1], &[1, 2]);
+        let is_state = |(_, message): &&(u64, PeerMessage)| {
+            matches!(message, PeerMessage::Replica(ReplicaMessage::State { .. }))
+        };
+        let chunks = nodes.sent.iter().filter(is_state).count() as u32;
+        assert!(chunks > 3, "{chunks} chunks");
+        // The last ones are not delayed, since commits wait for them.
+        nodes.now.since(before) >= Duration::from_millis(1) * chunks / 3
+    };
+    check(history, &true, Mutation::CatchUpUnlimited);
+}
+
+/// Its first message has the offset of an earlier one.
+#[test]
+fn readers_get_the_messages_of_a_new_generation() {
+    let mut nodes = Nodes::new(2);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.publish(1, 1);
+    nodes.follow(2, 0, "a.*");
+    nodes.set_replicas(2, 2, &[1]);
+    nodes.publish(1, 2);
+    assert_eq!(nodes.positions(2, 0), [(1, 1), (2, 0), (2, 1)]);
+}

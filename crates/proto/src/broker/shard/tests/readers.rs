@@ -1,0 +1,145 @@
+//! Shards that follow the topic logs of other shards.
+
+use super::*;
+use crate::broker::feed::lagging::HEAD_MAX;
+use crate::broker::feed::message_pool::MessagePool;
+use crate::broker::log::topic_log::Arrival;
+
+fn follow(slot: u32, name: TopicLogName, client: u32) -> (ShardId, Command) {
+    (READER, Command::Follow { topic_log: copy(slot), name, client })
+}
+
+/// For each message among these commands, its copy and its offset. Lost messages are errors.
+fn told(commands: Vec<(ShardId, Command)>) -> Vec<(u32, Result<u64, u64>)> {
+    let told = commands.into_iter().filter_map(|(_, command)| {
+        if let Command::Lost { topic_log, to } = command {
+            return Some((topic_log.slot, Err(to.offset.0)));
+        }
+        let Command::Append { topic_log, message, .. } = command else { return None };
+        Some((topic_log.slot, Ok(message.position.offset.0)))
+    });
+    told.collect()
+}
+
+/// How many messages pass the ring before that of a neighbour, after two publishes that match 2,000 filters of one client.
+fn sent_before_neighbour() -> usize {
+    let (mut shard, partition, quiet) = (alone(ShardConfig::default()), partition().0, topic());
+    let mut long_topics = (0..).map(|n| format!("t{n}{}", ".a".repeat(11)));
+    let flooded =
+        long_topics.find(|topic| shard.turn.config.classes.partition_of(topic) == partition).unwrap();
+    turn(&mut shard, vec![follow(0, name(&quiet, partition), 0)], 0, NOW);
+    for slot in 1..=2000 {
+        let levels = flooded
+            .split('.')
+            .enumerate()
+            .map(|(at, level)| if (slot << 1) >> at & 1 == 1 { "*" } else { level });
+        turn(
+            &mut shard,
+            vec![follow(slot, name(&levels.collect::<Vec<_>>().join("."), partition), 1)],
+            0,
+            NOW,
+        );
+    }
+    for (number, topic) in (1..).zip([&flooded, &flooded, &quiet]) {
+        store(&mut shard, entry(topic, number), NOW);
+        turn(&mut shard, Vec::new(), 0, NOW);
+    }
+    let sent: Vec<_> = (0..50).flat_map(|_| told(turn(&mut shard, Vec::new(), 100, NOW))).collect();
+    assert_eq!(sent.len(), 4001);
+    sent.iter().position(|(slot, _)| *slot == 0).unwrap()
+}
+
+#[test]
+fn clients_share_a_full_ring_round_robin() {
+    check(sent_before_neighbour, &(HEAD_MAX + 1), Mutation::RingNotShared);
+}
+
+/// All in one turn, as when a client subscribes twice with a cursor that is ahead, leaves, and comes back.
+#[test]
+fn shard_that_has_repeated_its_request_can_leave_and_follow_again() {
+    let (mut shard, name) = (alone(ShardConfig::default()), name(&topic(), partition().0));
+    let unfollow = (READER, Command::Unfollow { topic_log: copy(0), name: name.clone() });
+    let commands =
+        vec![follow(0, name.clone(), 0), follow(0, name.clone(), 0), unfollow, follow(1, name.clone(), 0)];
+    assert_eq!(
+        turn(&mut shard, commands, 0, NOW).iter().filter(|(_, command)| command.is_reply()).count(),
+        3
+    );
+    let readers = shard.logs[shard.logs.find_name(&name).unwrap()].readers();
+    assert_eq!(readers.iter().map(|cursor| cursor.topic_log).collect::<Vec<_>>(), [copy(1)]);
+}
+
+/// Its subscribers would not notice before the next message.
+#[test]
+fn reader_is_told_that_the_last_message_was_evicted() {
+    let (mut shard, partition) =
+        (alone(ShardConfig { messages_bytes_max: 0, ..ShardConfig::default() }), partition().0);
+    assert_eq!(
+        told(turn(
+            &mut shard,
+            vec![follow(0, name(&topic(), partition), 0), follow(1, name("a.*", partition), 0)],
+            100,
+            NOW
+        )),
+        []
+    );
+    let mut publish = |number: Option<u64>, free| {
+        number.into_iter().for_each(|number| store(&mut shard, entry(&topic(), number), NOW));
+        told(turn(&mut shard, Vec::new(), free, NOW))
+    };
+    assert_eq!(publish(Some(1), 100), [(0, Ok(1)), (1, Ok(1))]);
+    assert_eq!(publish(Some(2), 0), []);
+    assert_eq!(publish(None, 100), [(0, Err(2)), (1, Err(2))]);
+    assert_eq!(publish(Some(3), 100), [(0, Ok(3)), (1, Ok(3))]);
+}
+
+/// Opens a copy of a filter on another shard, which has answered.
+fn open_copy(shard: &mut Shard, filter: &str) -> TopicLogId {
+    let slot = shard.logs.open_copy(&name(filter, PartitionId::default()), READER, false, 1000).unwrap();
+    shard.logs[slot].followed(TopicLogState { generation: Generation(1), ..TopicLogState::default() });
+    shard.logs.id(slot)
+}
+
+fn arrival(offset: u64, prev: u64, body: &[u8]) -> Arrival<'_> {
+    Arrival {
+        position: Position::new(1, offset),
+        prev: Offset(prev),
+        ingress: NOW,
+        ttl_ms: 0,
+        topic: Some("a.1"),
+        body,
+    }
+}
+
+/// Of 200 filters, every other one is a message ahead.
+#[test]
+fn filters_at_different_messages_share_their_copies() {
+    let (mut shard, mut pool, mut lent) = (alone(ShardConfig::default()), MessagePool::default(), Vec::new());
+    for number in 0..200 {
+        let (id, body) = (open_copy(&mut shard, &format!("*.{number}")), [number as u8 % 2; 8000]);
+        shard.subscriptions().add_to_copy(id, arrival(1 + number % 2, 0, &body), NOW);
+        let (entry, delivery) = shard.logs.message(&shard.logs[id.slot], 0).unwrap();
+        lent.push(pool.lend(PartitionId::default(), true, entry, &delivery, NOW));
+        assert_eq!(lent.last().unwrap().body, body);
+    }
+    let copies: std::collections::BTreeSet<_> = lent.iter().map(Arc::as_ptr).collect();
+    assert_eq!((shard.logs.messages(), copies.len()), (2, 2));
+}
+
+/// Its home shard has evicted the last message, which it never sent.
+#[test]
+fn filter_keeps_earlier_messages_when_the_last_one_is_lost() {
+    let mut shard = alone(ShardConfig::default());
+    let id = open_copy(&mut shard, "a.*");
+    shard.subscriptions().add_to_copy(id, arrival(1, 0, b"x"), NOW);
+    shard.subscriptions().handle_lost(id, Position::new(1, 2));
+    let next = |shard: &Shard, cursor| {
+        let (log, cursor) = (&shard.logs[id.slot], Position::new(1, cursor));
+        let step = shard.logs.next_step(log, cursor, log.index_after(cursor), NOW).unwrap();
+        (step.gap.map(|(to, _)| to.offset), step.message)
+    };
+    assert_eq!(next(&shard, 0), (None, Some(0)));
+    assert_eq!(next(&shard, 1), (Some(Offset(2)), None));
+    shard.subscriptions().add_to_copy(id, arrival(3, 2, b"x"), NOW);
+    assert_eq!(next(&shard, 1), (Some(Offset(2)), Some(2)));
+}

@@ -1,0 +1,139 @@
+//! Replicas that catch up from a snapshot.
+
+use super::*;
+use crate::broker::mail::replica_message::{Retained, SnapshotChunk};
+use std::collections::BTreeSet;
+
+#[test]
+fn replica_that_gets_a_snapshot_in_chunks_equals_the_leader() {
+    catch_up(Offset(0));
+}
+
+#[test]
+fn replica_keeps_quiet_topics_although_the_leader_has_evicted_others() {
+    catch_up(Offset(19_000));
+}
+
+/// The leader has evicted a topic whose last message was at that offset.
+fn catch_up(evicted: Offset) {
+    const MESSAGES: u64 = 20_000;
+    let (mut nodes, (partition, topics)) = (Nodes::new(2), partition());
+    let topics: Vec<String> = topics.take(40).collect();
+    nodes.set_in_sync(1, 1, &[1], &[1]);
+    for number in 1..=MESSAGES {
+        // The first topic has one message.
+        let topic = &topics[if number == 50 { 0 } else { 1 + number as usize % (topics.len() - 1) }];
+        nodes.store(
+            1,
+            Entry {
+                producer: ProducerId(u128::from(number % 100)),
+                body: vec![7; 500],
+                ..entry(topic, number)
+            },
+        );
+    }
+    nodes.run();
+    nodes.shard(1).logs.note_evicted(partition, Position::new(1, evicted.0));
+    nodes.set_in_sync(2, 1, &[1], &[1, 2]);
+    let chunks = nodes
+        .sent
+        .iter()
+        .filter(|(_, message)| matches!(message, PeerMessage::Replica(ReplicaMessage::State { .. })));
+    assert!(chunks.count() > 3);
+    let messages = |shard: &Shard, topic: &str| {
+        let log = &shard.logs[shard.logs.find_topic(topic).unwrap()];
+        (log.first_index()..log.next_index())
+            .map(|index| (log.offset(index).unwrap(), log.prev(index).unwrap()))
+            .collect::<Vec<_>>()
+    };
+    for topic in &topics {
+        let [leader, replica] = [1, 2].map(|node| messages(&nodes.shards[&node], topic));
+        assert!(
+            !leader.is_empty()
+                && leader.iter().map(|(offset, _)| offset).eq(replica.iter().map(|(offset, _)| offset)),
+            "{topic}"
+        );
+    }
+    let [leader, replica] = [1, 2].map(|node| {
+        nodes.shards[&node].committed_after(partition, Offset(0)).into_iter().collect::<BTreeSet<_>>()
+    });
+    assert!(leader.len() as u64 == MESSAGES && leader == replica, "the sequence numbers differ");
+    // The leader may have evicted messages of the quiet topic between two chunks.
+    nodes.publish(1, MESSAGES + 1);
+    assert_eq!(
+        messages(&nodes.shards[&2], &topics[0]).last(),
+        Some(&(Offset(MESSAGES + 1), evicted.max(Offset(50))))
+    );
+}
+
+/// The home shard of a replica whose leader is node 1.
+fn replica_shard() -> (Shard, PartitionId) {
+    let (partition, facts) = (partition().0, PartitionFacts::of_two([1, 2].map(replica)));
+    let mut shard =
+        shard(ShardConfig { search_step: 1, ..ShardConfig::default() }, routes(2, 1, [(partition, facts)]));
+    shard.partitions.open_is_proxy(partition, &shard.turn);
+    (shard, partition)
+}
+
+/// Receives a chunk that has only its last message, and does not apply it yet.
+fn receive_chunk(shard: &mut Shard, partition: PartitionId, (from, to): (u64, u64)) {
+    let retained =
+        vec![Retained { offset: Offset(to), prev: Offset(to - 1), entry: Arc::new(entry(&topic(), 0)) }];
+    let part = SnapshotChunk { from: Offset(from), to: Offset(to), retained, ..SnapshotChunk::default() };
+    let message = ReplicaMessage::State { generation: Generation(1), leader_epoch: 1, part };
+    shard.partitions().handle_replica_message(partition, replica(1), message, NOW);
+}
+
+/// They were on their way while the next leader sent its snapshot.
+#[test]
+fn entries_of_an_earlier_leader_do_not_continue_the_snapshot_of_the_next() {
+    let (mut shard, partition) = replica_shard();
+    let (generation, part) = (Generation(1), SnapshotChunk { to: Offset(7), ..SnapshotChunk::default() });
+    for (from, message) in [
+        (3, ReplicaMessage::Open { generation, leader_epoch: 1, commit: Offset(0), entries: Vec::new() }),
+        (1, ReplicaMessage::State { generation, leader_epoch: 2, part }),
+        (
+            3,
+            ReplicaMessage::Entries {
+                commit: Offset(10),
+                entries: std::iter::repeat_with(Arc::default).take(10).collect(),
+            },
+        ),
+    ] {
+        shard.partitions().handle_replica_message(partition, replica(from), message, NOW);
+    }
+    assert_eq!(shard.replicas().next().map(|(_, replication)| replication.end()), Some(Offset(7)));
+}
+
+/// The offsets of the messages that a filter matches, each with that of the one before.
+fn matches(shard: &mut Shard, slot: u32) -> Vec<(u64, u64)> {
+    while shard.logs.is_searching() {
+        shard.subscriptions().after_commits();
+    }
+    shard.logs[slot].matches().map(|matched| (matched.offset.0, matched.prev.0)).collect()
+}
+
+#[test]
+fn filter_opened_before_a_chunk_is_applied_gets_its_messages() {
+    let (mut shard, partition) = replica_shard();
+    receive_chunk(&mut shard, partition, (0, 1));
+    shard.commit_partition(partition, false, NOW);
+    receive_chunk(&mut shard, partition, (1, 2));
+    let slot = shard.feeds().open(&name("a.>", partition)).unwrap();
+    // The topic is compared with the filter before it has its second message.
+    shard.subscriptions().after_commits();
+    shard.commit_partition(partition, false, NOW);
+    assert_eq!(matches(&mut shard, slot), [(1, 0), (2, 1)]);
+}
+
+/// The replica was away while messages were evicted.
+#[test]
+fn new_filter_knows_what_is_missing_between_the_messages_of_a_topic() {
+    let (mut shard, partition) = replica_shard();
+    for chunk in [(0, 1), (1, 5)] {
+        receive_chunk(&mut shard, partition, chunk);
+        shard.commit_partition(partition, false, NOW);
+    }
+    let slot = shard.feeds().open(&name("a.>", partition)).unwrap();
+    assert_eq!(matches(&mut shard, slot), [(1, 0), (5, 4)]);
+}

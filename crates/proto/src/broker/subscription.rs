@@ -1,0 +1,280 @@
+//! [`Subscriptions`]: starts and ends the cursors of clients in topic logs, and decides what each of them gets next.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `start` | lets a subscription wait until the state of its topic logs is known, and then places its cursors |
+//! | `fan_out` | adds messages to topic logs, and wakes their subscribers |
+//! | `delivery` | decides between message, gap, conflation and disconnect, and moves the cursor once that was sent |
+//! | `prefetch` | loads what the next messages need into the processor's cache |
+
+pub(crate) mod delivery;
+mod fan_out;
+pub(crate) mod prefetch;
+mod start;
+
+pub(crate) use start::partitions_of;
+
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{ClientSlot, LogSlot, SubIndex, Turn, work};
+use crate::broker::clients::cursors::SubState;
+use crate::broker::clients::{Client, Clients, ClientsState};
+use crate::broker::feed::{Feeds, FeedsState};
+use crate::broker::log::Logs;
+use crate::broker::log::topic_log::{SubscriberRef, TopicLog};
+use crate::broker::mail::Outbox;
+use crate::broker::partition::{Partitions, PartitionsState};
+use crate::broker::trace::Trace;
+use crate::broker::trace::history::{Event, Send};
+use crate::broker::trace::latency::Tracing;
+use crate::broker::trace::why::Ending;
+use crate::class::{ClassSet, PartitionId};
+use crate::ids::ConnectionId;
+use multibeam_wire::{CloseCode, SubscriptionId};
+use std::collections::BTreeSet;
+
+/// The state that [`Subscriptions`] works on. The cursors themselves are in the rows of their clients.
+#[derive(Debug, Default)]
+pub(crate) struct SubscriptionsState {
+    /// Subscriptions that wait for the state of a topic log.
+    waiting: BTreeSet<(LogSlot, SubscriberRef)>,
+    /// Subscriptions that resume past the end of a partition. They are refused after the commits of the turn, if that is still so.
+    ahead: Vec<(ConnectionId, SubscriptionId)>,
+    /// Set while the commits of the turn are known, so that such a subscription is refused at once.
+    is_end_final: bool,
+    /// A topic log whose subscribers were not woken for its last messages. Consecutive messages wake them only once.
+    unwoken: Option<LogSlot>,
+    /// Buffer for the filters that match a message.
+    matching: Vec<LogSlot>,
+    /// The deliveries to a member of a group that its socket has just accepted.
+    sent_to_member: Vec<Send>,
+}
+
+/// Learns how subscriptions begin and end. This is how presence and groups hear of it.
+pub(crate) trait Observer {
+    /// A subscription has joined a topic log, or is about to leave it.
+    fn handle_presence(
+        &mut self,
+        turn: &mut Turn,
+        log: &TopicLog,
+        client: (ConnectionId, &Client),
+        id: SubscriptionId,
+        has_joined: bool,
+    );
+
+    /// A subscription of a member of a group ends. With `None`, all its subscriptions do.
+    fn handle_member_left(
+        &mut self,
+        turn: &Turn,
+        client: (ConnectionId, &mut Client),
+        id: Option<SubscriptionId>,
+    );
+}
+
+/// The subscriptions of a shard, with the owners that they use.
+pub(crate) struct Subscriptions<'a> {
+    pub(crate) state: &'a mut SubscriptionsState,
+    pub(crate) observer: &'a mut dyn Observer,
+    pub(crate) turn: &'a mut Turn,
+    pub(crate) trace: &'a mut Trace,
+    pub(crate) logs: &'a mut Logs,
+    pub(crate) outbox: &'a mut Outbox,
+    pub(crate) partitions: &'a mut PartitionsState,
+    pub(crate) feeds: &'a mut FeedsState,
+    pub(crate) clients: &'a mut ClientsState,
+}
+
+impl SubscriptionsState {
+    pub(crate) fn take_sent_to_member(&mut self) -> Vec<Send> {
+        std::mem::take(&mut self.sent_to_member)
+    }
+
+    pub(crate) fn invariants(&self, clients: &ClientsState, logs: &Logs, turn: &Turn) {
+        let mut count = 0;
+        for id in clients.ids() {
+            let client = &clients[id.slot];
+            for (index, sub) in client.cursors.iter() {
+                count += 1;
+                let (log, subscriber) = (&logs[sub.log], SubscriberRef { client: id.slot, sub: index });
+                assert_eq!(
+                    log.subscribers.get(sub.subscriber as usize),
+                    Some(&subscriber),
+                    "{:?} is not in {}",
+                    sub.id,
+                    log.text
+                );
+                assert_eq!(self.waiting.contains(&(sub.log, subscriber)), sub.is_waiting(), "{:?}", sub.id);
+                if let SubState::Active { next_index, .. } = sub.state {
+                    // A copy can get messages that are before the cursor.
+                    let has_all = next_index >= log.next_index() || sub.cursor >= log.last();
+                    assert!(
+                        has_all || sub.is_pending() || client.is_blocked,
+                        "{:?} has messages but is not pending",
+                        sub.id
+                    );
+                }
+            }
+        }
+        assert_eq!(count, turn.stats.load(Stat::Subscriptions), "subscriptions are miscounted");
+    }
+}
+
+impl Subscriptions<'_> {
+    #[inline]
+    fn partitions(&mut self) -> Partitions<'_> {
+        Partitions {
+            state: self.partitions,
+            turn: self.turn,
+            trace: self.trace,
+            logs: self.logs,
+            outbox: self.outbox,
+        }
+    }
+
+    #[inline]
+    fn feeds(&mut self) -> Feeds<'_> {
+        Feeds {
+            state: self.feeds,
+            turn: self.turn,
+            logs: self.logs,
+            outbox: self.outbox,
+            partitions: self.partitions,
+        }
+    }
+
+    /// Closes a client, unless it is closing already. It still gets its queued answers.
+    pub(crate) fn close(&mut self, id: ConnectionId, code: CloseCode) {
+        if self.clients.begin_close(id.slot, code) {
+            self.end_all(id);
+        }
+    }
+
+    /// Removes a client whose connection is gone.
+    pub(crate) fn remove_client(&mut self, id: ConnectionId) {
+        self.end_all(id);
+        self.feeds.forget_client(id.slot);
+        self.logs.forget_client(id.slot);
+        if self.clients[id.slot].tracing != Tracing::None {
+            self.trace.latencies().cancel(id, None);
+        }
+        if let Some(client) =
+            (Clients { state: self.clients, turn: self.turn, outbox: self.outbox }).remove(id)
+        {
+            let (ending, sent, acked) =
+                (client.ending().unwrap_or(Ending::Broken), client.window.sent(), client.window.acked());
+            self.trace.record_event(
+                id,
+                self.turn.now,
+                Event::Closed { client: client.info(), ending, sent, acked },
+            );
+        }
+    }
+
+    /// Ends all subscriptions of a client.
+    pub(crate) fn end_all(&mut self, id: ConnectionId) {
+        self.end_membership(id, None);
+        self.clients[id.slot].requests.withdraw(None);
+        self.clients[id.slot].cursors.clear_pending();
+        while let Some(last) = self.clients[id.slot].cursors.end().checked_sub(1) {
+            let client = &mut self.clients[id.slot];
+            client.cursors[last].request().into_iter().for_each(|request| client.requests.finish(request));
+            self.leave(id, last, true);
+        }
+    }
+
+    /// Ends one subscription, in all its partitions.
+    pub(crate) fn end(&mut self, id: ConnectionId, subscription: SubscriptionId) {
+        self.end_membership(id, Some(subscription));
+        self.clients[id.slot].requests.withdraw(Some(subscription));
+        while let Some(index) = self.find(id.slot, subscription, |_| true) {
+            self.leave(id, index, false);
+        }
+    }
+
+    /// Takes one partition from the subscription of a member of a group, if it has that partition.
+    pub(crate) fn end_partition(
+        &mut self,
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        partition: PartitionId,
+    ) {
+        if let Some(index) = self.find(id.slot, subscription, |log| log.partition == partition) {
+            self.clients[id.slot].requests.answer_again(subscription);
+            self.leave(id, index, false);
+            self.clients.touch(id.slot);
+        }
+    }
+
+    fn end_membership(&mut self, id: ConnectionId, subscription: Option<SubscriptionId>) {
+        let client = &mut self.clients[id.slot];
+        if client.is_in_group {
+            self.observer.handle_member_left(self.turn, (id, client), subscription);
+        }
+    }
+
+    fn find(
+        &self,
+        client: ClientSlot,
+        subscription: SubscriptionId,
+        matches: impl Fn(&TopicLog) -> bool,
+    ) -> Option<SubIndex> {
+        self.clients[client]
+            .cursors
+            .with_id(subscription)
+            .find(|(_, sub)| matches(&self.logs[sub.log]))
+            .map(|(index, _)| index)
+    }
+
+    /// Removes a cursor from its topic log.
+    fn leave(&mut self, id: ConnectionId, index: SubIndex, is_by_close: bool) {
+        let (client, subscriber) =
+            (&mut self.clients[id.slot], SubscriberRef { client: id.slot, sub: index });
+        let sub = client.cursors.remove(index);
+        let log = &mut self.logs[sub.log];
+        self.observer.handle_presence(self.turn, log, (id, client), sub.id, false);
+        if client.tracing == Tracing::Send && self.trace.latencies().cancel(id, Some(index)) {
+            client.tracing = Tracing::None;
+        }
+        self.turn.work += work::SUBSCRIPTION;
+        self.turn.stats.sub(Stat::Subscriptions, u64::from(!id.is_internal()));
+        if !self.state.waiting.remove(&(sub.log, subscriber)) {
+            let (text, partition, last_sent) = (log.text.clone(), log.partition, client.window.sent());
+            self.trace.record_event(
+                id,
+                self.turn.now,
+                Event::Left { sub: index, text, partition, to: sub.cursor, last_sent, is_by_close },
+            );
+        }
+        assert_eq!(
+            log.subscribers.swap_remove(sub.subscriber as usize),
+            subscriber,
+            "{} has another subscriber there",
+            log.text
+        );
+        if let Some(moved) = log.subscribers.get(sub.subscriber as usize) {
+            self.clients[moved.client].cursors[moved.sub].subscriber = sub.subscriber;
+        }
+        if log.subscribers.is_empty() {
+            log.subscribers = smallvec::SmallVec::new();
+            self.feeds().release(sub.log);
+        }
+    }
+
+    /// Removes the topic logs that a change of the classes has moved to other partitions. A moved topic begins anew in a later
+    /// generation, so its subscribers are closed: they reconnect, resume, and get a gap for what they have missed.
+    pub(crate) fn remove_moved(&mut self, before: &ClassSet) {
+        let moved: Vec<_> = self.logs.moved(before).into_iter().map(|slot| self.logs.id(slot)).collect();
+        for id in &moved {
+            while let Some(subscriber) =
+                self.logs.slot(*id).and_then(|slot| self.logs[slot].subscribers.first())
+            {
+                self.close(self.clients.id(subscriber.client), CloseCode::TopicsMoved);
+            }
+        }
+        for id in moved {
+            // It may have been removed with its last subscriber.
+            if let Some(slot) = self.logs.slot(id) {
+                self.feeds().remove_moved(slot);
+            }
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Fan-out: adds messages to topic logs, and tells their subscribers and readers.
+//!
+//! Waking a subscriber only marks its cursor as pending, and nothing is copied for it. Readers are served before the next message is
+//! added, which could evict this one.
+
+use super::Subscriptions;
+use crate::broker::base::entry::Entry;
+use crate::broker::base::{ClientSlot, LogSlot, work};
+use crate::broker::log::topic_log::Arrival;
+use crate::broker::partition::replication::{Retained, SnapshotChunk};
+use crate::broker::trace::latency::{Sample, Stage, Timed, Tracing};
+use crate::class::PartitionId;
+use crate::ids::TopicLogId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{Generation, Offset, Position};
+use smol_str::SmolStr;
+
+impl Subscriptions<'_> {
+    /// Adds a committed message to the logs of its topic and of matching filters. `prev` is the message before it in its topic, if
+    /// this node may have missed that.
+    pub(crate) fn add_committed(
+        &mut self,
+        partition: PartitionId,
+        offset: Offset,
+        prev: Option<Offset>,
+        entry: &Entry,
+    ) {
+        let Some(slot) = self.partitions().log_for(partition, offset, entry) else {
+            // Its topic has moved to another partition. Subscribers of filters get a gap instead.
+            return self.add_to_filters(partition, offset, &entry.topic, None);
+        };
+        if self.partitions().append_to_log(slot, offset, prev, entry) {
+            self.notify(slot);
+            self.begin_sample(slot, None, self.turn.now);
+            self.add_to_filters(
+                partition,
+                offset,
+                &entry.topic,
+                Some((self.logs.id(slot), self.logs[slot].next_index() - 1)),
+            );
+            self.logs.keep_within_budget();
+        }
+    }
+
+    /// `stored` is the log that has the message, and its index there.
+    fn add_to_filters(
+        &mut self,
+        partition: PartitionId,
+        offset: Offset,
+        topic: &str,
+        stored: Option<(TopicLogId, u64)>,
+    ) {
+        let mut matching = std::mem::take(&mut self.state.matching);
+        self.turn.work += self.logs.find_filters(topic, partition, &mut matching);
+        for filter in matching.drain(..) {
+            if self.logs.add_to_filter(filter, offset, stored) {
+                self.notify(filter);
+                if stored.is_some() {
+                    self.turn.work += work::MATCH;
+                    self.begin_sample(filter, Some(topic), self.turn.now);
+                }
+            }
+        }
+        self.state.matching = matching;
+    }
+
+    /// Applies a chunk of the leader's snapshot. Subscribers get gaps for the messages that the leader had evicted.
+    pub(crate) fn add_chunk(&mut self, partition: PartitionId, chunk: &SnapshotChunk) {
+        for (slot, lost) in self.partitions().begin_chunk(partition, chunk) {
+            self.logs.lose(slot, lost);
+            self.notify_lost(slot);
+        }
+        for Retained { offset, prev, entry } in &chunk.retained {
+            self.add_committed(partition, *offset, Some(*prev), entry);
+        }
+        self.partitions().end_chunk(partition, chunk);
+    }
+
+    /// Begins a new generation of a partition. All its messages are lost, and its subscribers get a gap.
+    pub(crate) fn begin_generation(&mut self, partition: PartitionId, generation: Generation) {
+        for slot in self.logs.of_partition(partition, false, 0).collect::<Vec<_>>() {
+            // A refused subscription to an earlier one of these logs may have removed it.
+            let Some(log) = self.logs.at(slot) else { continue };
+            if log.is_idle() {
+                self.logs.remove(slot);
+                continue;
+            }
+            let was_unknown = log.is_searched || !log.has_state();
+            self.logs.restart(slot, generation);
+            if was_unknown {
+                self.start_waiting(slot, Ok(()));
+            }
+            self.notify_lost(slot);
+        }
+        // Subscribers of proxied logs may have waited for the replica.
+        self.feeds.begin_switch(partition);
+    }
+
+    /// Adds the next message to a copy. `stored_at` is when the log that it follows got the message.
+    pub(crate) fn add_to_copy(&mut self, id: TopicLogId, arrival: Arrival<'_>, stored_at: Time) {
+        if let Some(slot) = self.feeds().find_copy(id)
+            && self.feeds().append(slot, arrival)
+        {
+            self.begin_sample(slot, arrival.topic.filter(|_| self.logs[slot].filter), stored_at);
+            self.logs.keep_within_budget();
+            self.notify(slot);
+        }
+    }
+
+    /// The log that a copy follows has lost its messages up to a position.
+    pub(crate) fn handle_lost(&mut self, id: TopicLogId, to: Position) {
+        if let Some(slot) = self.feeds().find_copy(id) {
+            self.feeds().lose(slot, to);
+            self.notify_lost(slot);
+        }
+    }
+
+    /// A message for a copy had to wait for the share of the client `current`. Switches to the share of the subscriber with the
+    /// fewest subscriptions, which is served most often.
+    pub(crate) fn choose_share(&mut self, id: TopicLogId, current: ClientSlot) {
+        let Some(slot) = self.logs.slot(id) else { return };
+        let subscribers = &self.logs[slot].subscribers;
+        self.turn.work += work::of_subscribers(subscribers.len());
+        let clients = subscribers.iter().map(|subscriber| subscriber.client);
+        if let Some(client) =
+            clients.min_by_key(|client| (self.clients[*client].cursors.end(), *client != current))
+            && client != current
+            && !mutations::on(Mutation::TurnsOfFirstClient)
+        {
+            self.feeds().use_share_of(slot, client);
+        }
+    }
+
+    /// Sends a new message to the readers of a topic log. Its subscribers are woken after the last of consecutive messages.
+    fn notify(&mut self, slot: LogSlot) {
+        self.turn.work += work::of_subscribers(self.logs[slot].subscribers.len());
+        if let Some(other) = self.state.unwoken.replace(slot).filter(|other| *other != slot) {
+            self.wake(other);
+        }
+        self.feeds().send_appended(slot);
+    }
+
+    /// Tells the subscribers and readers of a topic log, if it still exists, that messages are lost or that a new generation has begun.
+    pub(super) fn notify_lost(&mut self, slot: LogSlot) {
+        if let Some(log) = self.logs.at(slot) {
+            self.turn.work += work::of_subscribers(log.subscribers.len());
+            self.wake(slot);
+            self.feeds().send_lost(slot);
+        }
+    }
+
+    /// Wakes the subscribers of the log that got the last message. Called at the end of a turn.
+    pub(crate) fn wake_last(&mut self) {
+        if let Some(slot) = self.state.unwoken.take() {
+            self.wake(slot);
+        }
+    }
+
+    /// Wakes the subscribers of a topic log, if it still exists.
+    fn wake(&mut self, slot: LogSlot) {
+        for subscriber in self.logs.at(slot).map_or(&[][..], |log| &log.subscribers) {
+            self.clients.wake(*subscriber);
+        }
+    }
+
+    /// Begins to measure the latency of the last message of a topic log for one subscriber, which is chosen round-robin. The log of a
+    /// filter needs the `topic`.
+    fn begin_sample(&mut self, slot: LogSlot, topic: Option<&str>, stored_at: Time) {
+        let log = &self.logs[slot];
+        let subscriber = match log.subscribers[..] {
+            [] => return,
+            [only] => only,
+            ref subscribers => subscribers[log.next_index() as usize % subscribers.len()],
+        };
+        let (connection, client) = (self.clients.id(subscriber.client), &mut self.clients[subscriber.client]);
+        let (sub, partition, position) = (&client.cursors[subscriber.sub], log.partition, log.last());
+        if client.tracing == Tracing::None
+            && self.trace.includes(&log.text)
+            && !sub.is_waiting()
+            && sub.cursor < position
+            && let Some(vacancy) = self.trace.latencies().vacancy(subscriber.client)
+        {
+            client.tracing = Tracing::Send;
+            let (topic, client) =
+                (topic.map_or_else(|| log.text.clone(), SmolStr::new), client.producer().into());
+            let message =
+                Timed { stage: Stage::Stored, us: 0, ended: stored_at, partition, position, topic, client };
+            *vacancy = Some(Sample { connection, sub: subscriber.sub, frame: None, message });
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Prefetches what the next messages need, for several messages at a time.
+//!
+//! A topic log refers to its frames, and those refer to their buffers. Each pass follows one of these references for all messages, so
+//! that the cache misses of a pass overlap.
+
+use super::Subscriptions;
+use crate::broker::base::LogSlot;
+use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
+use crate::broker::clients::ClientsState;
+use crate::broker::log::Logs;
+use crate::broker::log::frames::Frames;
+use crate::broker::mail::command::Command;
+
+/// Publishes whose topic logs are prefetched together.
+pub(crate) const GROUP: usize = 16;
+
+/// Prefetches for commands that will be handled next.
+pub(crate) fn prefetch_commands<'a>(
+    logs: &Logs,
+    clients: &ClientsState,
+    commands: impl Iterator<Item = &'a Command> + Clone,
+) {
+    for command in commands.clone() {
+        if let Command::Append { topic_log, message, .. } = command {
+            logs.prefetch(topic_log.slot);
+            prefetch(&**message);
+        } else if let Command::Publish(request) | Command::Published(request) = command {
+            prefetch(&**request);
+        }
+    }
+    for command in commands.clone() {
+        if let Command::Append { message, .. } = command {
+            prefetch_bytes(message.body.as_ptr(), message.body.len());
+        } else if let Command::Publish(request) = command {
+            logs.prefetch_topic(&request.topic);
+            prefetch_bytes(request.body.as_ptr(), request.body.len());
+        }
+    }
+    let slot = |command: &Command| {
+        if let Command::Append { topic_log, .. } = command { Some(topic_log.slot) } else { None }
+    };
+    prefetch_appends(logs, clients, commands.filter_map(slot));
+}
+
+impl Subscriptions<'_> {
+    /// Prefetches the topic logs that will get a message with the commits of this turn, if there are at least `count_min` of them.
+    #[inline]
+    pub(crate) fn prefetch_expected(&mut self, count_min: usize) {
+        let expected = self.partitions.expected();
+        if expected.len() >= count_min {
+            prefetch_appends(self.logs, self.clients, expected.iter().copied());
+            expected.clear();
+        }
+    }
+}
+
+fn prefetch_appends(logs: &Logs, clients: &ClientsState, slots: impl Iterator<Item = LogSlot> + Clone) {
+    let logs = slots.filter_map(|slot| logs.at(slot));
+    for log in logs.clone() {
+        log.frames().into_iter().for_each(prefetch);
+        log.subscribers.first().into_iter().for_each(|subscriber| clients.prefetch(subscriber.client));
+        log.prefetch_readers();
+    }
+    for log in logs {
+        log.frames().into_iter().for_each(Frames::prefetch_push);
+        log.readers().first().into_iter().for_each(prefetch);
+    }
+}

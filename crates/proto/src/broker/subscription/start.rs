@@ -1,0 +1,454 @@
+//! Start of subscriptions. A subscription joins its topic logs at once, waits until the state of all of them is known, and then starts
+//! with one answer.
+//!
+//! Refusing a subscription can remove topic logs and other cursors. So the functions here that take a slot accept an empty one.
+
+use super::Subscriptions;
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{LogSlot, SubIndex, work};
+use crate::broker::clients::cursors::{StartKind, Sub, SubState, Waiting};
+use crate::broker::clients::requests::Answer;
+use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
+use crate::broker::log::{TopicLogName, TopicLogState};
+use crate::broker::trace::history::Event;
+use crate::class::{ClassSet, PartitionId};
+use crate::ids::{ConnectionId, TopicLogId};
+use crate::mutations::{self, Mutation};
+use multibeam_wire::{
+    ErrorCode, Offset, Outcome, Position, Start, Subscribe, SubscriptionId, SystemStart, TopicFilter,
+    TopicName, limits,
+};
+use smol_str::SmolStr;
+
+/// One topic log of a subscription, and where the subscription starts in it.
+pub(crate) struct Part {
+    name: TopicLogName,
+    start: StartKind,
+    cursor: Position,
+}
+
+impl Part {
+    /// A part that resumes after `cursor`, or starts as `otherwise` says if there is none.
+    fn resuming(name: TopicLogName, cursor: Option<Position>, otherwise: StartKind) -> Self {
+        Self {
+            name,
+            start: if cursor.is_some() { StartKind::After } else { otherwise },
+            cursor: cursor.unwrap_or_default(),
+        }
+    }
+}
+
+/// The partitions of a topic or filter. Filters of ordinary clients leave out the unicast classes.
+pub(crate) fn partitions_of(
+    classes: &ClassSet,
+    text: &str,
+    with_unicast: bool,
+) -> Result<Vec<PartitionId>, ErrorCode> {
+    if !TopicFilter::has_wildcard(text) {
+        TopicName::check(text).map_err(|_| ErrorCode::TopicInvalid)?;
+        return Ok(vec![classes.partition_of(text)]);
+    }
+    TopicFilter::check(text).map_err(|_| ErrorCode::FilterInvalid)?;
+    let partitions: Vec<PartitionId> = if with_unicast {
+        classes.partitions_with_unicast(text).take(limits::PARTS_MAX + 1).collect()
+    } else {
+        classes.partitions_of_filter(text).take(limits::PARTS_MAX + 1).collect()
+    };
+    match partitions.len() {
+        0 => Err(ErrorCode::FilterMatchesNothing),
+        1..=limits::PARTS_MAX => Ok(partitions),
+        _ => Err(ErrorCode::FilterTooWide),
+    }
+}
+
+/// Whether a subscription resumes past the messages that a copy has, so that only a later reply can show whether they exist.
+fn is_undecided(log: &TopicLog, sub: &Sub) -> bool {
+    sub.resumes_at() > Some(log.head()) && sub.waiting().is_some_and(|waiting| waiting.replies_needed > 0)
+}
+
+impl Subscriptions<'_> {
+    /// The topic logs of a subscription without a group.
+    pub(crate) fn parts(
+        &self,
+        subscribe: &Subscribe<'_>,
+        with_unicast: bool,
+    ) -> Result<Vec<Part>, ErrorCode> {
+        let partitions = partitions_of(&self.turn.config.classes, subscribe.topic, with_unicast)?;
+        let filter = TopicFilter::has_wildcard(subscribe.topic);
+        // A long name is shared with the log of its topic.
+        let known = self.logs.find_topic(subscribe.topic);
+        let text = known.map_or_else(|| SmolStr::new(subscribe.topic), |slot| self.logs[slot].text.clone());
+        let part = |partition: PartitionId| {
+            let (start, cursor) = match subscribe.start {
+                Start::New => (StartKind::New, Position::default()),
+                Start::Last => (StartKind::Last, Position::default()),
+                Start::First => (StartKind::First, Position::default()),
+                Start::After(position) if !filter => (StartKind::After, position),
+                Start::AfterEach(cursors) if filter => {
+                    let known = cursors.iter().find(|cursor| cursor.partition == partition.number());
+                    let mut cursor = known.map(|known| known.position).unwrap_or_default();
+                    cursor.offset.0 += u64::from(mutations::on(Mutation::FilterCursorAhead));
+                    (StartKind::After, cursor)
+                }
+                Start::After(_) | Start::AfterEach(_) | Start::Group(_) => {
+                    return Err(ErrorCode::CursorMismatch);
+                }
+            };
+            Ok(Part { name: TopicLogName { text: text.clone(), partition, filter }, start, cursor })
+        };
+        partitions.into_iter().map(part).collect()
+    }
+
+    /// Adds a subscription to all these topic logs, or to none. `request` is `None` for the system subscription.
+    pub(crate) fn add(
+        &mut self,
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        request: Option<RequestNumber>,
+        parts: Vec<Part>,
+    ) -> Result<(), ErrorCode> {
+        for part in parts {
+            self.join(id, subscription, &part, (request, false))?;
+        }
+        self.start(id, subscription)
+    }
+
+    /// Adds the system subscription, if the client asks for it and a class is configured for it.
+    pub(crate) fn add_system(&mut self, id: ConnectionId, start: SystemStart) {
+        let Some(class) = self.turn.config.classes.on_connect() else { return };
+        let cursor = match start {
+            SystemStart::None => return,
+            SystemStart::New => None,
+            SystemStart::After(position) => {
+                Some(position).filter(|_| !mutations::on(Mutation::SystemNotResumed))
+            }
+        };
+        let text = SmolStr::new(self.turn.config.classes.class(class).pattern.as_filter());
+        let name = TopicLogName { text, partition: PartitionId { class, index: 0 }, filter: true };
+        // If the cursor is invalid here, it starts with new messages, and its answer has the position. At the limit of topic
+        // logs, the client has no system subscription.
+        for cursor in [cursor, None] {
+            if self
+                .add(
+                    id,
+                    SubscriptionId::SYSTEM,
+                    None,
+                    vec![Part::resuming(name.clone(), cursor, StartKind::New)],
+                )
+                .is_ok()
+            {
+                break;
+            }
+        }
+    }
+
+    /// Adds a partition to the subscription of a member of a group, after `cursor` or from the oldest message on. The request of
+    /// that subscription is answered already, and its other partitions do not wait for this one.
+    pub(crate) fn add_partition(
+        &mut self,
+        (id, subscription, request): (ConnectionId, SubscriptionId, RequestNumber),
+        name: TopicLogName,
+        cursor: Option<Position>,
+    ) {
+        let part = Part::resuming(name, cursor, StartKind::First);
+        if let Err(code) = self
+            .join(id, subscription, &part, (Some(request), true))
+            .and_then(|()| self.start(id, subscription))
+        {
+            self.report_refusal(id, Some(request), code);
+        }
+    }
+
+    /// Adds a waiting cursor to a topic log. At the limit of topic logs, ends the whole subscription.
+    fn join(
+        &mut self,
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        part: &Part,
+        (request, is_answered): (Option<RequestNumber>, bool),
+    ) -> Result<(), ErrorCode> {
+        self.turn.work += work::SUBSCRIPTION;
+        let Ok(slot) = self.feeds().open(&part.name) else {
+            self.end(id, subscription);
+            return Err(ErrorCode::TopicsMax);
+        };
+        let (client, log) = (&mut self.clients[id.slot], &mut self.logs[slot]);
+        let waiting = Waiting { start: part.start, request, is_answered, replies_needed: 0 };
+        let sub = Sub::new(subscription, (slot, log.subscribers.len() as u32), part.cursor, waiting);
+        let subscriber = SubscriberRef { client: id.slot, sub: client.cursors.add(sub) };
+        log.subscribers.push(subscriber);
+        self.state.waiting.insert((slot, subscriber));
+        self.turn.stats.add(Stat::Subscriptions, u64::from(!id.is_internal()));
+        self.observer.handle_presence(self.turn, log, (id, client), subscription, true);
+        let replies_needed = self.feeds().follow(slot, sub.resumes_at());
+        self.clients[id.slot].cursors[subscriber.sub].state =
+            SubState::Waiting(Waiting { replies_needed, ..waiting });
+        Ok(())
+    }
+
+    /// Starts a subscription if the state of all its topic logs is known. Partitions that can't be reached start later.
+    fn start(&mut self, id: ConnectionId, subscription: SubscriptionId) -> Result<(), ErrorCode> {
+        let waiting = self.clients[id.slot].cursors.with_id(subscription).filter(|(_, sub)| sub.is_waiting());
+        let (ready, rest): (Vec<_>, Vec<_>) =
+            waiting.map(|(index, sub)| (index, *sub)).partition(|(_, sub)| self.is_ready(sub));
+        let unanswered = ready
+            .iter()
+            .chain(&rest)
+            .filter_map(|(_, sub)| sub.waiting())
+            .find(|waiting| !waiting.is_answered);
+        let request = unanswered.and_then(|waiting| waiting.request);
+        let is_complete = if request.is_some() {
+            rest.iter().all(|(_, sub)| self.feeds().is_out_of_reach(sub.log))
+        } else {
+            !ready.is_empty()
+        };
+        if !is_complete {
+            return Ok(());
+        }
+        if ready.iter().any(|(_, sub)| self.is_ahead(sub)) {
+            if !self.state.is_end_final {
+                self.state.ahead.push((id, subscription));
+                return Ok(());
+            }
+            self.end(id, subscription);
+            return Err(ErrorCode::CursorAhead);
+        }
+        for (index, _) in ready {
+            self.place_cursor(id, index);
+        }
+        let client = &mut self.clients[id.slot];
+        for (index, _) in rest {
+            client.cursors[index].waiting_mut().into_iter().for_each(|waiting| waiting.is_answered = true);
+        }
+        match request {
+            Some(_) => client.requests.answer(Answer::Subscribed { request, subscription }),
+            None => client.requests.answer_again(subscription),
+        }
+        self.clients.touch(id.slot);
+        Ok(())
+    }
+
+    fn is_ready(&self, sub: &Sub) -> bool {
+        let log = &self.logs[sub.log];
+        match log.source {
+            Source::Home => log.has_state() && !log.is_searched,
+            Source::Requested => false,
+            Source::Following => !is_undecided(log, sub),
+        }
+    }
+
+    /// Whether a subscription resumes past the end of a partition that this shard leads.
+    fn is_ahead(&self, sub: &Sub) -> bool {
+        let log = &self.logs[sub.log];
+        log.source == Source::Home
+            && self
+                .partitions
+                .newest(log.partition, self.turn)
+                .is_some_and(|newest| sub.resumes_at() > Some(newest))
+    }
+
+    fn place_cursor(&mut self, id: ConnectionId, index: SubIndex) {
+        let cursors = &mut self.clients[id.slot].cursors;
+        let (sub, log) = (cursors[index], &self.logs[cursors[index].log]);
+        let cursor = match sub.waiting().expect("the subscription has not started").start {
+            StartKind::New => log.head(),
+            StartKind::Last => log.before_last(),
+            StartKind::First => log.first_prev(),
+            StartKind::After if mutations::on(Mutation::DuplicateOnResume) => {
+                Position { offset: Offset(sub.cursor.offset.0.saturating_sub(1)), ..sub.cursor }
+            }
+            StartKind::After if mutations::on(Mutation::CursorRewound) => sub.cursor.min(log.head()),
+            StartKind::After => sub.cursor,
+        };
+        self.turn.stats.add(Stat::Resumed, sub.resumes_at().is_some().into());
+        cursors.start(index, cursor, log.index_after(cursor));
+        cursors.push_pending(index);
+        self.state.waiting.remove(&(sub.log, SubscriberRef { client: id.slot, sub: index }));
+        self.trace.record_event(id, self.turn.now, Event::Began { sub: index, from: cursor });
+    }
+
+    /// Tells a client that a subscription could not start. The system subscription starts with new messages instead.
+    fn report_refusal(&mut self, id: ConnectionId, request: Option<RequestNumber>, code: ErrorCode) {
+        match request {
+            Some(request) => {
+                self.clients.answer(id.slot, Answer::Refused { request, code, outcome: Outcome::NotStored })
+            }
+            None if code == ErrorCode::CursorAhead => self.add_system(id, SystemStart::New),
+            None => {}
+        }
+    }
+
+    /// The subscriptions that wait for the state of a topic log.
+    fn waiting(&mut self, slot: LogSlot) -> Vec<SubscriberRef> {
+        let waiting =
+            self.state.waiting.range((slot, SubscriberRef::default())..).take_while(|(of, _)| *of == slot);
+        let subscribers: Vec<_> = waiting.map(|(_, subscriber)| *subscriber).collect();
+        self.turn.work += work::of_subscribers(subscribers.len());
+        subscribers
+    }
+
+    /// Starts the waiting subscriptions of a topic log whose state is known now, or refuses them.
+    pub(super) fn start_waiting(&mut self, slot: LogSlot, result: Result<(), ErrorCode>) {
+        for subscriber in self.waiting(slot) {
+            let Some(sub) = self.clients.sub(subscriber).filter(|sub| sub.is_waiting()).copied() else {
+                continue;
+            };
+            let id = self.clients.id(subscriber.client);
+            if result.is_err() {
+                self.end(id, sub.id);
+            }
+            if let Err(code) = result.and_then(|()| self.start(id, sub.id)) {
+                self.report_refusal(id, sub.request(), code);
+            }
+        }
+    }
+
+    /// The upstream node of a partition has changed. If there is none now, subscriptions start without that partition.
+    pub(crate) fn handle_upstream_changed(&mut self, partition: PartitionId) {
+        for slot in self.logs.of_partition(partition, true, 0).collect::<Vec<_>>() {
+            if self.logs.at(slot).is_some() && self.feeds().is_out_of_reach(slot) {
+                self.start_waiting(slot, Ok(()));
+            }
+        }
+    }
+
+    /// Handles the reply of a home shard or upstream node to a request for the state of a topic log.
+    pub(crate) fn handle_followed(&mut self, id: TopicLogId, result: Result<TopicLogState, ErrorCode>) {
+        let Some(slot) = self.feeds().find_copy(id) else { return };
+        self.logs[slot].pending_replies -= 1;
+        for subscriber in self.waiting(slot) {
+            let waiting = self.clients[subscriber.client].cursors[subscriber.sub].waiting_mut();
+            waiting
+                .into_iter()
+                .for_each(|waiting| waiting.replies_needed = waiting.replies_needed.saturating_sub(1));
+        }
+        let result = match (result, self.logs[slot].is_proxied) {
+            (Ok(state), _) => {
+                self.apply_state(slot, state);
+                Ok(())
+            }
+            (Err(ErrorCode::Offline), false) => {
+                self.feeds().note_unreachable(slot);
+                Ok(())
+            }
+            (Err(code), false) => Err(code),
+            (Err(code), true) => {
+                self.feeds().refuse_readers(slot, code);
+                Err(code)
+            }
+        };
+        self.start_waiting(slot, result);
+        self.request_state_again(slot);
+    }
+
+    fn apply_state(&mut self, slot: LogSlot, state: TopicLogState) {
+        let was_unknown = self.logs[slot].source == Source::Requested;
+        if !was_unknown && self.logs[slot].generation() < state.generation {
+            self.logs.restart(slot, state.generation);
+            self.notify_lost(slot);
+        }
+        self.logs[slot].followed(state);
+        if was_unknown && self.logs[slot].is_proxied {
+            self.move_subscribers(&self.logs[slot].name());
+        }
+        if let Some(newest) = state.newest {
+            self.refuse_ahead(slot, newest);
+        }
+    }
+
+    /// Refuses the waiting subscriptions that resume past the end of the partition.
+    fn refuse_ahead(&mut self, slot: LogSlot, newest: Position) {
+        for subscriber in self.waiting(slot) {
+            let is_ahead = |sub: &&Sub| {
+                sub.resumes_at() > Some(newest)
+                    && sub.waiting().is_some_and(|waiting| waiting.replies_needed == 0)
+            };
+            if let Some(sub) = self.clients.sub(subscriber).filter(is_ahead).copied() {
+                let id = self.clients.id(subscriber.client);
+                self.end(id, sub.id);
+                self.report_refusal(id, sub.request(), ErrorCode::CursorAhead);
+            }
+        }
+    }
+
+    /// Requests the state again if a subscription still waits that has come after the last request.
+    fn request_state_again(&mut self, slot: LogSlot) {
+        let waiting = self.waiting(slot);
+        // A log that can't be followed is requested again when its partition can be reached.
+        if let Some(log) =
+            self.logs.at(slot).filter(|log| log.pending_replies == 0 && log.source == Source::Following)
+            && waiting
+                .iter()
+                .any(|subscriber| is_undecided(log, &self.clients[subscriber.client].cursors[subscriber.sub]))
+        {
+            self.feeds().request_state(slot);
+        }
+    }
+
+    /// Decides what had to wait for the commits of the turn: subscriptions that seem to be ahead, filters whose history has to be
+    /// searched, and the requests of readers.
+    pub(crate) fn after_commits(&mut self) {
+        self.state.is_end_final = true;
+        for (id, subscription) in std::mem::take(&mut self.state.ahead) {
+            let Some(client) = self.clients.get(id) else { continue };
+            let request = client.cursors.with_id(subscription).find_map(|(_, sub)| sub.request());
+            if let Err(code) = self.start(id, subscription) {
+                self.report_refusal(id, request, code);
+            }
+        }
+        if self.logs.is_searching() || self.feeds.awaits_search() {
+            self.search();
+        }
+        self.feeds().answer_requests();
+        self.state.is_end_final = false;
+        self.feeds().send_reachable();
+        while let Some(name) = self.feeds().poll_switch() {
+            self.move_subscribers(&name);
+        }
+    }
+
+    /// Continues the search for the history of new filters by one step, and serves those whose history is complete.
+    fn search(&mut self) {
+        let mut finished = Vec::new();
+        self.turn.work += self.logs.search(self.turn.config.search_step, &mut finished);
+        // If a filter was removed before its search was over, its readers have to open it again.
+        if finished.is_empty() && self.logs.is_searching() {
+            return;
+        }
+        self.logs.keep_within_budget();
+        for slot in finished {
+            self.start_waiting(slot, Ok(()));
+            if let Some(name) = self.logs.at(slot).map(TopicLog::name) {
+                self.move_subscribers(&name);
+            }
+        }
+        self.feeds().answer_searched();
+    }
+
+    /// Moves subscribers and readers between the log of a replica and the proxied one, once the state of the new log is known.
+    fn move_subscribers(&mut self, name: &TopicLogName) {
+        let Some((from, to)) = self.feeds().move_readers(name) else { return };
+        for subscriber in std::mem::take(&mut self.logs[from].subscribers) {
+            let (log, sub) =
+                (&mut self.logs[to], &mut self.clients[subscriber.client].cursors[subscriber.sub]);
+            (sub.log, sub.subscriber) = (to, log.subscribers.len() as u32);
+            log.subscribers.push(subscriber);
+            if mutations::on(Mutation::ReadersMovedToStart) {
+                sub.cursor = log.first_prev();
+            }
+            match &mut sub.state {
+                SubState::Active { next_index, .. } => *next_index = log.index_after(sub.cursor),
+                SubState::Waiting(waiting) => {
+                    waiting.replies_needed = 1 + u8::from(log.pending_replies > 0);
+                    self.state.waiting.remove(&(from, subscriber));
+                    self.state.waiting.insert((to, subscriber));
+                }
+            }
+        }
+        self.feeds().release(from);
+        self.start_waiting(to, Ok(()));
+        self.request_state_again(to);
+        self.notify_lost(to);
+    }
+}

@@ -1,0 +1,63 @@
+//! [`Trace`]: the recent delivery history of a shard, and the latencies of its messages.
+//!
+//! All owners write here, and `query/` reads it for `multibeam why` and the metrics. Nothing else depends on its content.
+
+pub(crate) mod history;
+pub mod latency;
+pub mod stations;
+pub mod why;
+
+use crate::class::PartitionId;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use history::{Event, History, MessageEvent, Send};
+use latency::Latencies;
+use multibeam_wire::Position;
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(crate) struct Trace {
+    history: History,
+    latencies: Latencies,
+}
+
+impl Trace {
+    /// `entries` is the number of sends that the history keeps.
+    pub(crate) fn new(entries: usize) -> Self {
+        Self { history: History::new(entries), latencies: Latencies::default() }
+    }
+
+    /// Whether the messages of a topic are traced. Those of groups, probes and the console are not, so that an idle node
+    /// shows none.
+    pub(crate) fn includes(&self, topic: &str) -> bool {
+        !self.history.is_off() && !topic.starts_with("$.")
+    }
+
+    #[inline]
+    pub(crate) fn record_send(&mut self, client: ConnectionId, now: Time, send: Send) {
+        self.history.sends.push(client, now, send);
+    }
+
+    pub(crate) fn record_event(&mut self, client: ConnectionId, now: Time, event: Event) {
+        self.history.events.push(client, now, event);
+    }
+
+    /// `position` is that of the last message that the event concerns.
+    pub(crate) fn record_message(
+        &mut self,
+        partition: PartitionId,
+        position: Position,
+        now: Time,
+        event: MessageEvent,
+    ) {
+        self.history.messages.push(ConnectionId::default(), now, (partition, position, event));
+    }
+
+    pub(crate) const fn history(&self) -> &History {
+        &self.history
+    }
+
+    pub(crate) const fn latencies(&mut self) -> &mut Latencies {
+        &mut self.latencies
+    }
+}

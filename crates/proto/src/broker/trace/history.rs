@@ -1,0 +1,192 @@
+//! Delivery history: what a shard has recently sent to which client, and how subscriptions and sessions began and ended.
+//! `multibeam why` reads it.
+//!
+//! Sends, the trace events of messages, and other events have a ring buffer each, so that one broadcast to many clients does not
+//! displace the rarer events. Consecutive messages of a subscription that are sent together take one entry.
+
+use crate::broker::base::SubIndex;
+use crate::broker::base::identity::ClientInfo;
+use crate::broker::base::numbers::DeliveryNumber;
+use crate::broker::base::prefetch::prefetch;
+use crate::broker::trace::stations::Station;
+use crate::broker::trace::why::Ending;
+use crate::class::PartitionId;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_wire::{ErrorCode, GapReason, Offset, Position};
+use smol_str::SmolStr;
+
+/// Entries of sends for each one of events, and of passages.
+const SENDS_PER_EVENT: usize = 4;
+
+/// Entries between the one that is replaced and the one that is prefetched.
+const PREFETCH_AHEAD: usize = 8;
+
+/// Memory for each of `record_entries_per_shard`.
+pub const RECORD_ENTRY_BYTES: usize = 96;
+
+const _: () = assert!(
+    size_of::<Recorded<Send>>()
+        + (size_of::<Recorded<Event>>() + size_of::<Recorded<MessageEventAt>>()) / SENDS_PER_EVENT
+        <= RECORD_ENTRY_BYTES
+);
+
+#[derive(Debug)]
+pub(crate) struct History {
+    pub(crate) sends: Ring<Send>,
+    pub(crate) events: Ring<Event>,
+    /// Its entries have no connection.
+    pub(crate) messages: Ring<MessageEventAt>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Ring<T> {
+    entries: Vec<Recorded<T>>,
+    /// Place of the oldest entry, which is replaced next once the ring is full.
+    oldest: usize,
+    entries_max: usize,
+    /// Time of the last entry that was displaced.
+    displaced_at: Option<Time>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Recorded<T> {
+    pub(crate) connection: ConnectionId,
+    pub(crate) at: Time,
+    pub(crate) what: T,
+}
+
+/// The socket has accepted messages of the subscription at index `sub`.
+#[derive(Debug)]
+pub(crate) struct Send {
+    pub(crate) sub: SubIndex,
+    /// Number and position of the last one.
+    pub(crate) number: DeliveryNumber,
+    pub(crate) to: Position,
+    pub(crate) partition: PartitionId,
+    /// Distance between the offsets of the first and the last one.
+    pub(crate) span: u32,
+}
+
+/// The position is that of the last message.
+pub(crate) type MessageEventAt = (PartitionId, Position, MessageEvent);
+
+#[derive(Debug)]
+pub(crate) enum MessageEvent {
+    /// A publish is stored. Without `accepted` it came from another node.
+    Publish { topic: SmolStr, accepted: Option<Time>, received: Time, progressed: Time, is_forwarded: bool },
+    /// The messages after `before` have reached a station of a replica.
+    Range { before: Offset, station: Station },
+}
+
+#[derive(Debug)]
+pub(crate) enum Event {
+    Began {
+        sub: SubIndex,
+        from: Position,
+    },
+    Gap {
+        sub: SubIndex,
+        from: Position,
+        to: Position,
+        reason: GapReason,
+    },
+    /// `last_sent` is the last delivery to the client. `is_by_close` means that the subscription ended with its connection.
+    Left {
+        sub: SubIndex,
+        text: SmolStr,
+        partition: PartitionId,
+        to: Position,
+        last_sent: DeliveryNumber,
+        is_by_close: bool,
+    },
+    Refused {
+        text: SmolStr,
+        code: ErrorCode,
+    },
+    Closed {
+        client: ClientInfo,
+        ending: Ending,
+        sent: DeliveryNumber,
+        acked: DeliveryNumber,
+    },
+}
+
+impl History {
+    pub(crate) fn new(entries: usize) -> Self {
+        let fewer = entries.div_ceil(SENDS_PER_EVENT);
+        Self { sends: Ring::new(entries), events: Ring::new(fewer), messages: Ring::new(fewer) }
+    }
+
+    /// It keeps nothing, and messages are not stamped.
+    pub(crate) const fn is_off(&self) -> bool {
+        self.sends.entries_max == 0
+    }
+
+    /// Nothing is missing after this time.
+    pub(crate) fn complete_since(&self) -> Time {
+        self.sends
+            .displaced_at
+            .max(self.events.displaced_at)
+            .max(self.messages.displaced_at)
+            .unwrap_or_default()
+    }
+}
+
+impl<T> Ring<T> {
+    fn new(entries_max: usize) -> Self {
+        Self { entries: Vec::with_capacity(entries_max), oldest: 0, entries_max, displaced_at: None }
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, connection: ConnectionId, at: Time, what: T) {
+        if connection.is_internal() {
+            return;
+        }
+        if self.entries.len() < self.entries_max {
+            return self.entries.push(Recorded { connection, at, what });
+        }
+        let Some(oldest) = self.entries.get_mut(self.oldest) else {
+            self.displaced_at = Some(at);
+            return;
+        };
+        self.displaced_at = Some(oldest.at);
+        *oldest = Recorded { connection, at, what };
+        self.oldest = if self.oldest + 1 == self.entries_max { 0 } else { self.oldest + 1 };
+        // The oldest entries have left the caches long ago, and are replaced next.
+        self.entries.get(self.oldest + PREFETCH_AHEAD).into_iter().for_each(prefetch);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Oldest first.
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &Recorded<T>> {
+        let (newer, older) = self.entries.split_at(self.oldest);
+        older.iter().chain(newer)
+    }
+
+    /// For how long nothing is missing.
+    pub(crate) fn reach_ms(&self, now: Time) -> u64 {
+        self.displaced_at.map_or(u64::MAX, |at| now.ms_since(at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ring_keeps_the_newest_entries_in_order() {
+        for entries_max in 0..4 {
+            let mut ring = Ring::new(entries_max);
+            for pushed in 1..10_u64 {
+                ring.push(ConnectionId::default(), Time(pushed), pushed);
+                let displaced = pushed.saturating_sub(entries_max as u64);
+                assert!(ring.iter().map(|entry| entry.what).eq(displaced + 1..=pushed), "{ring:?}");
+                assert_eq!(ring.displaced_at, (displaced > 0).then_some(Time(displaced)));
+            }
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Latencies of messages on one shard: histograms by class and stage, and the slowest message of each second.
+//!
+//! ```text
+//!  accepted ──Stored──► committed ──Sent──► accepted by a socket ──Acknowledged──► acknowledged by the client
+//! ```
+//!
+//! The node of the publisher times each publish. The later stages are sampled, so that their cost does not grow with the
+//! subscribers: each message begins a *trace* for one subscriber on each shard, unless that one has a trace already.
+//! Stamps are the times of the half-turns of the event loop.
+
+use crate::broker::base::SubIndex;
+use crate::broker::base::identity::ClientId;
+use crate::broker::base::numbers::DeliveryNumber;
+use crate::class::{CLASSES_MAX, ClassId, PartitionId};
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_wire::Position;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use std::collections::BTreeMap;
+
+/// Upper bound of the first bucket. Each further one doubles it, up to 17 s; the last has no bound.
+const FIRST_BOUND_US: u64 = 32;
+const BUCKETS: usize = 21;
+
+/// Seconds whose slowest messages are kept.
+pub const SLOWEST_SECONDS: usize = 60;
+
+/// Traces in progress. A connection uses the one at its slot modulo this.
+const TRACES: usize = 1024;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Stage {
+    Stored,
+    Sent,
+    Acknowledged,
+}
+
+impl Stage {
+    pub const ALL: [Self; 3] = [Self::Stored, Self::Sent, Self::Acknowledged];
+
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Stored => "publish_to_stored",
+            Self::Sent => "stored_to_sent",
+            Self::Acknowledged => "sent_to_acknowledged",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Histogram {
+    counts: [u64; BUCKETS],
+    pub sum_us: u64,
+}
+
+impl Histogram {
+    #[inline]
+    pub fn record(&mut self, us: u64) {
+        let doublings = u64::BITS - (us.saturating_sub(1) / FIRST_BOUND_US).leading_zeros();
+        self.counts[(doublings as usize).min(BUCKETS - 1)] += 1;
+        self.sum_us = self.sum_us.wrapping_add(us);
+    }
+
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.counts.iter().fold(0, |sum, count| sum.saturating_add(*count))
+    }
+
+    /// The inclusive upper bound and the count of each bucket.
+    pub fn buckets(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
+        (0..BUCKETS).map(|at| ((at < BUCKETS - 1).then(|| FIRST_BOUND_US << at), self.counts[at]))
+    }
+
+    pub fn merge(&mut self, other: &Self) {
+        self.counts.iter_mut().zip(other.counts).for_each(|(own, other)| *own = own.saturating_add(other));
+        self.sum_us = self.sum_us.wrapping_add(other.sum_us);
+    }
+
+    /// What was recorded after `earlier`.
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Self {
+        let counts = std::array::from_fn(|at| self.counts[at].saturating_sub(earlier.counts[at]));
+        Self { counts, sum_us: self.sum_us.wrapping_sub(earlier.sum_us) }
+    }
+
+    /// Interpolated within its bucket, as Prometheus does. `None` if the histogram is empty.
+    #[must_use]
+    pub fn quantile_us(&self, quantile: f64) -> Option<u64> {
+        let (mut rank, mut low) = (self.count() as f64 * quantile, 0);
+        for (bound, count) in self.buckets() {
+            let high = bound.unwrap_or(low);
+            if count > 0 && rank <= count as f64 {
+                return Some(low + ((high - low) as f64 * rank / count as f64) as u64);
+            }
+            (rank, low) = (rank - count as f64, high);
+        }
+        None
+    }
+}
+
+/// A message that has passed a stage.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Timed {
+    pub stage: Stage,
+    pub us: u64,
+    pub ended: Time,
+    pub partition: PartitionId,
+    pub position: Position,
+    pub topic: SmolStr,
+    /// The publisher in the first stage, else the subscriber.
+    pub client: ClientId,
+}
+
+/// The latencies of a shard or a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LatencyReport {
+    pub now: Time,
+    /// By [`Stage`].
+    pub classes: BTreeMap<ClassId, [Histogram; 3]>,
+    /// The slowest of each second and stage, by their seconds.
+    pub slowest: Vec<Timed>,
+}
+
+const fn second(time: Time) -> u64 {
+    time.0 / 1_000_000
+}
+
+impl LatencyReport {
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.now = self.now.max(other.now);
+        for (class, stages) in other.classes {
+            self.classes
+                .entry(class)
+                .or_default()
+                .iter_mut()
+                .zip(&stages)
+                .for_each(|(own, it)| own.merge(it));
+        }
+        self.slowest.extend(other.slowest);
+        self.slowest.sort_by_key(|timed| (second(timed.ended), timed.stage, std::cmp::Reverse(timed.us)));
+        self.slowest.dedup_by_key(|timed| (second(timed.ended), timed.stage));
+    }
+}
+
+/// What the trace of a session waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tracing {
+    None,
+    Send,
+    Ack,
+}
+
+/// A message on its way to one subscriber.
+#[derive(Clone, Debug)]
+pub(crate) struct Sample {
+    pub(crate) connection: ConnectionId,
+    /// Of the subscription in its session.
+    pub(crate) sub: SubIndex,
+    /// Set once it was sent: the frame whose acknowledgement covers it.
+    pub(crate) frame: Option<DeliveryNumber>,
+    /// Its `ended` is the start of the present stage.
+    pub(crate) message: Timed,
+}
+
+#[derive(Debug)]
+pub(crate) struct Latencies {
+    /// A shard has messages of few classes.
+    classes: Vec<(ClassId, [Histogram; 3])>,
+    /// By second modulo [`SLOWEST_SECONDS`], and stage.
+    slowest: Box<[[Option<Timed>; 3]]>,
+    traces: Box<[Option<Sample>]>,
+}
+
+impl Default for Latencies {
+    fn default() -> Self {
+        let slowest = vec![Default::default(); SLOWEST_SECONDS].into();
+        Self { classes: Vec::new(), slowest, traces: vec![None; TRACES].into() }
+    }
+}
+
+impl Latencies {
+    /// `message` is called only for the slowest so far.
+    #[inline]
+    pub(crate) fn record(
+        &mut self,
+        (class, stage): (ClassId, Stage),
+        us: u64,
+        now: Time,
+        message: impl FnOnce() -> Timed,
+    ) {
+        let at = self.classes.iter().position(|(known, _)| *known == class).unwrap_or_else(|| {
+            // Ids are never used again, so the lowest ones are mostly those of removed classes.
+            if self.classes.len() == 2 * CLASSES_MAX {
+                self.classes.sort_by_key(|(class, _)| std::cmp::Reverse(*class));
+                self.classes.pop();
+            }
+            self.classes.push((class, Default::default()));
+            self.classes.len() - 1
+        });
+        self.classes[at].1[stage as usize].record(us);
+        let slowest = &mut self.slowest[second(now) as usize % SLOWEST_SECONDS][stage as usize];
+        if slowest.as_ref().is_none_or(|known| known.us < us || second(known.ended) != second(now)) {
+            *slowest = Some(message());
+        }
+    }
+
+    /// The place for a trace of this connection, if it is free.
+    pub(crate) fn vacancy(&mut self, slot: u32) -> Option<&mut Option<Sample>> {
+        Some(&mut self.traces[slot as usize % TRACES]).filter(|trace| trace.is_none())
+    }
+
+    fn take_if(&mut self, connection: ConnectionId, is_over: impl FnOnce(&Sample) -> bool) -> Option<Sample> {
+        self.traces[connection.slot as usize % TRACES]
+            .take_if(|it| it.connection == connection && is_over(it))
+    }
+
+    /// Records the stage of a trace that ends now.
+    fn end_stage(&mut self, trace: &mut Sample, stage: Stage, now: Time) {
+        let message = &mut trace.message;
+        (message.stage, message.us, message.ended) = (stage, now.0.saturating_sub(message.ended.0), now);
+        self.record((message.partition.class, stage), message.us, now, || message.clone());
+    }
+
+    /// A subscription was sent its messages up to `to`, the last of them as `frame`. Returns whether the traced one was among them.
+    pub(crate) fn handle_sent(
+        &mut self,
+        id: ConnectionId,
+        sub: SubIndex,
+        to: Position,
+        frame: DeliveryNumber,
+        now: Time,
+    ) -> bool {
+        let is_sent =
+            |trace: &Sample| trace.frame.is_none() && trace.sub == sub && trace.message.position <= to;
+        let Some(mut trace) = self.take_if(id, is_sent) else { return false };
+        self.end_stage(&mut trace, Stage::Sent, now);
+        self.traces[id.slot as usize % TRACES] = Some(Sample { frame: Some(frame), ..trace });
+        true
+    }
+
+    /// Returns whether the trace of the connection has ended.
+    pub(crate) fn handle_ack(&mut self, id: ConnectionId, acked: DeliveryNumber, now: Time) -> bool {
+        let trace = self.take_if(id, |trace| trace.frame.is_some_and(|frame| frame.distance(acked) >= 0));
+        trace.map(|mut trace| self.end_stage(&mut trace, Stage::Acknowledged, now)).is_some()
+    }
+
+    /// Drops the trace of a message that may never be sent to the subscription at index `sub`; without one, any trace of the
+    /// connection. Returns whether there was one.
+    pub(crate) fn cancel(&mut self, id: ConnectionId, sub: Option<SubIndex>) -> bool {
+        self.take_if(id, |trace| sub.is_none_or(|sub| trace.sub == sub && trace.frame.is_none())).is_some()
+    }
+
+    pub(crate) fn report(&self, now: Time) -> LatencyReport {
+        let is_recent = |timed: &&Timed| second(now) < second(timed.ended) + SLOWEST_SECONDS as u64;
+        let slowest = self.slowest.iter().flatten().flatten().filter(is_recent).cloned().collect();
+        let mut report = LatencyReport::default();
+        report.merge(LatencyReport { now, classes: self.classes.iter().copied().collect(), slowest });
+        report
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bounds_of_buckets_are_inclusive() {
+        for (us, expected) in
+            [(0, Some(32)), (32, Some(32)), (33, Some(64)), (1024, Some(1024)), (u64::MAX, None)]
+        {
+            let mut histogram = Histogram::default();
+            histogram.record(us);
+            assert_eq!(histogram.buckets().find(|(_, count)| *count == 1).unwrap().0, expected, "{us}");
+        }
+    }
+
+    #[test]
+    fn quantiles_are_interpolated_over_what_was_added() {
+        let mut histogram = Histogram::default();
+        (0..1000).for_each(|_| histogram.record(1));
+        let earlier = histogram;
+        assert_eq!(histogram.since(&earlier).quantile_us(0.5), None);
+        (0..100).for_each(|at| histogram.record(if at < 50 { 100 } else { 1000 }));
+        assert_eq!([0.25, 0.75].map(|it| histogram.since(&earlier).quantile_us(it)), [Some(96), Some(768)]);
+    }
+
+    #[test]
+    fn slowest_of_each_second_is_kept_for_a_minute() {
+        let mut latencies = Latencies::default();
+        for (ms, us) in [(0, 9), (1000, 5), (1100, 7), (1200, 6), (2000, 1), (60_000, 2)] {
+            let (stage, ended, partition) = (Stage::Stored, Time(ms * 1000), PartitionId::default());
+            let (position, topic, client) = (Position::default(), SmolStr::default(), ClientId(0));
+            let timed = Timed { stage, us, ended, partition, position, topic, client };
+            latencies.record((partition.class, stage), us, ended, || timed);
+        }
+        let slowest =
+            |ms: u64| latencies.report(Time(ms * 1000)).slowest.iter().map(|it| it.us).collect::<Vec<_>>();
+        assert_eq!((slowest(60_500), slowest(61_000)), (vec![7, 1, 2], vec![1, 2]));
+    }
+}

@@ -1,0 +1,223 @@
+//! Verdicts of `multibeam why`: what became of the last messages of a topic for one client.
+//!
+//! Each shard reports the messages that it has, and the sessions of the client that it has or remembers. [`Report::verdicts`]
+//! judges each message by each session, and keeps the verdict that says most. Times are ages, so clocks need not agree.
+
+use crate::broker::base::identity::ClientInfo;
+use multibeam_wire::Position;
+use multibeam_wire::link::NodeId;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use std::collections::BTreeMap;
+
+/// Messages that a question may ask for.
+pub const MESSAGES_MAX: usize = 100;
+
+/// Sessions in a report: the open ones, then those that ended last.
+pub const SESSIONS_MAX: usize = 16;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Report {
+    /// The last retained messages, with their ages in milliseconds.
+    pub messages: BTreeMap<Position, u64>,
+    pub sessions: Vec<SessionReport>,
+    /// There are more sessions.
+    pub is_cut: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SessionReport {
+    pub node: NodeId,
+    pub client: ClientInfo,
+    /// How it ended, and how many milliseconds ago.
+    pub ended: Option<(Ending, u64)>,
+    /// Its rights do not include the topic, or a subscription to it was refused for that reason.
+    pub lacks_right: bool,
+    /// The error code with which its last subscription to the topic was refused.
+    pub refusal: Option<u16>,
+    /// Its window has no room for the next message.
+    pub is_blocked: bool,
+    /// It has acknowledged all frames.
+    pub is_all_acked: bool,
+    /// For how many milliseconds the record of its shard has all events, and all sends.
+    pub reach_ms: (u64, u64),
+    /// Its subscriptions that include the topic.
+    pub spans: Vec<Span>,
+}
+
+/// How a session ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Ending {
+    /// With BYE or REJECT, and this close code.
+    Code(u16),
+    /// The client closed its socket without BYE.
+    Closed,
+    Broken,
+}
+
+/// A subscription in the partition of the topic.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Span {
+    /// Topic or filter.
+    pub text: SmolStr,
+    pub is_open: bool,
+    /// It began after this position; `None` if the record does not reach back so far.
+    pub from: Option<Position>,
+    /// The last position that it was sent; `None` while it waits for its partition.
+    pub to: Option<Position>,
+    /// Its last gaps: from, to, and the number of the reason.
+    pub gaps: Vec<(Position, Position, u64)>,
+    /// End of the last send that is acknowledged.
+    pub acked_to: Option<Position>,
+    /// The later sends: the end of each, and the unacknowledged frames of the session up to there.
+    pub unacked: Vec<(Position, u32)>,
+}
+
+/// In the order in which one session's verdict takes precedence over another's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    Acknowledged,
+    InFlight,
+    Conflated,
+    /// With the number of the reason.
+    Gap(u64),
+    WaitingForCredit,
+    /// The client does not read, or the partition is out of reach.
+    Waiting,
+    /// Sent, and the connection ended before the acknowledgement.
+    Unacknowledged,
+    /// The record does not reach back so far.
+    Unknown,
+    NoRight,
+    /// No session of the client is open, or none was when the message was published.
+    NotConnected,
+    NotSubscribed,
+}
+
+/// The verdict on a message, or on those of a gap that are no longer retained.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Line {
+    /// For a gap: it begins after this position.
+    pub after: Option<Position>,
+    pub position: Position,
+    /// `None` for a gap.
+    pub age_ms: Option<u64>,
+    pub verdict: Verdict,
+    /// Index of the session that the verdict is about.
+    pub session: Option<usize>,
+}
+
+impl Report {
+    /// Adds the report of another shard or node, and keeps the `last` messages.
+    pub fn merge(&mut self, other: Self, last: usize) {
+        for (position, age_ms) in other.messages {
+            let known = self.messages.entry(position).or_default();
+            *known = age_ms.max(*known);
+        }
+        while self.messages.len() > last {
+            self.messages.pop_first();
+        }
+        self.sessions.extend(other.sessions);
+        self.sessions.sort_by_key(|session| session.ended.map(|(_, ago_ms)| ago_ms));
+        self.is_cut |= other.is_cut || self.sessions.len() > SESSIONS_MAX;
+        self.sessions.truncate(SESSIONS_MAX);
+    }
+
+    /// Ordered by position.
+    #[must_use]
+    pub fn verdicts(&self) -> Vec<Line> {
+        let is_connected = self.sessions.iter().any(|session| session.ended.is_none());
+        let line = |(position, age_ms): (&Position, &u64)| {
+            let of = |(at, session)| Some((self.judge(session, *position, *age_ms, is_connected)?, Some(at)));
+            let best = self.sessions.iter().enumerate().filter_map(of).min();
+            let (verdict, session) = best.unwrap_or((Verdict::NotConnected, None));
+            Line { after: None, position: *position, age_ms: Some(*age_ms), verdict, session }
+        };
+        let mut lines: Vec<Line> = self.messages.iter().map(line).collect();
+        for (at, session) in self.sessions.iter().enumerate() {
+            for &(from, position, reason) in session.spans.iter().flat_map(|span| &span.gaps) {
+                let verdict = of_gap(reason);
+                lines.push(Line { after: Some(from), position, age_ms: None, verdict, session: Some(at) });
+            }
+        }
+        lines.sort_by_key(|line| line.position);
+        lines
+    }
+
+    /// `None` if the session says nothing about the message.
+    fn judge(
+        &self,
+        session: &SessionReport,
+        position: Position,
+        age_ms: u64,
+        is_connected: bool,
+    ) -> Option<Verdict> {
+        let of_spans =
+            session.spans.iter().filter_map(|span| self.judge_span(session, span, position, age_ms));
+        of_spans.min().or_else(|| match session.ended {
+            Some((_, ago_ms)) if age_ms <= ago_ms => {
+                // A later session that was open by then has the better explanation.
+                let is_last =
+                    |other: &SessionReport| other.ended.is_none_or(|(_, ms)| ms >= ago_ms || ms < age_ms);
+                let was_subscribed = !session.spans.is_empty();
+                (!is_connected || (was_subscribed && self.sessions.iter().all(is_last)))
+                    .then_some(Verdict::NotConnected)
+            }
+            Some(_) if is_connected => None,
+            _ if session.lacks_right => Some(Verdict::NoRight),
+            _ if age_ms >= session.reach_ms.0 => Some(Verdict::Unknown),
+            _ => Some(Verdict::NotSubscribed),
+        })
+    }
+
+    fn judge_span(
+        &self,
+        session: &SessionReport,
+        span: &Span,
+        position: Position,
+        age_ms: u64,
+    ) -> Option<Verdict> {
+        if span.from >= Some(position) {
+            return None;
+        }
+        if span.to < Some(position) {
+            let has_ended_first = session.ended.is_some() && span.is_open;
+            return match (span.is_open, session.is_blocked) {
+                _ if has_ended_first => Some(Verdict::NotConnected),
+                (true, true) => Some(Verdict::WaitingForCredit),
+                (true, false) => Some(Verdict::Waiting),
+                (false, _) => None,
+            };
+        }
+        if let Some((.., reason)) = span.gaps.iter().find(|(from, to, _)| *from < position && position <= *to)
+        {
+            return Some(of_gap(*reason));
+        }
+        // The record has all that happened after the subscription began, or after the message was published.
+        if span.from.is_none() && age_ms >= session.reach_ms.0 {
+            return Some(Verdict::Unknown);
+        }
+        let is_covered = |(to, frames): &(Position, u32)| {
+            self.messages.keys().filter(|later| position < **later && *later <= to).count()
+                >= *frames as usize
+        };
+        let send = span.unacked.iter().find(|(to, _)| position <= *to);
+        Some(if session.is_all_acked || span.acked_to >= Some(position) || send.is_some_and(is_covered) {
+            Verdict::Acknowledged
+        } else if span.acked_to.is_none() && age_ms >= session.reach_ms.1 {
+            Verdict::Unknown
+        } else if session.ended.is_some() {
+            Verdict::Unacknowledged
+        } else {
+            Verdict::InFlight
+        })
+    }
+}
+
+fn of_gap(reason: u64) -> Verdict {
+    if reason == multibeam_wire::GapReason::Conflated.number() {
+        Verdict::Conflated
+    } else {
+        Verdict::Gap(reason)
+    }
+}
