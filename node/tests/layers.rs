@@ -333,6 +333,84 @@ fn modules_of_the_node_import_in_one_direction() {
     }
 }
 
+/// The owners in `crates/proto/src/broker`. Each one imports only itself and those that are listed before it, except those after its
+/// name.
+const OWNERS: [(&str, &[&str]); 15] = [
+    ("base", &[]),
+    ("trace", &[]),
+    ("log", &["trace"]),
+    ("mail", &[]),
+    ("partition", &[]),
+    ("feed", &[]),
+    ("clients", &["feed"]),
+    ("subscription", &[]),
+    ("services", &[]),
+    ("interface", &[]),
+    ("native", &["partition", "feed", "services"]),
+    ("internal", &["partition", "feed", "native"]),
+    ("query", &["native", "internal"]),
+    ("shard", &[]),
+    ("footprint", &[]),
+];
+
+/// The files of the broker without their tests, each with its name and its index in [`OWNERS`].
+fn broker_sources() -> impl Iterator<Item = (String, usize, String)> {
+    sources("crates/proto/src/broker").into_iter().filter_map(|path| {
+        let name = path.strip_prefix(root().join("crates/proto/src/broker")).unwrap().display().to_string();
+        let owner = OWNERS.iter().position(|(owner, _)| name.split(['/', '.']).next() == Some(owner));
+        let owner = owner.unwrap_or_else(|| panic!("{name} belongs to no listed owner"));
+        let code = code(&path).split("#[cfg(test)]\nmod tests {").next().unwrap().to_owned();
+        (!name.contains("tests")).then_some((name, owner, code))
+    })
+}
+
+#[test]
+fn owners_of_a_shard_import_in_one_direction() {
+    for (name, owner, code) in broker_sources() {
+        assert!(
+            !code.contains(&"super::".repeat(name.split('/').count())),
+            "{name} leaves its folder by super"
+        );
+        for import in code.split("crate::").skip(1) {
+            let mut path =
+                import.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty());
+            let is_allowed = match (path.next().unwrap(), path.next().unwrap()) {
+                ("broker", other) => {
+                    OWNERS[..=owner].iter().any(|(known, _)| *known == other)
+                        && !OWNERS[owner].1.contains(&other)
+                }
+                // The root of the crate exports items of all owners.
+                (module, _) => ["class", "ids", "mutations", "time"].contains(&module),
+            };
+            assert!(is_allowed, "{name} imports crate::{}", import.lines().next().unwrap());
+        }
+    }
+}
+
+#[test]
+fn only_the_native_protocol_and_the_stored_format_know_frames() {
+    for (name, _, code) in
+        broker_sources().filter(|(name, ..)| !name.starts_with("native") && !name.starts_with("log/"))
+    {
+        let words: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
+        for word in ["Decoder", "Encoder", "Frame", "Header", "Payload", "Seq"] {
+            assert!(!words.contains(word), "{name} uses {word}");
+        }
+    }
+}
+
+#[test]
+fn shard_stays_small() {
+    let files: Vec<_> = broker_sources().filter(|(.., code)| code.contains("impl Shard {")).collect();
+    let lines: usize =
+        files.iter().map(|(.., code)| code.lines().filter(|line| !line.trim().is_empty()).count()).sum();
+    assert!(files.len() <= 4 && lines <= 1200, "Shard has {lines} lines of code in {} files", files.len());
+    let declaration =
+        files.iter().find_map(|(.., code)| code.split("pub struct Shard {").nth(1)?.split('}').next());
+    let fields = declaration.unwrap().matches(',').count();
+    assert!(fields <= 16, "Shard has {fields} fields; give new state to an owner");
+}
+
 #[test]
 fn broker_and_cluster_do_not_import_each_other() {
     for (part, other) in [("broker", "cluster"), ("cluster", "broker")] {

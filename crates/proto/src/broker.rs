@@ -16,6 +16,7 @@
 //! | `services` | consumer groups, presence, the readiness probe |
 //! | `interface` | nothing; it is what protocols call |
 //! | `native` | the native wire protocol |
+//! | `internal` | the client through which the services publish and subscribe |
 //! | `query` | the answers for `why`, `connections` and presence lists |
 //! | `shard` | the owners, and the order of a turn |
 //!
@@ -27,6 +28,7 @@ mod clients;
 mod feed;
 mod footprint;
 mod interface;
+mod internal;
 mod log;
 mod mail;
 mod native;

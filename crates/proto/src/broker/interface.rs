@@ -1,6 +1,6 @@
 //! [`Broker`]: the interface between a protocol and the rest of a shard.
 //!
-//! A protocol decodes what its clients send, calls these functions, and encodes what they have to get. `native/` and `internal/` are
+//! A protocol decodes what its clients send, calls these functions, and encodes what they have to get. `native` and `internal` are
 //! protocols. Another one, such as MQTT, goes beside them, with its own state in a column by the slot of the client.
 //!
 //! | step | function | result |
@@ -11,13 +11,14 @@
 //! | next | [`Broker::outgoing`] | the answers, and for each pending subscription its messages and gaps |
 //! | sent | [`Outgoing`], then [`Broker::end_output`] | the cursors move |
 //! | acknowledged | [`Broker::acknowledge`] | the window opens, and groups make progress |
-//! | close | [`Broker::close`] | the subscriptions end |
+//! | close | [`Broker::close`], then [`Broker::remove`] | the subscriptions end |
 //!
 //! The shard never calls a protocol. It *touches* a client when there may be output for it, and the event loop then asks the protocol.
 //! All functions but [`Broker::client`] panic if the client is gone.
 
 mod publish;
 
+use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
 use crate::broker::clients::requests::Answer;
@@ -30,7 +31,9 @@ use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_token::TokenError;
-use multibeam_wire::{CloseCode, ErrorCode, Outcome, Start, Subscribe, SubscriptionId, SystemStart};
+use multibeam_wire::{
+    CloseCode, ErrorCode, Outcome, ProducerId, Start, Subscribe, SubscriptionId, SystemStart,
+};
 use smol_str::SmolStr;
 
 /// Bytes in flight to a member of a group. The shard remembers each of these deliveries, and the next member of a partition waits for
@@ -83,9 +86,14 @@ impl<'a> Broker<'a> {
                 self.touch(id);
                 Ok(())
             }
-            Admitted::Later => self.stall(id, Stall::Admission),
+            Admitted::Later => Err(self.stall(id, Stall::Admission)),
             Admitted::No => Err(Halted),
         }
+    }
+
+    /// Adds the internal client, which needs no handshake.
+    pub(crate) fn connect_internal(&mut self, id: ConnectionId, producer: ProducerId, now: Time) {
+        self.0.clients.open_internal(id, producer, now);
     }
 
     /// Replaces the token of a client. The client is closed if the token is invalid, or does not allow its subscriptions.
@@ -101,7 +109,7 @@ impl<'a> Broker<'a> {
     #[inline]
     pub(crate) fn check_share(&mut self, id: ConnectionId, has_more: bool) -> Result<(), Halted> {
         match self.0.clients().check_share(id) {
-            Err(stall) if has_more => self.stall(id, stall),
+            Err(stall) if has_more => Err(self.stall(id, stall)),
             Ok(()) | Err(_) => Ok(()),
         }
     }
@@ -122,7 +130,7 @@ impl<'a> Broker<'a> {
             && client.cursors.unanswered() >= config.searches_max().div_ceil(2)
             && !mutations::on(Mutation::WorkUnlimited);
         if awaits_search || client.requests.are_full(config) {
-            return self.stall(id, Stall::Requests);
+            return Err(self.stall(id, Stall::Requests));
         }
         // Its timer may be late, as after the process was stopped.
         self.check_expiry(id, now)
@@ -149,7 +157,7 @@ impl<'a> Broker<'a> {
     }
 
     /// Takes the next request of a client, which is answered with [`Answer::Subscribed`] or [`Answer::Refused`].
-    pub(crate) fn subscribe(&mut self, id: ConnectionId, subscribe: &Subscribe<'_>) {
+    pub(crate) fn subscribe(&mut self, id: ConnectionId, subscribe: &Subscribe<'_>) -> RequestNumber {
         let Subscribe { subscription, topic, start } = *subscribe;
         let request = self.0.clients[id.slot].requests.open(0, None);
         let result = if subscription == SubscriptionId::SYSTEM || self.has_subscription(id, subscription) {
@@ -174,6 +182,7 @@ impl<'a> Broker<'a> {
             self.0.trace.record_event(id, self.0.turn.now, Event::Refused { text: topic.into(), code });
             self.0.clients.answer(id.slot, Answer::Refused { request, code, outcome: Outcome::NotStored });
         }
+        request
     }
 
     /// Takes the next request of a client, which is done at once unless it is refused.
@@ -246,6 +255,11 @@ impl<'a> Broker<'a> {
         self.0.clients.set_close_detail(id.slot, CloseDetail::Text(detail));
     }
 
+    /// Removes a client whose connection is gone.
+    pub(crate) fn remove(&mut self, id: ConnectionId) {
+        self.0.subscriptions().remove_client(id);
+    }
+
     /// Closes a client because of a timeout. One that has waited too long for admission is told when to return.
     pub(crate) fn time_out(&mut self, id: ConnectionId, code: CloseCode, now: Time) {
         if code == CloseCode::Surge {
@@ -290,8 +304,8 @@ impl<'a> Broker<'a> {
         self.0.clients.report_denial(id, error);
     }
 
-    fn stall(&mut self, id: ConnectionId, stall: Stall) -> Result<(), Halted> {
+    fn stall(&mut self, id: ConnectionId, stall: Stall) -> Halted {
         self.0.clients().stall(id, stall);
-        Err(Halted)
+        Halted
     }
 }

@@ -65,11 +65,6 @@ impl NativeState {
         self.sessions.put(id.slot, Session::new(now));
     }
 
-    pub(crate) fn open_established(&mut self, id: ConnectionId, now: Time) {
-        self.open(id, now);
-        self.sessions[id.slot].decoder.established();
-    }
-
     pub(crate) fn remove(&mut self, id: ConnectionId) {
         self.sessions.take(id.slot);
     }

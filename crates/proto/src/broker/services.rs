@@ -4,9 +4,9 @@
 //! of partitions, and need no messages of their own between nodes.
 
 mod groups;
-pub(crate) mod internal_client;
 mod presence;
 mod probe;
+pub(crate) mod topics;
 
 pub(crate) use presence::subscriber;
 pub use probe::PROBE_MAX;
@@ -23,15 +23,15 @@ use crate::broker::trace::Trace;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use groups::Groups;
-use internal_client::{OwnClient, Watched, Watcher};
-use multibeam_wire::SubscriptionId;
+use multibeam_wire::{Position, SubscriptionId};
 use presence::Presence;
 use probe::Probe;
+use topics::{ServiceTopics, Watched, Watcher};
 
 /// The state that [`Services`] works on.
 #[derive(Debug, Default)]
 pub(crate) struct ServicesState {
-    pub(crate) topics: OwnClient,
+    topics: ServiceTopics,
     groups: Groups,
     presence: Presence,
     probe: Option<Probe>,
@@ -51,11 +51,20 @@ pub(crate) struct Services<'a> {
 }
 
 impl ServicesState {
+    pub(crate) const fn topics(&mut self) -> &mut ServiceTopics {
+        &mut self.topics
+    }
+
     pub(crate) fn next_tick(&self) -> Option<Time> {
-        [self.groups.next_tick(), self.presence.next_tick(), self.probe.as_ref().map(Probe::deadline)]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.topics.next_retry(),
+            self.groups.next_tick(),
+            self.presence.next_tick(),
+            self.probe.as_ref().map(Probe::deadline),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     pub(crate) fn invariants(&self, clients: &ClientsState) {
@@ -86,6 +95,11 @@ impl Observer for ServicesState {
 }
 
 impl Services<'_> {
+    pub(crate) const fn reborrow(&mut self) -> Services<'_> {
+        let Self { state, turn, trace, logs, outbox, partitions, feeds, clients, subscriptions } = self;
+        Services { state, turn, trace, logs, outbox, partitions, feeds, clients, subscriptions }
+    }
+
     #[inline]
     pub(crate) fn partitions(&mut self) -> Partitions<'_> {
         Partitions {
@@ -124,14 +138,24 @@ impl Services<'_> {
         self.state.presence.publish(&mut self.state.topics, self.turn, now);
     }
 
-    /// Passes on what the internal client has received for a watch.
-    pub(crate) fn notify_watcher(&mut self, watcher: &Watcher, watched: Watched<'_>, now: Time) {
-        match watcher {
-            Watcher::Members(group) => self.handle_member_record(group, watched, now),
-            Watcher::Progress(group, partition) => {
-                self.state.groups.handle_progress(group, *partition, watched, now)
+    /// Passes on what the internal client has received for a watch, and the position that the watch has reached with it.
+    pub(crate) fn notify_watch(
+        &mut self,
+        id: SubscriptionId,
+        watched: Option<Watched<'_>>,
+        reached: Option<Position>,
+        now: Time,
+    ) {
+        let Some(watcher) = self.state.topics.watcher(id) else { return };
+        let is_current = reached.is_some_and(|position| self.state.topics.advance(id, position));
+        for watched in watched.into_iter().chain(is_current.then_some(Watched::Current)) {
+            match &watcher {
+                Watcher::Members(group) => self.handle_member_record(group, watched, now),
+                Watcher::Progress(group, partition) => {
+                    self.state.groups.handle_progress(group, *partition, watched, now)
+                }
+                Watcher::Probe => self.state.probe.iter_mut().for_each(|probe| probe.handle_watched(watched)),
             }
-            Watcher::Probe => self.state.probe.iter_mut().for_each(|probe| probe.handle_watched(watched)),
         }
     }
 }

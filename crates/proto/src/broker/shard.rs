@@ -21,7 +21,6 @@
 
 mod commands;
 mod connections;
-mod internal;
 mod peers;
 #[cfg(test)]
 mod tests;
@@ -32,6 +31,7 @@ use crate::broker::base::{ShardSetup, Turn, work};
 use crate::broker::clients::{Clients, ClientsState};
 use crate::broker::feed::{Feeds, FeedsState};
 use crate::broker::interface::Broker;
+use crate::broker::internal::{Internal, InternalState};
 use crate::broker::log::Logs;
 use crate::broker::mail::{Inbox, Outbox};
 use crate::broker::native::{Native, NativeState};
@@ -63,6 +63,7 @@ pub struct Shard {
     subscriptions: SubscriptionsState,
     services: ServicesState,
     native: NativeState,
+    internal: InternalState,
     queries: QueriesState,
     /// The last turn has reached its limit of work before it could commit everything.
     are_commits_cut: bool,
@@ -111,6 +112,7 @@ impl Shard {
             subscriptions: SubscriptionsState::default(),
             services: ServicesState::default(),
             native: NativeState::default(),
+            internal: InternalState::default(),
             queries: QueriesState::default(),
             are_commits_cut: false,
             are_deliveries_cut: false,
@@ -147,7 +149,10 @@ impl Shard {
         if self.inbox.is_cut() && !self.are_commits_cut {
             self.handle_peer_input(now);
         }
-        self.run_own_client(now);
+        self.internal().receive(now);
+        self.services().advance(now);
+        self.queries().advance(now);
+        self.internal().send(now);
         self.are_commits_cut =
             !self.commit_queued(has_lease || (had_lease && mutations::on(Mutation::LeaseReadEarly)), now);
         self.subscriptions().after_commits();
@@ -266,7 +271,7 @@ impl Shard {
             || self.partitions.has_backlog()
             || self.feeds.has_backlog()
             || self.clients.has_backlog()
-            || self.services.topics.is_due
+            || self.internal.has_backlog()
             || self.queries.has_backlog()
     }
 
@@ -284,7 +289,7 @@ impl Shard {
             self.partitions.next_tick(),
             self.logs.next_expiry(),
             self.next_admission(),
-            self.next_own_tick(),
+            self.internal.next_tick(&self.clients),
             self.services.next_tick(),
         ];
         ticks.into_iter().flatten().min()
@@ -401,6 +406,7 @@ impl Shard {
         self.subscriptions.invariants(&self.clients, &self.logs, &self.turn);
         self.services.invariants(&self.clients);
         self.native.invariants(&self.clients.ids());
+        self.internal.invariants(&self.clients);
         self.queries.invariants();
     }
 
@@ -449,6 +455,10 @@ impl Shard {
     #[inline]
     fn native(&mut self) -> Native<'_> {
         Native { broker: Broker::new(services!(self)), state: &mut self.native }
+    }
+
+    fn internal(&mut self) -> Internal<'_> {
+        Internal { services: services!(self), state: &mut self.internal }
     }
 
     fn queries(&mut self) -> Queries<'_> {

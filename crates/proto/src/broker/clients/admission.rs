@@ -251,7 +251,6 @@ impl Clients<'_> {
         };
         self.state[id.slot].set_producer(credentials.producer);
         if let Err(code) = self.count(id, authorization.as_deref()) {
-            self.turn.random.below(256);
             return self.refuse_at_limit(id, code, now);
         }
         let client = &mut self.state.rows[id.slot];

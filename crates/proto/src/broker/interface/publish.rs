@@ -26,7 +26,7 @@ impl Broker<'_> {
         publish: &Publish<'_>,
         credit: u32,
         now: Time,
-    ) -> Result<(), Halted> {
+    ) -> Result<RequestNumber, Halted> {
         let code = if publish.body.len() > limits::BODY_BYTES_MAX {
             ErrorCode::BodyTooLong
         } else if publish.keys.is_empty() {
@@ -46,7 +46,7 @@ impl Broker<'_> {
         let refusal =
             PublishRefusal::of_attempt(code, code == ErrorCode::Forbidden && publish.retry_of.is_some());
         self.0.clients().end_publish(id, request, Err(refusal));
-        Ok(())
+        Ok(request)
     }
 
     /// Where the messages of a topic are stored, if the client may publish to it.
@@ -104,21 +104,21 @@ impl Broker<'_> {
         target: Target,
         credit: u32,
         now: Time,
-    ) -> Result<(), Halted> {
-        let home = target.home;
-        if home == self.0.turn.setup.id {
-            let (request, producer) =
-                (self.open_publish(id, credit, now), self.0.clients[id.slot].producer());
-            self.0.partitions().store(target, producer, publish, Origin::Client(id, request), (now, now));
-            self.0.subscriptions().prefetch_expected(GROUP);
-        } else if self.0.outbox.quotas_mut().take_request(home) {
-            let request = self.open_publish(id, credit, now);
-            let request = self.request_for_shard(id, request, publish, target.topic);
-            self.0.outbox.send(home, Command::Publish(request));
-        } else {
-            return self.stall(id, Stall::RingFull(home));
+    ) -> Result<RequestNumber, Halted> {
+        let (home, is_local) = (target.home, target.home == self.0.turn.setup.id);
+        if !is_local && !self.0.outbox.quotas_mut().take_request(home) {
+            return Err(self.stall(id, Stall::RingFull(home)));
         }
-        Ok(())
+        let number = self.open_publish(id, credit, now);
+        if is_local {
+            let producer = self.0.clients[id.slot].producer();
+            self.0.partitions().store(target, producer, publish, Origin::Client(id, number), (now, now));
+            self.0.subscriptions().prefetch_expected(GROUP);
+        } else {
+            let request = self.request_for_shard(id, number, publish, target.topic);
+            self.0.outbox.send(home, Command::Publish(request));
+        }
+        Ok(number)
     }
 
     /// Publishes one message for each key, with one request for each home shard.
@@ -129,13 +129,13 @@ impl Broker<'_> {
         parts: Vec<KeysOfShard>,
         credit: u32,
         now: Time,
-    ) -> Result<(), Halted> {
+    ) -> Result<RequestNumber, Halted> {
         // Slots are reserved in all rings or in none, because partial reservations could block each other.
         let (own, quotas) = (self.0.turn.setup.id, self.0.outbox.quotas_mut());
         let others = || parts.iter().map(|(home, _)| *home).filter(|home| *home != own);
         if let Some(full) = others().find(|home| !quotas.take_request(*home)) {
             others().take_while(|home| *home != full).for_each(|home| quotas.release_request(home));
-            return self.stall(id, Stall::RingFull(full));
+            return Err(self.stall(id, Stall::RingFull(full)));
         }
         let (count, deadline) = (publish.keys.iter().count(), now + self.0.turn.config.publish_deadline);
         self.0.turn.work += work::FRAME * count as u64;
@@ -149,7 +149,7 @@ impl Broker<'_> {
                 self.0.outbox.send(home, Command::Publish(request));
             }
         }
-        Ok(())
+        Ok(number)
     }
 
     /// Makes a request without keys, in the memory of an old one.

@@ -88,9 +88,9 @@ impl Native<'_> {
         self.apply_header(id, &frame.header, acked, now);
         match &frame.payload {
             Payload::Publish(publish) => {
-                self.broker.publish(id, publish, flow::credit(frame.header.len.into()), now)?
+                self.broker.publish(id, publish, flow::credit(frame.header.len.into()), now)?;
             }
-            Payload::Subscribe(subscribe) => self.broker.subscribe(id, subscribe),
+            Payload::Subscribe(subscribe) => _ = self.broker.subscribe(id, subscribe),
             Payload::Unsubscribe(subscription) => self.broker.unsubscribe(id, *subscription),
             Payload::Token(token) => self.broker.renew(id, token, now),
             Payload::Ack | Payload::WindowUpdate => {}

@@ -21,7 +21,7 @@
 mod assignment;
 mod claim;
 
-use super::internal_client::{Watched, Watcher};
+use super::topics::{Watched, Watcher};
 use super::{Services, ServicesState};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::routes::Routes;

@@ -4,7 +4,7 @@
 //! `$presence.TOPIC`. A node that dies can't do that, so other nodes report on `$presence` that it is gone.
 
 use super::ServicesState;
-use super::internal_client::OwnClient;
+use super::topics::ServiceTopics;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::{Turn, work};
 use crate::broker::clients::Client;
@@ -159,7 +159,7 @@ impl Presence {
     }
 
     /// Publishes the changes if they are due, as far as the turn allows.
-    pub(super) fn publish(&mut self, topics: &mut OwnClient, turn: &mut Turn, now: Time) {
+    pub(super) fn publish(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) {
         if self.due_at.is_none_or(|at| now < at) {
             return;
         }

@@ -1,7 +1,7 @@
 //! Readiness probe: checks that a message which this shard publishes comes back to it, through its own node and through others.
 
 use super::Services;
-use super::internal_client::{Watched, Watcher};
+use super::topics::{Watched, Watcher};
 use crate::broker::base::work;
 use crate::broker::mail::query::Probed;
 use crate::mutations::{self, Mutation};

@@ -65,14 +65,14 @@ impl Shard {
     /// Closes the session. It sends its queued answers, and then BYE with `code`.
     pub fn close(&mut self, id: ConnectionId, code: CloseCode) {
         if self.exists(id) {
-            self.subscriptions().close(id, code);
+            self.broker().close(id, code);
         }
     }
 
     /// The connection is gone.
     pub fn closed(&mut self, id: ConnectionId) {
         if self.exists(id) {
-            self.subscriptions().remove_client(id);
+            self.broker().remove(id);
             self.native.remove(id);
             self.queries.remove_socket(id.slot);
         }
@@ -85,7 +85,7 @@ impl Shard {
             if !id.is_internal() {
                 return Some(id);
             }
-            self.handle_own_touched(id);
+            self.internal.handle_touched();
         }
     }
 

@@ -149,6 +149,11 @@ impl Lookahead<'_> {
         Some(Next::Deliver { gaps, message, is_conflated })
     }
 
+    /// The body of the message that [`Lookahead::next`] has returned. The native protocol sends the stored frames of the log instead.
+    pub(crate) fn body(&self) -> &[u8] {
+        self.logs.message(self.log, self.next_index).expect("the message is in the log").1.body
+    }
+
     /// Moves past `count` messages without a gap between them, beginning with the one that [`Lookahead::next`] has returned.
     #[inline]
     pub(crate) fn take(&mut self, count: u32, is_conflated: bool) -> Batch {

@@ -5,7 +5,7 @@ use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
 use crate::broker::services::Services;
-use crate::broker::services::internal_client::{Watched, Watcher};
+use crate::broker::services::topics::{Watched, Watcher};
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;

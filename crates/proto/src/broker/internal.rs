@@ -1,0 +1,255 @@
+//! [`Internal`]: the client without a socket through which a shard itself publishes and subscribes, for its services.
+//!
+//! It is the second protocol on the [`Broker`] interface, and the smallest example of one. It has no encoding, and acknowledges each
+//! delivery at once.
+
+use crate::broker::base::columns::EXTRA_SLOT;
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::work;
+use crate::broker::clients::ClientsState;
+use crate::broker::clients::requests::Answer;
+use crate::broker::interface::{Broker, Halted};
+use crate::broker::services::Services;
+use crate::broker::services::topics::{Task, Watched};
+use crate::broker::subscription::delivery::Next;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_random::mix;
+use multibeam_wire::{CloseCode, GapReason, ProducerId, Publish, Start, Subscribe, SubscriptionId};
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The state that [`Internal`] works on.
+#[derive(Debug, Default)]
+pub(crate) struct InternalState {
+    /// Counts its connections. It is only connected while the services need it.
+    generation: u32,
+    /// It was touched, and has to run in the next turn.
+    is_due: bool,
+    /// The sequence number of its last message.
+    last_number: u64,
+    /// Publishes that are not done, in order.
+    publishes: VecDeque<(RequestNumber, SmolStr)>,
+    /// The request of each subscription. A refusal refers to it, and may come long after the subscription has started.
+    subscriptions: BTreeMap<SubscriptionId, RequestNumber>,
+}
+
+/// The internal client of a shard, with the services that use it.
+pub(crate) struct Internal<'a> {
+    pub(crate) state: &'a mut InternalState,
+    pub(crate) services: Services<'a>,
+}
+
+impl InternalState {
+    const fn id(&self) -> ConnectionId {
+        ConnectionId { slot: EXTRA_SLOT, generation: self.generation }
+    }
+
+    /// It may have output, or may send requests again.
+    pub(crate) const fn handle_touched(&mut self) {
+        self.is_due = true;
+    }
+
+    pub(crate) const fn has_backlog(&self) -> bool {
+        self.is_due
+    }
+
+    /// The deadline of its first publish.
+    pub(crate) fn next_tick(&self, clients: &ClientsState) -> Option<Time> {
+        clients.get(self.id())?.requests.next_deadline()
+    }
+
+    pub(crate) fn invariants(&self, clients: &ClientsState) {
+        let mut subs = clients.get(self.id()).into_iter().flat_map(|client| client.cursors.iter());
+        assert!(
+            subs.all(|(_, sub)| self.subscriptions.contains_key(&sub.id)),
+            "the internal client has lost a subscription"
+        );
+    }
+}
+
+impl Internal<'_> {
+    fn broker(&mut self) -> Broker<'_> {
+        Broker::new(self.services.reborrow())
+    }
+
+    /// Passes answers and messages on to the services, as far as its share of the turn allows.
+    pub(crate) fn receive(&mut self, now: Time) {
+        let id = self.state.id();
+        let is_due = std::mem::take(&mut self.state.is_due)
+            || self.state.next_tick(self.services.clients).is_some_and(|at| at <= now);
+        if !is_due || self.broker().client(id).is_none() {
+            return;
+        }
+        self.broker().expire_requests(id, now);
+        self.receive_answers(id, now);
+        let work_max = self.services.turn.end_of_share();
+        while !self.state.is_due && self.receive_delivery(id, now) {
+            self.state.is_due = self.services.turn.work >= work_max;
+        }
+        self.broker().end_output(id, now);
+        if self.broker().client(id).is_some_and(|client| client.close_code().is_some()) {
+            self.disconnect(now);
+        }
+    }
+
+    fn receive_answers(&mut self, id: ConnectionId, now: Time) {
+        loop {
+            let mut broker = self.broker();
+            let out = broker.outgoing(id, now);
+            let Some(answer) = out.client.requests.answers().next() else {
+                let done = out.client.requests.done();
+                while let Some((_, topic)) =
+                    self.state.publishes.pop_front_if(|(request, _)| request.distance(done) >= 0)
+                {
+                    self.services.state.topics().handle_stored(topic);
+                }
+                return;
+            };
+            out.client.requests.answer_sent();
+            match answer {
+                Answer::Subscribed { subscription, .. } => {
+                    // If the partition is out of reach, there is another answer when it starts.
+                    if let Some(started) =
+                        { out.client.cursors.with_id(subscription).find_map(|(index, _)| out.started(index)) }
+                    {
+                        self.services.state.topics().handle_started(subscription, started.head);
+                        self.services.notify_watch(subscription, None, Some(started.from), now);
+                    }
+                }
+                Answer::Refused { request, .. } => self.handle_refusal(request, now),
+                Answer::Connected { .. } | Answer::Authorized | Answer::Results { .. } => {
+                    unreachable!("the internal client got {answer:?}")
+                }
+            }
+        }
+    }
+
+    fn handle_refusal(&mut self, request: RequestNumber, now: Time) {
+        let publish = self.state.publishes.iter().position(|(known, _)| *known == request);
+        if let Some((_, topic)) = publish.and_then(|at| self.state.publishes.remove(at)) {
+            self.services.state.topics().retry(Task::Publish(topic), now);
+        } else if let Some((subscription, _)) =
+            { self.state.subscriptions.extract_if(.., |_, known| *known == request).next() }
+        {
+            self.services.state.topics().retry(Task::Subscribe(subscription), now);
+            self.services.notify_watch(subscription, Some(Watched::Lost), None, now);
+        }
+    }
+
+    /// Takes the next gaps and message of the first pending subscription. Returns false if no subscription is pending.
+    fn receive_delivery(&mut self, id: ConnectionId, now: Time) -> bool {
+        let mut broker = self.broker();
+        let mut out = broker.outgoing(id, now);
+        let Some(sub) = out.client.cursors.first_pending() else { return false };
+        let (subscription, mut ahead) =
+            (out.client.cursors[sub].id, out.lookahead(sub).expect("a pending subscription has started"));
+        let (gaps, message) = match ahead.next() {
+            None => ([None, None], None),
+            Some(Next::Deliver { gaps, message, is_conflated }) => {
+                (gaps, message.map(|_| (ahead.body().to_vec(), ahead.take(1, is_conflated))))
+            }
+            Some(Next::Pause | Next::TooSlow) => {
+                broker.close(id, CloseCode::TooSlow);
+                return false;
+            }
+        };
+        gaps.iter().flatten().for_each(|gap| out.gap_sent(sub, gap.to, gap.reason));
+        if let Some((body, batch)) = &message {
+            out.charge_one(sub, batch.to, 0);
+            out.messages_sent(sub, batch);
+            out.turn.work += work::of_bytes(body.len());
+        }
+        out.requeue(sub, !ahead.is_at_end());
+        out.turn.work += work::FRAME;
+        let in_flight = out.client.window.acked().distance(out.client.window.sent());
+        broker.acknowledge(id, in_flight.cast_unsigned(), 0, now);
+        for gap in gaps.into_iter().flatten() {
+            let is_lost = matches!(gap.reason, GapReason::Generation | GapReason::Uncertain);
+            self.services.notify_watch(
+                subscription,
+                Some(if is_lost { Watched::Lost } else { Watched::Skipped }),
+                Some(gap.to),
+                now,
+            );
+        }
+        if let Some((body, batch)) = message {
+            self.services.notify_watch(subscription, Some(Watched::Message(&body)), Some(batch.to), now);
+        }
+        true
+    }
+
+    /// Sends the requests of the services until the client stalls.
+    pub(crate) fn send(&mut self, now: Time) {
+        let id = self.state.id();
+        match (self.services.state.topics().is_idle(), self.broker().client(id).is_some()) {
+            (true, true) => return self.disconnect(now),
+            (true, false) => return,
+            (false, true) => {}
+            (false, false) => {
+                let seed = mix(self.services.turn.setup.seed) ^ u64::from(self.services.turn.setup.id.0);
+                self.broker().connect_internal(
+                    id,
+                    ProducerId(u128::from(mix(seed)) << 64 | u128::from(mix(!seed))),
+                    now,
+                );
+            }
+        }
+        while let Some(task) = self.services.state.topics().next_task(now)
+            && self
+                .broker()
+                .client(id)
+                .is_some_and(|client| client.accepts_input() && client.stalled().is_none())
+            && self.send_task(id, task, now).is_ok()
+        {
+            self.services.state.topics().begin_task();
+        }
+    }
+
+    fn send_task(&mut self, id: ConnectionId, task: Task, now: Time) -> Result<(), Halted> {
+        self.broker().check_share(id, true)?;
+        self.broker().check_request(id, false, now)?;
+        self.services.turn.work += work::FRAME;
+        match task {
+            Task::Publish(topic) => {
+                let (body, number) = (self.services.state.topics().value(&topic), self.state.last_number + 1);
+                let request = self.broker().publish(
+                    id,
+                    &Publish::new(number, &topic, &body),
+                    body.len() as u32,
+                    now,
+                )?;
+                self.state.last_number = number;
+                self.state.publishes.push_back((request, topic));
+            }
+            Task::Subscribe(subscription) => {
+                if let Some(topic) = self.services.state.topics().watched_text(subscription) {
+                    let request = self
+                        .broker()
+                        .subscribe(id, &Subscribe { subscription, topic: &topic, start: Start::First });
+                    self.state.subscriptions.insert(subscription, request);
+                }
+            }
+            Task::Unsubscribe(subscription) => {
+                if self.state.subscriptions.remove(&subscription).is_some() {
+                    self.broker().unsubscribe(id, subscription);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the present connection. Another one is opened when the services need it.
+    fn disconnect(&mut self, now: Time) {
+        let (id, last_number) = (self.state.id(), self.state.last_number);
+        self.broker().remove(id);
+        *self.state = InternalState {
+            generation: id.generation.wrapping_add(1),
+            last_number,
+            ..InternalState::default()
+        };
+        for subscription in self.services.state.topics().restart() {
+            self.services.notify_watch(subscription, Some(Watched::Lost), None, now);
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! [`ServiceTopics`]: what the services want published and subscribed. The internal client carries it out.
+//!
+//! There are two operations. *Put* stores the latest value of a topic, and is repeated until it has succeeded. *Watch* delivers the
+//! retained and the new messages of a topic or filter, and subscribes again after an error. Each service limits the number of its
+//! topics.
+
+use super::groups::GroupKey;
+use crate::class::PartitionId;
+use crate::time::Time;
+use multibeam_wire::{Position, SubscriptionId};
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// Pause before a refused request is repeated.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// What a watch is for.
+#[derive(Clone, Debug)]
+pub(crate) enum Watcher {
+    Members(GroupKey),
+    Progress(GroupKey, PartitionId),
+    Probe,
+}
+
+/// What a watcher is told.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Watched<'a> {
+    Message(&'a [u8]),
+    /// The watch has delivered all messages that were retained when it began.
+    Current,
+    /// Messages were replaced by later ones of their topics before the watch got them.
+    Skipped,
+    /// The partition has lost its messages, or the watch begins again.
+    Lost,
+}
+
+/// What the internal client has to do.
+#[derive(Clone, Debug)]
+pub(crate) enum Task {
+    Publish(SmolStr),
+    Subscribe(SubscriptionId),
+    Unsubscribe(SubscriptionId),
+}
+
+#[derive(Debug)]
+struct Watch {
+    text: SmolStr,
+    watcher: Watcher,
+    progress: Progress,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    Starting,
+    /// The retained messages end at this position.
+    Replaying(Position),
+    Current,
+}
+
+#[derive(Debug)]
+struct Value {
+    body: Vec<u8>,
+    /// The body has changed since it was last published.
+    is_newer: bool,
+}
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceTopics {
+    /// Values that are not stored yet. Each has one task, which is queued, in progress, or waits for a retry.
+    values: BTreeMap<SmolStr, Value>,
+    watches: BTreeMap<SubscriptionId, Watch>,
+    last_watch: u32,
+    queued: VecDeque<Task>,
+    retries: VecDeque<(Time, Task)>,
+}
+
+/// For the services.
+impl ServiceTopics {
+    pub(super) fn put(&mut self, topic: &SmolStr, body: Vec<u8>) {
+        if self.values.insert(topic.clone(), Value { body, is_newer: true }).is_none() {
+            self.queued.push_back(Task::Publish(topic.clone()));
+        }
+    }
+
+    /// Whether the last value that was put there is stored.
+    pub(super) fn is_stored(&self, topic: &str) -> bool {
+        !self.values.contains_key(topic)
+    }
+
+    /// Number of values that are not stored yet.
+    pub(super) fn unstored(&self) -> usize {
+        self.values.len()
+    }
+
+    /// `text` has to be in one partition.
+    pub(super) fn watch(&mut self, text: SmolStr, watcher: Watcher) -> SubscriptionId {
+        let id = loop {
+            self.last_watch = (self.last_watch + 1) % SubscriptionId::SYSTEM.0;
+            if !self.watches.contains_key(&SubscriptionId(self.last_watch)) {
+                break SubscriptionId(self.last_watch);
+            }
+        };
+        self.watches.insert(id, Watch { text, watcher, progress: Progress::Starting });
+        self.queued.push_back(Task::Subscribe(id));
+        id
+    }
+
+    /// Whether the watch has delivered all messages that were retained when it began.
+    pub(super) fn is_current(&self, id: SubscriptionId) -> bool {
+        self.watches[&id].progress == Progress::Current
+    }
+
+    pub(super) fn unwatch(&mut self, id: SubscriptionId) {
+        self.watches.remove(&id);
+        self.queued.push_back(Task::Unsubscribe(id));
+    }
+
+    pub(super) fn watcher(&self, id: SubscriptionId) -> Option<Watcher> {
+        self.watches.get(&id).map(|watch| watch.watcher.clone())
+    }
+
+    pub(super) fn next_retry(&self) -> Option<Time> {
+        self.retries.front().map(|(at, _)| *at)
+    }
+}
+
+/// For the internal client. It may still report on a watch that has ended, which is ignored.
+impl ServiceTopics {
+    /// Whether nothing is put or watched, so that the internal client is not needed.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.values.is_empty() && self.watches.is_empty()
+    }
+
+    /// The next task. It stays the next one until [`ServiceTopics::begin_task`] is called.
+    pub(crate) fn next_task(&mut self, now: Time) -> Option<Task> {
+        while let Some((_, task)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
+            self.queued.push_back(task);
+        }
+        self.queued.front().cloned()
+    }
+
+    pub(crate) fn begin_task(&mut self) {
+        if let Some(Task::Publish(topic)) = self.queued.pop_front() {
+            self.values.entry(topic).and_modify(|value| value.is_newer = false);
+        }
+    }
+
+    /// The value that a publish has to store.
+    pub(crate) fn value(&self, topic: &str) -> Vec<u8> {
+        self.values[topic].body.clone()
+    }
+
+    /// The topic or filter of a watch, unless that has ended.
+    pub(crate) fn watched_text(&self, id: SubscriptionId) -> Option<SmolStr> {
+        self.watches.get(&id).map(|watch| watch.text.clone())
+    }
+
+    pub(crate) fn handle_stored(&mut self, topic: SmolStr) {
+        if self.values[&topic].is_newer {
+            self.queued.push_back(Task::Publish(topic));
+        } else {
+            self.values.remove(&topic);
+        }
+    }
+
+    /// A task was refused, and is repeated after a pause.
+    pub(crate) fn retry(&mut self, task: Task, now: Time) {
+        if let Task::Subscribe(id) = task {
+            self.watches.entry(id).and_modify(|watch| watch.progress = Progress::Starting);
+        }
+        self.retries.push_back((now + RETRY, task));
+    }
+
+    /// A watch has started, and its retained messages end at `head`.
+    pub(crate) fn handle_started(&mut self, id: SubscriptionId, head: Position) {
+        self.watches.entry(id).and_modify(|watch| watch.progress = Progress::Replaying(head));
+    }
+
+    /// A watch has got everything up to a position. Returns whether that has made it current.
+    pub(crate) fn advance(&mut self, id: SubscriptionId, position: Position) -> bool {
+        let is_replayed =
+            |watch: &&mut Watch| matches!(watch.progress, Progress::Replaying(head) if head <= position);
+        self.watches
+            .get_mut(&id)
+            .filter(is_replayed)
+            .map(|watch| watch.progress = Progress::Current)
+            .is_some()
+    }
+
+    /// The internal client was closed, so that all tasks begin anew. Returns the watches.
+    pub(crate) fn restart(&mut self) -> Vec<SubscriptionId> {
+        self.watches.values_mut().for_each(|watch| watch.progress = Progress::Starting);
+        let publishes = self.values.keys().cloned().map(Task::Publish);
+        (self.queued, self.retries) =
+            (publishes.chain(self.watches.keys().copied().map(Task::Subscribe)).collect(), VecDeque::new());
+        self.watches.keys().copied().collect()
+    }
+}
