@@ -52,8 +52,8 @@ pub use clients::{CONSOLE_PREFIX, Denial, Stall};
 pub use footprint::{Footprint, footprint};
 pub use log::{TopicLogName, TopicLogState};
 pub use mail::command::{
-    Command, Message, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PublishRefusal,
-    PublishRequest, Redirect, Room, Stored,
+    Command, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PublishRefusal, PublishRequest,
+    Redirect, Room, Stored,
 };
 pub use mail::query::{
     ConnectionFilter, ConnectionList, ConnectionRow, Finding, Probed, Question, SocketId, Subscriber,

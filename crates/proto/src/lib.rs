@@ -17,11 +17,10 @@ mod time;
 pub use broker::{
     Access, CACHE_LINE_BYTES, CONNECTIONS_UNCOUNTED, CONSOLE_PREFIX, ClientAddress, ClientId, ClientInfo,
     ClientName, Column, Command, ConnectionFilter, ConnectionList, ConnectionRow, DeliveryNumber, Denial,
-    Finding, Footprint, FrameRange, LISTED_MAX, Message, Needs, Output, PEER_MESSAGE_BYTES_MAX,
-    PEER_PREFIX_BYTES, PROBE_MAX, PeerMessages, Probed, PublishRefusal, PublishRequest, Question,
-    RECORD_ENTRY_BYTES, Received, Redirect, RequestNumber, Room, RoundRobin, Routes, Shard, ShardConfig,
-    ShardSetup, SocketId, Staged, Stall, Stat, StatKind, Stats, Stored, Subscriber, Table, TopicLogName,
-    TopicLogState, footprint,
+    Finding, Footprint, FrameRange, LISTED_MAX, Needs, Output, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES,
+    PROBE_MAX, PeerMessages, Probed, PublishRefusal, PublishRequest, Question, RECORD_ENTRY_BYTES, Received,
+    Redirect, RequestNumber, Room, RoundRobin, Routes, Shard, ShardConfig, ShardSetup, SocketId, Staged,
+    Stall, Stat, StatKind, Stats, Stored, Subscriber, Table, TopicLogName, TopicLogState, footprint,
 };
 pub use broker::{latency, replication, stations, why};
 pub use class::{

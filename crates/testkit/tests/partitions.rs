@@ -121,8 +121,8 @@ impl Nodes {
                     home.shard.command(to, Command::SentToPeer(messages), self.now);
                 } else if let Command::Published(request) | Command::PublishedLate(request) = command {
                     home.results.extend(request.results);
-                } else if let Command::Append { message, .. } = command {
-                    home.delivered.push(String::from_utf8(message.body.clone()).unwrap());
+                } else if let Command::Append { entry, .. } = command {
+                    home.delivered.push(String::from_utf8(entry.body.clone()).unwrap());
                 }
             }
         }

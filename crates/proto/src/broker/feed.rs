@@ -21,10 +21,10 @@
 
 mod copies;
 pub(crate) mod lagging;
-pub(crate) mod message_pool;
 mod nodes;
 mod proxy;
 mod readers;
+pub(crate) mod shared_entries;
 mod upstream;
 
 use crate::broker::base::{ClientSlot, LogSlot, Turn};
@@ -36,9 +36,9 @@ use crate::class::PartitionId;
 use crate::ids::{ShardId, TopicLogId};
 use copies::HomeRequests;
 use lagging::LaggingQueue;
-use message_pool::MessagePool;
 use nodes::NodeReaders;
 use readers::Follow;
+use shared_entries::SharedEntries;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use upstream::Upstream;
 
@@ -58,7 +58,7 @@ pub(crate) struct FeedsState {
     awaiting_reach: BTreeSet<(PartitionId, ShardId)>,
     /// For each thread, the logs with messages that it has not got yet.
     lagging: Vec<LaggingQueue>,
-    message_pool: MessagePool,
+    shared: SharedEntries,
     nodes: NodeReaders,
     upstreams: BTreeMap<PartitionId, Upstream>,
     /// Partitions whose subscribers and readers have to switch logs, each with the next slot to look at.

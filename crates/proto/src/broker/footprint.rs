@@ -1,12 +1,13 @@
 //! Memory footprint: sizes of a shard's data structures, for the calculation in docs/CAPACITY.md.
 
+use crate::broker::base::entry::Entry;
 use crate::broker::clients::Client;
 use crate::broker::clients::cursors::Sub;
 use crate::broker::clients::requests::{REQUEST_BYTES, Receipt, TABLES_BYTES};
 use crate::broker::clients::window::{RUN_BYTES, RUNS_MAX};
 use crate::broker::log::frames::{ENTRY_BYTES, Frames};
 use crate::broker::log::topic_log::{MATCH_BYTES, SubscriberRef, TopicLog};
-use crate::broker::mail::command::{Message, PublishRequest};
+use crate::broker::mail::command::PublishRequest;
 use crate::broker::native::session::Session;
 use crate::broker::partition::dedup;
 use multibeam_wire::limits::DEDUP_WINDOW;
@@ -74,6 +75,6 @@ pub const fn footprint() -> Footprint {
         request: REQUEST_BYTES,
         receipt: size_of::<Receipt>(),
         publish_request: size_of::<PublishRequest>(),
-        message: size_of::<Message>(),
+        message: size_of::<Entry>(),
     }
 }

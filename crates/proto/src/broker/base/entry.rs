@@ -1,4 +1,4 @@
-//! Entries, which are the messages of a partition, and a pool that reuses their memory.
+//! Entries, which carry messages through a node, and a pool that reuses their memory.
 
 use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
 use crate::time::Time;
@@ -8,7 +8,7 @@ use smol_str::SmolStr;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
-/// A publish that has its place in the order of a partition. Its offset follows from its position.
+/// A message on its way: from its publisher to the topic log, to other replicas, and to readers on other shards and nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Entry {
     pub producer: ProducerId,
@@ -27,6 +27,16 @@ impl Entry {
     #[must_use]
     pub fn bytes(&self) -> usize {
         size_of::<Self>() + self.topic.len() + self.body.len()
+    }
+
+    /// Takes a body without copying it, and leaves an empty buffer in its place. A body that wastes much of a large buffer is copied,
+    /// because only its length is counted.
+    pub(crate) fn take_body(&mut self, body: &mut Vec<u8>) {
+        if body.capacity() <= POOLED_BODY_MAX.max(2 * body.len()) {
+            std::mem::swap(&mut self.body, body);
+        } else {
+            self.body.extend_from_slice(body);
+        }
     }
 
     /// Hash of topic and body: differs for most messages that differ. Only for use on this node.

@@ -3,6 +3,7 @@
 //! Requests wait in a queue for each thread until the ring has a free slot, so that a subscribe never blocks its connection.
 
 use super::{Feeds, FeedsState};
+use crate::broker::base::entry::Entry;
 use crate::broker::base::round_robin::RoundRobin;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, LogSlot, work};
@@ -179,27 +180,33 @@ impl Feeds<'_> {
         }
     }
 
-    /// Appends the next message to a copy. Returns false if the copy has that message already.
-    pub(crate) fn append(&mut self, slot: LogSlot, arrival: Arrival<'_>) -> bool {
+    /// Appends the next message to a copy, with its position and the offset before it in the log. Returns false if the copy has that message already.
+    pub(crate) fn append(
+        &mut self,
+        slot: LogSlot,
+        (position, prev): (Position, Offset),
+        entry: &Entry,
+    ) -> bool {
         let log = &self.logs[slot];
         let (mut last, is_filter, is_proxied) = (log.last(), log.filter, log.is_proxied);
-        if arrival.position <= last && !mutations::on(Mutation::OldMessagePassedOn) {
+        if position <= last && !mutations::on(Mutation::OldMessagePassedOn) {
             // The new upstream node has committed it later than the former one, and sends it again.
             return false;
         }
-        if is_proxied && arrival.position.generation > last.generation {
+        if is_proxied && position.generation > last.generation {
             // Another node should have announced the generation, but its messages must never make this node panic.
-            last = Position { generation: arrival.position.generation, offset: Offset(0) };
+            last = Position { generation: position.generation, offset: Offset(0) };
             self.logs.restart(slot, last.generation);
         }
         let is_ignored = is_proxied && mutations::on(Mutation::ProxyChainIgnored);
-        let prev = if is_ignored { last.offset } else { arrival.prev.max(last.offset) };
+        let prev = if is_ignored { last.offset } else { prev.max(last.offset) };
+        let arrival = Arrival { position, prev, entry };
         if is_filter {
-            self.logs.append_relayed(slot, &Arrival { prev, ..arrival });
+            self.logs.append_relayed(slot, &arrival);
         } else {
-            self.logs.append(slot, &Arrival { prev, topic: None, ..arrival });
+            self.logs.append(slot, &arrival);
         }
-        self.turn.work += work::of_bytes(arrival.body.len());
+        self.turn.work += work::of_bytes(entry.body.len());
         true
     }
 

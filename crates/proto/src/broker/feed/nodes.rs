@@ -4,6 +4,7 @@
 //! a partition in order, and each of them once, however many of its copies need it.
 
 use super::readers::Follow;
+use super::shared_entries::copy_entry;
 use super::{Feeds, FeedsState};
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor};
@@ -14,7 +15,6 @@ use crate::ids::TopicLogId;
 use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use multibeam_wire::link::NodeId;
-use smol_str::SmolStr;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
@@ -171,11 +171,7 @@ impl Feeds<'_> {
             let log = &self.logs[id.slot];
             let (stored, delivery) = self.logs.message(log, index).expect("evicted messages are passed over");
             let (position, mut to) = (delivery.position, vec![(copy, delivery.prev)]);
-            let entry = self.outbox.entries().fill(|entry| {
-                (entry.ttl_ms, entry.ingress) = (stored.ttl_ms(), stored.ingress);
-                entry.topic = delivery.topic.map_or_else(|| log.text.clone(), SmolStr::new);
-                entry.body.extend_from_slice(delivery.body);
-            });
+            let entry = copy_entry(log, stored, &delivery, self.outbox.entries());
             self.turn.work += work::READER;
             while let Some(other) = reader.pop_same(partition, offset) {
                 if let Some((copy, NextSent::Message(index))) = reader.take_next(self.logs, other, offset) {

@@ -3,6 +3,7 @@
 //! No message is queued for a reader. It has a cursor in the log, which waits while the ring is full.
 
 use super::Feeds;
+use crate::broker::base::entry::Entry;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor};
@@ -12,6 +13,7 @@ use crate::broker::mail::peer_message::PeerMessage;
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{ErrorCode, Generation, Position};
+use std::sync::Arc;
 
 /// A request to follow a topic log.
 #[derive(Debug)]
@@ -178,12 +180,15 @@ impl Feeds<'_> {
         }
     }
 
-    /// Sends the newest message of a topic log to the readers that had all earlier ones. The others are queued already.
+    /// Sends the newest message of a topic log, which is `entry`, to the readers that had all earlier ones. The others are queued already.
     #[inline]
-    pub(crate) fn send_appended(&mut self, slot: LogSlot) {
+    pub(crate) fn send_appended(&mut self, slot: LogSlot, entry: &Arc<Entry>) {
         for at in 0..self.logs[slot].readers().len() {
             let (log, cursor) = (&self.logs[slot], &self.logs[slot].readers()[at]);
             if cursor.next_index == log.next_index() - 1 {
+                if matches!(cursor.reader, Reader::Shard(_)) {
+                    self.state.shared.insert(log.partition, log.last(), entry, self.outbox.entries());
+                }
                 let reader = self.queue(slot, at);
                 self.send_to(reader);
             }
@@ -245,17 +250,19 @@ impl Feeds<'_> {
                         queue.push(self.logs, slot, &cursor);
                     }
                     let log = &self.logs[slot];
-                    let (entry, delivery) =
+                    let (stored, delivery) =
                         self.logs.message(log, index).expect("evicted messages are passed over");
-                    let message = self.state.message_pool.lend(
-                        log.partition,
-                        log.filter,
-                        entry,
-                        &delivery,
-                        self.turn.now,
-                    );
+                    let entry = self.state.shared.entry(log, stored, &delivery, self.outbox.entries());
                     self.turn.work += work::READER;
-                    Command::Append { topic_log, prev: delivery.prev, message, waited_for: lagging.waits_for }
+                    let (position, prev, sent_at) = (delivery.position, delivery.prev, self.turn.now);
+                    Command::Append {
+                        topic_log,
+                        position,
+                        prev,
+                        entry,
+                        sent_at,
+                        waited_for: lagging.waits_for,
+                    }
                 }
             };
             self.outbox.send(to, command);

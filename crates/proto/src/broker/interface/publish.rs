@@ -112,7 +112,7 @@ impl Broker<'_> {
         let number = self.open_publish(id, credit, now);
         if is_local {
             let producer = self.0.clients[id.slot].producer();
-            self.0.partitions().store(target, producer, publish, Origin::Client(id, number), (now, now));
+            self.0.partitions().store(target, producer, publish, Origin::Client(id, number), now);
             self.0.subscriptions().prefetch_expected(GROUP);
         } else {
             let request = self.request_for_shard(id, number, publish, target.topic);

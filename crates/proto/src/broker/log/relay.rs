@@ -135,9 +135,9 @@ impl Logs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::base::entry::Entry;
     use crate::broker::log::TopicLogName;
     use crate::ids::ShardId;
-    use crate::time::Time;
     use multibeam_wire::{Generation, Position};
     use std::sync::Arc;
 
@@ -159,8 +159,8 @@ mod tests {
     fn relay_next(logs: &mut Logs, slot: u32) {
         let prev = logs.at(slot).unwrap().last().offset;
         let (position, body) = (Position::new(1, prev.0 + 1), &prev.0.to_le_bytes());
-        let arrival = Arrival { position, prev, ingress: Time(1), ttl_ms: 0, topic: Some("a.1"), body };
-        logs.append_relayed(slot, &arrival);
+        let entry = &Entry { topic: "a.1".into(), body: body.into(), ..Entry::default() };
+        logs.append_relayed(slot, &Arrival { position, prev, entry });
         let filter = logs.at(slot).unwrap();
         let (_, delivery) = logs.message(filter, filter.next_index() - 1).unwrap();
         assert_eq!((delivery.position, delivery.prev, delivery.body), (position, prev, &body[..]));

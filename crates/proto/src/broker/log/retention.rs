@@ -32,7 +32,9 @@ impl Logs {
     /// space. So logs of similar size do not take memory from each other all the time.
     pub(super) fn make_room(&mut self, slot: u32, arrival: &Arrival<'_>) {
         let topic_log = &self[slot];
-        let bytes = arrival.body.len() + arrival.topic.map_or(0, str::len) + FRAME_OVERHEAD_MAX;
+        let bytes = arrival.entry.body.len()
+            + if topic_log.filter { arrival.entry.topic.len() } else { 0 }
+            + FRAME_OVERHEAD_MAX;
         let (memory, pool) = (topic_log.memory(), Self::pool(topic_log));
         let has_room = |topic_log: &TopicLog| topic_log.frames().is_none_or(|frames| frames.has_room(bytes));
         if has_room(topic_log)

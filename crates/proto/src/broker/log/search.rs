@@ -263,11 +263,11 @@ impl Logs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::base::entry::Entry;
     use crate::broker::log::TopicLogName;
     use crate::broker::log::topic_log::{Arrival, SubscriberRef};
     use crate::class::{ClassSet, built_in};
     use crate::ids::ShardId;
-    use crate::time::Time;
     use multibeam_wire::Position;
     use std::sync::Arc;
 
@@ -307,10 +307,7 @@ mod tests {
         for offset in 1..=3 {
             let (slot, position) = (open(&mut logs, &format!("$.group.{offset}")), Position::new(1, offset));
             logs[slot].restart(position.generation);
-            logs.append(
-                slot,
-                &Arrival { position, prev: Offset(0), ingress: Time(0), ttl_ms: 0, topic: None, body: b"" },
-            );
+            logs.append(slot, &Arrival { position, prev: Offset(0), entry: &Entry::default() });
         }
         let filter = open(&mut logs, "$.group.*");
         logs.search_for(filter, Offset(3));

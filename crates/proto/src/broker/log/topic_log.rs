@@ -14,6 +14,7 @@
 //! The log of a topic has the messages themselves. The log of a filter only refers to messages in other logs,
 //! so that a message is stored once, whatever number of filters match it.
 
+use crate::broker::base::entry::Entry;
 use crate::broker::base::{ClientSlot, SubIndex};
 use crate::broker::log::frames::{Frames, IndexEntry};
 use crate::class::PartitionId;
@@ -203,12 +204,9 @@ pub(crate) struct TopicLog {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Arrival<'a> {
     pub(crate) position: Position,
+    /// The message before it in the log.
     pub(crate) prev: Offset,
-    pub(crate) ingress: Time,
-    pub(crate) ttl_ms: u32,
-    /// Topic name, if the topic log is that of a filter.
-    pub(crate) topic: Option<&'a str>,
-    pub(crate) body: &'a [u8],
+    pub(crate) entry: &'a Entry,
 }
 
 /// Next output for a subscription; at least one field is set.
@@ -373,21 +371,22 @@ impl TopicLog {
     }
 
     fn store(&mut self, arrival: &Arrival<'_>) {
-        let Arrival { position, prev, .. } = *arrival;
+        let Arrival { position, prev, entry } = *arrival;
         self.head = self.head.max(position.offset);
         let delivery = Delivery {
             channel: self.channel,
             position,
             prev,
             skipped: false,
-            topic: arrival.topic,
-            body: arrival.body,
+            // The subscribers of a topic know its name.
+            topic: self.filter.then_some(&entry.topic),
+            body: &entry.body,
         };
         if let Messages::None = self.messages {
             self.messages = Messages::Stored(Box::default());
         }
         let Messages::Stored(frames) = &mut self.messages else { unreachable!("a topic has no matches") };
-        frames.push(&delivery, arrival.ingress, arrival.ttl_ms);
+        frames.push(&delivery, entry.ingress, entry.ttl_ms);
     }
 
     pub(crate) fn generation(&self) -> Generation {

@@ -14,6 +14,7 @@
 //!   [`Command::UseTurns`] needs no state: the next [`Command::Append`] shows that it is still due.
 
 use super::query::{Finding, Question};
+use crate::broker::base::entry::Entry;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::prefetch::CACHE_LINE_BYTES;
 use crate::broker::base::routes::{Proposal, Routes};
@@ -63,9 +64,12 @@ pub enum Command {
     Append {
         /// Topic log of the follower.
         topic_log: TopicLogId,
-        /// Offset of the previous message in the topic log, or the floor.
+        position: Position,
+        /// Offset of the previous message in the topic log, or the log start offset.
         prev: Offset,
-        message: Arc<Message>,
+        entry: Arc<Entry>,
+        /// When the home shard has sent it.
+        sent_at: Time,
         /// The client for whose turn the message had to wait, if the ring was that full.
         waited_for: Option<u32>,
     },
@@ -176,8 +180,8 @@ impl Command {
             let topic = if request.topic.is_heap_allocated() { request.topic.len() } else { 0 };
             let [topic, body] = if request.results.is_empty() { [topic, request.body.len()] } else { [0; 2] };
             lines(&[size_of::<PublishRequest>(), topic, body, results])
-        } else if let Self::Append { message, .. } = self {
-            lines(&[size_of::<Message>(), message.topic.len(), message.body.len()])
+        } else if let Self::Append { entry, .. } = self {
+            lines(&[size_of::<Entry>(), entry.body.len()])
         } else if let Self::SendToPeer(messages) = self {
             lines(&[size_of::<PeerMessages>(), messages.bytes.len()])
         } else {
@@ -274,7 +278,7 @@ pub struct PublishRequest {
     pub retry_of: Option<Generation>,
     /// Time to live in milliseconds; 0 for no limit.
     pub ttl_ms: u32,
-    /// At most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes.
+    /// At most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes. The home shard may take it, and leave another buffer here.
     pub body: Vec<u8>,
     /// When the shard of the publisher has read it; `None` for the admin server.
     pub accepted_at: Option<Time>,
@@ -300,22 +304,6 @@ pub struct PublishRefusal {
     pub code: ErrorCode,
     /// Unknown if an earlier attempt may have stored it.
     pub outcome: Outcome,
-}
-
-/// A stored message on its way to a follower.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Message {
-    pub partition: PartitionId,
-    pub position: Position,
-    /// Start of the event loop iteration that received it from the publisher.
-    pub ingress: Time,
-    /// When the home shard passed it on.
-    pub lent_at: Time,
-    /// Time to live after `ingress` in milliseconds; 0 for no limit.
-    pub ttl_ms: u32,
-    /// Topic name if the topic log is that of a filter, else empty.
-    pub topic: String,
-    pub body: Vec<u8>,
 }
 
 impl PublishRefusal {

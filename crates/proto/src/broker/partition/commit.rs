@@ -220,8 +220,8 @@ impl Partitions<'_> {
         prev: Option<Offset>,
         entry: &Entry,
     ) -> bool {
-        let (log, Entry { ingress, ttl_ms, body, .. }) = (&self.logs[slot], entry);
-        self.turn.work += work::of_bytes(body.len()) + work::of_subscribers(log.subscribers.len());
+        let log = &self.logs[slot];
+        self.turn.work += work::of_bytes(entry.body.len()) + work::of_subscribers(log.subscribers.len());
         let head = log.head();
         if offset <= head.offset {
             return false;
@@ -229,8 +229,7 @@ impl Partitions<'_> {
         let prev =
             prev.unwrap_or(self.state.known(log.partition).applied_snapshot.uncertain_to).max(head.offset);
         let position = Position { offset, ..head };
-        self.logs
-            .append(slot, &Arrival { position, prev, ingress: *ingress, ttl_ms: *ttl_ms, topic: None, body });
+        self.logs.append(slot, &Arrival { position, prev, entry });
         self.logs.touch(slot);
         true
     }

@@ -49,15 +49,14 @@ impl Partitions<'_> {
         Target { topic: topic.into(), partition, home: partition.home(self.turn.setup.shards) }
     }
 
-    /// Takes a message for a partition of this home shard. The topic and the keys of `publish` are ignored. `origin` gets the
-    /// result after a later commit.
+    /// Takes the publish of a client of this shard, which is the home shard of its topic. `origin` gets the result after a later commit.
     pub(crate) fn store(
         &mut self,
         target: Target,
         producer: ProducerId,
         publish: &Publish<'_>,
         origin: Origin,
-        (accepted_at, now): (Time, Time),
+        now: Time,
     ) {
         self.turn.work += work::of_bytes(publish.body.len());
         let entry = self.outbox.entries().fill(|entry| {
@@ -65,9 +64,10 @@ impl Partitions<'_> {
             (entry.topic, entry.ttl_ms) = (target.topic, publish.ttl_ms.unwrap_or(0));
             entry.body.extend_from_slice(publish.body);
         });
-        self.store_entry(target.partition, entry, publish.retry_of, origin, (accepted_at, now));
+        self.store_entry(target.partition, entry, publish.retry_of, origin, (now, now));
     }
 
+    /// As [`Partitions::store`], for an entry that is complete. `times` are when its node has read it, and the present.
     pub(crate) fn store_entry(
         &mut self,
         partition: PartitionId,
@@ -94,7 +94,7 @@ impl Partitions<'_> {
         request
             .results
             .resize(missing, Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown }));
-        let PublishRequest { producer, retry_of, ttl_ms, ref body, .. } = *request;
+        let PublishRequest { producer, retry_of, ttl_ms, ref mut body, .. } = *request;
         let times = (request.accepted_at.unwrap_or(now), now);
         // Messages whose topic has another home shard by the classes of this one.
         let mut moved = Vec::new();
@@ -103,8 +103,13 @@ impl Partitions<'_> {
             if target.home != own {
                 return moved.push((target.partition, index));
             }
-            let publish = Publish { retry_of, ttl_ms: Some(ttl_ms), ..Publish::new(number, topic, body) };
-            self.store(target, producer, &publish, Origin::Request { slot, index }, times);
+            self.turn.work += work::of_bytes(body.len());
+            let entry = self.outbox.entries().fill(|entry| {
+                (entry.producer, entry.number, entry.ingress) = (producer, number, now);
+                (entry.topic, entry.ttl_ms) = (target.topic, ttl_ms);
+                if missing == 1 { entry.take_body(body) } else { entry.body.extend_from_slice(body) }
+            });
+            self.store_entry(target.partition, entry, retry_of, Origin::Request { slot, index }, times);
         };
         if request.keys.is_empty() {
             store(&request.topic, request.number, 0);

@@ -4,9 +4,9 @@ use super::Shard;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::work;
-use crate::broker::log::topic_log::{Arrival, Reader};
+use crate::broker::log::topic_log::Reader;
 use crate::broker::mail::PeerInput;
-use crate::broker::mail::command::{Command, Message, Redirect};
+use crate::broker::mail::command::{Command, Redirect};
 use crate::broker::partition::Reply;
 use crate::broker::subscription::prefetch::{GROUP, prefetch_commands};
 use crate::class::{ClassSet, PartitionId};
@@ -45,13 +45,8 @@ impl Shard {
             Command::Followed { topic_log, result, .. } => {
                 self.subscriptions().handle_followed(topic_log, result)
             }
-            Command::Append { topic_log, prev, message, waited_for } => {
-                let Message { position, ingress, lent_at, ttl_ms, ref topic, ref body, .. } = *message;
-                self.subscriptions().add_to_copy(
-                    topic_log,
-                    Arrival { position, prev, ingress, ttl_ms, topic: Some(topic), body },
-                    lent_at,
-                );
+            Command::Append { topic_log, position, prev, entry, sent_at, waited_for } => {
+                self.subscriptions().add_to_copy(topic_log, (position, prev), &entry, sent_at);
                 if let Some(client) = waited_for {
                     self.subscriptions().choose_share(topic_log, client);
                 }

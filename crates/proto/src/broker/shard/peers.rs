@@ -3,10 +3,8 @@
 //! What has to be sent stays with its owner until there is a buffer for it, so nothing queues up for a slow node.
 
 use super::Shard;
-use crate::broker::base::entry::Entry;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
-use crate::broker::log::topic_log::Arrival;
 use crate::broker::mail::command::{Command, PeerMessages};
 use crate::broker::mail::peer_message::{PeerMessage, split_first};
 use crate::broker::mail::{BUFFER_BYTES, Peer, PeerInput};
@@ -117,17 +115,9 @@ impl Shard {
                 self.subscriptions().handle_followed(topic_log, result);
             }
             PeerMessage::Delivered { position, to, entry } => {
-                let (Entry { ingress, ttl_ms, topic, body, .. }, stored_at) = (&*entry, self.turn.now);
+                let stored_at = self.turn.now;
                 for (topic_log, prev) in to {
-                    let arrival = Arrival {
-                        position,
-                        prev,
-                        ingress: *ingress,
-                        ttl_ms: *ttl_ms,
-                        topic: Some(topic),
-                        body,
-                    };
-                    self.subscriptions().add_to_copy(topic_log, arrival, stored_at);
+                    self.subscriptions().add_to_copy(topic_log, (position, prev), &entry, stored_at);
                 }
                 self.outbox.entries().release(entry);
             }

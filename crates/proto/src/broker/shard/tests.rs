@@ -272,8 +272,8 @@ impl Nodes {
     fn positions(&self, node: u64, slot: u32) -> Vec<(u64, u64)> {
         let commands = self.read.get(&node).into_iter().flatten();
         let got = commands.filter_map(|command| {
-            if let Command::Append { topic_log, message, .. } = command {
-                return (topic_log.slot == slot).then_some(message.position);
+            if let Command::Append { topic_log, position, .. } = command {
+                return (topic_log.slot == slot).then_some(*position);
             }
             let Command::Lost { topic_log, to } = command else { return None };
             (topic_log.slot == slot).then_some(*to)

@@ -6,7 +6,6 @@
 use super::Subscriptions;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::{ClientSlot, LogSlot, work};
-use crate::broker::log::topic_log::Arrival;
 use crate::broker::partition::replication::{Retained, SnapshotChunk};
 use crate::broker::trace::latency::{Sample, Stage, Timed, Tracing};
 use crate::class::PartitionId;
@@ -14,7 +13,7 @@ use crate::ids::TopicLogId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Generation, Offset, Position};
-use smol_str::SmolStr;
+use std::sync::Arc;
 
 impl Subscriptions<'_> {
     /// Adds a committed message to the logs of its topic and of matching filters. `prev` is the message before it in its topic, if
@@ -24,19 +23,19 @@ impl Subscriptions<'_> {
         partition: PartitionId,
         offset: Offset,
         prev: Option<Offset>,
-        entry: &Entry,
+        entry: &Arc<Entry>,
     ) {
         let Some(slot) = self.partitions().log_for(partition, offset, entry) else {
             // Its topic has moved to another partition. Subscribers of filters get a gap instead.
-            return self.add_to_filters(partition, offset, &entry.topic, None);
+            return self.add_to_filters(partition, offset, entry, None);
         };
         if self.partitions().append_to_log(slot, offset, prev, entry) {
-            self.notify(slot);
-            self.begin_sample(slot, None, self.turn.now);
+            self.notify(slot, entry);
+            self.begin_sample(slot, entry, self.turn.now);
             self.add_to_filters(
                 partition,
                 offset,
-                &entry.topic,
+                entry,
                 Some((self.logs.id(slot), self.logs[slot].next_index() - 1)),
             );
             self.logs.keep_within_budget();
@@ -48,17 +47,17 @@ impl Subscriptions<'_> {
         &mut self,
         partition: PartitionId,
         offset: Offset,
-        topic: &str,
+        entry: &Arc<Entry>,
         stored: Option<(TopicLogId, u64)>,
     ) {
         let mut matching = std::mem::take(&mut self.state.matching);
-        self.turn.work += self.logs.find_filters(topic, partition, &mut matching);
+        self.turn.work += self.logs.find_filters(&entry.topic, partition, &mut matching);
         for filter in matching.drain(..) {
             if self.logs.add_to_filter(filter, offset, stored) {
-                self.notify(filter);
+                self.notify(filter, entry);
                 if stored.is_some() {
                     self.turn.work += work::MATCH;
-                    self.begin_sample(filter, Some(topic), self.turn.now);
+                    self.begin_sample(filter, entry, self.turn.now);
                 }
             }
         }
@@ -97,14 +96,20 @@ impl Subscriptions<'_> {
         self.feeds.begin_switch(partition);
     }
 
-    /// Adds the next message to a copy. `stored_at` is when the log that it follows got the message.
-    pub(crate) fn add_to_copy(&mut self, id: TopicLogId, arrival: Arrival<'_>, stored_at: Time) {
+    /// Adds the next message to a copy. `at` is its position and the offset before it in the log, and `stored_at` is when the log that it follows got the message.
+    pub(crate) fn add_to_copy(
+        &mut self,
+        id: TopicLogId,
+        at: (Position, Offset),
+        entry: &Arc<Entry>,
+        stored_at: Time,
+    ) {
         if let Some(slot) = self.feeds().find_copy(id)
-            && self.feeds().append(slot, arrival)
+            && self.feeds().append(slot, at, entry)
         {
-            self.begin_sample(slot, arrival.topic.filter(|_| self.logs[slot].filter), stored_at);
+            self.begin_sample(slot, entry, stored_at);
             self.logs.keep_within_budget();
-            self.notify(slot);
+            self.notify(slot, entry);
         }
     }
 
@@ -133,12 +138,12 @@ impl Subscriptions<'_> {
     }
 
     /// Sends a new message to the readers of a topic log. Its subscribers are woken after the last of consecutive messages.
-    fn notify(&mut self, slot: LogSlot) {
+    fn notify(&mut self, slot: LogSlot, entry: &Arc<Entry>) {
         self.turn.work += work::of_subscribers(self.logs[slot].subscribers.len());
         if let Some(other) = self.state.unwoken.replace(slot).filter(|other| *other != slot) {
             self.wake(other);
         }
-        self.feeds().send_appended(slot);
+        self.feeds().send_appended(slot, entry);
     }
 
     /// Tells the subscribers and readers of a topic log, if it still exists, that messages are lost or that a new generation has begun.
@@ -164,9 +169,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Begins to measure the latency of the last message of a topic log for one subscriber, which is chosen round-robin. The log of a
-    /// filter needs the `topic`.
-    fn begin_sample(&mut self, slot: LogSlot, topic: Option<&str>, stored_at: Time) {
+    /// Begins to measure the latency of the last message of a topic log for one subscriber, which is chosen round-robin.
+    fn begin_sample(&mut self, slot: LogSlot, entry: &Entry, stored_at: Time) {
         let log = &self.logs[slot];
         let subscriber = match log.subscribers[..] {
             [] => return,
@@ -182,8 +186,7 @@ impl Subscriptions<'_> {
             && let Some(vacancy) = self.trace.latencies().vacancy(subscriber.client)
         {
             client.tracing = Tracing::Send;
-            let (topic, client) =
-                (topic.map_or_else(|| log.text.clone(), SmolStr::new), client.producer().into());
+            let (topic, client) = (entry.topic.clone(), client.producer().into());
             let message =
                 Timed { stage: Stage::Stored, us: 0, ended: stored_at, partition, position, topic, client };
             *vacancy = Some(Sample { connection, sub: subscriber.sub, frame: None, message });

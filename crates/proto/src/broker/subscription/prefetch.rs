@@ -21,16 +21,16 @@ pub(crate) fn prefetch_commands<'a>(
     commands: impl Iterator<Item = &'a Command> + Clone,
 ) {
     for command in commands.clone() {
-        if let Command::Append { topic_log, message, .. } = command {
+        if let Command::Append { topic_log, entry, .. } = command {
             logs.prefetch(topic_log.slot);
-            prefetch(&**message);
+            prefetch(&**entry);
         } else if let Command::Publish(request) | Command::Published(request) = command {
             prefetch(&**request);
         }
     }
     for command in commands.clone() {
-        if let Command::Append { message, .. } = command {
-            prefetch_bytes(message.body.as_ptr(), message.body.len());
+        if let Command::Append { entry, .. } = command {
+            prefetch_bytes(entry.body.as_ptr(), entry.body.len());
         } else if let Command::Publish(request) = command {
             logs.prefetch_topic(&request.topic);
             prefetch_bytes(request.body.as_ptr(), request.body.len());

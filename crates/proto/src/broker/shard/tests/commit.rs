@@ -35,7 +35,7 @@ fn committed_message_of_a_topic_in_another_partition_is_a_gap_for_filters() {
         .unwrap();
     let slot = shard.feeds().open(&name("a.>", partition)).unwrap();
     for (number, topic) in (1..).zip([&topic, &moved, &topic]) {
-        shard.subscriptions().add_committed(partition, Offset(number), None, &entry(topic, number));
+        shard.subscriptions().add_committed(partition, Offset(number), None, &Arc::new(entry(topic, number)));
     }
     let log = &shard.logs[slot];
     let step = shard.logs.next_step(log, log.position(Offset(1)), 1, NOW).unwrap();

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::broker::feed::lagging::HEAD_MAX;
-use crate::broker::feed::message_pool::MessagePool;
-use crate::broker::log::topic_log::Arrival;
+use crate::broker::feed::shared_entries::SharedEntries;
+use crate::broker::mail::command::PublishRequest;
 
 fn follow(slot: u32, name: TopicLogName, client: u32) -> (ShardId, Command) {
     (READER, Command::Follow { topic_log: copy(slot), name, client })
@@ -15,8 +15,8 @@ fn told(commands: Vec<(ShardId, Command)>) -> Vec<(u32, Result<u64, u64>)> {
         if let Command::Lost { topic_log, to } = command {
             return Some((topic_log.slot, Err(to.offset.0)));
         }
-        let Command::Append { topic_log, message, .. } = command else { return None };
-        Some((topic_log.slot, Ok(message.position.offset.0)))
+        let Command::Append { topic_log, position, .. } = command else { return None };
+        Some((topic_log.slot, Ok(position.offset.0)))
     });
     told.collect()
 }
@@ -100,26 +100,39 @@ fn open_copy(shard: &mut Shard, filter: &str) -> TopicLogId {
     shard.logs.id(slot)
 }
 
-fn arrival(offset: u64, prev: u64, body: &[u8]) -> Arrival<'_> {
-    Arrival {
-        position: Position::new(1, offset),
-        prev: Offset(prev),
-        ingress: NOW,
-        ttl_ms: 0,
-        topic: Some("a.1"),
-        body,
-    }
+fn append(shard: &mut Shard, id: TopicLogId, (offset, prev): (u64, u64), body: &[u8]) {
+    let entry = Arc::new(Entry { body: body.into(), ..entry("a.1", offset) });
+    shard.subscriptions().add_to_copy(id, (Position::new(1, offset), Offset(prev)), &entry, NOW);
+}
+
+/// So the body is only copied into the two topic logs.
+#[test]
+fn body_of_a_request_reaches_the_readers_without_a_copy() {
+    let (mut shard, partition) = (alone(ShardConfig::default()), partition().0);
+    turn(
+        &mut shard,
+        vec![follow(0, name(&topic(), partition), 0), follow(1, name("a.*", partition), 0)],
+        100,
+        NOW,
+    );
+    let request =
+        PublishRequest { number: 1, topic: topic().into(), body: vec![7; 100], ..PublishRequest::default() };
+    let buffer = request.body.as_ptr();
+    let sent = turn(&mut shard, vec![(READER, Command::Publish(Box::new(request)))], 100, NOW);
+    let is_shared = |(_, command): &&(ShardId, Command)| matches!(command, Command::Append { entry, .. } if entry.body.as_ptr() == buffer);
+    assert_eq!(sent.iter().filter(is_shared).count(), 2, "{sent:?}");
 }
 
 /// Of 200 filters, every other one is a message ahead.
 #[test]
 fn filters_at_different_messages_share_their_copies() {
-    let (mut shard, mut pool, mut lent) = (alone(ShardConfig::default()), MessagePool::default(), Vec::new());
+    let (mut shard, mut pool, mut lent) =
+        (alone(ShardConfig::default()), SharedEntries::default(), Vec::new());
     for number in 0..200 {
         let (id, body) = (open_copy(&mut shard, &format!("*.{number}")), [number as u8 % 2; 8000]);
-        shard.subscriptions().add_to_copy(id, arrival(1 + number % 2, 0, &body), NOW);
+        append(&mut shard, id, (1 + number % 2, 0), &body);
         let (entry, delivery) = shard.logs.message(&shard.logs[id.slot], 0).unwrap();
-        lent.push(pool.lend(PartitionId::default(), true, entry, &delivery, NOW));
+        lent.push(pool.entry(&shard.logs[id.slot], entry, &delivery, &mut EntryPool::default()));
         assert_eq!(lent.last().unwrap().body, body);
     }
     let copies: std::collections::BTreeSet<_> = lent.iter().map(Arc::as_ptr).collect();
@@ -131,7 +144,7 @@ fn filters_at_different_messages_share_their_copies() {
 fn filter_keeps_earlier_messages_when_the_last_one_is_lost() {
     let mut shard = alone(ShardConfig::default());
     let id = open_copy(&mut shard, "a.*");
-    shard.subscriptions().add_to_copy(id, arrival(1, 0, b"x"), NOW);
+    append(&mut shard, id, (1, 0), b"x");
     shard.subscriptions().handle_lost(id, Position::new(1, 2));
     let next = |shard: &Shard, cursor| {
         let (log, cursor) = (&shard.logs[id.slot], Position::new(1, cursor));
@@ -140,6 +153,6 @@ fn filter_keeps_earlier_messages_when_the_last_one_is_lost() {
     };
     assert_eq!(next(&shard, 0), (None, Some(0)));
     assert_eq!(next(&shard, 1), (Some(Offset(2)), None));
-    shard.subscriptions().add_to_copy(id, arrival(3, 2, b"x"), NOW);
+    append(&mut shard, id, (3, 2), b"x");
     assert_eq!(next(&shard, 1), (Some(Offset(2)), Some(2)));
 }

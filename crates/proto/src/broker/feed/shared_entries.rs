@@ -1,0 +1,76 @@
+//! The entries that a home shard shares with readers on other shards.
+
+use crate::broker::base::entry::{Entry, EntryPool};
+use crate::broker::base::work;
+use crate::broker::log::frames::IndexEntry;
+use crate::broker::log::topic_log::TopicLog;
+use crate::class::PartitionId;
+use multibeam_wire::{Delivery, Position};
+use smol_str::SmolStr;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// As many entries as the rings to a few shards hold.
+const SHARED_MAX: usize = 1024;
+
+/// Recently sent entries. All readers of a message get the same entry, and its memory is reused once they have dropped it.
+#[derive(Debug, Default)]
+pub(crate) struct SharedEntries {
+    recent: VecDeque<(PartitionId, Position, Arc<Entry>)>,
+}
+
+impl SharedEntries {
+    /// Remembers the entry of a message, so that readers get it without a copy.
+    pub(super) fn insert(
+        &mut self,
+        partition: PartitionId,
+        position: Position,
+        entry: &Arc<Entry>,
+        pool: &mut EntryPool,
+    ) {
+        if self.recent.back().is_some_and(|(.., last)| Arc::ptr_eq(last, entry)) {
+            return;
+        }
+        while let Some((.., oldest)) = self.recent.front()
+            && (Arc::strong_count(oldest) == 1 || self.recent.len() >= SHARED_MAX)
+            && let Some((.., oldest)) = self.recent.pop_front()
+        {
+            pool.release(oldest);
+        }
+        self.recent.push_back((partition, position, Arc::clone(entry)));
+    }
+
+    /// The entry for a message of a topic log. It is copied from the log unless it was sent recently, as happens for a reader that lags.
+    pub(crate) fn entry(
+        &mut self,
+        log: &TopicLog,
+        stored: IndexEntry,
+        delivery: &Delivery<'_>,
+        pool: &mut EntryPool,
+    ) -> Arc<Entry> {
+        // Filters that lag are at different messages.
+        let mut recent = self.recent.iter().rev().take(work::look_back(delivery.body.len()));
+        if let Some((.., entry)) = recent
+            .find(|(partition, position, _)| (*partition, *position) == (log.partition, delivery.position))
+        {
+            return Arc::clone(entry);
+        }
+        let entry = copy_entry(log, stored, delivery, pool);
+        self.insert(log.partition, delivery.position, &entry, pool);
+        entry
+    }
+}
+
+/// Copies a message of a topic log into an entry.
+pub(super) fn copy_entry(
+    log: &TopicLog,
+    stored: IndexEntry,
+    delivery: &Delivery<'_>,
+    pool: &mut EntryPool,
+) -> Arc<Entry> {
+    pool.fill(|entry| {
+        (entry.ttl_ms, entry.ingress) = (stored.ttl_ms(), stored.ingress);
+        entry.topic = delivery.topic.map_or_else(|| log.text.clone(), SmolStr::new);
+        entry.body.extend_from_slice(delivery.body);
+    })
+}
