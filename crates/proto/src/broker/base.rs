@@ -24,6 +24,9 @@ use routes::Routes;
 use stats::Stats;
 use std::sync::Arc;
 
+/// The fewest turns between two checks of the invariants.
+const CHECK_TURNS_MIN: usize = 32;
+
 /// Slot of a topic log in its shard. A [`crate::TopicLogId`] also tells whether the log still exists.
 pub(crate) type LogSlot = u32;
 
@@ -78,6 +81,8 @@ pub(crate) struct Turn {
     pub(crate) now: Time,
     /// Whether this node had a lease when the shard last committed.
     pub(crate) has_lease: bool,
+    /// Turns since the invariants were checked.
+    unchecked: usize,
 }
 
 impl Turn {
@@ -91,6 +96,7 @@ impl Turn {
             work: 0,
             now: Time::default(),
             has_lease: false,
+            unchecked: 0,
         }
     }
 
@@ -102,6 +108,13 @@ impl Turn {
     /// The value of `work` at which a task that starts now has used the share of one connection.
     pub(crate) const fn end_of_share(&self) -> u64 {
         self.work + self.config.connection_work_max
+    }
+
+    /// Whether the invariants are checked in this turn. A shard with more `items` is checked less often, so that the checks take a
+    /// constant share of its time.
+    pub(crate) const fn is_check_due(&mut self, items: usize) -> bool {
+        self.unchecked = if self.unchecked < CHECK_TURNS_MIN + items { self.unchecked + 1 } else { 0 };
+        self.unchecked == 0
     }
 
     pub(crate) fn routes(&self) -> &Routes {

@@ -144,8 +144,8 @@ impl ClientsState {
     }
 
     /// All clients but the internal one.
-    pub(crate) fn ids(&self) -> Vec<ConnectionId> {
-        self.rows.iter().map(|(slot, client)| ConnectionId { slot, generation: client.generation }).collect()
+    pub(crate) fn ids(&self) -> impl Iterator<Item = ConnectionId> {
+        self.rows.iter().map(|(slot, client)| ConnectionId { slot, generation: client.generation })
     }
 
     #[inline]

@@ -110,12 +110,7 @@ impl FeedsState {
     pub(crate) fn invariants(&self, logs: &Logs, turn: &Turn) {
         for log in logs.iter() {
             let is_home = log.home == turn.setup.id;
-            assert_eq!(
-                is_home,
-                log.source == Source::Home || log.is_proxied,
-                "{} has the wrong source",
-                log.text
-            );
+            assert_eq!(is_home, log.source != Source::HomeShard, "{} has the wrong source", log.text);
             assert!(is_home || log.readers().is_empty(), "a copy of {} has readers", log.text);
             for (at, cursor) in log.readers().iter().enumerate() {
                 assert_eq!(
@@ -152,19 +147,17 @@ impl Feeds<'_> {
         if !log.is_idle() || self.predecessor(slot).is_some() {
             return;
         }
-        if log.source == Source::Home {
-            self.logs.release(slot);
-        } else if log.is_proxied {
-            self.remove_proxied(slot);
-        } else {
-            self.remove_copy(slot);
+        match log.source {
+            Source::Replica => self.logs.release(slot),
+            Source::HomeShard => self.remove_copy(slot),
+            Source::Upstream => self.remove_proxied(slot),
         }
     }
 
     /// Removes a topic log without subscribers whose topic has moved to another partition in a change of the classes.
     pub(crate) fn remove_moved(&mut self, slot: LogSlot) {
         self.end_node_readers(slot);
-        if self.logs[slot].is_proxied {
+        if self.logs[slot].is_proxied() {
             self.remove_proxied(slot);
         } else if self.logs[slot].filter {
             self.logs.remove(slot);

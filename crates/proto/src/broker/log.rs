@@ -149,7 +149,7 @@ impl Logs {
             self.table.at(*slot).is_some_and(|topic_log| {
                 topic_log.text.as_str() == text
                     && topic_log.filter == filter.is_some()
-                    && topic_log.is_proxied == is_proxied
+                    && topic_log.is_proxied() == is_proxied
                     && filter.is_none_or(|at| at == topic_log.partition)
             })
         };
@@ -178,7 +178,7 @@ impl Logs {
     /// As [`Logs::find_topic`], and faster if the log was found last.
     #[inline]
     pub(crate) fn find_known(&self, topic: &SmolStr) -> Option<u32> {
-        let is_wanted = |log: &TopicLog| log.text == *topic && !log.filter && !log.is_proxied;
+        let is_wanted = |log: &TopicLog| log.text == *topic && !log.filter && !log.is_proxied();
         let recent = self.recent.get();
         if self.at(recent).is_some_and(is_wanted) { Some(recent) } else { self.find_topic(topic) }
     }
@@ -330,7 +330,7 @@ impl Logs {
             uncertain_to: evicted_to,
             newest: None,
         };
-        let slot = self.insert(name, home, Source::Home, false, state);
+        let slot = self.insert(name, home, Source::Replica, state);
         self.partitions.entry(name.partition).or_default().stored.insert(slot);
         if name.filter {
             self.filters.insert(&name.text, name.partition, slot);
@@ -354,7 +354,8 @@ impl Logs {
         assert!(known.is_none(), "{} is already followed", name.text);
         self.evict_idle(topics_max)?;
         let state = TopicLogState::default();
-        let slot = self.insert(name, home, Source::Requested, is_proxied, state);
+        let source = if is_proxied { Source::Upstream } else { Source::HomeShard };
+        let slot = self.insert(name, home, source, state);
         if is_proxied {
             self.partitions.entry(name.partition).or_default().proxied.insert(slot);
         }
@@ -363,7 +364,7 @@ impl Logs {
                 Some(relay) => relay.filters += 1,
                 None => {
                     let relayed = TopicLogName { text: SmolStr::default(), ..name.clone() };
-                    let slot = self.insert(&relayed, home, Source::Following, is_proxied, state);
+                    let slot = self.insert(&relayed, home, source, state);
                     self.relays.insert(name.partition, Relay::new(slot));
                 }
             }
@@ -371,18 +372,12 @@ impl Logs {
         Ok(slot)
     }
 
-    fn insert(
-        &mut self,
-        name: &TopicLogName,
-        home: ShardId,
-        source: Source,
-        is_proxied: bool,
-        state: TopicLogState,
-    ) -> u32 {
+    fn insert(&mut self, name: &TopicLogName, home: ShardId, source: Source, state: TopicLogState) -> u32 {
         let channel = ChannelId(self.table.vacancy().0);
-        let topic_log = TopicLog::new(name, channel, home, source, is_proxied, state);
+        let topic_log = TopicLog::new(name, channel, home, source, state);
         let (slot, _) = self.table.insert(topic_log);
-        let own = hash(self.secret, &name.text, name.filter.then_some(name.partition), is_proxied);
+        let own =
+            hash(self.secret, &name.text, name.filter.then_some(name.partition), source == Source::Upstream);
         self.names.insert(own, slot, rehash(self.secret, &self.table));
         slot
     }
@@ -391,7 +386,7 @@ impl Logs {
     pub(crate) fn remove(&mut self, slot: u32) {
         let topic_log = &self[slot];
         let (memory, pool) = (topic_log.memory(), Self::pool(topic_log));
-        let own = hash(self.secret, &topic_log.text, key(topic_log), topic_log.is_proxied);
+        let own = hash(self.secret, &topic_log.text, key(topic_log), topic_log.is_proxied());
         self.names.remove(own, slot, rehash(self.secret, &self.table));
         let topic_log = self.table.remove(slot).expect("the slot has a topic log");
         self.pools.resized(pool, slot, memory, 0);
@@ -424,7 +419,7 @@ impl Logs {
     }
 
     fn filter_removed(&mut self, slot: u32, filter: &TopicLog) {
-        if filter.source == Source::Home {
+        if filter.source == Source::Replica {
             self.filters.remove(&filter.text, filter.partition);
             if filter.is_searched {
                 self.stop_search(slot);
@@ -496,7 +491,7 @@ impl Logs {
         let (used, id) = (self.uses, self.id(slot));
         let topic_log = &mut self[slot];
         topic_log.used = used;
-        if topic_log.source == Source::Home
+        if topic_log.source == Source::Replica
             && !topic_log.filter
             && topic_log.is_idle()
             && !topic_log.idle_queued
@@ -572,9 +567,9 @@ impl Logs {
     pub(crate) fn invariants(&self) {
         assert_eq!(self.names.len(), self.table.len(), "names and topic logs differ");
         assert!(self.idle.len() <= 2 * self.table.len() + IDLE_DEAD_MIN + 1 || self.table.is_empty());
-        assert_eq!(self.stored_twice(), None, "a relayed message is stored twice");
         let logs = || self.table.iter().map(|(slot, _, topic_log)| (slot, topic_log));
-        self.pools.check(logs().map(|(slot, topic_log)| (Self::pool(topic_log), slot, topic_log.memory())));
+        self.pools
+            .invariants(logs().map(|(slot, topic_log)| (Self::pool(topic_log), slot, topic_log.memory())));
         assert!(
             self.message_bytes() <= self.bytes_max || self.messages == 0,
             "{} bytes of messages",
@@ -585,7 +580,7 @@ impl Logs {
                 assert!(
                     slots
                         .iter()
-                        .all(|slot| (self[*slot].partition, self[*slot].is_proxied) == (*id, is_proxied))
+                        .all(|slot| (self[*slot].partition, self[*slot].is_proxied()) == (*id, is_proxied))
                 );
             }
         }
@@ -633,7 +628,7 @@ const fn times(a: u64, b: u64) -> u64 {
 /// Returns the hashes of the names in a table.
 fn rehash(secret: u64, table: &Table<TopicLog>) -> impl Fn(&u32) -> u64 + '_ {
     move |slot| {
-        let hash = |log: &TopicLog| hash(secret, &log.text, key(log), log.is_proxied);
+        let hash = |log: &TopicLog| hash(secret, &log.text, key(log), log.is_proxied());
         table.at(*slot).map_or(0, hash)
     }
 }

@@ -73,9 +73,9 @@ impl NativeState {
         self.buffers = Buffers::default();
     }
 
-    pub(crate) fn invariants(&self, clients: &[ConnectionId]) {
+    pub(crate) fn invariants(&self, clients: impl Iterator<Item = ConnectionId>) {
         assert!(
-            self.sessions.iter().map(|(slot, _)| slot).eq(clients.iter().map(|id| id.slot)),
+            self.sessions.iter().map(|(slot, _)| slot).eq(clients.map(|id| id.slot)),
             "sessions and clients differ"
         );
     }

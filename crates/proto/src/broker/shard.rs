@@ -167,6 +167,11 @@ impl Shard {
             }
         }
         self.subscriptions().wake_last();
+        if cfg!(debug_assertions)
+            && self.turn.is_check_due(self.logs.len() + self.turn.stats.load(Stat::Connections) as usize)
+        {
+            self.check();
+        }
     }
 
     /// Commits in all partitions that may have something to commit. Returns false if some commits are left for the next turn.
@@ -393,7 +398,8 @@ impl Shard {
         self.native.release_memory();
     }
 
-    /// Checks the invariants of all owners. This takes time in proportion to the size of the shard.
+    /// Checks the invariants of all owners, which takes time in proportion to the size of the shard. With debug assertions,
+    /// [`Shard::commit_publishes`] calls it from time to time.
     ///
     /// # Panics
     /// If an invariant is violated.
@@ -405,7 +411,7 @@ impl Shard {
         self.clients.invariants(&self.turn);
         self.subscriptions.invariants(&self.clients, &self.logs, &self.turn);
         self.services.invariants(&self.clients);
-        self.native.invariants(&self.clients.ids());
+        self.native.invariants(self.clients.ids());
         self.internal.invariants(&self.clients);
         self.queries.invariants();
     }

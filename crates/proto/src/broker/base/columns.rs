@@ -122,7 +122,7 @@ impl<T> Column<T> {
     }
 
     /// All values with their slots, ordered by slot.
-    pub fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u32, &T)> + Clone {
         self.chunks.iter().enumerate().filter_map(|(at, chunk)| Some((at, chunk.as_ref()?))).flat_map(
             |(at, chunk)| {
                 let places = chunk.places.iter().enumerate();
@@ -251,7 +251,7 @@ impl<T> Table<T> {
     }
 
     /// All values with slot and use number, ordered by slot.
-    pub fn iter(&self) -> impl Iterator<Item = (u32, u32, &T)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u32, u32, &T)> + Clone {
         self.column.iter().map(|(slot, (used, value))| (slot, used.get(), value))
     }
 }

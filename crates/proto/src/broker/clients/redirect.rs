@@ -109,7 +109,7 @@ impl ClientsState {
         }
         // Clients begin with 0. The number is never 0 again, so that new clients are told too.
         redirects.number = if redirects.number + 1 < BALANCED { redirects.number + 1 } else { 1 };
-        self.ids().into_iter().for_each(|id| self.touch(id.slot));
+        self.ids().collect::<Vec<_>>().into_iter().for_each(|id| self.touch(id.slot));
         true
     }
 

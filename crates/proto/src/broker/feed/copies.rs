@@ -55,11 +55,12 @@ impl Feeds<'_> {
     /// that have to arrive before the subscription can rely on the state.
     pub(crate) fn follow(&mut self, slot: LogSlot, cursor: Option<Position>) -> u8 {
         let log = &self.logs[slot];
-        let is_needed = match log.source {
-            Source::Home => false,
-            Source::Requested => log.pending_replies == 0 || cursor.is_some(),
-            Source::Following => cursor > Some(log.head()),
+        let is_outdated = if log.has_state() {
+            cursor > Some(log.head())
+        } else {
+            log.pending_replies == 0 || cursor.is_some()
         };
+        let is_needed = log.source != Source::Replica && is_outdated;
         // A reply that is on its way may be too old. One more request is sent after it, for all subscriptions that wait.
         let is_requested = log.pending_replies > 0;
         if is_needed && !is_requested {
@@ -70,7 +71,7 @@ impl Feeds<'_> {
 
     /// Asks the home shard for the state of a topic log. On the home shard, asks the upstream node.
     pub(crate) fn request_state(&mut self, slot: LogSlot) {
-        if self.logs[slot].is_proxied {
+        if self.logs[slot].is_proxied() {
             return self.request_from_upstream(slot);
         }
         let (id, log) = (self.logs.id(slot), &mut self.logs[slot]);
@@ -174,7 +175,7 @@ impl Feeds<'_> {
         if log.has_state() || mutations::on(Mutation::OutOfReachAwaited) {
             false
         } else if log.home == self.turn.setup.id {
-            log.is_proxied && self.state.upstream_node(log.partition).is_none()
+            log.is_proxied() && self.state.upstream_node(log.partition).is_none()
         } else {
             self.state.unreachable.contains(&(log.partition, self.logs.id(slot)))
         }
@@ -188,7 +189,7 @@ impl Feeds<'_> {
         entry: &Entry,
     ) -> bool {
         let log = &self.logs[slot];
-        let (mut last, is_filter, is_proxied) = (log.last(), log.filter, log.is_proxied);
+        let (mut last, is_filter, is_proxied) = (log.last(), log.filter, log.is_proxied());
         if position <= last && !mutations::on(Mutation::OldMessagePassedOn) {
             // The new upstream node has committed it later than the former one, and sends it again.
             return false;

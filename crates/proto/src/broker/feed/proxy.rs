@@ -220,10 +220,10 @@ impl Feeds<'_> {
     /// The log of the same name whose subscribers and readers will move to this one, once its state is known.
     pub(super) fn predecessor(&self, slot: LogSlot) -> Option<&TopicLog> {
         let log = &self.logs[slot];
-        if log.home != self.turn.setup.id || self.partitions.is_proxy(log.partition) != log.is_proxied {
+        if log.home != self.turn.setup.id || self.partitions.is_proxy(log.partition) != log.is_proxied() {
             return None;
         }
-        let other = if log.is_proxied {
+        let other = if log.is_proxied() {
             self.logs.find_name(&log.name())
         } else {
             self.logs.find_proxied(&log.name())

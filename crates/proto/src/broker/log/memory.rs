@@ -85,19 +85,21 @@ impl Pools {
             && pool.by_size.last().is_some_and(|(largest, _)| *largest <= size_class(memory) + 1)
     }
 
-    pub(crate) fn check(&self, logs: impl Iterator<Item = (PoolId, u32, usize)>) {
-        let mut bytes: BTreeMap<PoolId, usize> = self.pools.keys().map(|pool| (*pool, 0)).collect();
-        let mut count = 0;
-        for (pool, slot, memory) in logs.filter(|(_, _, memory)| *memory > 0) {
-            *bytes.entry(pool).or_default() += memory;
-            count += 1;
+    pub(super) fn invariants(&self, logs: impl Iterator<Item = (PoolId, u32, usize)> + Clone) {
+        let logs = logs.filter(|(_, _, memory)| *memory > 0);
+        for (id, pool) in &self.pools {
+            let own = logs.clone().filter(|(of, ..)| of == id);
             assert!(
-                self.pools[&pool].by_size.contains(&(size_class(memory), slot)),
-                "slot {slot} is missing"
+                own.clone().all(|(_, slot, memory)| pool.by_size.contains(&(size_class(memory), slot))),
+                "{id:?} lacks a log"
             );
+            let counted = own.fold((0, 0), |(count, bytes), (.., memory)| (count + 1, bytes + memory));
+            assert_eq!((pool.by_size.len(), pool.bytes), counted, "{id:?} is miscounted");
         }
-        assert!(self.pools.iter().all(|(pool, of)| bytes[pool] == of.bytes), "miscounted bytes");
-        assert_eq!(count, self.pools.values().map(|pool| pool.by_size.len()).sum::<usize>());
-        assert_eq!(self.bytes, bytes.values().sum::<usize>());
+        assert_eq!(
+            self.bytes,
+            logs.map(|(.., memory)| memory).sum::<usize>(),
+            "the memory of logs is miscounted"
+        );
     }
 }

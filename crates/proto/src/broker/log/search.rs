@@ -219,7 +219,7 @@ impl Logs {
             let slot = self.search.next;
             self.search.next += 1;
             self.search.topic = self.id(slot);
-            let is_topic = |log: &&TopicLog| !log.filter && log.source == Source::Home;
+            let is_topic = |log: &&TopicLog| !log.filter && log.source == Source::Replica;
             if let Some(topic_log) = self.table.at(slot).filter(is_topic) {
                 self.search.index.find(&topic_log.text, topic_log.partition, &mut self.search.matching);
             }

@@ -111,12 +111,12 @@ pub(crate) enum NextSent {
 /// Where the messages of a topic log come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// This is the home shard.
-    Home,
-    /// Another shard is the home shard and has not answered yet.
-    Requested,
-    /// The home shard sends its messages.
-    Following,
+    /// This is the original log, on the home shard of a node with a replica of the partition.
+    Replica,
+    /// This is a copy on another shard of the node.
+    HomeShard,
+    /// This is a *proxied* log: a copy on the home shard of a node without a replica, which follows another node.
+    Upstream,
 }
 
 /// A message that a filter matches, stored in the log of its topic, or of its partition's relayed messages.
@@ -175,13 +175,11 @@ pub(crate) struct TopicLog {
     pub(crate) home: ShardId,
     pub(crate) source: Source,
     pub(crate) filter: bool,
-    /// This is the home shard, and the log follows one of another node.
-    pub(crate) is_proxied: bool,
     /// Whether it is in the queue of idle topic logs.
     pub(crate) idle_queued: bool,
     /// The history of this filter is being searched, so its subscriptions can't start yet.
     pub(crate) is_searched: bool,
-    /// Outstanding answers of the home shard.
+    /// Unanswered requests for the state of the log that this copy follows.
     pub(crate) pending_replies: u16,
     pub(crate) subscribers: SmallVec<[SubscriberRef; 2]>,
     #[allow(clippy::box_collection, reason = "most topic logs have none; a box takes one word")]
@@ -226,7 +224,6 @@ impl TopicLog {
         channel: ChannelId,
         home: ShardId,
         source: Source,
-        is_proxied: bool,
         state: TopicLogState,
     ) -> Self {
         Self {
@@ -236,7 +233,6 @@ impl TopicLog {
             home,
             source,
             filter: name.filter,
-            is_proxied,
             idle_queued: false,
             is_searched: false,
             pending_replies: 0,
@@ -268,9 +264,7 @@ impl TopicLog {
 
     /// Applies the state from the home shard.
     pub(crate) fn followed(&mut self, state: TopicLogState) {
-        assert!(self.next_index() == 0 || self.source == Source::Following);
-        if self.source == Source::Requested {
-            self.source = Source::Following;
+        if !self.has_state() {
             self.generation = state.generation;
             self.start = state.start;
             self.uncertain_to = state.uncertain_to;
@@ -624,6 +618,10 @@ impl TopicLog {
 
     pub(crate) fn remove_reader(&mut self, at: usize) -> ReaderCursor {
         self.readers.get_or_insert_default().swap_remove(at)
+    }
+
+    pub(crate) fn is_proxied(&self) -> bool {
+        self.source == Source::Upstream
     }
 
     /// Whether the state of the log has arrived, from its partition or from the log that it follows.

@@ -129,7 +129,7 @@ impl Shard {
     }
 
     fn close_all(&mut self, code: CloseCode) {
-        for id in self.clients.ids() {
+        for id in self.clients.ids().collect::<Vec<_>>() {
             self.subscriptions().close(id, code);
         }
     }

@@ -231,17 +231,14 @@ impl Subscriptions<'_> {
 
     fn is_ready(&self, sub: &Sub) -> bool {
         let log = &self.logs[sub.log];
-        match log.source {
-            Source::Home => log.has_state() && !log.is_searched,
-            Source::Requested => false,
-            Source::Following => !is_undecided(log, sub),
-        }
+        log.has_state()
+            && if log.source == Source::Replica { !log.is_searched } else { !is_undecided(log, sub) }
     }
 
     /// Whether a subscription resumes past the end of a partition that this shard leads.
     fn is_ahead(&self, sub: &Sub) -> bool {
         let log = &self.logs[sub.log];
-        log.source == Source::Home
+        log.source == Source::Replica
             && self
                 .partitions
                 .newest(log.partition, self.turn)
@@ -323,7 +320,7 @@ impl Subscriptions<'_> {
                 .into_iter()
                 .for_each(|waiting| waiting.replies_needed = waiting.replies_needed.saturating_sub(1));
         }
-        let result = match (result, self.logs[slot].is_proxied) {
+        let result = match (result, self.logs[slot].is_proxied()) {
             (Ok(state), _) => {
                 self.apply_state(slot, state);
                 Ok(())
@@ -343,13 +340,13 @@ impl Subscriptions<'_> {
     }
 
     fn apply_state(&mut self, slot: LogSlot, state: TopicLogState) {
-        let was_unknown = self.logs[slot].source == Source::Requested;
+        let was_unknown = !self.logs[slot].has_state();
         if !was_unknown && self.logs[slot].generation() < state.generation {
             self.logs.restart(slot, state.generation);
             self.notify_lost(slot);
         }
         self.logs[slot].followed(state);
-        if was_unknown && self.logs[slot].is_proxied {
+        if was_unknown && self.logs[slot].is_proxied() {
             self.move_subscribers(&self.logs[slot].name());
         }
         if let Some(newest) = state.newest {
@@ -376,8 +373,10 @@ impl Subscriptions<'_> {
     fn request_state_again(&mut self, slot: LogSlot) {
         let waiting = self.waiting(slot);
         // A log that can't be followed is requested again when its partition can be reached.
-        if let Some(log) =
-            self.logs.at(slot).filter(|log| log.pending_replies == 0 && log.source == Source::Following)
+        if let Some(log) = self
+            .logs
+            .at(slot)
+            .filter(|log| log.pending_replies == 0 && log.source != Source::Replica && log.has_state())
             && waiting
                 .iter()
                 .any(|subscriber| is_undecided(log, &self.clients[subscriber.client].cursors[subscriber.sub]))
