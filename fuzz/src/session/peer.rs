@@ -4,9 +4,10 @@ use super::bytes::Bytes;
 use super::history::{History, matches};
 use super::plan::Names;
 use super::{Check, GENERATION};
+use multibeam_proto::replication::Entry;
 use multibeam_proto::{
-    Command, ConnectionId, Message, PartitionId, PublishRefusal, PublishRequest, ShardId, Stored, Time,
-    TopicLogId, TopicLogName, TopicLogState,
+    Command, ConnectionId, PartitionId, PublishRefusal, PublishRequest, ShardId, Stored, Time, TopicLogId,
+    TopicLogName, TopicLogState,
 };
 use multibeam_wire::{
     ErrorCode, Offset, Outcome, Position, ProducerId, TopicFilter, TopicName, fill_template,
@@ -92,7 +93,7 @@ impl Peer {
                 match (known, result) {
                     (Some((_, (_, answered, last))), Ok(state)) => {
                         if !*answered {
-                            *last = state.floor.0;
+                            *last = state.start.0;
                         }
                         *answered = true;
                     }
@@ -105,8 +106,8 @@ impl Peer {
                 }
                 Ok(())
             }
-            Command::Append { topic_log, prev, message, .. } => {
-                self.appended(topic_log, prev, &message, history)
+            Command::Append { topic_log, position, prev, entry, .. } => {
+                self.appended(topic_log, (position, prev), &entry, history)
             }
             // Only the order in a full ring depends on it.
             Command::UseTurns { .. } => Ok(()),
@@ -167,8 +168,8 @@ impl Peer {
     fn appended(
         &mut self,
         topic_log: TopicLogId,
-        before: Offset,
-        message: &Message,
+        (position, before): (Position, Offset),
+        message: &Entry,
         history: &mut History,
     ) -> Check {
         let Some(((partition, text), (_, answered, last))) =
@@ -176,23 +177,23 @@ impl Peer {
         else {
             return Ok(());
         };
-        let Position { offset, .. } = message.position;
+        let Position { offset, .. } = position;
         if !*answered || before.0 < *last || offset <= before {
-            return Err(format!("P2: {:?} was appended to {text} after {last}", message.position));
+            return Err(format!("P2: {:?} was appended to {text} after {last}", position));
         }
         let filter = TopicFilter::has_wildcard(text);
         let topic = if filter { &*message.topic } else { &**text };
         if filter && !TopicFilter::matches(text, topic) {
             return Err(format!("{topic} was appended to {text}"));
         }
-        let prev = Position { offset: before, ..message.position };
+        let prev = Position { offset: before, ..position };
         let between = Position { offset: Offset(offset.0 - 1), ..prev };
         if let Some((missing, _)) = history.among(partition.number(), text, prev, between).next() {
             return Err(format!("P3: {missing} of {text} was skipped, prev is {prev}"));
         }
         *last = offset.0;
         let sent = history.identity(&message.body);
-        history.record(partition.number(), message.position, topic, sent)
+        history.record(partition.number(), position, topic, sent)
     }
 
     /// Processes the next command, or sends the next append. `None` if there is nothing to send.
@@ -224,7 +225,7 @@ impl Peer {
                     return Ok(Some(Command::Followed { topic_log, filter: name.filter, result }));
                 }
                 let state = self.state(&key, history);
-                self.followers.entry(key).or_insert((topic_log, state.floor.0));
+                self.followers.entry(key).or_insert((topic_log, state.start.0));
                 Some(Command::Followed { topic_log, filter: name.filter, result: Ok(state) })
             }
             Some(Command::Unfollow { topic_log, name }) => {
@@ -336,7 +337,7 @@ impl Peer {
         let (head, head_prev) = kept.last().map_or((0, 0), |(last, prev)| (last.offset, *prev));
         TopicLogState {
             generation: multibeam_wire::Generation(GENERATION),
-            floor: Offset(kept.first().map_or(0, |(_, prev)| *prev)),
+            start: Offset(kept.first().map_or(0, |(_, prev)| *prev)),
             head: Offset(head),
             head_prev: Offset(head_prev),
             uncertain_to: Offset(0),
@@ -362,20 +363,14 @@ impl Peer {
         let name = &behind[bytes.pick(behind.len())];
         let (topic_log, sent) = *self.followers.get(name)?;
         let (logged, prev) = self.next(name, sent, history)?;
-        let topic = if TopicFilter::has_wildcard(&name.1) { logged.topic.clone() } else { String::new() };
-        let message = Message {
-            partition: name.0,
-            position: Position::new(GENERATION, logged.offset),
-            ingress: logged.ingress,
-            lent_at: logged.ingress,
-            ttl_ms: logged.ttl_ms,
-            topic,
-            body: logged.body.clone(),
-        };
+        let (position, sent_at) = (Position::new(GENERATION, logged.offset), logged.ingress);
+        let (topic, body) = (logged.topic.as_str().into(), logged.body.clone());
+        let entry =
+            Arc::new(Entry { topic, body, ingress: sent_at, ttl_ms: logged.ttl_ms, ..Entry::default() });
         let offset = logged.offset;
         self.followers.insert(name.clone(), (topic_log, offset));
         let waited_for = [None, Some(0), Some(1), Some(u32::MAX)][offset as usize % 4];
-        Some(Command::Append { topic_log, prev: Offset(prev), message: Arc::new(message), waited_for })
+        Some(Command::Append { topic_log, prev: Offset(prev), position, entry, sent_at, waited_for })
     }
 
     /// Sends a new publish to the shard, or an earlier one again.
