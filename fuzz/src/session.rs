@@ -391,7 +391,7 @@ impl World {
         for stat in Stat::ALL {
             stats.add(*stat, self.shard.refresh_stats().load(*stat));
         }
-        let evictions = [Stat::EvictedByBudget, Stat::EvictedByAge, Stat::TopicsForgotten];
+        let evictions = [Stat::EvictedByBudget, Stat::EvictedByAge, Stat::TopicsEvicted];
         if self.peer.has_losses && evictions.iter().all(|stat| stats.load(*stat) == 0) {
             return Err("P3: a topic log lost messages, but none was evicted".to_owned());
         }

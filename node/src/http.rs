@@ -40,7 +40,7 @@ use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::serve::Listener;
-use multibeam_proto::{Class, Finding, PROBE_MAX, Probed, Question};
+use multibeam_proto::{Class, PROBE_MAX, Probed, Query, QueryResult};
 use multibeam_token::Manage;
 use problem::Problem;
 use rustls::time_provider::TimeProvider;
@@ -121,15 +121,15 @@ impl Admin {
         let mut last = self.probed.lock().await;
         if last.is_none_or(|(at, _)| at.elapsed() >= PROBE_KEPT) {
             let result =
-                tokio::time::timeout(PROBE_MAX + PROBE_TIMEOUT / 2, self.control.ask(Question::Probe)).await;
-            let probed = if let Ok(Some(Finding::Probe(probed))) = result { Some(probed) } else { None };
+                tokio::time::timeout(PROBE_MAX + PROBE_TIMEOUT / 2, self.control.ask(Query::Probe)).await;
+            let probed = if let Ok(Some(QueryResult::Probe(probed))) = result { Some(probed) } else { None };
             *last = Some((Instant::now(), probed));
         }
         last.and_then(|(_, probed)| probed)
     }
 
     /// Asks the shards of this node.
-    async fn ask(&self, query: Question) -> Option<Finding> {
+    async fn ask(&self, query: Query) -> Option<QueryResult> {
         tokio::time::timeout(2 * PROBE_TIMEOUT, self.control.ask(query)).await.ok()?
     }
 
@@ -305,7 +305,7 @@ const fn undelivered(probed: Option<Probed>) -> Option<&'static str> {
 async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
     // Without an answer of the cluster task, the metrics of the shards are still returned.
     let cluster = admin.cluster.ask(Request::Metrics).await.ok();
-    let latencies = if let Some(Finding::Load { latencies, .. }) = admin.ask(Question::Load).await {
+    let latencies = if let Some(QueryResult::Load { latencies, .. }) = admin.ask(Query::Load).await {
         Some(latencies)
     } else {
         None

@@ -38,9 +38,9 @@ fn idle_connection() -> Vec<Term> {
             "`connections_max`; allocated when all are queued at once",
         ),
         ("session, with two subscriptions", shard.session, "`connections_max`"),
-        ("member of the topic log of `sys.>`", shard.member, "`connections_max`"),
+        ("member of the topic log of `sys.>`", shard.subscriber, "`connections_max`"),
         ("topic log of `user.{id}.msg`, with name and member", shard.topic_log, "`topics_max`"),
-        ("entry in the hash table of names", shard.name_place, "`topics_max`"),
+        ("entry in the hash table of names", shard.name_slot, "`topics_max`"),
     ]
 }
 
@@ -48,8 +48,8 @@ fn idle_connection() -> Vec<Term> {
 fn reserve() -> usize {
     let (shard, event_loop) = (footprint(), event_loop::footprint());
     // A table of names is between 7/16 and 7/8 full.
-    let names = shard.name_place * 16 / 7 - shard.name_place + 1;
-    4 + event_loop.lists + shard.member + names
+    let names = shard.name_slot * 16 / 7 - shard.name_slot + 1;
+    4 + event_loop.lists + shard.subscriber + names
 }
 
 fn others() -> Vec<Term> {
@@ -60,7 +60,7 @@ fn others() -> Vec<Term> {
         ("message: frame without the body", frame_overhead(), "retention, `messages_bytes_max`"),
         ("topic or filter name of more than 23 bytes: header", shard.name_head, "`topics_max`"),
         ("topic with messages: frame store", rounded(shard.log), "`topics_max`"),
-        ("subscription beyond two", shard.subscription + shard.member, "`subscriptions_max`"),
+        ("subscription beyond two", shard.subscription + shard.subscriber, "`subscriptions_max`"),
         ("slow reader: in-flight frames of equal size", shard.run, "64 per client, 1 KiB"),
         ("slow reader: half-written frame, without its bytes", event_loop.tail, "one per connection"),
         (

@@ -147,7 +147,7 @@ impl Scenario {
             Story::Storm => config.shard.admissions_per_second = storm::RATE,
             Story::Presence => config.shard.presence = [presence::TOPIC.into()].into(),
             Story::Reload => reload::add_source(config),
-            Story::Stations => config.shard.record_entries = 65_536,
+            Story::Stations => config.shard.history_entries = 65_536,
             Story::Groups | Story::Readiness => {}
         }
     }

@@ -121,7 +121,7 @@ impl Contender {
         let needed = match self.pattern {
             Pattern::Unicast { users, outstanding } => (users * RETAINED * 2).div_ceil(outstanding),
             Pattern::Fanout { subscribers, .. } => {
-                ShardConfig::default().record_entries.div_ceil(subscribers)
+                ShardConfig::default().history_entries.div_ceil(subscribers)
             }
             Pattern::PingPong | Pattern::Idle => rounds,
         };

@@ -144,7 +144,7 @@ fn garbage_and_aborted_connections_leak_nothing() {
     eventually("all are closed", || node.metric("multibeam_closed_total", "") + 1 == accepted());
     eventually("all descriptors are free again", || node.descriptors() <= quiet);
     assert_eq!(node.metric("multibeam_connections{", ""), 1);
-    assert_eq!(node.metric("multibeam_parked_bytes{", ""), 0);
+    assert_eq!(node.metric("multibeam_partial_frame_bytes{", ""), 0);
     read_all(&mut witness);
 }
 

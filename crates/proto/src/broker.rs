@@ -53,15 +53,15 @@ pub use footprint::{Footprint, footprint};
 pub use log::{TopicLogName, TopicLogState};
 pub use mail::command::{
     Command, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PublishRefusal, PublishRequest,
-    Redirect, Room, Stored,
+    Redirect, SpareCapacity, Stored,
 };
 pub use mail::query::{
-    ConnectionFilter, ConnectionList, ConnectionRow, Finding, Probed, Question, SocketId, Subscriber,
+    ConnectionFilter, ConnectionList, ConnectionRow, Probed, Query, QueryResult, SocketId, Subscriber,
 };
 pub use native::{FrameRange, Needs, Output, Received, Staged};
 pub use partition::replication;
 pub use query::LISTED_MAX;
 pub use services::PROBE_MAX;
 pub use shard::Shard;
-pub use trace::history::RECORD_ENTRY_BYTES;
-pub use trace::{latency, stations, why};
+pub use trace::history::HISTORY_ENTRY_BYTES;
+pub use trace::{latency, trace_event, why};

@@ -364,7 +364,7 @@ impl ClassSet {
 
     /// Whether all topics of [`OWN_PATTERN`] are in a unicast class with that pattern.
     #[must_use]
-    pub fn has_own_class(&self) -> bool {
+    pub fn has_internal_class(&self) -> bool {
         let first = self.classes.iter().find(|class| class.pattern.overlaps(OWN_FILTER));
         first.is_some_and(|class| class.pattern.as_str() == OWN_PATTERN && class.route == Route::Unicast)
     }
@@ -541,7 +541,7 @@ mod tests {
     fn own_class_precedes_those_that_would_take_its_topics() {
         let everything = built_in().pop().unwrap();
         let tenants = Class { pattern: Pattern::new("{tenant}.>").unwrap(), ..everything.clone() };
-        assert!(ClassSet::new(vec![tenants.clone()]).unwrap().has_own_class());
-        assert!(!ClassSet::complete(vec![tenants, everything]).unwrap().has_own_class());
+        assert!(ClassSet::new(vec![tenants.clone()]).unwrap().has_internal_class());
+        assert!(!ClassSet::complete(vec![tenants, everything]).unwrap().has_internal_class());
     }
 }

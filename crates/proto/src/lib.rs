@@ -17,12 +17,13 @@ mod time;
 pub use broker::{
     Access, CACHE_LINE_BYTES, CONNECTIONS_UNCOUNTED, CONSOLE_PREFIX, ClientAddress, ClientId, ClientInfo,
     ClientName, Column, Command, ConnectionFilter, ConnectionList, ConnectionRow, DeliveryNumber, Denial,
-    Finding, Footprint, FrameRange, LISTED_MAX, Needs, Output, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES,
-    PROBE_MAX, PeerMessages, Probed, PublishRefusal, PublishRequest, Question, RECORD_ENTRY_BYTES, Received,
-    Redirect, RequestNumber, Room, RoundRobin, Routes, Shard, ShardConfig, ShardSetup, SocketId, Staged,
-    Stall, Stat, StatKind, Stats, Stored, Subscriber, Table, TopicLogName, TopicLogState, footprint,
+    Footprint, FrameRange, HISTORY_ENTRY_BYTES, LISTED_MAX, Needs, Output, PEER_MESSAGE_BYTES_MAX,
+    PEER_PREFIX_BYTES, PROBE_MAX, PeerMessages, Probed, PublishRefusal, PublishRequest, Query, QueryResult,
+    Received, Redirect, RequestNumber, RoundRobin, Routes, Shard, ShardConfig, ShardSetup, SocketId,
+    SpareCapacity, Staged, Stall, Stat, StatKind, Stats, Stored, Subscriber, Table, TopicLogName,
+    TopicLogState, footprint,
 };
-pub use broker::{latency, replication, stations, why};
+pub use broker::{latency, replication, trace_event, why};
 pub use class::{
     CLASSES_MAX, Class, ClassError, ClassId, ClassSet, OWN_PATTERN, Overflow, PARTITIONS_MAX, PartitionId,
     Pattern, PatternError, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Route, built_in,

@@ -58,7 +58,7 @@ fn publish_during_flood(connect: Connect) -> [Vec<String>; 2] {
     };
     let (mut publisher, rest) = client(&mut node, [192, 0, 2, 1]);
     let mut flood: Vec<Peer> = (0..FLOOD).map(|_| client(&mut node, [192, 0, 2, 66]).0).collect();
-    let parked = node.stat(Stat::ParkedBytes);
+    let parked = node.stat(Stat::PartialFrameBytes);
     assert!(parked > PARTIAL_BYTES_MAX as u64 / 2 && parked <= PARTIAL_BYTES_MAX as u64, "{parked} bytes");
     publisher.send_raw(&mut node, &rest);
     [publisher.receive(&mut node), flood[0].receive(&mut node)]

@@ -105,14 +105,14 @@ fn cursor_of_earlier_generation_causes_gap() {
 }
 
 #[test]
-fn cursor_of_forgotten_topic_causes_uncertain_gap() {
+fn cursor_of_evicted_topic_causes_uncertain_gap() {
     let mut node = node(8);
     let mut publisher = node.client();
     // All in one partition, which remembers only the last forgotten position.
     for (number, topic) in (1..).zip(["alarm.a", "alarm.b", "alarm.c", "alarm.d", "alarm.e"]) {
         fill(&mut node, &mut publisher, topic, number, 1);
     }
-    assert_eq!(node.stat(Stat::TopicsForgotten), 1);
+    assert_eq!(node.stat(Stat::TopicsEvicted), 1);
     let mut subscriber = node.client();
     subscriber.send(&mut node, &subscribe(1, "alarm.a", Start::After(Position::new(3, 0))));
     // To add this topic again, the shard had to forget the next one: `alarm.b` at 2.
@@ -300,5 +300,5 @@ fn topics_without_subscribers_are_replaced() {
         assert_eq!(client.receive(&mut node), ["Ack"], "{topic}");
     }
     // One of the five is a system topic. The first four had no messages to forget.
-    assert_eq!((node.stat(Stat::Topics), node.stat(Stat::TopicsForgotten)), (5, 1));
+    assert_eq!((node.stat(Stat::Topics), node.stat(Stat::TopicsEvicted)), (5, 1));
 }

@@ -2,7 +2,7 @@
 
 use crate::support::{Node, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::replication::PartitionFacts;
+use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::{ClassSet, Command, NodeId, PartitionId, Replica, Routes, ShardConfig};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::link::Incarnation;
@@ -18,7 +18,7 @@ fn set_routes(node: &mut Node, epoch: u64, away: Option<PartitionId>) {
     let classes = ClassSet::default();
     let facts = |partition| {
         let replica = if Some(partition) == away { OTHER } else { OWN };
-        PartitionFacts {
+        PartitionInfo {
             generation: Generation(epoch),
             partition_epoch: epoch,
             leader_epoch: epoch,
@@ -26,7 +26,7 @@ fn set_routes(node: &mut Node, epoch: u64, away: Option<PartitionId>) {
             in_sync: vec![replica],
             placed: vec![replica],
             min_in_sync: 1,
-            ..PartitionFacts::default()
+            ..PartitionInfo::default()
         }
     };
     let partitions = classes.partitions_of_filter(">");

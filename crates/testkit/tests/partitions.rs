@@ -6,7 +6,7 @@ mod earlier_connection;
 mod earlier_refusal;
 mod early_lease;
 
-use multibeam_proto::replication::PartitionFacts;
+use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::{
     ClassSet, Command, NodeId, PartitionId, PeerMessages, PublishRefusal, PublishRequest, Replica, Routes,
     Shard, ShardConfig, ShardId, ShardSetup, Stored, Time, TopicLogId, TopicLogName,
@@ -87,7 +87,7 @@ impl Nodes {
     fn learn(&mut self, at: usize, leader: Option<usize>, in_sync: &[usize], generation: u64) {
         self.epoch += 1;
         let in_sync: Vec<Replica> = in_sync.iter().copied().map(replica).collect();
-        let facts = PartitionFacts {
+        let facts = PartitionInfo {
             generation: Generation(generation),
             partition_epoch: self.epoch,
             leader_epoch: self.epoch,

@@ -120,7 +120,7 @@ fn frames_pass_however_records_and_messages_are_cut() {
                 .for_each(|(shape, part)| remote.client.send(part, shape * 5));
             let frames = remote.exchange_by(&mut node, piece).unwrap();
             assert!(frames.iter().any(|frame| frame.contains(&format!("{body:?}"))), "{kind:?} by {piece}");
-            assert_eq!(node.stat(Stat::ParkedBytes), 0, "an idle connection has a buffer");
+            assert_eq!(node.stat(Stat::PartialFrameBytes), 0, "an idle connection has a buffer");
         }
     });
 }

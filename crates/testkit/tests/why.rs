@@ -5,7 +5,7 @@ use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::why::Verdict::{self, Acknowledged, InFlight, NotSubscribed, Unknown};
-use multibeam_proto::{ClientName, Command, Finding, Question, ShardConfig};
+use multibeam_proto::{ClientName, Command, Query, QueryResult, ShardConfig};
 use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Payload, Seq, Start};
@@ -14,18 +14,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 fn verdicts(node: &mut Node) -> Vec<Verdict> {
-    node.command(Command::Ask(
+    node.command(Command::Query(
         1,
-        Arc::new(Question::Why { client: ClientName::new("10.0.0.1"), topic: "a".into(), last: 9 }),
+        Arc::new(Query::Why { client: ClientName::new("10.0.0.1"), topic: "a".into(), last: 9 }),
     ));
-    let Some((_, Command::Answer(1, finding))) = node.mailbox_of(1).pop() else { panic!("no answer") };
-    let Finding::Why(report) = *finding else { panic!("{finding:?}") };
+    let Some((_, Command::QueryResult(1, result))) = node.mailbox_of(1).pop() else { panic!("no answer") };
+    let QueryResult::Why(report) = *result else { panic!("{result:?}") };
     report.verdicts().iter().map(|line| line.verdict).collect()
 }
 
 /// The first message is before the subscription, and the other three are sent together.
-fn reader(record_entries: usize) -> (Node, Peer) {
-    let config = ShardConfig { record_entries, ..ShardConfig::default() };
+fn reader(history_entries: usize) -> (Node, Peer) {
+    let config = ShardConfig { history_entries, ..ShardConfig::default() };
     let mut node = Node::new(config, LoopLimits::default(), Caps::default());
     let (mut writer, mut reader) = (node.client(), node.client_from(IpAddr::from([10, 0, 0, 1])));
     (1..=4).for_each(|number| writer.send(&mut node, &publish(number, "a", b"")));
@@ -56,12 +56,14 @@ fn message_before_the_reach_of_the_record_is_not_judged() {
 
 #[test]
 fn shard_without_a_record_judges_and_times_nothing() {
-    for (record_entries, verdict, classes) in [(1024, InFlight, 1), (0, Unknown, 0)] {
-        let (mut node, _reader) = reader(record_entries);
+    for (history_entries, verdict, classes) in [(1024, InFlight, 1), (0, Unknown, 0)] {
+        let (mut node, _reader) = reader(history_entries);
         assert_eq!(verdicts(&mut node)[3], verdict);
-        node.command(Command::Ask(2, Arc::new(Question::Load)));
-        let Some((_, Command::Answer(2, finding))) = node.mailbox_of(1).pop() else { panic!("no answer") };
-        let Finding::Load { latencies, .. } = *finding else { panic!("{finding:?}") };
+        node.command(Command::Query(2, Arc::new(Query::Load)));
+        let Some((_, Command::QueryResult(2, result))) = node.mailbox_of(1).pop() else {
+            panic!("no answer")
+        };
+        let QueryResult::Load { latencies, .. } = *result else { panic!("{result:?}") };
         assert_eq!(latencies.classes.len(), classes);
     }
 }

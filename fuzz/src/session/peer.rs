@@ -110,7 +110,7 @@ impl Peer {
                 self.appended(topic_log, (position, prev), &entry, history)
             }
             // Only the order in a full ring depends on it.
-            Command::UseTurns { .. } => Ok(()),
+            Command::UseShareOf { .. } => Ok(()),
             Command::Lost { topic_log, to } => self.lost(topic_log, to),
             command @ (Command::Publish(_) | Command::Follow { .. } | Command::Unfollow { .. }) => {
                 self.inbox.push_back(command);
@@ -129,10 +129,10 @@ impl Peer {
             | Command::Probed { .. }
             | Command::Redirect(_)
             | Command::Balance { .. }
-            | Command::Room(_)
+            | Command::SpareCapacity(_)
             | Command::SettingsChanged
-            | Command::Ask(..)
-            | Command::Answer(..)
+            | Command::Query(..)
+            | Command::QueryResult(..)
             | Command::Reachable { .. }
             | Command::BorrowAdmission
             | Command::LentAdmission(_)

@@ -79,7 +79,7 @@ pub(super) fn config(bytes: &mut Bytes<'_>) -> ShardConfig {
         turn_work_max: 100_000,
         ring_replies: bytes.of(&[16, 1, 2]),
         command_batch: 16,
-        record_entries: 16,
+        history_entries: 16,
         ..ShardConfig::default()
     }
 }

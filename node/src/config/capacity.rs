@@ -59,7 +59,7 @@ const CONNECTIONS_PER_SHARD_MIN: usize = 1024;
 pub fn reserved_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
     // The budget of each connection has one topic.
     let topics = config.shard.topics_max.saturating_sub(config.limits.connections_max);
-    let record = config.shard.record_entries * multibeam_proto::RECORD_ENTRY_BYTES;
+    let record = config.shard.history_entries * multibeam_proto::HISTORY_ENTRY_BYTES;
     let shard = SHARD_BYTES
         + record
         + topics * TOPIC_BYTES

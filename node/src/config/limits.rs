@@ -144,7 +144,7 @@ limits! {
     groups_per_shard_max: 1 to 4_096 => shard.groups_max;
     /// Sends that each shard keeps in its delivery history for `multibeam why`, besides a quarter as many messages and other
     /// events. Each takes 96 bytes. 0 turns off the history and the histograms of latencies.
-    delivery_history_entries_per_shard: 0 to 1_048_576 => shard.record_entries;
+    delivery_history_entries_per_shard: 0 to 1_048_576 => shard.history_entries;
     /// Connections of the admin server and the HTTP API; fewer if that is more than a 64th of the files that the process
     /// may open. Half of them may be streams of server-sent events.
     http_connections_max: 32 to 65_536 => http_connections_max;

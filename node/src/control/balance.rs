@@ -5,7 +5,7 @@ use super::Cluster;
 use super::requests::{self, LoadAnswer};
 use crate::platform::Platform;
 use multibeam_proto::cluster::{REPORT_INTERVAL, Surplus};
-use multibeam_proto::{NodeId, Room, Stat};
+use multibeam_proto::{NodeId, SpareCapacity, Stat};
 use std::convert::Infallible;
 use std::io;
 
@@ -46,7 +46,7 @@ impl<P: Platform> Cluster<P> {
     }
 
     /// `None` if the controller is unknown.
-    async fn report_clients(&self, room: u32) -> Option<(Surplus, Room)> {
+    async fn report_clients(&self, room: u32) -> Option<(Surplus, SpareCapacity)> {
         let (node, clients) = (self.own().node, self.clients());
         let is_controller = self.inner.agent.borrow().facts().is_controller;
         if is_controller {
@@ -61,7 +61,7 @@ impl<P: Platform> Cluster<P> {
 
     /// Runs on the controller. Decides how many clients of `node` should leave, and returns the other nodes that have
     /// capacity.
-    pub(super) fn assign_clients(&self, node: NodeId, clients: u64, room: u32) -> (Surplus, Room) {
+    pub(super) fn assign_clients(&self, node: NodeId, clients: u64, room: u32) -> (Surplus, SpareCapacity) {
         let (rate, metadata, now) = (self.inner.settings.redirect_rate, self.metadata(), self.now());
         let mut balance = self.inner.balance.borrow_mut();
         let surplus = balance.report(&metadata, node, clients, rate, now);

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::config::Change;
 use crate::platform::Platform;
-use multibeam_proto::Question;
+use multibeam_proto::Query;
 use multibeam_proto::cluster::metadata::Backup;
 use multibeam_proto::{Class, NodeId};
 use multibeam_wire::link::ClusterId;
@@ -62,7 +62,7 @@ pub enum Request {
     /// The reply is 0 while the node belongs to no cluster.
     ClusterId(Reply<ClusterId>),
     Backup(Reply<Option<Backup>>),
-    Query(Question, Reply<ClusterAnswer>),
+    Query(Query, Reply<ClusterAnswer>),
     Overviews(Reply<Overviews>),
     Revoke(String, Reply<Result<(), RevokeError>>),
     Reload(Reply<Result<Vec<Change>, String>>),

@@ -110,7 +110,7 @@ impl<P: Platform> ControlPlane for Cluster<P> {
                 Reply::Bytes(self.overview().await.map(|it| requests::encode(&it)).unwrap_or_default())
             }
             requests::QUERY => {
-                match requests::decode(bytes).filter(multibeam_proto::Question::is_for_all_nodes) {
+                match requests::decode(bytes).filter(multibeam_proto::Query::is_for_all_nodes) {
                     // It may be a query of a later build.
                     None => Reply::Bytes(Vec::new()),
                     Some(query) => Reply::Bytes(

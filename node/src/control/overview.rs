@@ -4,7 +4,7 @@ use super::{Cluster, requests};
 use crate::linux::monitor::{Troubled, warnings};
 use crate::platform::Platform;
 use multibeam_proto::latency::{Histogram, Stage, Timed};
-use multibeam_proto::{Finding, NodeId, Question, Stat, Time};
+use multibeam_proto::{NodeId, Query, QueryResult, Stat, Time};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ impl<P: Platform> Cluster<P> {
     }
 
     pub(super) async fn overview(&self) -> Option<Overview> {
-        let Finding::Load { latencies: report, bytes_sent } = self.ask_shards(Question::Load).await? else {
+        let QueryResult::Load { latencies: report, bytes_sent } = self.ask_shards(Query::Load).await? else {
             return None;
         };
         let sum = |stat: &Stat| {

@@ -2,7 +2,7 @@
 
 use super::{Cluster, requests};
 use crate::platform::Platform;
-use multibeam_proto::{Finding, NodeId, Question};
+use multibeam_proto::{NodeId, Query, QueryResult};
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -17,13 +17,13 @@ pub(super) const CLUSTER_QUERIES_MAX: usize = 4;
 #[derive(Debug, Default)]
 pub struct ClusterAnswer {
     /// `None` if no node has answered.
-    pub result: Option<Finding>,
+    pub result: Option<QueryResult>,
     /// Members that did not answer. Their clients are missing from the result.
     pub silent: Vec<NodeId>,
 }
 
 impl<P: Platform> Cluster<P> {
-    pub async fn query(&self, query: &Question) -> ClusterAnswer {
+    pub async fn query(&self, query: &Query) -> ClusterAnswer {
         let own = self.ask_shards(query.clone());
         let mut merged_answer = ClusterAnswer::default();
         for (node, result) in self.ask_members(requests::QUERY, requests::encode(query), own).await {
@@ -61,7 +61,7 @@ impl<P: Platform> Cluster<P> {
         all
     }
 
-    pub(super) async fn ask_shards(&self, query: Question) -> Option<Finding> {
+    pub(super) async fn ask_shards(&self, query: Query) -> Option<QueryResult> {
         self.inner.platform.timeout(ANSWER_MAX, self.inner.control.ask(query)).await?
     }
 }

@@ -1,6 +1,6 @@
 //! Requests between nodes other than the RPCs of the consensus: their kinds and their encoding.
 
-use multibeam_proto::Room;
+use multibeam_proto::SpareCapacity;
 use multibeam_proto::cluster::{FenceTarget, FenceVote};
 use multibeam_wire::link::{Incarnation, NodeId};
 use serde::de::DeserializeOwned;
@@ -23,8 +23,8 @@ pub(super) const CHANGES: u16 = OWN_KINDS + 2;
 /// [`LoadAnswer`], or empty if the receiver is not the controller.
 pub(super) const LOAD: u16 = OWN_KINDS + 3;
 
-/// A node queries another one about its clients with a [`multibeam_proto::Question`]. The answer is a
-/// [`multibeam_proto::Finding`], or empty.
+/// A node queries another one about its clients with a [`multibeam_proto::Query`]. The answer is a
+/// [`multibeam_proto::QueryResult`], or empty.
 pub(super) const QUERY: u16 = OWN_KINDS + 4;
 
 /// A node asks another one for its [`super::Overview`], with no bytes. The answer is that, or nothing.
@@ -39,7 +39,7 @@ pub(super) const ABANDON: u16 = OWN_KINDS + 11;
 
 /// How many clients should leave, the client addresses of the nodes that they should use, and the addresses and free capacity of
 /// the other nodes.
-pub(super) type LoadAnswer = (u32, Arc<[SmolStr]>, Room);
+pub(super) type LoadAnswer = (u32, Arc<[SmolStr]>, SpareCapacity);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FenceVotes {

@@ -3,7 +3,7 @@
 use super::{Cluster, Proposals, requests};
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Member, MemberState, Op};
-use multibeam_proto::replication::{PartitionFacts, Proposal};
+use multibeam_proto::replication::{PartitionInfo, Proposal};
 use multibeam_proto::{PartitionId, Replica, Routes, Time};
 use multibeam_wire::link::{DiskId, NodeId};
 use smol_str::SmolStr;
@@ -63,7 +63,7 @@ impl<P: Platform> Cluster<P> {
         }
         let facts = |(id, record): (&PartitionId, &multibeam_proto::cluster::metadata::PartitionRecord)| {
             let absent = record.in_sync.iter().filter(|replica| !metadata.is_current(replica));
-            let facts = PartitionFacts {
+            let facts = PartitionInfo {
                 generation: record.generation,
                 partition_epoch: record.partition_epoch,
                 leader_epoch: record.leader_epoch,
@@ -78,11 +78,10 @@ impl<P: Platform> Cluster<P> {
         };
         let own = agent.node_identity();
         let own = Replica { node: own.node, incarnation: own.incarnation };
-        let partitions: BTreeMap<PartitionId, PartitionFacts> =
-            metadata.records().iter().map(facts).collect();
+        let partitions: BTreeMap<PartitionId, PartitionInfo> = metadata.records().iter().map(facts).collect();
         // Once the node has caught up it stays ready, because a replica that lags later is no reason to reject clients.
         if metadata.is_current(&own) && self.inner.catching_up.get() != Some(0) {
-            let is_copying = |facts: &&PartitionFacts| {
+            let is_copying = |facts: &&PartitionInfo| {
                 let has_other_leader = facts.leader.is_some_and(|leader| leader != own.node);
                 has_other_leader && facts.placed.contains(&own) && !facts.in_sync.contains(&own)
             };

@@ -12,8 +12,8 @@ use crate::shard::kernel::Mailbox;
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::replication::{PROBATION_MAX, Proposal};
 use multibeam_proto::{
-    ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Replica, Room, Routes, ShardId,
-    Stored, Time,
+    ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Replica, Routes, ShardId,
+    SpareCapacity, Stored, Time,
 };
 use multibeam_wire::ProducerId;
 use queries::PendingQuery;
@@ -82,7 +82,7 @@ pub struct Control {
     redirect: watch::Sender<Redirect>,
     balance: watch::Sender<Surplus>,
     routes: watch::Sender<Arc<Routes>>,
-    room: watch::Sender<Room>,
+    room: watch::Sender<SpareCapacity>,
     settings_changed: watch::Sender<()>,
     served: watch::Receiver<u64>,
     slow: watch::Receiver<SlowUntil>,
@@ -106,7 +106,7 @@ pub struct Requests {
     redirect: watch::Receiver<Redirect>,
     balance: watch::Receiver<Surplus>,
     routes: watch::Receiver<Arc<Routes>>,
-    room: watch::Receiver<Room>,
+    room: watch::Receiver<SpareCapacity>,
     settings_changed: watch::Receiver<()>,
     served: watch::Sender<u64>,
     slow: watch::Sender<SlowUntil>,
@@ -185,7 +185,7 @@ impl Control {
     }
 
     /// Tells every shard which other nodes have capacity for clients. An idle shard is not woken without a change.
-    pub fn set_room(&self, room: Room) {
+    pub fn set_room(&self, room: SpareCapacity) {
         self.room.send_if_modified(|value| std::mem::replace(value, Arc::clone(&room)) != room);
     }
 
@@ -260,7 +260,7 @@ pub async fn serve_mailbox<P: Platform>(
         Ok(()) = inbox.redirect.changed() => task.set_redirect(*inbox.redirect.borrow_and_update()),
         Ok(()) = inbox.balance.changed() => task.balance(inbox.balance.borrow_and_update().clone()),
         Ok(()) = inbox.routes.changed() => task.set_routes(inbox.routes.borrow_and_update().clone()),
-        Ok(()) = inbox.room.changed() => task.tell_all(&Command::Room(inbox.room.borrow_and_update().clone())),
+        Ok(()) = inbox.room.changed() => task.tell_all(&Command::SpareCapacity(inbox.room.borrow_and_update().clone())),
         Ok(()) = inbox.settings_changed.changed() => task.tell_all(&Command::SettingsChanged),
         () = timed_out => task.end_round(),
         Some(publish) = inbox.publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
@@ -382,7 +382,7 @@ impl<M: Mailbox> MailboxTask<M> {
                 slow.entry(replica).and_modify(|value| *value = until.max(*value)).or_insert(until);
             });
         }
-        if let Command::Answer(id, result) = command {
+        if let Command::QueryResult(id, result) = command {
             return self.handle_answer(id, *result);
         }
         let shard = &mut self.shards[from];

@@ -7,7 +7,7 @@ use crate::platform::Platform;
 use multibeam_consensus::{Role, Status};
 use multibeam_proto::cluster::Contact;
 use multibeam_proto::cluster::metadata::MemberState;
-use multibeam_proto::replication::PartitionFacts;
+use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::{PartitionId, Replica};
 use multibeam_wire::link::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -140,7 +140,7 @@ pub struct PartitionStatus {
 }
 
 impl PartitionStatus {
-    fn new(id: PartitionId, facts: &PartitionFacts) -> Self {
+    fn new(id: PartitionId, facts: &PartitionInfo) -> Self {
         let names = |replicas: &[Replica]| replicas.iter().map(|replica| hex(replica.node.0)).collect();
         Self {
             partition: format!("{}/{}", id.class.0, id.index),
@@ -163,7 +163,7 @@ enum PartitionState {
 }
 
 impl PartitionState {
-    fn of(facts: &PartitionFacts) -> Self {
+    fn of(facts: &PartitionInfo) -> Self {
         let present = facts.in_sync.len() - facts.absent.len();
         if facts.leader.is_none() {
             return if present == 0 { Self::Offline } else { Self::Electing };

@@ -7,10 +7,10 @@ use super::{Admin, json};
 use crate::linux::monitor::sock_diag::{self, STATES, Socket};
 use crate::linux::monitor::{Tracked, Trouble};
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, State};
+use axum::extract::{Query as UrlQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::{ClientName, ConnectionFilter, Finding, LISTED_MAX, Question, SocketId};
+use multibeam_proto::{ClientName, ConnectionFilter, LISTED_MAX, Query, QueryResult, SocketId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::net::IpAddr;
@@ -54,7 +54,7 @@ impl Options {
 
 pub(super) async fn list(
     State(admin): State<Admin>,
-    options: Result<Query<Options>, QueryRejection>,
+    options: Result<UrlQuery<Options>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let options = query(options)?;
     let states: Vec<&str> =
@@ -82,8 +82,8 @@ pub(super) async fn list(
         .await?
         .map_err(|it| Problem::unavailable(format!("can't read the kernel's table: {it}")))?;
     let ids = |sockets: &[Socket]| Some(sockets.iter().map(|socket| socket.id).collect::<Vec<SocketId>>());
-    let ask = async |filter| match admin.ask(Question::Connections(filter)).await {
-        Some(Finding::Connections(list)) => Ok(list),
+    let ask = async |filter| match admin.ask(Query::Connections(filter)).await {
+        Some(QueryResult::Connections(list)) => Ok(list),
         Some(_) | None => Err(Problem::unavailable("the shards did not answer; see /healthz")),
     };
     if name.is_some() || topic.is_some() {

@@ -79,7 +79,7 @@ pub(super) async fn feed(admin: Admin) {
             history.truncate(SECONDS - 1);
             history.push_front(overviews);
             // Without that class, filters of clients could match the topic.
-            if classes.has_own_class() && body.len() <= BODY_BYTES_MAX {
+            if classes.has_internal_class() && body.len() <= BODY_BYTES_MAX {
                 let home = classes.partition_of(&console.topic).home(admin.shards);
                 let publish = admin.control.publish(home, console.topic.clone(), body);
                 let _ = tokio::time::timeout(PUBLISH_INTERVAL, publish).await;

@@ -5,12 +5,12 @@ use super::problem::Problem;
 use super::{Admin, json};
 use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, State};
+use axum::extract::{Query as UrlQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::latency::Timed;
 use multibeam_proto::why::{Ending, Line, MESSAGES_MAX, Report, SessionReport, Verdict};
-use multibeam_proto::{ClientInfo, ClientName, Finding, NodeId, Question, Time};
+use multibeam_proto::{ClientInfo, ClientName, NodeId, Query, QueryResult, Time};
 use multibeam_token::SUBJECT_BYTES_MAX;
 use multibeam_wire::{CloseCode, ErrorCode, GapReason, TopicName};
 use serde::Deserialize;
@@ -28,7 +28,7 @@ pub(super) struct Options {
 
 pub(super) async fn why(
     State(admin): State<Admin>,
-    options: Result<Query<Options>, QueryRejection>,
+    options: Result<UrlQuery<Options>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let Options { client, topic, last } = query(options)?;
     TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
@@ -38,10 +38,10 @@ pub(super) async fn why(
             "last is at most {MESSAGES_MAX}, and client has at most {SUBJECT_BYTES_MAX} bytes"
         )));
     }
-    let query = Question::Why { client: ClientName::new(&client), topic: topic.as_str().into(), last };
+    let query = Query::Why { client: ClientName::new(&client), topic: topic.as_str().into(), last };
     let ClusterAnswer { result, silent } =
         admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)?;
-    let Some(Finding::Why(report)) = result else {
+    let Some(QueryResult::Why(report)) = result else {
         return Err(Problem::unavailable("no node has answered; retry"));
     };
     let body = json!({

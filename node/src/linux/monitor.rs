@@ -22,19 +22,19 @@ pub use tracker::{Source, Tracked, Tracker, Trouble, Troubled};
 
 use crate::config::CurrentReaders;
 use crate::shard::metrics::ShardMetrics;
-use multibeam_proto::{Finding, Question};
+use multibeam_proto::{Query, QueryResult};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-type Answer = Pin<Box<dyn Future<Output = Option<Finding>>>>;
+type Answer = Pin<Box<dyn Future<Output = Option<QueryResult>>>>;
 
 /// What a monitor needs of its node.
 pub struct MonitorSetup {
     /// The bound client address.
     pub listening: SocketAddr,
     /// Asks all shards.
-    pub ask: Box<dyn Fn(Question) -> Answer + Send>,
+    pub ask: Box<dyn Fn(Query) -> Answer + Send>,
     pub metrics: Arc<[Arc<ShardMetrics>]>,
     pub settings: CurrentReaders,
 }

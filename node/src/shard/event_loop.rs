@@ -514,7 +514,7 @@ impl<K: Kernel> Loop<K> {
             let partial = self.partial.reserved() as u64;
             let awake = self.turns_awake;
             let stats = self.shard.refresh_stats();
-            stats.set(Stat::ParkedBytes, partial);
+            stats.set(Stat::PartialFrameBytes, partial);
             stats.set(Stat::ConnectionsMax, self.limits.connections_max as u64);
             stats.set(Stat::TurnsAwakeMax, stats.load(Stat::TurnsAwakeMax).max(awake));
             self.metrics.publish(stats, &self.closed);

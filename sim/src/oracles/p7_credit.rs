@@ -86,7 +86,7 @@ pub fn check_memory(world: &World, node: &Node) {
     let Some(incarnation) = node.incarnation() else { return };
     let knobs = &world.plan.node;
     let budgets = [
-        (Stat::ParkedBytes, knobs.partial_bytes_max as u64),
+        (Stat::PartialFrameBytes, knobs.partial_bytes_max as u64),
         (Stat::MessageBytes, knobs.messages_bytes_max as u64 + RESERVED_BYTES),
     ];
     for (shard, stats) in incarnation.stats.borrow().iter().enumerate() {

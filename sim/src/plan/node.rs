@@ -101,7 +101,7 @@ impl NodeKnobs {
         shard.classes = class_set(&self.classes);
         shard.command_batch = self.command_batch;
         // So that its entries are displaced.
-        shard.record_entries = 64;
+        shard.history_entries = 64;
         let limits = &mut config.limits;
         limits.read_budget = self.read_budget;
         limits.read_chunk = self.read_chunk;

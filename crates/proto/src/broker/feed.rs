@@ -81,8 +81,8 @@ impl FeedsState {
     }
 
     /// A client has left, and another one may get its slot.
-    pub(crate) fn forget_client(&mut self, client: ClientSlot) {
-        self.requests.iter_mut().for_each(|requests| requests.forget_client(client));
+    pub(crate) fn remove_client(&mut self, client: ClientSlot) {
+        self.requests.iter_mut().for_each(|requests| requests.remove_client(client));
     }
 
     /// Drops what is known of the partitions of classes that do not exist any more.

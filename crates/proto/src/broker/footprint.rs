@@ -23,9 +23,9 @@ pub struct Footprint {
     /// A topic log without messages, with its first two members.
     pub topic_log: usize,
     /// Each further member of a topic log.
-    pub member: usize,
+    pub subscriber: usize,
     /// An entry of the hash table of names: a slot and one byte of metadata.
-    pub name_place: usize,
+    pub name_slot: usize,
     /// Reference counts of a name on the heap.
     pub name_head: usize,
     /// The frames of a topic log, without messages.
@@ -61,8 +61,8 @@ pub const fn footprint() -> Footprint {
         session: size_of::<Option<Client>>() + size_of::<Option<Session>>(),
         subscription: size_of::<Sub>(),
         topic_log: size_of::<Option<(NonZeroU32, TopicLog)>>(),
-        member: size_of::<SubscriberRef>(),
-        name_place: size_of::<u32>() + 1,
+        subscriber: size_of::<SubscriberRef>(),
+        name_slot: size_of::<u32>() + 1,
         name_head: 2 * size_of::<usize>(),
         log: size_of::<Frames>(),
         entry: ENTRY_BYTES,

@@ -37,7 +37,7 @@ use topic_log::{Match, Source, TopicLog};
 pub(crate) struct Logs {
     names: SlotIndex,
     /// The topic log that was found last. Each publish needs its topic several times.
-    recent: Cell<u32>,
+    recent: Cell<LogSlot>,
     /// Key of the hash, secret because clients choose the names.
     secret: u64,
     table: Table<TopicLog>,
@@ -53,7 +53,7 @@ pub(crate) struct Logs {
     /// Memory for messages and their indexes.
     bytes_max: usize,
     /// Logs with messages that expire: tick and slot.
-    expiry: BTreeSet<(u32, u32)>,
+    expiry: BTreeSet<(u32, LogSlot)>,
     /// Number of stored messages.
     messages: usize,
     /// Removed logs with much memory, until [`Logs::free_removed`].
@@ -140,12 +140,12 @@ impl Logs {
     }
 
     /// Slots of topic logs are below.
-    pub(crate) fn end(&self) -> u32 {
+    pub(crate) fn end(&self) -> LogSlot {
         self.table.end()
     }
 
-    fn find(&self, text: &str, filter: Option<PartitionId>, is_proxied: bool) -> Option<u32> {
-        let same = |slot: &u32| {
+    fn find(&self, text: &str, filter: Option<PartitionId>, is_proxied: bool) -> Option<LogSlot> {
+        let same = |slot: &LogSlot| {
             self.table.at(*slot).is_some_and(|topic_log| {
                 topic_log.text.as_str() == text
                     && topic_log.filter == filter.is_some()
@@ -162,41 +162,41 @@ impl Logs {
     }
 
     /// Slot of the topic log that was found last.
-    pub(crate) fn recent(&self) -> u32 {
+    pub(crate) fn recent(&self) -> LogSlot {
         self.recent.get()
     }
 
     /// The next search begins at `slot`.
-    pub(crate) fn expect(&self, slot: u32) {
+    pub(crate) fn expect(&self, slot: LogSlot) {
         self.recent.set(slot);
     }
 
-    pub(crate) fn find_topic(&self, topic: &str) -> Option<u32> {
+    pub(crate) fn find_topic(&self, topic: &str) -> Option<LogSlot> {
         self.find(topic, None, false)
     }
 
     /// As [`Logs::find_topic`], and faster if the log was found last.
     #[inline]
-    pub(crate) fn find_known(&self, topic: &SmolStr) -> Option<u32> {
+    pub(crate) fn find_known(&self, topic: &SmolStr) -> Option<LogSlot> {
         let is_wanted = |log: &TopicLog| log.text == *topic && !log.filter && !log.is_proxied();
         let recent = self.recent.get();
         if self.at(recent).is_some_and(is_wanted) { Some(recent) } else { self.find_topic(topic) }
     }
 
-    pub(crate) fn find_name(&self, name: &TopicLogName) -> Option<u32> {
+    pub(crate) fn find_name(&self, name: &TopicLogName) -> Option<LogSlot> {
         self.find(&name.text, name.filter.then_some(name.partition), false)
     }
 
     /// As [`Logs::find_name`], for a log of this home shard that follows one of another node.
-    pub(crate) fn find_proxied(&self, name: &TopicLogName) -> Option<u32> {
+    pub(crate) fn find_proxied(&self, name: &TopicLogName) -> Option<LogSlot> {
         self.find(&name.text, name.filter.then_some(name.partition), true)
     }
 
-    pub(crate) fn id(&self, slot: u32) -> TopicLogId {
+    pub(crate) fn id(&self, slot: LogSlot) -> TopicLogId {
         TopicLogId { slot, generation: self.table.used(slot).unwrap_or_default() }
     }
 
-    pub(crate) fn at(&self, slot: u32) -> Option<&TopicLog> {
+    pub(crate) fn at(&self, slot: LogSlot) -> Option<&TopicLog> {
         self.table.at(slot)
     }
 
@@ -204,7 +204,7 @@ impl Logs {
         self.table.iter().map(|(.., log)| log)
     }
 
-    pub(crate) fn prefetch(&self, slot: u32) {
+    pub(crate) fn prefetch(&self, slot: LogSlot) {
         self.table.prefetch(slot);
     }
 
@@ -216,7 +216,7 @@ impl Logs {
     }
 
     /// The slot of a topic log; `None` if it was removed.
-    pub(crate) fn slot(&self, id: TopicLogId) -> Option<u32> {
+    pub(crate) fn slot(&self, id: TopicLogId) -> Option<LogSlot> {
         let used = self.table.used(id.slot)?;
         if used == id.generation || mutations::on(Mutation::StaleToken) { Some(id.slot) } else { None }
     }
@@ -256,7 +256,7 @@ impl Logs {
     }
 
     /// Topic logs that a change of the classes affects: their topic, or a topic of their filter, has another partition.
-    pub(crate) fn moved(&self, before: &ClassSet) -> Vec<u32> {
+    pub(crate) fn moved(&self, before: &ClassSet) -> Vec<LogSlot> {
         let mut filters: BTreeMap<SmolStr, bool> = BTreeMap::new();
         let is_moved = |filter: &str| {
             let is_system = before.on_connect() != self.classes.on_connect()
@@ -287,7 +287,7 @@ impl Logs {
         home: ShardId,
         end: Position,
         topics_max: usize,
-    ) -> Result<u32, Full> {
+    ) -> Result<LogSlot, Full> {
         if let Some(slot) = self.find_name(name) {
             if self.len() > topics_max && self.at(slot).is_some_and(TopicLog::is_idle) {
                 return Err(Full);
@@ -307,7 +307,7 @@ impl Logs {
         home: ShardId,
         end: Position,
         topics_max: usize,
-    ) -> u32 {
+    ) -> LogSlot {
         if let Some(slot) = self.find_name(name) {
             return slot;
         }
@@ -317,7 +317,7 @@ impl Logs {
         slot
     }
 
-    fn insert_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> u32 {
+    fn insert_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
         let Position { generation, offset: last } = end;
         let evicted_to = self.evicted_to(name.partition, generation);
         // Later messages reach the log of a filter by themselves.
@@ -349,7 +349,7 @@ impl Logs {
         home: ShardId,
         is_proxied: bool,
         topics_max: usize,
-    ) -> Result<u32, Full> {
+    ) -> Result<LogSlot, Full> {
         let known = if is_proxied { self.find_proxied(name) } else { self.find_name(name) };
         assert!(known.is_none(), "{} is already followed", name.text);
         self.evict_idle(topics_max)?;
@@ -372,7 +372,13 @@ impl Logs {
         Ok(slot)
     }
 
-    fn insert(&mut self, name: &TopicLogName, home: ShardId, source: Source, state: TopicLogState) -> u32 {
+    fn insert(
+        &mut self,
+        name: &TopicLogName,
+        home: ShardId,
+        source: Source,
+        state: TopicLogState,
+    ) -> LogSlot {
         let channel = ChannelId(self.table.vacancy().0);
         let topic_log = TopicLog::new(name, channel, home, source, state);
         let (slot, _) = self.table.insert(topic_log);
@@ -383,7 +389,7 @@ impl Logs {
     }
 
     /// Removes a topic log.
-    pub(crate) fn remove(&mut self, slot: u32) {
+    pub(crate) fn remove(&mut self, slot: LogSlot) {
         let topic_log = &self[slot];
         let (memory, pool) = (topic_log.memory(), Self::pool(topic_log));
         let own = hash(self.secret, &topic_log.text, key(topic_log), topic_log.is_proxied());
@@ -418,7 +424,7 @@ impl Logs {
         !self.removed.is_empty()
     }
 
-    fn filter_removed(&mut self, slot: u32, filter: &TopicLog) {
+    fn filter_removed(&mut self, slot: LogSlot, filter: &TopicLog) {
         if filter.source == Source::Replica {
             self.filters.remove(&filter.text, filter.partition);
             if filter.is_searched {
@@ -438,16 +444,16 @@ impl Logs {
     }
 
     /// Begins a new generation of a topic log, without messages.
-    pub(crate) fn restart(&mut self, slot: u32, generation: Generation) {
+    pub(crate) fn restart(&mut self, slot: LogSlot, generation: Generation) {
         self.clear(slot, |topic_log| topic_log.restart(generation));
     }
 
     /// Discards the messages of a topic log, because later ones, up to `lost`, may be missing.
-    pub(crate) fn lose(&mut self, slot: u32, lost: Offset) {
+    pub(crate) fn lose(&mut self, slot: LogSlot, lost: Offset) {
         self.clear(slot, |topic_log| topic_log.lose(lost));
     }
 
-    fn clear(&mut self, slot: u32, clear: impl FnOnce(&mut TopicLog)) {
+    fn clear(&mut self, slot: LogSlot, clear: impl FnOnce(&mut TopicLog)) {
         if self.at(slot).is_some_and(|topic_log| topic_log.is_searched) {
             self.stop_search(slot);
         }
@@ -460,7 +466,7 @@ impl Logs {
     }
 
     /// Appends the logs of all filters that match a topic to `found`. Returns the work it took.
-    pub(crate) fn find_filters(&self, topic: &str, partition: PartitionId, found: &mut Vec<u32>) -> u64 {
+    pub(crate) fn find_filters(&self, topic: &str, partition: PartitionId, found: &mut Vec<LogSlot>) -> u64 {
         self.filters.find(topic, partition, found).into()
     }
 
@@ -486,7 +492,7 @@ impl Logs {
     }
 
     /// Marks a topic log of this home shard as used, so that it is evicted last.
-    pub(crate) fn touch(&mut self, slot: u32) {
+    pub(crate) fn touch(&mut self, slot: LogSlot) {
         self.uses += 1;
         let (used, id) = (self.uses, self.id(slot));
         let topic_log = &mut self[slot];
@@ -516,7 +522,7 @@ impl Logs {
 
     /// Handles a topic log of this home shard without subscribers and readers. It is removed if it is that of a
     /// filter, which only has references, or if it never had a message.
-    pub(crate) fn release(&mut self, slot: u32) {
+    pub(crate) fn release(&mut self, slot: LogSlot) {
         let topic_log = &self[slot];
         let evicted_to = self.evicted_to(topic_log.partition, topic_log.generation());
         if topic_log.filter || (topic_log.len() == 0 && topic_log.head().offset <= evicted_to) {
@@ -537,13 +543,13 @@ impl Logs {
     }
 
     /// Removes a topic log with its messages. Its partition remembers up to where there may have been some.
-    pub(crate) fn evict_topic(&mut self, slot: u32) {
+    pub(crate) fn evict_topic(&mut self, slot: LogSlot) {
         self.note_evicted(self[slot].partition, self[slot].head());
         self.remove(slot);
     }
 
     /// Takes the topic log that was idle longest from the queue.
-    fn longest_idle(&mut self) -> Option<u32> {
+    fn longest_idle(&mut self) -> Option<LogSlot> {
         // Each entry is checked at most twice: again if it was used since it was queued.
         for _ in 0..2 * self.idle.len() {
             let (id, queued_at) = self.idle.pop_front()?;
@@ -626,7 +632,7 @@ const fn times(a: u64, b: u64) -> u64 {
 }
 
 /// Returns the hashes of the names in a table.
-fn rehash(secret: u64, table: &Table<TopicLog>) -> impl Fn(&u32) -> u64 + '_ {
+fn rehash(secret: u64, table: &Table<TopicLog>) -> impl Fn(&LogSlot) -> u64 + '_ {
     move |slot| {
         let hash = |log: &TopicLog| hash(secret, &log.text, key(log), log.is_proxied());
         table.at(*slot).map_or(0, hash)

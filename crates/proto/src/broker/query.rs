@@ -12,7 +12,7 @@ use crate::broker::base::columns::Column;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::command::Command;
-use crate::broker::mail::query::{ConnectionList, Finding, Question, SocketId};
+use crate::broker::mail::query::{ConnectionList, Query, QueryResult, SocketId};
 use crate::broker::services::{Services, subscriber};
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -30,7 +30,7 @@ const QUERIES_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(crate) struct QueriesState {
     open: VecDeque<OpenQuery>,
-    results: VecDeque<(u64, Finding)>,
+    results: VecDeque<(u64, QueryResult)>,
     /// The socket of each connection, by its slot.
     sockets: Column<SocketId>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct QueriesState {
 #[derive(Debug)]
 struct OpenQuery {
     id: u64,
-    query: Arc<Question>,
+    query: Arc<Query>,
     /// The search among the clients has not looked at the slots below this.
     unchecked: ClientSlot,
     found: Vec<ConnectionId>,
@@ -71,7 +71,7 @@ impl QueriesState {
 }
 
 impl Queries<'_> {
-    pub(crate) fn handle_query(&mut self, id: u64, query: Arc<Question>) {
+    pub(crate) fn handle_query(&mut self, id: u64, query: Arc<Query>) {
         let QueriesState { open, results, .. } = self.state;
         if open.len() + results.len() >= QUERIES_MAX && results.pop_front().is_none() {
             open.pop_front();
@@ -85,15 +85,15 @@ impl Queries<'_> {
     pub(crate) fn advance(&mut self, now: Time) {
         if let Some(mut open) = self.state.open.pop_front() {
             let result = match &*Arc::clone(&open.query) {
-                Question::Probe => self.shard.begin_probe(open.id, now).map(Finding::Probe),
-                Question::Presence { topic, listed } => Some(self.find_subscribers(topic, *listed)),
-                Question::Why { client, topic, last } if self.find_sessions(client, &mut open) => {
-                    Some(Finding::Why(self.report(client, topic, *last, &open.found, now)))
+                Query::Probe => self.shard.begin_probe(open.id, now).map(QueryResult::Probe),
+                Query::Presence { topic, listed } => Some(self.find_subscribers(topic, *listed)),
+                Query::Why { client, topic, last } if self.find_sessions(client, &mut open) => {
+                    Some(QueryResult::Why(self.report(client, topic, *last, &open.found, now)))
                 }
-                Question::Message { partition, position, topic } => {
-                    Some(Finding::Message(self.trace_message((*partition, *position), topic.as_deref(), now)))
-                }
-                Question::Load => {
+                Query::Message { partition, position, topic } => Some(QueryResult::Message(
+                    self.trace_message((*partition, *position), topic.as_deref(), now),
+                )),
+                Query::Load => {
                     let bytes_sent = self
                         .shard
                         .outbox
@@ -101,23 +101,26 @@ impl Queries<'_> {
                         .iter()
                         .map(|peer| (peer.replica().node, peer.bytes_sent()))
                         .collect();
-                    Some(Finding::Load { latencies: self.shard.trace.latencies().report(now), bytes_sent })
+                    Some(QueryResult::Load {
+                        latencies: self.shard.trace.latencies().report(now),
+                        bytes_sent,
+                    })
                 }
-                Question::Connections(filter) if self.find_connections(filter, &mut open) => {
-                    Some(Finding::Connections(open.connections))
+                Query::Connections(filter) if self.find_connections(filter, &mut open) => {
+                    Some(QueryResult::Connections(open.connections))
                 }
-                Question::Why { .. } | Question::Connections(_) => return self.state.open.push_back(open),
+                Query::Why { .. } | Query::Connections(_) => return self.state.open.push_back(open),
             };
             self.state.results.extend(result.map(|result| (open.id, result)));
         }
         self.state
             .results
-            .extend(self.shard.poll_probe(now).map(|(id, probed)| (id, Finding::Probe(probed))));
+            .extend(self.shard.poll_probe(now).map(|(id, probed)| (id, QueryResult::Probe(probed))));
         let runtime = self.shard.turn.setup.runtime_thread();
         while let Some((id, result)) =
             self.state.results.pop_front_if(|_| self.shard.outbox.quotas_mut().take(runtime))
         {
-            self.shard.outbox.send(runtime, Command::Answer(id, Box::new(result)));
+            self.shard.outbox.send(runtime, Command::QueryResult(id, Box::new(result)));
         }
     }
 
@@ -127,7 +130,7 @@ impl Queries<'_> {
         self.shard.logs.find_both(&TopicLogName { text: topic.clone(), partition, filter: false })
     }
 
-    fn find_subscribers(&mut self, topic: &SmolStr, listed: usize) -> Finding {
+    fn find_subscribers(&mut self, topic: &SmolStr, listed: usize) -> QueryResult {
         let Services { turn, logs, clients, .. } = &self.shard;
         let count = self.logs_of(topic).map(|slot| logs[slot].subscribers.len() as u64).sum();
         let listed = self
@@ -143,6 +146,6 @@ impl Queries<'_> {
             });
         let subscribers: Vec<_> = listed.collect();
         self.shard.turn.work += work::MATCH * subscribers.len() as u64;
-        Finding::Presence { count, subscribers }
+        QueryResult::Presence { count, subscribers }
     }
 }

@@ -41,7 +41,7 @@ use crate::broker::query::{Queries, QueriesState};
 use crate::broker::services::{Services, ServicesState};
 use crate::broker::subscription::{Subscriptions, SubscriptionsState};
 use crate::broker::trace::Trace;
-use crate::broker::trace::stations::Station;
+use crate::broker::trace::trace_event::TraceEvent;
 use crate::class::PartitionId;
 use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
@@ -102,7 +102,7 @@ impl Shard {
         let turn = Turn::new(config, setup);
         let (config, threads) = (&turn.config, turn.setup.threads());
         Self {
-            trace: Trace::new(config.record_entries),
+            trace: Trace::new(config.history_entries),
             logs: Logs::new(turn.setup.seed, Arc::clone(&config.classes), config.messages_bytes_max),
             outbox: Outbox::new(threads, config.ring_replies),
             inbox: Inbox::default(),
@@ -227,7 +227,7 @@ impl Shard {
         while is_done && self.commit_next(partition, has_lease) {
             is_done = !self.turn.is_work_done();
         }
-        self.partitions().trace_replica(partition, Station::CommitKnown, before, now);
+        self.partitions().trace_replica(partition, TraceEvent::CommitKnown, before, now);
         is_done
     }
 
@@ -242,7 +242,7 @@ impl Shard {
             Some(Committed::Reset(generation)) => {
                 self.subscriptions().begin_generation(partition, generation)
             }
-            Some(Committed::State(chunk)) => self.subscriptions().add_chunk(partition, &chunk),
+            Some(Committed::Snapshot(chunk)) => self.subscriptions().add_chunk(partition, &chunk),
         }
         true
     }
@@ -334,7 +334,7 @@ impl Shard {
             (Stat::AdmissionsWaiting, self.clients.awaiting_admission() as u64),
             (Stat::Groups, self.services.groups() as u64),
             (Stat::Topics, self.logs.len() as u64),
-            (Stat::TopicsForgotten, evictions.topics),
+            (Stat::TopicsEvicted, evictions.topics),
             (Stat::Messages, self.logs.messages() as u64),
             (Stat::MessageBytes, self.logs.message_bytes() as u64),
             (Stat::DedupBytes, self.partitions.dedup_bytes() as u64),

@@ -151,8 +151,8 @@ impl Subscriptions<'_> {
     /// Removes a client whose connection is gone.
     pub(crate) fn remove_client(&mut self, id: ConnectionId) {
         self.end_all(id);
-        self.feeds.forget_client(id.slot);
-        self.logs.forget_client(id.slot);
+        self.feeds.remove_client(id.slot);
+        self.logs.remove_client(id.slot);
         if self.clients[id.slot].tracing != Tracing::None {
             self.trace.latencies().cancel(id, None);
         }

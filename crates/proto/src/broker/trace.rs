@@ -4,7 +4,7 @@
 
 pub(crate) mod history;
 pub mod latency;
-pub mod stations;
+pub mod trace_event;
 pub mod why;
 
 use crate::class::PartitionId;

@@ -74,7 +74,7 @@ impl World {
             ring_replies: [64, 1, 2][pick(3)],
             command_batch: [16, 1][pick(2)],
             subscriptions_max: 16,
-            record_entries: 16,
+            history_entries: 16,
             ..ShardConfig::default()
         };
         let limits = LoopLimits {

@@ -5,7 +5,7 @@
 use super::oracle::Oracle;
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Departure, Op, RenewReason};
 use multibeam_proto::replication::{
-    Committed, Entry, PartitionFacts, Proposal, ReplicaMessage, Replication, Retained, SlowReplicas,
+    Committed, Entry, PartitionInfo, Proposal, ReplicaMessage, Replication, Retained, SlowReplicas,
     SnapshotChunk,
 };
 use multibeam_proto::{ClassId, NodeId, PartitionId, Replica, Time};
@@ -301,7 +301,7 @@ impl World {
         };
         if let Some(message) = process.replication.poll_message(node(to), read) {
             tell!(self, "{from} sends {to} {}", text(&message));
-            self.reached.states += u64::from(matches!(message, ReplicaMessage::State { .. }));
+            self.reached.states += u64::from(matches!(message, ReplicaMessage::Snapshot { .. }));
             link.messages.push_back(message);
         }
     }
@@ -356,8 +356,8 @@ impl World {
             let generation = process.replication.generation();
             match change {
                 Committed::Reset(_) => process.state.clear(),
-                Committed::State(part) => {
-                    for Retained { offset, entry, .. } in part.retained {
+                Committed::Snapshot(chunk) => {
+                    for Retained { offset, entry, .. } in chunk.retained {
                         self.oracle.committed(generation, offset, &entry)?;
                         process.state.push(entry);
                     }
@@ -416,7 +416,7 @@ impl World {
             node: *node,
             incarnation: member.incarnation,
         };
-        let facts = PartitionFacts {
+        let facts = PartitionInfo {
             generation: record.generation,
             partition_epoch: record.partition_epoch,
             leader_epoch: record.leader_epoch,
@@ -739,7 +739,7 @@ fn text(message: &ReplicaMessage) -> String {
         ReplicaMessage::Entries { commit, entries } => {
             format!("ENTRIES commit {} + {:?}", commit.0, numbers(entries))
         }
-        ReplicaMessage::State { part, .. } => format!("STATE to {}", part.to.0),
+        ReplicaMessage::Snapshot { chunk, .. } => format!("STATE to {}", chunk.to.0),
         ReplicaMessage::Ask { .. }
         | ReplicaMessage::Have { .. }
         | ReplicaMessage::Ack { .. }
@@ -747,14 +747,14 @@ fn text(message: &ReplicaMessage) -> String {
     }
 }
 
-fn record_text(facts: &PartitionFacts) -> String {
+fn record_text(facts: &PartitionInfo) -> String {
     let sets = [&facts.in_sync, &facts.absent].map(|set| {
         set.iter()
             .map(|replica| format!("{}.{}", replica.node.0 - 1, replica.incarnation.0))
             .collect::<Vec<_>>()
     });
     let leader = facts.leader.map(|leader| leader.0 - 1);
-    let PartitionFacts { partition_epoch, leader_epoch, generation, .. } = facts;
+    let PartitionInfo { partition_epoch, leader_epoch, generation, .. } = facts;
     format!(
         "partition_epoch {partition_epoch}, {leader:?} leads since {leader_epoch}, generation {}, in sync {:?}, absent {:?}",
         generation.0, sets[0], sets[1]

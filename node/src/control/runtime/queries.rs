@@ -2,7 +2,7 @@
 
 use super::{Control, MailboxTask, Request};
 use crate::shard::kernel::Mailbox;
-use multibeam_proto::{Command, Finding, Question};
+use multibeam_proto::{Command, Query, QueryResult};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -11,16 +11,16 @@ const QUERIES_MAX: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct PendingQuery {
-    query: Arc<Question>,
-    result: Option<Finding>,
+    query: Arc<Query>,
+    result: Option<QueryResult>,
     answers: usize,
-    reply: oneshot::Sender<Finding>,
+    reply: oneshot::Sender<QueryResult>,
 }
 
 impl Control {
     /// The merged result of all shards; `None` if too many queries are pending or the node stops. The caller needs a
     /// deadline.
-    pub fn ask(&self, query: Question) -> impl Future<Output = Option<Finding>> + use<> {
+    pub fn ask(&self, query: Query) -> impl Future<Output = Option<QueryResult>> + use<> {
         let (reply, replied) = oneshot::channel();
         let pending = PendingQuery { query: Arc::new(query), result: None, answers: 0, reply };
         let requests = self.requests.clone();
@@ -34,20 +34,20 @@ impl Control {
 impl<M: Mailbox> MailboxTask<M> {
     pub(super) fn begin_query(&mut self, pending: PendingQuery) {
         self.queries.retain(|_, pending| !pending.reply.is_closed());
-        if self.stopping || (self.queries.len() >= QUERIES_MAX && *pending.query != Question::Probe) {
+        if self.stopping || (self.queries.len() >= QUERIES_MAX && *pending.query != Query::Probe) {
             return;
         }
         self.queries_begun += 1;
         for shard in &mut self.shards {
             shard
                 .unsent
-                .retain(|unsent| !matches!(unsent, Command::Ask(id, _) if !self.queries.contains_key(id)));
-            shard.unsent.push_back(Command::Ask(self.queries_begun, Arc::clone(&pending.query)));
+                .retain(|unsent| !matches!(unsent, Command::Query(id, _) if !self.queries.contains_key(id)));
+            shard.unsent.push_back(Command::Query(self.queries_begun, Arc::clone(&pending.query)));
         }
         self.queries.insert(self.queries_begun, pending);
     }
 
-    pub(super) fn handle_answer(&mut self, id: u64, result: Finding) {
+    pub(super) fn handle_answer(&mut self, id: u64, result: QueryResult) {
         let Some(pending) = self.queries.get_mut(&id) else { return };
         match &mut pending.result {
             Some(merged) => merged.merge(result, &pending.query),

@@ -7,10 +7,10 @@ use super::super::{Admin, json};
 use super::query;
 use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, State};
+use axum::extract::{Query as UrlQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::{Finding, LISTED_MAX, Question, Replica, Subscriber};
+use multibeam_proto::{LISTED_MAX, Query, QueryResult, Replica, Subscriber};
 use multibeam_token::Manage;
 use multibeam_wire::{ErrorCode, TopicName};
 use serde::Deserialize;
@@ -28,7 +28,7 @@ pub(super) struct Options {
 pub(super) async fn presence(
     State(admin): State<Admin>,
     caller: Caller,
-    options: Result<Query<Options>, QueryRejection>,
+    options: Result<UrlQuery<Options>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let _share = admin.api.requests.take(&caller)?;
     let Options { topic, limit } = query(options)?;
@@ -45,10 +45,10 @@ pub(super) async fn presence(
         );
         return Err(admin.log_refusal(caller.address, problem));
     }
-    let query = Question::Presence { topic: topic.as_str().into(), listed };
+    let query = Query::Presence { topic: topic.as_str().into(), listed };
     let ClusterAnswer { result, silent } =
         admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)?;
-    let Some(Finding::Presence { count, subscribers }) = result else {
+    let Some(QueryResult::Presence { count, subscribers }) = result else {
         return Err(Problem::unavailable("no node has answered; retry"));
     };
     let with_node = |(node, subscriber): (Replica, Subscriber)| {

@@ -11,7 +11,7 @@ use crate::config::NodeConfig;
 use crate::linux::clock::Clock;
 use crate::shard::refusal_log::RefusalLog;
 use multibeam_proto::{
-    ClientInfo, ConnectionFilter, ConnectionList, Finding, Question, SocketId, Stat, Time,
+    ClientInfo, ConnectionFilter, ConnectionList, Query, QueryResult, SocketId, Stat, Time,
 };
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
@@ -327,7 +327,7 @@ impl Task {
     }
 
     async fn ask(&self, filter: ConnectionFilter) -> Option<ConnectionList> {
-        let result = tokio::time::timeout(ANSWER_MAX, (self.setup.ask)(Question::Connections(filter))).await;
-        if let Ok(Some(Finding::Connections(list))) = result { Some(list) } else { None }
+        let result = tokio::time::timeout(ANSWER_MAX, (self.setup.ask)(Query::Connections(filter))).await;
+        if let Ok(Some(QueryResult::Connections(list))) = result { Some(list) } else { None }
     }
 }

@@ -39,7 +39,7 @@ pub struct Column<T> {
 
 #[derive(Debug)]
 struct Chunk<T> {
-    places: Box<[Option<T>]>,
+    values: Box<[Option<T>]>,
     taken: usize,
 }
 
@@ -53,28 +53,28 @@ impl<T> Column<T> {
     #[must_use]
     #[inline]
     pub fn at(&self, slot: u32) -> Option<&T> {
-        let (chunk, place) = split(slot);
+        let (chunk, index) = split(slot);
         let Some(chunk) = self.chunks.get(chunk) else {
             return self.extra.as_deref().filter(|_| slot == EXTRA_SLOT);
         };
-        chunk.as_ref()?.places[place].as_ref()
+        chunk.as_ref()?.values[index].as_ref()
     }
 
     #[must_use]
     #[inline]
     pub fn at_mut(&mut self, slot: u32) -> Option<&mut T> {
-        let (chunk, place) = split(slot);
+        let (chunk, index) = split(slot);
         let Some(chunk) = self.chunks.get_mut(chunk) else {
             return self.extra.as_deref_mut().filter(|_| slot == EXTRA_SLOT);
         };
-        chunk.as_mut()?.places[place].as_mut()
+        chunk.as_mut()?.values[index].as_mut()
     }
 
     #[inline]
     pub(crate) fn prefetch(&self, slot: u32) {
-        let (chunk, place) = split(slot);
+        let (chunk, index) = split(slot);
         if let Some(Some(chunk)) = self.chunks.get(chunk) {
-            super::prefetch::prefetch(&chunk.places[place]);
+            super::prefetch::prefetch(&chunk.values[index]);
         }
     }
 
@@ -86,14 +86,14 @@ impl<T> Column<T> {
         if slot == EXTRA_SLOT {
             return assert!(self.extra.replace(Box::new(value)).is_none(), "slot {slot} is taken");
         }
-        let (chunk, place) = split(slot);
+        let (chunk, index) = split(slot);
         if self.chunks.len() <= chunk {
             self.chunks.resize_with(chunk + 1, || None);
         }
         let chunk = self.chunks[chunk]
-            .get_or_insert_with(|| Chunk { places: (0..CHUNK).map(|_| None).collect(), taken: 0 });
-        assert!(chunk.places[place].is_none(), "slot {slot} is taken");
-        chunk.places[place] = Some(value);
+            .get_or_insert_with(|| Chunk { values: (0..CHUNK).map(|_| None).collect(), taken: 0 });
+        assert!(chunk.values[index].is_none(), "slot {slot} is taken");
+        chunk.values[index] = Some(value);
         chunk.taken += 1;
     }
 
@@ -102,9 +102,9 @@ impl<T> Column<T> {
         if slot == EXTRA_SLOT {
             return self.extra.take().map(|value| *value);
         }
-        let (at, place) = split(slot);
+        let (at, index) = split(slot);
         let chunk = self.chunks.get_mut(at)?.as_mut()?;
-        let value = chunk.places[place].take()?;
+        let value = chunk.values[index].take()?;
         chunk.taken -= 1;
         if chunk.taken == 0 {
             self.chunks[at] = None;
@@ -125,8 +125,8 @@ impl<T> Column<T> {
     pub fn iter(&self) -> impl Iterator<Item = (u32, &T)> + Clone {
         self.chunks.iter().enumerate().filter_map(|(at, chunk)| Some((at, chunk.as_ref()?))).flat_map(
             |(at, chunk)| {
-                let places = chunk.places.iter().enumerate();
-                places.filter_map(move |(place, value)| Some(((at * CHUNK + place) as u32, value.as_ref()?)))
+                let values = chunk.values.iter().enumerate();
+                values.filter_map(move |(index, value)| Some(((at * CHUNK + index) as u32, value.as_ref()?)))
             },
         )
     }

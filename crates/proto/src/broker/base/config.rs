@@ -63,7 +63,7 @@ pub struct ShardConfig {
     /// Groups with members on this shard.
     pub groups_max: usize,
     /// Sends in the record of deliveries.
-    pub record_entries: usize,
+    pub history_entries: usize,
     /// Filters of the topics whose joins and leaves are published.
     pub presence: Arc<[SmolStr]>,
 }
@@ -104,7 +104,7 @@ impl Default for ShardConfig {
             address_connections_max: CONNECTIONS_UNCOUNTED,
             subject_connections_max: 1024,
             groups_max: 256,
-            record_entries: 64 * 1024,
+            history_entries: 64 * 1024,
             presence: Arc::default(),
         }
     }

@@ -95,7 +95,7 @@ impl<T, C: Ord> RoundRobin<T, C> {
     }
 
     /// A client has left. Another one may get its number.
-    pub fn forget(&mut self, client: C) {
+    pub fn remove_client(&mut self, client: C) {
         self.clients.remove(&client);
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// What the cluster metadata says about a partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct PartitionFacts {
+pub struct PartitionInfo {
     pub generation: Generation,
     /// Grows with each change of the record.
     pub partition_epoch: u64,
@@ -33,7 +33,7 @@ pub struct PartitionFacts {
 }
 
 #[cfg(test)]
-impl PartitionFacts {
+impl PartitionInfo {
     /// A partition with two replicas, both in sync and required. The first one leads.
     pub(crate) fn of_two(in_sync: [Replica; 2]) -> Self {
         Self {
@@ -74,7 +74,7 @@ pub struct Routes {
     pub members: Vec<Replica>,
     /// Former members, each with the epoch in which it was removed.
     pub removed: BTreeMap<Replica, u64>,
-    partitions: BTreeMap<PartitionId, PartitionFacts>,
+    partitions: BTreeMap<PartitionId, PartitionInfo>,
     /// Client addresses of other nodes.
     others: Vec<SmolStr>,
 }
@@ -85,7 +85,7 @@ impl Routes {
         own: Replica,
         epoch: u64,
         classes: Option<Arc<ClassSet>>,
-        partitions: BTreeMap<PartitionId, PartitionFacts>,
+        partitions: BTreeMap<PartitionId, PartitionInfo>,
     ) -> Self {
         Self { own, epoch, classes, partitions, ..Self::default() }
     }
@@ -117,12 +117,12 @@ impl Routes {
     }
 
     /// The record of a partition in a cluster.
-    pub(crate) fn record(&self, id: PartitionId) -> Option<&PartitionFacts> {
+    pub(crate) fn record(&self, id: PartitionId) -> Option<&PartitionInfo> {
         self.partitions.get(&id)
     }
 
     /// The records of all partitions.
-    pub fn iter(&self) -> impl Iterator<Item = (PartitionId, &PartitionFacts)> {
+    pub fn iter(&self) -> impl Iterator<Item = (PartitionId, &PartitionInfo)> {
         self.partitions.iter().map(|(id, facts)| (*id, facts))
     }
 
@@ -133,9 +133,9 @@ impl Routes {
 
     /// The record of a partition. Without one, it has no leader yet.
     #[must_use]
-    pub fn partition(&self, id: PartitionId) -> PartitionFacts {
+    pub fn partition(&self, id: PartitionId) -> PartitionInfo {
         if let Some(generation) = self.alone {
-            return PartitionFacts {
+            return PartitionInfo {
                 generation,
                 partition_epoch: 1,
                 leader_epoch: 1,

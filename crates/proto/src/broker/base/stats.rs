@@ -62,7 +62,7 @@ stats! {
     /// Most work done for clients in one iteration of the event loop, in units of about 20 ns.
     TurnWorkMax "turn_work_max" Gauge,
     /// Bytes reserved for incomplete frames.
-    ParkedBytes "parked_bytes" Gauge,
+    PartialFrameBytes "partial_frame_bytes" Gauge,
     /// Connections that the node may have.
     ConnectionsMax "connections_max" Gauge,
     /// Clients that the node admits in a second.
@@ -120,7 +120,7 @@ stats! {
     /// Publishes that exceeded their deadline.
     DeadlinePassed "deadline_passed" Count,
     /// Idle topics removed because the limit of topics was reached.
-    TopicsForgotten "topics_forgotten" Count,
+    TopicsEvicted "topics_evicted" Count,
     /// Times that the shard found the lease of its node expired.
     LeasesLost "leases_lost" Count,
     /// Iterations after which messages for another node still waited, because earlier ones were not sent yet.

@@ -24,7 +24,7 @@ use crate::broker::base::identity::ClientAddress;
 use crate::broker::base::round_robin::RoundRobin;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
-use crate::broker::mail::command::{Command, Redirect, Room};
+use crate::broker::mail::command::{Command, Redirect, SpareCapacity};
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -215,7 +215,7 @@ impl ClientsState {
     }
 
     /// Sets the nodes to which refused clients are sent.
-    pub(crate) fn set_other_nodes(&mut self, nodes: &Room) {
+    pub(crate) fn set_other_nodes(&mut self, nodes: &SpareCapacity) {
         let before = std::mem::take(&mut self.admission.other_nodes);
         let bucket = |address: &SmolStr| before.iter().find(|known| known.0 == *address).map(|known| known.2);
         let node =

@@ -32,8 +32,8 @@ enum Request {
 }
 
 impl HomeRequests {
-    pub(super) fn forget_client(&mut self, client: ClientSlot) {
-        self.unsent_filters.forget(client);
+    pub(super) fn remove_client(&mut self, client: ClientSlot) {
+        self.unsent_filters.remove_client(client);
     }
 }
 
@@ -232,7 +232,7 @@ impl Feeds<'_> {
     pub(crate) fn use_share_of(&mut self, slot: LogSlot, client: ClientSlot) {
         let (topic_log, log) = (self.logs.id(slot), &self.logs[slot]);
         if self.outbox.quotas_mut().take_first(log.home) {
-            self.outbox.send(log.home, Command::UseTurns { topic_log, name: log.name(), client });
+            self.outbox.send(log.home, Command::UseShareOf { topic_log, name: log.name(), client });
         }
     }
 }

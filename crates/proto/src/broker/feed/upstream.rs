@@ -1,6 +1,6 @@
 //! Upstream: the node whose topic logs a proxy follows, and the requests to it.
 
-use crate::broker::base::routes::PartitionFacts;
+use crate::broker::base::routes::PartitionInfo;
 use crate::broker::log::TopicLogName;
 use crate::ids::TopicLogId;
 use multibeam_wire::link::NodeId;
@@ -42,7 +42,7 @@ impl Upstream {
 
     /// Keeps the present node while it has an in-sync replica and a link. Otherwise takes another one, the leader if possible.
     /// Returns whether the node has changed.
-    pub(super) fn choose(&mut self, record: &PartitionFacts, is_linked: impl Fn(NodeId) -> bool) -> bool {
+    pub(super) fn choose(&mut self, record: &PartitionInfo, is_linked: impl Fn(NodeId) -> bool) -> bool {
         let leader = record.in_sync.iter().filter(|replica| Some(replica.node) == record.leader);
         let members = record.in_sync.iter().filter(|replica| !record.absent.contains(replica));
         let mut candidates =
@@ -127,7 +127,7 @@ mod tests {
     fn upstream() -> Upstream {
         let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
         let mut upstream = Upstream::default();
-        upstream.choose(&PartitionFacts::of_two([replica(1), replica(2)]), |node| node == NodeId(1));
+        upstream.choose(&PartitionInfo::of_two([replica(1), replica(2)]), |node| node == NodeId(1));
         upstream
     }
 

@@ -6,6 +6,7 @@
 //!                                     └─ * ── fire         [*.fire]
 //! ```
 
+use crate::broker::base::LogSlot;
 use crate::class::PartitionId;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -24,13 +25,13 @@ struct Node {
     /// Filters that continue with `*`.
     any: Option<Box<Node>>,
     /// Filters that end here, in order of their partitions: partition and slot of the topic log.
-    here: Vec<(PartitionId, u32)>,
+    here: Vec<(PartitionId, LogSlot)>,
     /// Filters that end with `>` after this segment.
-    rest: Vec<(PartitionId, u32)>,
+    rest: Vec<(PartitionId, LogSlot)>,
 }
 
 impl FilterIndex {
-    pub(crate) fn insert(&mut self, filter: &str, partition: PartitionId, slot: u32) {
+    pub(crate) fn insert(&mut self, filter: &str, partition: PartitionId, slot: LogSlot) {
         let mut node = &mut self.root;
         for segment in filter.split('.') {
             node = match segment {
@@ -48,18 +49,18 @@ impl FilterIndex {
 
     /// Appends the topic logs of all filters that match `topic` in its partition. Returns the number of nodes
     /// visited.
-    pub(crate) fn find(&self, topic: &str, partition: PartitionId, found: &mut Vec<u32>) -> u32 {
+    pub(crate) fn find(&self, topic: &str, partition: PartitionId, found: &mut Vec<LogSlot>) -> u32 {
         if self.root.is_empty() { 0 } else { self.root.find(topic.split('.'), partition, found) }
     }
 }
 
-fn add(logs: &mut Vec<(PartitionId, u32)>, partition: PartitionId, slot: u32) {
+fn add(logs: &mut Vec<(PartitionId, LogSlot)>, partition: PartitionId, slot: LogSlot) {
     let at = logs.partition_point(|(other, _)| *other < partition);
     debug_assert!(logs.get(at).is_none_or(|(other, _)| *other != partition), "{partition:?} has two logs");
     logs.insert(at, (partition, slot));
 }
 
-fn find_in(logs: &[(PartitionId, u32)], partition: PartitionId, found: &mut Vec<u32>) {
+fn find_in(logs: &[(PartitionId, LogSlot)], partition: PartitionId, found: &mut Vec<LogSlot>) {
     if let Ok(at) = logs.binary_search_by_key(&partition, |(other, _)| *other) {
         found.push(logs[at].1);
     }
@@ -70,7 +71,7 @@ impl Node {
         self.segments.is_empty() && self.any.is_none() && self.here.is_empty() && self.rest.is_empty()
     }
 
-    fn find(&self, mut segments: Split<'_, char>, partition: PartitionId, found: &mut Vec<u32>) -> u32 {
+    fn find(&self, mut segments: Split<'_, char>, partition: PartitionId, found: &mut Vec<LogSlot>) -> u32 {
         let Some(segment) = segments.next() else {
             find_in(&self.here, partition, found);
             return 1;
@@ -83,7 +84,7 @@ impl Node {
     }
 
     fn remove(&mut self, mut segments: Split<'_, char>, partition: PartitionId) {
-        let is_other = |(other, _): &(PartitionId, u32)| *other != partition;
+        let is_other = |(other, _): &(PartitionId, LogSlot)| *other != partition;
         match segments.next() {
             None => self.here.retain(is_other),
             Some(">") => self.rest.retain(is_other),

@@ -99,7 +99,7 @@ impl Frames {
 
     /// Total length of the frames.
     pub(crate) fn frame_bytes(&self) -> usize {
-        self.bytes.len() - self.place(self.start)
+        self.bytes.len() - self.byte_index(self.start)
     }
 
     /// Allocated bytes.
@@ -119,12 +119,12 @@ impl Frames {
         (self.base, self.start, self.has_ttl) = (0, 0, false);
     }
 
-    fn place(&self, at: u32) -> usize {
+    fn byte_index(&self, at: u32) -> usize {
         at.wrapping_sub(self.base) as usize
     }
 
     fn end(&self, at: usize) -> usize {
-        self.entry(at + 1).map_or(self.bytes.len(), |next| self.place(next.at))
+        self.entry(at + 1).map_or(self.bytes.len(), |next| self.byte_index(next.at))
     }
 
     /// Lengths of the frame at `at` and of those behind it, until there is a gap or an expired message.
@@ -135,32 +135,34 @@ impl Frames {
             entry = next.filter(|next| {
                 next.prev == this.offset && (!next.expired(now) || mutations::on(Mutation::ExpiredDelivered))
             });
-            Some(next.map_or(self.bytes.len(), |next| self.place(next.at)) - self.place(this.at))
+            Some(next.map_or(self.bytes.len(), |next| self.byte_index(next.at)) - self.byte_index(this.at))
         })
     }
 
     /// Length of the frame at `at`.
     #[inline]
     pub(crate) fn frame_len(&self, at: usize) -> usize {
-        self.entry(at).map_or(0, |entry| self.end(at) - self.place(entry.at))
+        self.entry(at).map_or(0, |entry| self.end(at) - self.byte_index(entry.at))
     }
 
     /// The frames of a range of entries.
     pub(crate) fn slice(&self, range: Range<usize>) -> &[u8] {
         match self.entry(range.start) {
-            Some(first) if !range.is_empty() => &self.bytes[self.place(first.at)..self.end(range.end - 1)],
+            Some(first) if !range.is_empty() => {
+                &self.bytes[self.byte_index(first.at)..self.end(range.end - 1)]
+            }
             Some(_) | None => &[],
         }
     }
 
     /// Whether evicted frames take so much space that the others are moved to the start of the buffer.
     fn is_worth_compacting(&self) -> bool {
-        let dead = self.place(self.start);
+        let dead = self.byte_index(self.start);
         dead > 0 && dead >= (self.bytes.len() - dead) / 2
     }
 
     /// Whether a frame of this length can be added without more memory.
-    pub(crate) fn has_room(&self, frame_bytes: usize) -> bool {
+    pub(crate) fn has_capacity(&self, frame_bytes: usize) -> bool {
         let used = if self.is_worth_compacting() { self.frame_bytes() } else { self.bytes.len() };
         used + frame_bytes <= self.bytes.capacity() && self.entries.len() < self.entries.capacity()
     }
@@ -168,7 +170,7 @@ impl Frames {
     /// Prefetches where the next message is added, and the entries that are evicted for it.
     #[inline]
     pub(crate) fn prefetch_push(&self) {
-        let last_bytes = self.bytes.len().saturating_sub(self.place(self.last.at));
+        let last_bytes = self.bytes.len().saturating_sub(self.byte_index(self.last.at));
         prefetch_bytes(self.bytes.as_ptr_range().end, last_bytes);
         for entry in self.entries.front().into_iter().chain(self.entries.back()) {
             prefetch_bytes(entry, 2 * ENTRY_BYTES);
@@ -180,7 +182,7 @@ impl Frames {
         let Position { offset, .. } = delivery.position;
         // The header has one byte of type and up to three bytes of length.
         let frame_bytes_max = 4 + delivery.payload_bytes();
-        let dead = self.place(self.start);
+        let dead = self.byte_index(self.start);
         let live = self.bytes.len() - dead;
         if self.bytes.len() + frame_bytes_max > self.bytes.capacity() && self.is_worth_compacting() {
             self.bytes.copy_within(dead.., 0);
@@ -219,7 +221,7 @@ impl Frames {
 
     /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
-        let dead = self.place(self.start);
+        let dead = self.byte_index(self.start);
         self.bytes.drain(..dead);
         self.base = self.base.wrapping_add(dead as u32);
         self.bytes.shrink_to_fit();
@@ -272,12 +274,12 @@ mod tests {
                 Delivery { channel: ChannelId(1), position, prev, skipped: false, topic: None, body };
             frames.push(&delivery, Time(0), ttl_ms);
         }
-        for (places, now) in [(0..2, 0), (1..2, 0), (2..5, 1999), (2..3, 2000), (4..5, 2000), (5..5, 0)] {
-            let lengths: Vec<_> = places.clone().map(|at| frames.frame_len(at)).collect();
+        for (range, now) in [(0..2, 0), (1..2, 0), (2..5, 1999), (2..3, 2000), (4..5, 2000), (5..5, 0)] {
+            let lengths: Vec<_> = range.clone().map(|at| frames.frame_len(at)).collect();
             assert_eq!(
-                frames.chain(places.start, Time(now)).collect::<Vec<_>>(),
+                frames.chain(range.start, Time(now)).collect::<Vec<_>>(),
                 lengths,
-                "{places:?} at {now}"
+                "{range:?} at {now}"
             );
         }
     }

@@ -5,6 +5,7 @@
 //! to give memory back, and in it the largest log. So a flood of messages evicts its own topic's history, not
 //! that of others.
 
+use crate::broker::base::LogSlot;
 use crate::class::ClassId;
 use crate::mutations::{self, Mutation};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,7 @@ pub(crate) type PoolId = Option<ClassId>;
 struct Pool {
     bytes: usize,
     /// Logs with messages: size class and slot.
-    by_size: BTreeSet<(u8, u32)>,
+    by_size: BTreeSet<(u8, LogSlot)>,
 }
 
 /// The pools of a shard.
@@ -38,7 +39,7 @@ impl Pools {
     }
 
     /// The memory of the log in `slot` has changed.
-    pub(crate) fn resized(&mut self, pool: PoolId, slot: u32, before: usize, after: usize) {
+    pub(crate) fn resized(&mut self, pool: PoolId, slot: LogSlot, before: usize, after: usize) {
         if before == after {
             return;
         }
@@ -58,7 +59,7 @@ impl Pools {
 
     /// The log that has to give memory back first. Among logs of similar size it is the one with the highest
     /// slot, which tends to be the newest.
-    pub(crate) fn largest(&self) -> Option<u32> {
+    pub(crate) fn largest(&self) -> Option<LogSlot> {
         let pools = self.pools.values().filter(|pool| !pool.by_size.is_empty());
         // All shares are equal, so the largest pool exceeds its share most.
         let pool = if mutations::on(Mutation::ClassShareIgnored) {
@@ -85,7 +86,7 @@ impl Pools {
             && pool.by_size.last().is_some_and(|(largest, _)| *largest <= size_class(memory) + 1)
     }
 
-    pub(super) fn invariants(&self, logs: impl Iterator<Item = (PoolId, u32, usize)> + Clone) {
+    pub(super) fn invariants(&self, logs: impl Iterator<Item = (PoolId, LogSlot, usize)> + Clone) {
         let logs = logs.filter(|(_, _, memory)| *memory > 0);
         for (id, pool) in &self.pools {
             let own = logs.clone().filter(|(of, ..)| of == id);

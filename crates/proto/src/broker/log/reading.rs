@@ -4,6 +4,7 @@
 //! place. Frames for a filter are encoded for its first subscriber and copied for the others.
 
 use super::Logs;
+use crate::broker::base::LogSlot;
 use crate::broker::log::frames::{Frames, IndexEntry};
 use crate::broker::log::topic_log::{Item, NextSent, NextStep, TopicLog};
 use crate::ids::TopicLogId;
@@ -13,18 +14,18 @@ use multibeam_wire::{Delivery, Position};
 
 impl Logs {
     /// The log that has the message at `place` of the log of a filter, and its index there.
-    fn stored(&self, filter: &TopicLog, place: usize) -> Option<(&TopicLog, u64)> {
-        let matched = filter.matched(place)?;
+    fn stored(&self, filter: &TopicLog, relative: usize) -> Option<(&TopicLog, u64)> {
+        let matched = filter.matched(relative)?;
         let is_same = self.table.used(matched.log.slot) == Some(matched.log.generation);
         Some((self.table.at(matched.log.slot).filter(|_| is_same)?, matched.index))
     }
 
-    fn item(&self, topic_log: &TopicLog, place: usize, now: Time) -> Option<Item> {
+    fn item(&self, topic_log: &TopicLog, relative: usize, now: Time) -> Option<Item> {
         if !topic_log.filter {
-            return topic_log.item(place, now);
+            return topic_log.item(relative, now);
         }
-        let matched = topic_log.matched(place)?;
-        let entry = self.stored(topic_log, place).and_then(|(stored, index)| stored.entry(index));
+        let matched = topic_log.matched(relative)?;
+        let entry = self.stored(topic_log, relative).and_then(|(stored, index)| stored.entry(index));
         Some(Item {
             offset: matched.offset,
             prev: matched.prev,
@@ -42,16 +43,16 @@ impl Logs {
         now: Time,
     ) -> Option<NextStep> {
         if topic_log.filter {
-            topic_log.next_step(cursor, index, |place| self.item(topic_log, place, now))
+            topic_log.next_step(cursor, index, |relative| self.item(topic_log, relative, now))
         } else {
-            topic_log.next_step(cursor, index, |place| topic_log.item(place, now))
+            topic_log.next_step(cursor, index, |relative| topic_log.item(relative, now))
         }
     }
 
     /// Whether the message at `index` of a filter follows the previous one without a gap.
     pub(crate) fn chained(&self, topic_log: &TopicLog, index: u64, now: Time) -> bool {
-        let place = topic_log.place(index);
-        let Some(next) = self.item(topic_log, place, now).filter(|next| !next.is_evicted) else {
+        let relative = topic_log.relative_index(index);
+        let Some(next) = self.item(topic_log, relative, now).filter(|next| !next.is_evicted) else {
             return false;
         };
         topic_log.offset(index - 1) == Some(next.prev)
@@ -67,9 +68,9 @@ impl Logs {
         if !topic_log.filter {
             return topic_log.message(index);
         }
-        let place = usize::try_from(index.checked_sub(topic_log.first_index())?).ok()?;
-        let matched = *topic_log.matched(place)?;
-        let (stored, at) = self.stored(topic_log, place)?;
+        let relative = usize::try_from(index.checked_sub(topic_log.first_index())?).ok()?;
+        let matched = *topic_log.matched(relative)?;
+        let (stored, at) = self.stored(topic_log, relative)?;
         let (entry, delivery) = stored.message(at)?;
         debug_assert_eq!(delivery.position.offset, matched.offset);
         let topic = delivery.topic.or(Some(&stored.text));
@@ -77,13 +78,15 @@ impl Logs {
     }
 
     /// What the reader at `at` of a log gets next. Passes over a filter's messages that were evicted.
-    pub(crate) fn next_sent(&mut self, slot: u32, at: usize) -> Option<NextSent> {
+    pub(crate) fn next_sent(&mut self, slot: LogSlot, at: usize) -> Option<NextSent> {
         loop {
             let topic_log = &self[slot];
             let next = topic_log.next_sent(&topic_log.readers()[at])?;
             let NextSent::Message(index) = next else { return Some(next) };
             let is_stored = |(stored, at): (&TopicLog, u64)| stored.entry(at).is_some();
-            if !topic_log.filter || self.stored(topic_log, topic_log.place(index)).is_some_and(is_stored) {
+            if !topic_log.filter
+                || self.stored(topic_log, topic_log.relative_index(index)).is_some_and(is_stored)
+            {
                 return Some(next);
             }
             self[slot].passed_over(at, index);
@@ -96,9 +99,11 @@ impl Logs {
         if !topic_log.filter {
             return topic_log.next_index() - first;
         }
-        let places = topic_log.place(first)..topic_log.len();
-        places
-            .filter(|place| self.stored(topic_log, *place).is_some_and(|(log, at)| log.entry(at).is_some()))
+        let range = topic_log.relative_index(first)..topic_log.len();
+        range
+            .filter(|relative| {
+                self.stored(topic_log, *relative).is_some_and(|(log, at)| log.entry(at).is_some())
+            })
             .count() as u64
     }
 }
@@ -136,18 +141,18 @@ impl FilterFrames {
     pub(crate) fn frame_len(&mut self, logs: &Logs, topic_log: &TopicLog, index: u64) -> usize {
         topic_log.frames().map_or_else(
             || self.encode(logs, topic_log, index),
-            |frames| frames.frame_len(topic_log.place(index)),
+            |frames| frames.frame_len(topic_log.relative_index(index)),
         )
     }
 
     fn encode(&mut self, logs: &Logs, topic_log: &TopicLog, index: u64) -> usize {
-        let place = (index - self.first) as usize;
-        if place == self.frames.len()
+        let relative = (index - self.first) as usize;
+        if relative == self.frames.len()
             && let Some((entry, delivery)) = logs.message(topic_log, index)
         {
             self.frames.push(&delivery, entry.ingress, entry.ttl_ms());
         }
-        self.frames.frame_len(place)
+        self.frames.frame_len(relative)
     }
 
     /// The frames of a log, and the place among them of the one at `index`.
@@ -155,7 +160,7 @@ impl FilterFrames {
     pub(crate) fn frames<'a>(&'a self, topic_log: &'a TopicLog, index: u64) -> (&'a Frames, usize) {
         topic_log.frames().map_or_else(
             || (&self.frames, (index - self.first) as usize),
-            |frames| (frames, topic_log.place(index)),
+            |frames| (frames, topic_log.relative_index(index)),
         )
     }
 }

@@ -14,6 +14,7 @@
 
 use super::Logs;
 use super::retention::add;
+use crate::broker::base::LogSlot;
 use crate::broker::log::topic_log::{Arrival, Match, TopicLog};
 use crate::class::{PartitionId, RETAIN_BYTES_MAX, Retention};
 use crate::mutations::{self, Mutation};
@@ -33,7 +34,7 @@ const END: u64 = u64::MAX;
 #[derive(Debug)]
 pub(super) struct Relay {
     /// Slot of the log.
-    pub(super) slot: u32,
+    pub(super) slot: LogSlot,
     /// Filters that refer to it.
     pub(super) filters: usize,
     /// Index of the newest message of each chain. The length is a power of two.
@@ -41,7 +42,7 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    pub(super) fn new(slot: u32) -> Self {
+    pub(super) fn new(slot: LogSlot) -> Self {
         Self { slot, filters: 1, chains: vec![END; RETAIN_MIN.messages as usize / CHAIN_MESSAGES] }
     }
 
@@ -88,7 +89,7 @@ impl Relay {
 /// Whether later messages take half of what the log retains. Then a filter that gets the message now could lose it before
 /// its subscribers have read it.
 fn is_near_eviction(log: &TopicLog, index: u64, retain: &Retention) -> bool {
-    let later = log.place(index) + 1..log.len();
+    let later = log.relative_index(index) + 1..log.len();
     let bytes = log.frames().map_or(0, |frames| frames.slice(later.clone()).len());
     2 * later.len() >= retain.messages as usize || 2 * bytes >= retain.bytes as usize
 }
@@ -96,7 +97,7 @@ fn is_near_eviction(log: &TopicLog, index: u64, retain: &Retention) -> bool {
 impl Logs {
     /// Appends a relayed message to the log of a filter. The relay log stores it if it is new there, and renews it if it
     /// is near its eviction.
-    pub(crate) fn append_relayed(&mut self, slot: u32, arrival: &Arrival<'_>) {
+    pub(crate) fn append_relayed(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
         let partition = self[slot].partition;
         let relay_slot = self.relays[&partition].slot;
         let (generation, offset) = (arrival.position.generation, arrival.position.offset);
@@ -113,7 +114,7 @@ impl Logs {
         let index = known.unwrap_or(log.next_index());
         if known.is_none() {
             let link = relay.link(log, hash);
-            self.make_room(relay_slot, arrival);
+            self.ensure_capacity(relay_slot, arrival);
             self.change(relay_slot, 1, |log, _| add(log, &retain, |log| log.store_relayed(arrival, link)));
         }
         self.append_match(slot, Match { offset, prev: arrival.prev, log: self.id(relay_slot), index });
@@ -156,7 +157,7 @@ mod tests {
     }
 
     /// Relays the next message to a filter, and reads it there.
-    fn relay_next(logs: &mut Logs, slot: u32) {
+    fn relay_next(logs: &mut Logs, slot: LogSlot) {
         let prev = logs.at(slot).unwrap().last().offset;
         let (position, body) = (Position::new(1, prev.0 + 1), &prev.0.to_le_bytes());
         let entry = &Entry { topic: "a.1".into(), body: body.into(), ..Entry::default() };

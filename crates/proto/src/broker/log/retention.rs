@@ -2,6 +2,7 @@
 
 use super::memory::PoolId;
 use super::{Evictions, Logs};
+use crate::broker::base::LogSlot;
 use crate::broker::log::topic_log::{Arrival, Match, TopicLog};
 use crate::class::{ClassId, Retention};
 use crate::mutations::{self, Mutation};
@@ -21,8 +22,8 @@ impl Logs {
     }
 
     /// Appends a message to the log of its topic, and evicts older ones beyond the limits of the topic.
-    pub(crate) fn append(&mut self, slot: u32, arrival: &Arrival<'_>) {
-        self.make_room(slot, arrival);
+    pub(crate) fn append(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
+        self.ensure_capacity(slot, arrival);
         self.change(slot, 1, |topic_log, retain| {
             add(topic_log, retain, |topic_log| topic_log.append(arrival))
         });
@@ -30,14 +31,15 @@ impl Logs {
 
     /// At the memory budget, one of the largest logs does not grow: it evicts its own messages and uses their
     /// space. So logs of similar size do not take memory from each other all the time.
-    pub(super) fn make_room(&mut self, slot: u32, arrival: &Arrival<'_>) {
+    pub(super) fn ensure_capacity(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
         let topic_log = &self[slot];
         let bytes = arrival.entry.body.len()
             + if topic_log.filter { arrival.entry.topic.len() } else { 0 }
             + FRAME_OVERHEAD_MAX;
         let (memory, pool) = (topic_log.memory(), Self::pool(topic_log));
-        let has_room = |topic_log: &TopicLog| topic_log.frames().is_none_or(|frames| frames.has_room(bytes));
-        if has_room(topic_log)
+        let has_capacity =
+            |topic_log: &TopicLog| topic_log.frames().is_none_or(|frames| frames.has_capacity(bytes));
+        if has_capacity(topic_log)
             || self.pools.bytes() + memory.max(bytes) <= self.bytes_max
             || !self.pools.is_largest(pool, memory)
         {
@@ -45,7 +47,7 @@ impl Logs {
         }
         let evicted = self.change(slot, 0, |topic_log, _| {
             let mut evicted = 0;
-            while !has_room(topic_log) && topic_log.evict() {
+            while !has_capacity(topic_log) && topic_log.evict() {
                 evicted += 1;
             }
             evicted
@@ -54,7 +56,7 @@ impl Logs {
     }
 
     /// Appends a match to the log of a filter.
-    pub(crate) fn append_match(&mut self, slot: u32, matched: Match) {
+    pub(crate) fn append_match(&mut self, slot: LogSlot, matched: Match) {
         self.change(slot, 1, |topic_log, retain| {
             add(topic_log, retain, |topic_log| topic_log.append_match(matched))
         });
@@ -64,7 +66,7 @@ impl Logs {
     /// were evicted, after `added` ones were added.
     pub(super) fn change(
         &mut self,
-        slot: u32,
+        slot: LogSlot,
         added: usize,
         change: impl FnOnce(&mut TopicLog, &Retention) -> usize,
     ) -> usize {
@@ -83,7 +85,7 @@ impl Logs {
     }
 
     /// Schedules the expiry of a log's first message.
-    fn schedule_expiry(&mut self, slot: u32) {
+    fn schedule_expiry(&mut self, slot: LogSlot) {
         let Some(topic_log) = self.table.at_mut(slot).filter(|topic_log| topic_log.expires == 0) else {
             return;
         };

@@ -10,6 +10,7 @@
 use super::Logs;
 use super::filters::FilterIndex;
 use crate::broker::base::round_robin::RoundRobin;
+use crate::broker::base::{ClientSlot, LogSlot};
 use crate::broker::log::topic_log::{MATCH_BYTES, Match, Source, TopicLog};
 use crate::ids::TopicLogId;
 use crate::mutations::{self, Mutation};
@@ -34,14 +35,14 @@ pub(super) struct Search {
     /// Whether this pass, or the last one, is for large filters.
     takes_large: bool,
     /// Filters of this pass by slot.
-    pass: BTreeMap<u32, Found>,
+    pass: BTreeMap<LogSlot, Found>,
     /// The same, to find those that match a topic. May have some that were removed.
     index: FilterIndex,
     /// The next slot to look at.
-    next: u32,
+    next: LogSlot,
     /// The topic before it, and the filters that match it and have not got its messages yet.
     topic: TopicLogId,
-    matching: Vec<u32>,
+    matching: Vec<LogSlot>,
 }
 
 #[derive(Debug)]
@@ -113,13 +114,13 @@ impl Found {
 
 impl Logs {
     /// Starts the search for a new filter. `last` is the last message of its partition.
-    pub(super) fn search_for(&mut self, slot: u32, last: Offset) {
+    pub(super) fn search_for(&mut self, slot: LogSlot, last: Offset) {
         self[slot].is_searched = true;
         self.search.opened.push((self.id(slot), last));
     }
 
     /// Ends the search for a filter, if there is one.
-    pub(super) fn stop_search(&mut self, slot: u32) {
+    pub(super) fn stop_search(&mut self, slot: LogSlot) {
         self.search.pass.remove(&slot);
     }
 
@@ -132,20 +133,20 @@ impl Logs {
     }
 
     /// The client whose turn a filter takes. Those of other shards have their turns there: here each filter has its own.
-    fn client_of(&self, filter: u32) -> u32 {
+    fn client_of(&self, filter: LogSlot) -> u32 {
         let subscribers = self.at(filter).map(|topic_log| &topic_log.subscribers);
         subscribers.and_then(|subscribers| subscribers.first()).map_or(1 << 31 | filter, |first| first.client)
     }
 
     /// A client has left.
-    pub(crate) fn forget_client(&mut self, client: u32) {
-        self.search.waiting.forget(client);
-        self.search.large.forget(client);
+    pub(crate) fn remove_client(&mut self, client: ClientSlot) {
+        self.search.waiting.remove_client(client);
+        self.search.large.remove_client(client);
     }
 
     /// Continues the search until it has looked at `step` topics and messages. Does not stop within a topic log. Appends
     /// the filters whose history is known now to `finished`, and returns at how many it has looked.
-    pub(crate) fn search(&mut self, step: u32, finished: &mut Vec<u32>) -> u64 {
+    pub(crate) fn search(&mut self, step: u32, finished: &mut Vec<LogSlot>) -> u64 {
         for (id, last) in std::mem::take(&mut self.search.opened) {
             self.search.waiting.push(self.client_of(id.slot), (id, last));
             let table = &self.table;
@@ -242,7 +243,7 @@ impl Logs {
     }
 
     /// Puts the history of a filter before what was published since.
-    fn found(&mut self, slot: u32, mut found: Found) {
+    fn found(&mut self, slot: LogSlot, mut found: Found) {
         let partition = self[slot].partition;
         let (evicted_to, matches_max) =
             (self.evicted_to(partition, self[slot].generation()), self.matches_max(partition.class));

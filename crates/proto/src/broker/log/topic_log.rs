@@ -482,8 +482,8 @@ impl TopicLog {
     }
 
     /// The match at `place`.
-    pub(crate) fn matched(&self, place: usize) -> Option<&Match> {
-        if let Messages::Matched(matches) = &self.messages { matches.get(place) } else { None }
+    pub(crate) fn matched(&self, relative: usize) -> Option<&Match> {
+        if let Messages::Matched(matches) = &self.messages { matches.get(relative) } else { None }
     }
 
     /// All matches, oldest first.
@@ -538,7 +538,7 @@ impl TopicLog {
     }
 
     /// IndexEntry number of the message at `index`, or of the first message left.
-    pub(crate) fn place(&self, index: u64) -> usize {
+    pub(crate) fn relative_index(&self, index: u64) -> usize {
         (index.max(self.first_index) - self.first_index) as usize
     }
 
@@ -570,10 +570,10 @@ impl TopicLog {
     /// The message at `index` of a log that stores messages.
     pub(crate) fn message(&self, index: u64) -> Option<(IndexEntry, Delivery<'_>)> {
         let entry = *self.entry(index)?;
-        let place = self.place(index);
+        let relative = self.relative_index(index);
         let mut decoder = Decoder::new(Direction::ToClient);
         decoder.agree_compact();
-        match decoder.step(self.frames()?.slice(place..place + 1)) {
+        match decoder.step(self.frames()?.slice(relative..relative + 1)) {
             Ok(Step::Frame(Frame { payload: Payload::Delivery(delivery), .. }, _)) => Some((entry, delivery)),
             other => unreachable!("a stored frame is {other:?}"),
         }
@@ -690,15 +690,15 @@ impl TopicLog {
     }
 
     /// The message at `place` of a log that stores messages.
-    pub(crate) fn item(&self, place: usize, now: Time) -> Option<Item> {
-        let IndexEntry { offset, prev, .. } = *self.frames()?.entry(place)?;
-        let is_expired = self.is_expired(place, now);
+    pub(crate) fn item(&self, relative: usize, now: Time) -> Option<Item> {
+        let IndexEntry { offset, prev, .. } = *self.frames()?.entry(relative)?;
+        let is_expired = self.is_expired(relative, now);
         Some(Item { offset, prev, is_expired, is_evicted: false })
     }
 
-    fn is_expired(&self, place: usize, now: Time) -> bool {
+    fn is_expired(&self, relative: usize, now: Time) -> bool {
         self.frames().is_some_and(|frames| {
-            frames.has_ttl() && frames.entry(place).is_some_and(|entry| entry.expired(now))
+            frames.has_ttl() && frames.entry(relative).is_some_and(|entry| entry.expired(now))
         })
     }
 
@@ -710,7 +710,7 @@ impl TopicLog {
         index: u64,
         item: impl Fn(usize) -> Option<Item>,
     ) -> Option<NextStep> {
-        let mut at = self.place(index);
+        let mut at = self.relative_index(index);
         // A topic log that is filled from its home shard can get messages before the cursor.
         while let Some(passed) = item(at)
             && self.position(passed.offset) <= cursor

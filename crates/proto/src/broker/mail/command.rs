@@ -9,11 +9,12 @@
 //!   cursor in the home shard's log waits; if messages are evicted meanwhile, the `prev` of the next message
 //!   shows it.
 //! * *latest value*: [`Command::Unfollow`], [`Command::Reachable`], [`Command::PublishedLate`], [`Command::PeerLink`],
-//!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::Room`],
-//!   [`Command::SettingsChanged`], [`Command::Ask`], [`Command::Answer`], [`Command::Stop`]. Kept as state of the sender until the ring has space.
-//!   [`Command::UseTurns`] needs no state: the next [`Command::Append`] shows that it is still due.
+//!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::SpareCapacity`],
+//!   [`Command::SettingsChanged`], [`Command::Query`], [`Command::QueryResult`], [`Command::Stop`]. Kept as state of the sender until the ring has space.
+//!   [`Command::UseShareOf`] needs no state: the next [`Command::Append`] shows that it is still due.
 
-use super::query::{Finding, Question};
+use super::query::{Query, QueryResult};
+use crate::broker::base::ClientSlot;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::prefetch::CACHE_LINE_BYTES;
@@ -49,7 +50,7 @@ pub enum Command {
         topic_log: TopicLogId,
         name: TopicLogName,
         /// Slot of the first subscriber's session. Clients take turns when the ring is full.
-        client: u32,
+        client: ClientSlot,
     },
     /// Home shard → shard: answer to [`Command::Follow`].
     Followed {
@@ -71,14 +72,14 @@ pub enum Command {
         /// When the home shard has sent it.
         sent_at: Time,
         /// The client for whose turn the message had to wait, if the ring was that full.
-        waited_for: Option<u32>,
+        waited_for: Option<ClientSlot>,
     },
     /// Shard → home shard: a followed topic log uses the turns of this client from now on.
-    UseTurns {
+    UseShareOf {
         /// Topic log of the follower.
         topic_log: TopicLogId,
         name: TopicLogName,
-        client: u32,
+        client: ClientSlot,
     },
     /// Home shard → shard: a followed topic log has lost all messages up to that position, or begins a new generation.
     Lost {
@@ -139,19 +140,19 @@ pub enum Command {
     /// Runtime → shard: ask so many clients to use one of these nodes, because this one has more than its share.
     Balance { clients: u32, to: Arc<[SmolStr]> },
     /// Runtime → shard: the other nodes that have room for clients.
-    Room(Room),
+    SpareCapacity(SpareCapacity),
     /// Runtime → shard: wakes the event loop, which reads the new settings and calls [`crate::Shard::configure`].
     SettingsChanged,
     /// Runtime → shard: a question with its number.
-    Ask(u64, Arc<Question>),
+    Query(u64, Arc<Query>),
     /// Shard → runtime: the answer to the question of that number.
-    Answer(u64, Box<Finding>),
+    QueryResult(u64, Box<QueryResult>),
     /// Runtime → shard: stop accepting clients, send BYE to all, then exit.
     Stop,
 }
 
 /// Other nodes that have room: the address of each, and the clients per second that this node may send there.
-pub type Room = Arc<[(SmolStr, u32)]>;
+pub type SpareCapacity = Arc<[(SmolStr, u32)]>;
 
 /// Whether a node asks all its clients to use another one, and why.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -205,7 +206,7 @@ impl Command {
             | Self::PublishedLate(_)
             | Self::Follow { .. }
             | Self::Append { .. }
-            | Self::UseTurns { .. }
+            | Self::UseShareOf { .. }
             | Self::Unfollow { .. }
             | Self::Reachable { .. }
             | Self::BorrowAdmission
@@ -219,10 +220,10 @@ impl Command {
             | Self::Probe { .. }
             | Self::Redirect(_)
             | Self::Balance { .. }
-            | Self::Room(_)
+            | Self::SpareCapacity(_)
             | Self::SettingsChanged
-            | Self::Ask(..)
-            | Self::Answer(..)
+            | Self::Query(..)
+            | Self::QueryResult(..)
             | Self::Stop => false,
         }
     }

@@ -84,7 +84,7 @@ pub(crate) enum ForwardResult {
         /// Number of the error code.
         code: u16,
         /// It was not stored and will not be.
-        is_definite: bool,
+        is_not_stored: bool,
     },
     /// The receiver does not lead the partition.
     NotLeader,
@@ -92,7 +92,7 @@ pub(crate) enum ForwardResult {
 
 impl ForwardResult {
     /// The publish was not stored, because it does not belong to this partition or generation.
-    pub(crate) const OFFLINE: Self = Self::Refused { code: ErrorCode::Offline as u16, is_definite: true };
+    pub(crate) const OFFLINE: Self = Self::Refused { code: ErrorCode::Offline as u16, is_not_stored: true };
 }
 
 #[derive(Serialize)]

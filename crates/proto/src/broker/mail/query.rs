@@ -2,7 +2,7 @@
 
 use crate::broker::base::identity::{ClientId, ClientInfo, ClientName};
 use crate::broker::trace::latency::LatencyReport;
-use crate::broker::trace::stations::MessageReport;
+use crate::broker::trace::trace_event::MessageReport;
 use crate::broker::trace::why::Report;
 use crate::class::PartitionId;
 use crate::ids::Replica;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Question {
+pub enum Query {
     /// Whether a message of this shard reaches a subscription of this shard.
     Probe,
     /// The subscribers of a topic by its name. At most `listed` of them are named.
@@ -42,7 +42,7 @@ pub enum Question {
 
 /// The answer of a shard, or of several.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Finding {
+pub enum QueryResult {
     Probe(Probed),
     Presence {
         count: u64,
@@ -58,7 +58,7 @@ pub enum Finding {
     Connections(ConnectionList),
 }
 
-impl Question {
+impl Query {
     /// Whether other nodes may ask it.
     #[must_use]
     pub const fn is_for_all_nodes(&self) -> bool {
@@ -77,16 +77,16 @@ pub enum Probed {
     NoLeader,
 }
 
-impl Finding {
+impl QueryResult {
     /// Adds the answer of another shard or node to `question`.
-    pub fn merge(&mut self, other: Self, question: &Question) {
-        match (self, other, question) {
+    pub fn merge(&mut self, other: Self, query: &Query) {
+        match (self, other, query) {
             (Self::Probe(own), Self::Probe(other), _) => *own = other.max(*own),
-            (Self::Why(own), Self::Why(other), Question::Why { last, .. }) => own.merge(other, *last),
+            (Self::Why(own), Self::Why(other), Query::Why { last, .. }) => own.merge(other, *last),
             (
                 Self::Presence { count, subscribers },
                 Self::Presence { count: more, subscribers: others },
-                Question::Presence { listed, .. },
+                Query::Presence { listed, .. },
             ) => {
                 *count = count.saturating_add(more);
                 subscribers.extend(others.into_iter().take(listed.saturating_sub(subscribers.len())));
@@ -96,7 +96,7 @@ impl Finding {
                 latencies.merge(other);
                 more.into_iter().for_each(|(node, bytes)| *bytes_sent.entry(node).or_default() += bytes);
             }
-            (Self::Connections(own), Self::Connections(other), Question::Connections(filter)) => {
+            (Self::Connections(own), Self::Connections(other), Query::Connections(filter)) => {
                 own.sockets.extend(other.sockets);
                 own.listed.extend(other.listed);
                 own.listed.truncate(filter.listed);

@@ -40,11 +40,11 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     /// Logs without retained messages, and the last one of each.
     pub emptied: Vec<(String, Offset)>,
     /// Up to here topics were forgotten.
-    pub forgotten: Offset,
+    pub evicted_to: Offset,
     /// Numbers of producers, also those of evicted messages, by ascending offset.
     pub numbers: Vec<(ProducerId, u64, Offset)>,
     /// Producers were forgotten, with their numbers.
-    pub forgot_producers: bool,
+    pub has_evicted_producers: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -54,7 +54,7 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
     /// Replica → leader: it has everything of that generation up to `commit`.
     Have { generation: Generation, commit: Offset },
     /// Leader → replica: committed state that it misses. Answered by HAVE.
-    State { generation: Generation, leader_epoch: u64, part: SnapshotChunk<E> },
+    Snapshot { generation: Generation, leader_epoch: u64, chunk: SnapshotChunk<E> },
     /// Leader → replica: all entries after `commit`. They replace what the replica has there.
     Open { generation: Generation, leader_epoch: u64, commit: Offset, entries: Vec<E> },
     /// Leader → replica: the next entries, and the new commit offset.
@@ -71,18 +71,18 @@ impl<E> ReplicaMessage<E> {
         match self {
             Self::Ask { generation, leader_epoch } => ReplicaMessage::Ask { generation, leader_epoch },
             Self::Have { generation, commit } => ReplicaMessage::Have { generation, commit },
-            Self::State { generation, leader_epoch, part } => {
-                let SnapshotChunk { from, to, retained, emptied, forgotten, numbers, forgot_producers } =
-                    part;
+            Self::Snapshot { generation, leader_epoch, chunk } => {
+                let SnapshotChunk { from, to, retained, emptied, evicted_to, numbers, has_evicted_producers } =
+                    chunk;
                 let retained = retained.into_iter().map(|known| Retained {
                     offset: known.offset,
                     prev: known.prev,
                     entry: entry(known.entry),
                 });
                 let retained = retained.collect();
-                let part =
-                    SnapshotChunk { from, to, retained, emptied, forgotten, numbers, forgot_producers };
-                ReplicaMessage::State { generation, leader_epoch, part }
+                let chunk =
+                    SnapshotChunk { from, to, retained, emptied, evicted_to, numbers, has_evicted_producers };
+                ReplicaMessage::Snapshot { generation, leader_epoch, chunk }
             }
             Self::Open { generation, leader_epoch, commit, entries } => {
                 let entries = entries.into_iter().map(entry).collect();

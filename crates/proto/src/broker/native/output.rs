@@ -50,7 +50,7 @@ pub struct FrameRange {
 
 impl FrameRange {
     pub(crate) fn frames<'a>(&self, logs: &'a Logs) -> &'a [u8] {
-        let (log, at) = (&logs[self.log], logs[self.log].place(self.first));
+        let (log, at) = (&logs[self.log], logs[self.log].relative_index(self.first));
         log.frames().expect("the log has not changed").slice(at..at + self.count as usize)
     }
 }
@@ -252,7 +252,7 @@ impl Sender<'_> {
         };
         let filter_frames = &mut self.buffers.filter_frames;
         match log.frames() {
-            Some(frames) => frames.chain(log.place(first), now).all(add),
+            Some(frames) => frames.chain(log.relative_index(first), now).all(add),
             None => (first..).all(|index| {
                 add(filter_frames.frame_len(logs, log, index)) && logs.chained(log, index + 1, now)
             }),

@@ -15,7 +15,7 @@ use crate::broker::log::{Full, TopicLogName};
 use crate::broker::mail::command::{Command, PublishRefusal, Stored};
 use crate::broker::trace::history::MessageEvent;
 use crate::broker::trace::latency::{Stage, Timed};
-use crate::broker::trace::stations::Station;
+use crate::broker::trace::trace_event::TraceEvent;
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -181,7 +181,7 @@ impl Partitions<'_> {
                 self.turn.stats.add(Stat::Stored, u64::from(!entry.topic.starts_with("$.")));
             }
             Committed::Reset(_) => known.reset(),
-            Committed::State(_) => {}
+            Committed::Snapshot(_) => {}
         }
         Some(committed)
     }
@@ -279,15 +279,15 @@ impl Partitions<'_> {
     pub(crate) fn trace_replica(
         &mut self,
         partition: PartitionId,
-        station: Station,
+        event: TraceEvent,
         before: Offset,
         now: Time,
     ) {
         let known = self.state.known(partition);
-        let offset = if station == Station::Replicated { known.replication.end() } else { known.last() };
+        let offset = if event == TraceEvent::Replicated { known.replication.end() } else { known.last() };
         if offset > before && known.replication.leader_epoch().is_none() {
             let to = Position { generation: known.generation(), offset };
-            self.trace.record_message(partition, to, now, MessageEvent::Range { before, station });
+            self.trace.record_message(partition, to, now, MessageEvent::Range { before, event });
         }
     }
 

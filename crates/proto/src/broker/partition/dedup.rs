@@ -55,8 +55,8 @@ pub(crate) struct Producers {
     newest: usize,
     bytes: usize,
     bytes_max: usize,
-    /// Where a producer was forgotten. There an unknown one may have stored messages before.
-    forgot: BTreeSet<History>,
+    /// Where a producer was evicted. There an unknown one may have stored messages before.
+    evicted_from: BTreeSet<History>,
 }
 
 /// A producer in a partition, linked into a list by time of its last stored message.
@@ -108,7 +108,7 @@ impl Producers {
             newest: NONE,
             bytes: 0,
             bytes_max,
-            forgot: BTreeSet::new(),
+            evicted_from: BTreeSet::new(),
         }
     }
 
@@ -145,7 +145,7 @@ impl Producers {
         is_retry: bool,
     ) -> Verdict {
         let Some(at) = self.find(history, producer) else {
-            return if is_retry && self.forgot.contains(&history) {
+            return if is_retry && self.evicted_from.contains(&history) {
                 Verdict::Expired
             } else {
                 Verdict::Fresh
@@ -193,7 +193,7 @@ impl Producers {
         recent.stored.push_back(Numbered { number, offset, content });
         self.bytes = self.bytes + recent.bytes() - before;
         while self.bytes > self.bytes_max && self.oldest != self.newest {
-            self.forget_oldest();
+            self.evict_oldest();
         }
         self.invariants();
     }
@@ -220,18 +220,18 @@ impl Producers {
     }
 
     /// Whether numbers of forgotten producers are unknown.
-    pub(crate) fn has_forgotten(&self, history: History) -> bool {
-        self.forgot.contains(&history)
+    pub(crate) fn has_evicted(&self, history: History) -> bool {
+        self.evicted_from.contains(&history)
     }
 
     /// Another replica has forgotten producers.
-    pub(crate) fn forget(&mut self, history: History) {
-        self.forgot.insert(history);
+    pub(crate) fn mark_evicted(&mut self, history: History) {
+        self.evicted_from.insert(history);
     }
 
     fn add(&mut self, history: History, producer: ProducerId) -> usize {
         let at = self.recent.len();
-        let is_complete = !self.forgot.contains(&history);
+        let is_complete = !self.evicted_from.contains(&history);
         let (stored, older, newer) = (VecDeque::new(), NONE, NONE);
         self.recent.push(Recent { producer, history, is_complete, last: 0, stored, older, newer });
         self.bytes += PRODUCER_BYTES;
@@ -244,7 +244,7 @@ impl Producers {
         at
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         let at = self.oldest;
         self.unlink(at);
         self.remove_from_index(at);
@@ -265,7 +265,7 @@ impl Producers {
         }
         let Some(gone) = self.recent.pop() else { return };
         self.bytes -= gone.bytes();
-        self.forgot.insert(gone.history);
+        self.evicted_from.insert(gone.history);
         if at != end {
             let (secret, recent) = (self.secret, &self.recent);
             let hash_of = |at: &u32| {
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn least_recently_used_producer_is_forgotten() {
+    fn least_recently_used_producer_is_evicted() {
         let mut producers = Producers::new(1, 2 * (PRODUCER_BYTES + 4 * NUMBER_BYTES));
         let id = |n| ProducerId(n);
         for (at, producer) in (1..).zip([1, 2, 1, 3]) {
@@ -397,7 +397,7 @@ mod tests {
         assert_eq!(
             producers.look_up(B, id(2), 2, || 0, true),
             Verdict::Fresh,
-            "nothing of this partition was forgotten"
+            "nothing of this partition was evicted"
         );
         producers.stored(A, id(2), 5, Offset(5), Some(0));
         assert_eq!(producers.look_up(A, id(1), 3, || 0, true), Verdict::Expired);
@@ -430,7 +430,7 @@ mod tests {
                     Verdict::Reused => prop_assert!(false, "all messages have the same content"),
                     Verdict::Expired => {}
                 }
-                if producers.forgot.is_empty() && list.len() <= DEDUP_WINDOW {
+                if producers.evicted_from.is_empty() && list.len() <= DEDUP_WINDOW {
                     prop_assert_ne!(verdict, Verdict::Expired);
                 }
                 if is_higher {

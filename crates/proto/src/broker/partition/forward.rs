@@ -5,7 +5,7 @@ use super::state::Progress;
 use super::{Origin, Partitions, Reply};
 use crate::broker::mail::command::{PeerMessages, PublishRefusal, Stored};
 use crate::broker::mail::peer_message::{ForwardResult, ForwardedPublish, PeerMessage};
-use crate::broker::trace::stations::Station;
+use crate::broker::trace::trace_event::TraceEvent;
 use crate::class::PartitionId;
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
@@ -52,7 +52,7 @@ impl Partitions<'_> {
         if known.replication.leader_epoch() != leader_epoch {
             known.leader_changed();
         }
-        self.trace_replica(partition, Station::Replicated, end, now);
+        self.trace_replica(partition, TraceEvent::Replicated, end, now);
     }
 
     /// Takes a publish that another node has forwarded, if this node leads.
@@ -100,14 +100,14 @@ impl Partitions<'_> {
                 let publish = known.remove_forwarded(number, from)?;
                 self.finish_stored(Stored { partition, position, replicas }, publish, now)
             }
-            ForwardResult::Refused { code, is_definite } => {
+            ForwardResult::Refused { code, is_not_stored } => {
                 let publish = known.remove_forwarded(number, from)?;
                 let is_retry = publish.retry_of.is_some() && !mutations::on(Mutation::EarlierErrorBelieved);
                 let code = ErrorCode::from_number(code.into()).unwrap_or(ErrorCode::Offline);
                 self.finish(
                     partition,
                     publish,
-                    Err(PublishRefusal::of_attempt(code, is_retry || !is_definite)),
+                    Err(PublishRefusal::of_attempt(code, is_retry || !is_not_stored)),
                 )
             }
         }
@@ -122,7 +122,7 @@ impl Partitions<'_> {
         to: NodeId,
         now: Time,
     ) -> Option<Option<ReplicaMessage>> {
-        let mut chunk = match self.state.table.get(partition)?.replication.state_needed(to) {
+        let mut chunk = match self.state.table.get(partition)?.replication.snapshot_needed(to) {
             Some(after) => Some(self.next_chunk(partition, after, now)?),
             None => None,
         };

@@ -21,7 +21,7 @@ mod leader;
 mod pace;
 
 pub use crate::broker::base::entry::Entry;
-pub use crate::broker::base::routes::{PartitionFacts, Proposal};
+pub use crate::broker::base::routes::{PartitionInfo, Proposal};
 pub use crate::broker::mail::replica_message::{ReplicaMessage, Retained, SnapshotChunk};
 pub use leader::{HAND_OVER_AFTER, PROPOSAL_RETRY, PublishStop, REPLICA_STALL_MAX, TAIL_BYTES_MAX};
 pub use pace::{PROBATION_MAX, SlowReplicas};
@@ -40,7 +40,7 @@ use std::sync::Arc;
 pub enum Committed {
     /// A new generation begins: discard all messages, numbers of producers and floors.
     Reset(Generation),
-    State(SnapshotChunk),
+    Snapshot(SnapshotChunk),
     Entry(Offset, Arc<Entry>),
 }
 
@@ -109,7 +109,7 @@ impl Replication {
     pub fn polled(&self) -> Offset {
         match self.changes.front() {
             Some(Committed::Reset(_)) => Offset(0),
-            Some(Committed::State(part)) => part.from,
+            Some(Committed::Snapshot(chunk)) => chunk.from,
             Some(Committed::Entry(..)) | None => self.applied,
         }
     }
@@ -126,7 +126,7 @@ impl Replication {
     }
 
     /// The metadata has changed.
-    pub fn update(&mut self, facts: PartitionFacts, now: Time) {
+    pub fn update(&mut self, facts: PartitionInfo, now: Time) {
         let in_sync = facts.in_sync.contains(&self.own);
         let leads = facts.leader == Some(self.own.node)
             && in_sync
@@ -137,8 +137,8 @@ impl Replication {
             return;
         }
         if self.leader.as_ref().is_none_or(|leader| leader.epoch() != facts.leader_epoch) {
-            let is_state = |change: &Committed| matches!(change, Committed::State(_));
-            debug_assert!(!self.changes.iter().any(is_state), "a replica that misses state can't lead");
+            let is_chunk = |change: &Committed| matches!(change, Committed::Snapshot(_));
+            debug_assert!(!self.changes.iter().any(is_chunk), "a replica that misses state can't lead");
             self.accepted_epoch = facts.leader_epoch;
             self.source = None;
             self.begin(facts.generation);
@@ -198,12 +198,12 @@ impl Replication {
                     self.answer_have(from.node, generation);
                 }
             }
-            ReplicaMessage::State { generation, leader_epoch, part } => {
+            ReplicaMessage::Snapshot { generation, leader_epoch, chunk } => {
                 if self.accepts(from.node, generation, leader_epoch) {
                     // What an earlier leader still sends must not continue this state.
                     (self.accepted_epoch, self.leader, self.source) = (leader_epoch, None, None);
                     self.begin(generation);
-                    self.apply_state(part);
+                    self.apply_chunk(chunk);
                     self.answer_have(from.node, generation);
                 }
             }
@@ -257,20 +257,20 @@ impl Replication {
     }
 
     /// Applies committed state. The tail after it stays: the record may already name this replica as in sync.
-    fn apply_state(&mut self, mut part: SnapshotChunk) {
+    fn apply_chunk(&mut self, mut chunk: SnapshotChunk) {
         debug_assert!(self.applied == self.commit, "committed entries have to be applied first");
-        if part.to <= self.applied {
+        if chunk.to <= self.applied {
             return;
         }
-        part.from = part.from.max(self.applied);
-        part.retained.retain(|retained| retained.offset > self.applied);
-        part.numbers.retain(|(_, _, offset)| *offset > self.applied);
-        while self.applied < part.to {
+        chunk.from = chunk.from.max(self.applied);
+        chunk.retained.retain(|retained| retained.offset > self.applied);
+        chunk.numbers.retain(|(_, _, offset)| *offset > self.applied);
+        while self.applied < chunk.to {
             self.pop_tail();
             self.applied.0 += 1;
         }
         self.commit = self.applied;
-        self.changes.push_back(Committed::State(part));
+        self.changes.push_back(Committed::Snapshot(chunk));
     }
 
     /// R4: replaces everything after the commit offset by the leader's tail.
@@ -377,22 +377,22 @@ impl Replication {
 
     /// If the next message to a node is STATE: the offset after which the replica needs it.
     #[must_use]
-    pub fn state_needed(&self, to: NodeId) -> Option<Offset> {
+    pub fn snapshot_needed(&self, to: NodeId) -> Option<Offset> {
         let is_answered = self.answers.iter().any(|(node, _)| *node == to);
-        self.leader.as_ref().filter(|_| !is_answered)?.state_needed(to, self.applied)
+        self.leader.as_ref().filter(|_| !is_answered)?.snapshot_needed(to, self.applied)
     }
 
     /// Returns the next message to a node. `state` reads the committed state after an offset.
     pub fn poll_message(
         &mut self,
         to: NodeId,
-        state: impl FnOnce(Offset) -> SnapshotChunk,
+        make_chunk: impl FnOnce(Offset) -> SnapshotChunk,
     ) -> Option<ReplicaMessage> {
         if let Some(at) = self.answers.iter().position(|(node, _)| *node == to) {
             return Some(self.answers.swap_remove(at).1);
         }
         let leader = self.leader.as_mut()?;
-        leader.poll_message(to, self.generation, self.applied, &self.tail, state)
+        leader.poll_message(to, self.generation, self.applied, &self.tail, make_chunk)
     }
 
     fn invariants(&self) {

@@ -168,7 +168,7 @@ impl Partitions<'_> {
                     Ok(stored) => ForwardResult::Stored(stored.position, stored.replicas),
                     Err(PublishRefusal { code, outcome }) => ForwardResult::Refused {
                         code: code as u16,
-                        is_definite: outcome == Outcome::NotStored,
+                        is_not_stored: outcome == Outcome::NotStored,
                     },
                 };
                 self.outbox.return_result((node, link), partition, number, result);

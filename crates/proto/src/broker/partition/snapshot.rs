@@ -157,15 +157,15 @@ impl Partitions<'_> {
         }
         emptied.retain(|(_, head)| *head <= to);
         numbers.retain(|(_, _, offset)| *offset <= to);
-        let forgot_producers = self.state.producers.has_forgotten(history);
+        let has_evicted_producers = self.state.producers.has_evicted(history);
         SnapshotChunk {
             from,
             to,
             retained,
             emptied,
-            forgotten: evicted_to.min(to),
+            evicted_to: evicted_to.min(to),
             numbers,
-            forgot_producers,
+            has_evicted_producers,
         }
     }
 
@@ -182,11 +182,11 @@ impl Partitions<'_> {
         let began = if before.to == chunk.from { before.began } else { chunk.from };
         // The leader still has what earlier chunks contained, unless it has evicted more topics since. That only shows if the
         // last value of `forgotten` was not cut off at the end of its chunk.
-        let is_known = before.forgotten < before.to || began == chunk.from;
-        let has_grown = is_known && before.forgotten < chunk.forgotten;
-        let uncertain_to = before.uncertain_to.max(if is_known { Offset(0) } else { chunk.forgotten });
+        let is_known = before.evicted_to < before.to || began == chunk.from;
+        let has_grown = is_known && before.evicted_to < chunk.evicted_to;
+        let uncertain_to = before.uncertain_to.max(if is_known { Offset(0) } else { chunk.evicted_to });
         known.applied_snapshot =
-            AppliedSnapshot { began, to: chunk.to, forgotten: chunk.forgotten, uncertain_to };
+            AppliedSnapshot { began, to: chunk.to, evicted_to: chunk.evicted_to, uncertain_to };
         let evicted = last_missing(chunk);
         let retained: BTreeSet<&str> = chunk.retained.iter().map(|retained| &*retained.entry.topic).collect();
         let emptied: BTreeMap<&str, Offset> =
@@ -198,11 +198,11 @@ impl Partitions<'_> {
             let lost = match emptied.get(&*log.text) {
                 _ if log.filter => evicted,
                 Some(head) => *head,
-                None if chunk.forgotten > chunk.from
+                None if chunk.evicted_to > chunk.from
                     && !retained.contains(&*log.text)
                     && (has_grown || log.len() == 0 || log.head().offset <= began) =>
                 {
-                    chunk.forgotten
+                    chunk.evicted_to
                 }
                 None => Offset(0),
             };
@@ -214,15 +214,15 @@ impl Partitions<'_> {
             let content = retained.map(|at| chunk.retained[at].entry.content());
             self.state.producers.stored(history, *producer, *number, *offset, content);
         }
-        if chunk.forgot_producers {
-            self.state.producers.forget(history);
+        if chunk.has_evicted_producers {
+            self.state.producers.mark_evicted(history);
         }
         losses
     }
 
     /// Records up to where the topics that have no log here may have had messages.
     pub(crate) fn end_chunk(&mut self, partition: PartitionId, chunk: &SnapshotChunk) {
-        let offset = chunk.emptied.iter().map(|(_, head)| *head).fold(chunk.forgotten, Offset::max);
+        let offset = chunk.emptied.iter().map(|(_, head)| *head).fold(chunk.evicted_to, Offset::max);
         self.logs.note_evicted(
             partition,
             Position { generation: self.state.known(partition).generation(), offset },

@@ -9,7 +9,8 @@
 //! After a change of leader all unanswered publishes take this way again, marked as retries.
 
 use super::dedup::History;
-use super::replication::{Entry, PartitionFacts, Replication};
+use super::replication::{Entry, PartitionInfo, Replication};
+use crate::broker::base::LogSlot;
 use crate::broker::base::numbers::RequestNumber;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, Replica};
@@ -52,7 +53,7 @@ pub(super) struct Publish {
     pub(super) number: u64,
     pub(super) entry: Arc<Entry>,
     /// Slot in which the log of its topic probably is, which saves a search.
-    pub(super) topic_log: u32,
+    pub(super) topic_log: LogSlot,
     /// Set if an earlier attempt may have been stored: generation of the first one.
     pub(super) retry_of: Option<Generation>,
     /// Epoch in which this home shard has received it.
@@ -83,7 +84,7 @@ pub(super) struct AppliedSnapshot {
     /// End of the last part.
     pub(super) to: Offset,
     /// As in the last part: highest head of the topics that the leader has forgotten, up to `to`.
-    pub(super) forgotten: Offset,
+    pub(super) evicted_to: Offset,
     /// The leader may have forgotten topics between two parts. The next message of a topic that has none since shows a gap
     /// up to here.
     pub(super) uncertain_to: Offset,
@@ -139,7 +140,7 @@ impl Partition {
     }
 
     /// The metadata has changed. Returns whether this node has become a proxy or a replica.
-    pub(super) fn update(&mut self, facts: PartitionFacts, now: Time) -> bool {
+    pub(super) fn update(&mut self, facts: PartitionInfo, now: Time) -> bool {
         let own = self.replication.own();
         let has_record = !facts.in_sync.is_empty();
         // The messages of any other replica may be incomplete or old.
@@ -205,8 +206,8 @@ impl Partition {
             Some((number, _)) if number > sought.number => InTail::Passed,
             Some((_, offset)) => {
                 // It may have been committed without this replica, with the state that the new leader has sent.
-                let Some(place) = offset.0.checked_sub(self.last().0 + 1) else { return InTail::Passed };
-                match self.replication.tail().nth(place as usize) {
+                let Some(index) = offset.0.checked_sub(self.last().0 + 1) else { return InTail::Passed };
+                match self.replication.tail().nth(index as usize) {
                     Some(known) if known.topic == sought.topic && known.body == sought.body => {
                         InTail::At(offset)
                     }
@@ -230,7 +231,7 @@ impl Partition {
     pub(super) fn publish(
         &mut self,
         entry: Arc<Entry>,
-        topic_log: u32,
+        topic_log: LogSlot,
         retry_of: Option<Generation>,
         origin: Origin,
         received_in: Generation,

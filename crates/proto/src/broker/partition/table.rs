@@ -34,8 +34,8 @@ impl PartitionTable {
 
     pub(super) fn retain(&mut self, is_kept: impl Fn(PartitionId) -> bool) {
         for (class, partitions) in (0..).map(ClassId).zip(&mut self.classes) {
-            for (index, place) in (0..).zip(partitions.iter_mut()) {
-                place.take_if(|_| !is_kept(PartitionId { class, index }));
+            for (index, slot) in (0..).zip(partitions.iter_mut()) {
+                slot.take_if(|_| !is_kept(PartitionId { class, index }));
             }
             if partitions.iter().all(Option::is_none) {
                 *partitions = Vec::new();
@@ -46,8 +46,8 @@ impl PartitionTable {
     /// Ids and partitions, ordered by id.
     pub(super) fn iter(&self) -> impl Iterator<Item = (PartitionId, &Partition)> {
         (0..).map(ClassId).zip(&self.classes).flat_map(|(class, partitions)| {
-            let places = (0..).zip(partitions);
-            places.filter_map(move |(index, place)| Some((PartitionId { class, index }, place.as_deref()?)))
+            let slots = (0..).zip(partitions);
+            slots.filter_map(move |(index, slot)| Some((PartitionId { class, index }, slot.as_deref()?)))
         })
     }
 

@@ -3,7 +3,7 @@
 use super::Queries;
 use crate::broker::base::work;
 use crate::broker::trace::history::{Event, MessageEvent, Recorded, Send};
-use crate::broker::trace::stations::{MessageReport, NodeStations, Station};
+use crate::broker::trace::trace_event::{MessageReport, NodeTrace, TraceEvent};
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -19,28 +19,29 @@ impl Queries<'_> {
         topic: Option<&str>,
         now: Time,
     ) -> MessageReport {
-        let (mut found, mut known_topic) = (NodeStations { now, ..NodeStations::default() }, None);
+        let (mut found, mut known_topic) = (NodeTrace { now, ..NodeTrace::default() }, None);
         for Recorded { at, what: (of, to, event), .. } in self.shard.trace.history().messages.iter() {
             if (*of, to.generation) != (partition, position.generation) || to.offset < position.offset {
                 continue;
             }
             match *event {
-                MessageEvent::Range { before, station } if before < position.offset => {
-                    found.add(station, *at)
-                }
+                MessageEvent::Range { before, event } if before < position.offset => found.add(event, *at),
                 MessageEvent::Publish { ref topic, accepted, received, progressed, is_forwarded }
                     if *to == position =>
                 {
                     known_topic = Some(topic.clone());
-                    accepted.into_iter().for_each(|accepted| found.add(Station::Accepted, accepted));
+                    accepted.into_iter().for_each(|accepted| found.add(TraceEvent::Accepted, accepted));
                     if accepted != Some(received) {
                         found.add(
-                            if accepted.is_some() { Station::AtHomeShard } else { Station::AtLeader },
+                            if accepted.is_some() { TraceEvent::AtHomeShard } else { TraceEvent::AtLeader },
                             received,
                         );
                     }
-                    found.add(if is_forwarded { Station::Forwarded } else { Station::Appended }, progressed);
-                    found.add(if is_forwarded { Station::Answered } else { Station::Committed }, *at);
+                    found.add(
+                        if is_forwarded { TraceEvent::Forwarded } else { TraceEvent::Appended },
+                        progressed,
+                    );
+                    found.add(if is_forwarded { TraceEvent::Answered } else { TraceEvent::Committed }, *at);
                 }
                 MessageEvent::Range { .. } | MessageEvent::Publish { .. } => {}
             }
@@ -57,7 +58,7 @@ impl Queries<'_> {
         &mut self,
         (partition, position): (PartitionId, Position),
         topic: &str,
-        found: &mut NodeStations,
+        found: &mut NodeTrace,
     ) {
         // The subscriptions to the partition that have ended after the message.
         let mut ended = BTreeMap::<_, Vec<(Time, &SmolStr)>>::new();
@@ -90,8 +91,8 @@ impl Queries<'_> {
                 TopicFilter::matches(text, topic) || mutations::on(Mutation::OtherTopicsCounted)
             }) {
                 found.sent += 1;
-                found.add(Station::FirstSent, *at);
-                found.add(Station::LastSent, *at);
+                found.add(TraceEvent::FirstSent, *at);
+                found.add(TraceEvent::LastSent, *at);
             }
         }
         self.shard.turn.work += work::of_subscribers(

@@ -246,7 +246,7 @@ impl Services<'_> {
         partitions_of(&self.turn.config.classes, text, true)?;
         self.clients().check_subscribe(connection, text)?;
         self.clients().check_subscribe(connection, &right_of(name))?;
-        if !self.turn.config.classes.has_own_class() {
+        if !self.turn.config.classes.has_internal_class() {
             return Err(ErrorCode::GroupsUnavailable);
         }
         let (groups, now) = (&mut self.state.groups, self.turn.now);

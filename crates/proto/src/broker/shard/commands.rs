@@ -51,7 +51,7 @@ impl Shard {
                     self.subscriptions().choose_share(topic_log, client);
                 }
             }
-            Command::UseTurns { topic_log, name, client } => {
+            Command::UseShareOf { topic_log, name, client } => {
                 self.feeds().handle_use_share(from, topic_log, &name, client)
             }
             Command::Unfollow { topic_log, name } => {
@@ -78,9 +78,9 @@ impl Shard {
                 }
             }
             Command::Balance { clients, to } => self.clients.balance(clients, to),
-            Command::Room(nodes) => self.clients.set_other_nodes(&nodes),
+            Command::SpareCapacity(nodes) => self.clients.set_other_nodes(&nodes),
             Command::SettingsChanged => {}
-            Command::Ask(id, query) => self.queries().handle_query(id, query),
+            Command::Query(id, query) => self.queries().handle_query(id, query),
             Command::Stop => {
                 self.clients.stop();
                 self.close_all(CloseCode::Shutdown);
@@ -88,7 +88,7 @@ impl Shard {
             Command::SendToPeer(_)
             | Command::HandledFromPeer(_)
             | Command::RoutesApplied { .. }
-            | Command::Answer(..)
+            | Command::QueryResult(..)
             | Command::SlowReplica { .. }
             | Command::Propose(_)
             | Command::Probed { .. } => unreachable!("{command:?} is for another kind of thread"),

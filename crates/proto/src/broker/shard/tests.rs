@@ -8,7 +8,7 @@ mod snapshots;
 
 use super::*;
 use crate::broker::base::entry::{Entry, EntryPool};
-use crate::broker::base::routes::{PartitionFacts, Routes};
+use crate::broker::base::routes::{PartitionInfo, Routes};
 use crate::broker::log::{TopicLogName, TopicLogState};
 use crate::broker::mail::command::{Command, PeerMessages};
 use crate::broker::mail::peer_message::{ForwardResult, PeerMessage, split_first};
@@ -42,7 +42,7 @@ fn alone(config: ShardConfig) -> Shard {
 }
 
 /// The routes of a node, with the default classes.
-fn routes(own: u64, epoch: u64, records: impl Into<BTreeMap<PartitionId, PartitionFacts>>) -> Arc<Routes> {
+fn routes(own: u64, epoch: u64, records: impl Into<BTreeMap<PartitionId, PartitionInfo>>) -> Arc<Routes> {
     Arc::new(Routes::new(replica(own), epoch, Some(Arc::default()), records.into()))
 }
 
@@ -177,7 +177,7 @@ impl Nodes {
     /// As [`Nodes::set_replicas`]. Those that are only placed have replicas that lag behind.
     fn set_in_sync(&mut self, epoch: u64, generation: u64, nodes: &[u64], placed: &[u64]) {
         let in_sync: Vec<Replica> = nodes.iter().copied().map(replica).collect();
-        let facts = PartitionFacts {
+        let facts = PartitionInfo {
             generation: Generation(generation),
             partition_epoch: epoch,
             leader_epoch: epoch,
@@ -185,7 +185,7 @@ impl Nodes {
             placed: placed.iter().copied().map(replica).collect(),
             in_sync,
             min_in_sync: 1,
-            ..PartitionFacts::default()
+            ..PartitionInfo::default()
         };
         for node in 1..=self.shards.len() as u64 {
             self.command(

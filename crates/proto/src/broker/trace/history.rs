@@ -8,7 +8,7 @@ use crate::broker::base::SubIndex;
 use crate::broker::base::identity::ClientInfo;
 use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::prefetch::prefetch;
-use crate::broker::trace::stations::Station;
+use crate::broker::trace::trace_event::TraceEvent;
 use crate::broker::trace::why::Ending;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
@@ -23,12 +23,12 @@ const SENDS_PER_EVENT: usize = 4;
 const PREFETCH_AHEAD: usize = 8;
 
 /// Memory for each of `record_entries_per_shard`.
-pub const RECORD_ENTRY_BYTES: usize = 96;
+pub const HISTORY_ENTRY_BYTES: usize = 96;
 
 const _: () = assert!(
     size_of::<Recorded<Send>>()
         + (size_of::<Recorded<Event>>() + size_of::<Recorded<MessageEventAt>>()) / SENDS_PER_EVENT
-        <= RECORD_ENTRY_BYTES
+        <= HISTORY_ENTRY_BYTES
 );
 
 #[derive(Debug)]
@@ -76,7 +76,7 @@ pub(crate) enum MessageEvent {
     /// A publish is stored. Without `accepted` it came from another node.
     Publish { topic: SmolStr, accepted: Option<Time>, received: Time, progressed: Time, is_forwarded: bool },
     /// The messages after `before` have reached a station of a replica.
-    Range { before: Offset, station: Station },
+    Range { before: Offset, event: TraceEvent },
 }
 
 #[derive(Debug)]

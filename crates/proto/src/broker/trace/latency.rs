@@ -8,9 +8,9 @@
 //! subscribers: each message begins a *trace* for one subscriber on each shard, unless that one has a trace already.
 //! Stamps are the times of the half-turns of the event loop.
 
-use crate::broker::base::SubIndex;
 use crate::broker::base::identity::ClientId;
 use crate::broker::base::numbers::DeliveryNumber;
+use crate::broker::base::{ClientSlot, SubIndex};
 use crate::class::{CLASSES_MAX, ClassId, PartitionId};
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -207,7 +207,7 @@ impl Latencies {
     }
 
     /// The place for a trace of this connection, if it is free.
-    pub(crate) fn vacancy(&mut self, slot: u32) -> Option<&mut Option<Sample>> {
+    pub(crate) fn vacancy(&mut self, slot: ClientSlot) -> Option<&mut Option<Sample>> {
         Some(&mut self.traces[slot as usize % TRACES]).filter(|trace| trace.is_none())
     }
 

@@ -10,7 +10,7 @@
 //! that an earlier attempt will not be applied. Until then, the replicas that it would add are required too.
 
 use super::pace::{Probe, Sample, SlowReplicas};
-use super::{Entry, PartitionFacts, Proposal, ReplicaMessage, Replication, SnapshotChunk};
+use super::{Entry, PartitionInfo, Proposal, ReplicaMessage, Replication, SnapshotChunk};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -112,7 +112,7 @@ impl ReaderCursor {
 #[derive(Debug)]
 pub(super) struct Leader {
     own: Replica,
-    facts: PartitionFacts,
+    facts: PartitionInfo,
     followers: Vec<ReaderCursor>,
     /// Replicas that unsettled proposals would add (R2).
     proposed: Vec<Replica>,
@@ -140,7 +140,7 @@ impl Leader {
     pub(super) fn new(own: Replica, now: Time) -> Self {
         Self {
             own,
-            facts: PartitionFacts::default(),
+            facts: PartitionInfo::default(),
             followers: Vec::new(),
             proposed: Vec::new(),
             successor: None,
@@ -164,7 +164,7 @@ impl Leader {
         self.facts.leader_epoch
     }
 
-    pub(super) fn update(&mut self, facts: PartitionFacts, connected: &[Replica], end: Offset, now: Time) {
+    pub(super) fn update(&mut self, facts: PartitionInfo, connected: &[Replica], end: Offset, now: Time) {
         if facts.partition_epoch > self.facts.partition_epoch {
             self.proposed.clear();
             self.proposed_at = None;
@@ -362,8 +362,8 @@ impl Leader {
         }
     }
 
-    /// As [`Replication::state_needed`].
-    pub(super) fn state_needed(&self, to: NodeId, applied: Offset) -> Option<Offset> {
+    /// As [`Replication::snapshot_needed`].
+    pub(super) fn snapshot_needed(&self, to: NodeId, applied: Offset) -> Option<Offset> {
         // An earlier incarnation may still be in the set.
         let is_linked = |known: &&ReaderCursor| known.replica.node == to && known.phase != Phase::Unlinked;
         match self.followers.iter().find(is_linked)?.phase {
@@ -379,7 +379,7 @@ impl Leader {
         generation: Generation,
         applied: Offset,
         tail: &VecDeque<Arc<Entry>>,
-        state: impl FnOnce(Offset) -> SnapshotChunk,
+        make_chunk: impl FnOnce(Offset) -> SnapshotChunk,
     ) -> Option<ReplicaMessage> {
         let leader_epoch = self.epoch();
         let is_linked =
@@ -398,7 +398,7 @@ impl Leader {
             }
             Phase::Has(offset) if offset < applied => {
                 follower.phase = Phase::Asked;
-                Some(ReplicaMessage::State { generation, leader_epoch, part: state(offset) })
+                Some(ReplicaMessage::Snapshot { generation, leader_epoch, chunk: make_chunk(offset) })
             }
             Phase::Has(_) | Phase::Linked if mutations::on(Mutation::TailClearedFirst) => {
                 follower.phase = Phase::Open { sent: applied, commit_sent: applied };
@@ -412,7 +412,7 @@ impl Leader {
             // The replica is not required, and so much was committed meanwhile that the tail has a gap.
             Phase::Open { sent, commit_sent } if sent < applied => {
                 follower.phase = Phase::Asked;
-                Some(ReplicaMessage::State { generation, leader_epoch, part: state(commit_sent) })
+                Some(ReplicaMessage::Snapshot { generation, leader_epoch, chunk: make_chunk(commit_sent) })
             }
             Phase::Open { sent, commit_sent } if sent < end || commit_sent < applied => {
                 follower.phase = Phase::Open { sent: end, commit_sent: applied };
@@ -465,7 +465,7 @@ impl Leader {
 
     /// Whether the partition has a replica more than it should: all others are in sync, or left out.
     fn is_surplus(&self, replica: Replica, now: Time) -> bool {
-        let PartitionFacts { placed, in_sync, .. } = &self.facts;
+        let PartitionInfo { placed, in_sync, .. } = &self.facts;
         !mutations::on(Mutation::SurplusKept)
             && !placed.is_empty()
             && !placed.contains(&replica)
@@ -703,10 +703,10 @@ mod tests {
     fn surplus_replica_is_dropped_once_the_others_are_in_sync() {
         let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
         let proposed = |placed: &[u64]| {
-            let facts = PartitionFacts {
+            let facts = PartitionInfo {
                 in_sync: [1, 2, 3].map(replica).into(),
                 placed: placed.iter().copied().map(replica).collect(),
-                ..PartitionFacts::of_two([replica(1), replica(2)])
+                ..PartitionInfo::of_two([replica(1), replica(2)])
             };
             let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
             leader.update(facts, now);
@@ -724,25 +724,25 @@ mod tests {
         let (own, earlier, restarted) = (replica(1, 1), replica(2, 1), replica(2, 2));
         let (mut leader, now) = (Replication::new(own), Time(1_000_000));
         let alone =
-            PartitionFacts { in_sync: vec![own], min_in_sync: 1, ..PartitionFacts::of_two([own, earlier]) };
+            PartitionInfo { in_sync: vec![own], min_in_sync: 1, ..PartitionInfo::of_two([own, earlier]) };
         leader.update(alone, now);
         leader.append(Arc::default(), now).unwrap();
         while leader.poll_commit(true).is_some() {}
         let placed = vec![own, restarted];
-        let facts = PartitionFacts { placed, partition_epoch: 2, ..PartitionFacts::of_two([own, earlier]) };
+        let facts = PartitionInfo { placed, partition_epoch: 2, ..PartitionInfo::of_two([own, earlier]) };
         leader.update(facts, now);
         leader.connected(restarted);
         let ask = leader.poll_message(restarted.node, |_| unreachable!("nothing is known of it"));
         assert!(matches!(ask, Some(ReplicaMessage::Ask { .. })), "{ask:?}");
         leader.handle(restarted, ReplicaMessage::Have { generation: Generation(1), commit: Offset(0) }, now);
-        assert_eq!(leader.state_needed(restarted.node), Some(Offset(0)));
+        assert_eq!(leader.snapshot_needed(restarted.node), Some(Offset(0)));
     }
 
     #[test]
     fn outdated_record_is_proposed_again() {
         let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
         let proposed = |is_outdated| {
-            let facts = PartitionFacts { is_outdated, ..PartitionFacts::of_two([1, 2].map(replica)) };
+            let facts = PartitionInfo { is_outdated, ..PartitionInfo::of_two([1, 2].map(replica)) };
             let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
             leader.update(facts, now);
             leader.poll_proposal(true, &mut SlowReplicas::default(), now).map(|proposal| proposal.in_sync)

@@ -16,7 +16,7 @@ fn publish(number: u64) -> (ShardId, Command) {
 
 #[test]
 fn leader_that_cannot_drop_a_silent_replica_sleeps() {
-    let routes = routes(1, 1, [(partition().0, PartitionFacts::of_two([1, 2].map(replica)))]);
+    let routes = routes(1, 1, [(partition().0, PartitionInfo::of_two([1, 2].map(replica)))]);
     let mut shard = shard(ShardConfig::default(), Arc::clone(&routes));
     shard.command(RUNTIME, Command::Routes(routes), NOW);
     for now in (0..10).map(|seconds| NOW + Duration::from_secs(seconds)) {
@@ -46,8 +46,8 @@ fn committed_message_of_a_topic_in_another_partition_is_a_gap_for_filters() {
 #[test]
 fn publishes_without_a_leader_hold_no_reply_slots() {
     let led_by = |epoch, leader| {
-        let facts = PartitionFacts::of_two([leader, 3].map(replica));
-        let facts = PartitionFacts {
+        let facts = PartitionInfo::of_two([leader, 3].map(replica));
+        let facts = PartitionInfo {
             min_in_sync: 1,
             in_sync: vec![replica(leader)],
             leader_epoch: epoch,
@@ -87,7 +87,7 @@ fn publishes_without_a_leader_hold_no_reply_slots() {
 fn publish_that_the_leader_does_not_answer_holds_no_reply_slot_for_long() {
     let mut shard = shard(
         ShardConfig::default(),
-        routes(1, 1, [(partition().0, PartitionFacts::of_two([2, 1].map(replica)))]),
+        routes(1, 1, [(partition().0, PartitionInfo::of_two([2, 1].map(replica)))]),
     );
     let mut is_freed = |commands, ms| {
         turn(&mut shard, commands, 10, NOW + Duration::from_millis(ms))

@@ -43,7 +43,7 @@ fn messages_wait_until_the_classes_of_their_partitions_are_known() {
 #[test]
 fn refused_publish_in_the_tail_has_an_unknown_outcome() {
     let (partition, topic) = (partition().0, topic());
-    let routes = routes(1, 1, [(partition, PartitionFacts::of_two([1, 2].map(replica)))]);
+    let routes = routes(1, 1, [(partition, PartitionInfo::of_two([1, 2].map(replica)))]);
     let mut shard = shard(ShardConfig::default(), Arc::clone(&routes));
     let mut sent = |commands| {
         let mut sent = Vec::new();
@@ -66,6 +66,6 @@ fn refused_publish_in_the_tail_has_an_unknown_outcome() {
     });
     let is_entry = |message: &PeerMessage| matches!(message, PeerMessage::Replica(ReplicaMessage::Entries { entries, .. }) if entries.len() == 1);
     assert!(sent(vec![from_peer(2, partition, &publish)]).iter().any(is_entry));
-    let result = ForwardResult::Refused { code: ErrorCode::Offline as u16, is_definite: false };
+    let result = ForwardResult::Refused { code: ErrorCode::Offline as u16, is_not_stored: false };
     assert_eq!(sent(vec![later_classes().1]), [PeerMessage::Published { number: 7, result }]);
 }

@@ -241,10 +241,10 @@ fn replica_catches_up_at_a_limited_rate() {
         nodes.run();
         let before = nodes.now;
         nodes.set_in_sync(2, 1, &[1], &[1, 2]);
-        let is_state = |(_, message): &&(u64, PeerMessage)| {
-            matches!(message, PeerMessage::Replica(ReplicaMessage::State { .. }))
+        let is_chunk = |(_, message): &&(u64, PeerMessage)| {
+            matches!(message, PeerMessage::Replica(ReplicaMessage::Snapshot { .. }))
         };
-        let chunks = nodes.sent.iter().filter(is_state).count() as u32;
+        let chunks = nodes.sent.iter().filter(is_chunk).count() as u32;
         assert!(chunks > 3, "{chunks} chunks");
         // The last ones are not delayed, since commits wait for them.
         nodes.now.since(before) >= Duration::from_millis(1) * chunks / 3

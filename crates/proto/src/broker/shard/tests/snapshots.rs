@@ -38,7 +38,7 @@ fn catch_up(evicted: Offset) {
     let chunks = nodes
         .sent
         .iter()
-        .filter(|(_, message)| matches!(message, PeerMessage::Replica(ReplicaMessage::State { .. })));
+        .filter(|(_, message)| matches!(message, PeerMessage::Replica(ReplicaMessage::Snapshot { .. })));
     assert!(chunks.count() > 3);
     let messages = |shard: &Shard, topic: &str| {
         let log = &shard.logs[shard.logs.find_topic(topic).unwrap()];
@@ -68,7 +68,7 @@ fn catch_up(evicted: Offset) {
 
 /// The home shard of a replica whose leader is node 1.
 fn replica_shard() -> (Shard, PartitionId) {
-    let (partition, facts) = (partition().0, PartitionFacts::of_two([1, 2].map(replica)));
+    let (partition, facts) = (partition().0, PartitionInfo::of_two([1, 2].map(replica)));
     let mut shard =
         shard(ShardConfig { search_step: 1, ..ShardConfig::default() }, routes(2, 1, [(partition, facts)]));
     shard.partitions.open_is_proxy(partition, &shard.turn);
@@ -79,8 +79,8 @@ fn replica_shard() -> (Shard, PartitionId) {
 fn receive_chunk(shard: &mut Shard, partition: PartitionId, (from, to): (u64, u64)) {
     let retained =
         vec![Retained { offset: Offset(to), prev: Offset(to - 1), entry: Arc::new(entry(&topic(), 0)) }];
-    let part = SnapshotChunk { from: Offset(from), to: Offset(to), retained, ..SnapshotChunk::default() };
-    let message = ReplicaMessage::State { generation: Generation(1), leader_epoch: 1, part };
+    let chunk = SnapshotChunk { from: Offset(from), to: Offset(to), retained, ..SnapshotChunk::default() };
+    let message = ReplicaMessage::Snapshot { generation: Generation(1), leader_epoch: 1, chunk };
     shard.partitions().handle_replica_message(partition, replica(1), message, NOW);
 }
 
@@ -88,10 +88,10 @@ fn receive_chunk(shard: &mut Shard, partition: PartitionId, (from, to): (u64, u6
 #[test]
 fn entries_of_an_earlier_leader_do_not_continue_the_snapshot_of_the_next() {
     let (mut shard, partition) = replica_shard();
-    let (generation, part) = (Generation(1), SnapshotChunk { to: Offset(7), ..SnapshotChunk::default() });
+    let (generation, chunk) = (Generation(1), SnapshotChunk { to: Offset(7), ..SnapshotChunk::default() });
     for (from, message) in [
         (3, ReplicaMessage::Open { generation, leader_epoch: 1, commit: Offset(0), entries: Vec::new() }),
-        (1, ReplicaMessage::State { generation, leader_epoch: 2, part }),
+        (1, ReplicaMessage::Snapshot { generation, leader_epoch: 2, chunk }),
         (
             3,
             ReplicaMessage::Entries {

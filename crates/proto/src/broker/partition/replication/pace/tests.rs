@@ -1,7 +1,7 @@
 //! Slow replicas, with the state machines of three replicas and a publish every 10 ms.
 
 use super::SlowReplicas;
-use crate::broker::partition::replication::{PartitionFacts, ReplicaMessage, Replication, SnapshotChunk};
+use crate::broker::partition::replication::{PartitionInfo, ReplicaMessage, Replication, SnapshotChunk};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -19,7 +19,7 @@ fn replica(node: usize) -> Replica {
 
 struct Group {
     now_ms: u64,
-    facts: PartitionFacts,
+    facts: PartitionInfo,
     replicas: [Replication; 3],
     slow: SlowReplicas,
     /// Between the leader and each replica.
@@ -39,13 +39,10 @@ impl Group {
         Self::with(round_trip_ms, |_| {})
     }
 
-    fn with(round_trip_ms: [u64; 3], change: impl FnOnce(&mut PartitionFacts)) -> Self {
+    fn with(round_trip_ms: [u64; 3], change: impl FnOnce(&mut PartitionInfo)) -> Self {
         let all = vec![replica(LEADER), replica(HEALTHY), replica(SLOW)];
-        let facts = PartitionFacts {
-            in_sync: all.clone(),
-            placed: all,
-            ..PartitionFacts::of_two([0, 1].map(replica))
-        };
+        let facts =
+            PartitionInfo { in_sync: all.clone(), placed: all, ..PartitionInfo::of_two([0, 1].map(replica)) };
         let mut group = Self {
             now_ms: 0,
             facts,
@@ -69,7 +66,7 @@ impl Group {
         Time(self.now_ms * 1000)
     }
 
-    fn change(&mut self, change: impl FnOnce(&mut PartitionFacts)) {
+    fn change(&mut self, change: impl FnOnce(&mut PartitionInfo)) {
         change(&mut self.facts);
         self.facts.partition_epoch += 1;
         self.changes += 1;
@@ -208,8 +205,8 @@ fn slow_replica_returns_at_once_when_another_one_fails() {
 
 #[test]
 fn slow_replica_stays_if_too_few_would_be_left() {
-    let all_required: fn(&mut PartitionFacts) = |facts| facts.min_in_sync = 3;
-    let one_copy_left = |facts: &mut PartitionFacts| {
+    let all_required: fn(&mut PartitionInfo) = |facts| facts.min_in_sync = 3;
+    let one_copy_left = |facts: &mut PartitionInfo| {
         facts.placed = [LEADER, SLOW].map(replica).into();
         (facts.in_sync, facts.min_in_sync) = (facts.placed.clone(), 1);
     };

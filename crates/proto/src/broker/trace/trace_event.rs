@@ -7,7 +7,7 @@ use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
 /// Stations of one node. A message that was published again has some twice.
-const STATIONS_MAX: usize = 64;
+const EVENTS_MAX: usize = 64;
 
 /// Clocks of nodes differ by whole minutes if their wall clocks agree.
 const MINUTE_US: i64 = 60_000_000;
@@ -17,7 +17,7 @@ const ANSWERS_WITHIN_US: i64 = 20_000;
 
 /// In the usual order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Station {
+pub enum TraceEvent {
     /// The shard of the publisher has read it.
     Accepted,
     /// The home shard of its partition on that node has it.
@@ -40,9 +40,9 @@ pub enum Station {
 
 /// What one node remembers of a message.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct NodeStations {
+pub struct NodeTrace {
     pub now: Time,
-    pub stations: Vec<(Station, Time)>,
+    pub events: Vec<(TraceEvent, Time)>,
     /// Subscriptions that it was sent to.
     pub sent: u64,
     /// The record has all sends since this time.
@@ -52,25 +52,25 @@ pub struct NodeStations {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct MessageReport {
     pub topic: Option<SmolStr>,
-    pub nodes: BTreeMap<NodeId, NodeStations>,
+    pub nodes: BTreeMap<NodeId, NodeTrace>,
 }
 
 /// A station on the common time axis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stop {
+pub struct TimelineEntry {
     /// Before the answers to the question.
     pub ago_us: i64,
-    pub station: Station,
+    pub event: TraceEvent,
     pub node: NodeId,
 }
 
-impl NodeStations {
-    pub(crate) fn add(&mut self, station: Station, at: Time) {
-        let is_room = self.stations.len() < STATIONS_MAX;
-        match (station, self.stations.iter_mut().find(|(known, _)| *known == station)) {
-            (Station::FirstSent, Some((_, known))) => *known = at.min(*known),
-            (Station::LastSent, Some((_, known))) => *known = at.max(*known),
-            _ => self.stations.extend(is_room.then_some((station, at))),
+impl NodeTrace {
+    pub(crate) fn add(&mut self, event: TraceEvent, at: Time) {
+        let has_capacity = self.events.len() < EVENTS_MAX;
+        match (event, self.events.iter_mut().find(|(known, _)| *known == event)) {
+            (TraceEvent::FirstSent, Some((_, known))) => *known = at.min(*known),
+            (TraceEvent::LastSent, Some((_, known))) => *known = at.max(*known),
+            _ => self.events.extend(has_capacity.then_some((event, at))),
         }
     }
 }
@@ -80,14 +80,14 @@ impl MessageReport {
         self.topic = self.topic.take().or(other.topic);
         for (node, other) in other.nodes {
             let own = self.nodes.entry(node).or_default();
-            other.stations.into_iter().for_each(|(station, at)| own.add(station, at));
+            other.events.into_iter().for_each(|(event, at)| own.add(event, at));
             (own.now, own.sent) = (own.now.max(other.now), own.sent.saturating_add(other.sent));
             own.complete_since = own.complete_since.max(other.complete_since);
         }
     }
 
     /// The time that each node's clock showed when the first node answered.
-    fn nows(&self) -> impl Iterator<Item = (NodeId, &NodeStations, i64)> {
+    fn nows(&self) -> impl Iterator<Item = (NodeId, &NodeTrace, i64)> {
         let first = self.nodes.values().next().map_or(0, |first| first.now.0.cast_signed());
         self.nodes.iter().map(move |(node, known)| {
             let now = known.now.0.cast_signed();
@@ -99,29 +99,29 @@ impl MessageReport {
 
     /// All stations, oldest first.
     #[must_use]
-    pub fn stops(&self) -> Vec<Stop> {
-        let mut stops = Vec::new();
+    pub fn timeline(&self) -> Vec<TimelineEntry> {
+        let mut timeline = Vec::new();
         for (node, known, now) in self.nows() {
-            let stop = |&(station, at): &(Station, Time)| Stop {
+            let entry = |&(event, at): &(TraceEvent, Time)| TimelineEntry {
                 ago_us: now.wrapping_sub(at.0.cast_signed()),
-                station,
+                event,
                 node,
             };
-            stops.extend(
+            timeline.extend(
                 known
-                    .stations
+                    .events
                     .iter()
-                    .map(stop)
-                    .filter(|it| it.station != Station::LastSent || known.sent > 1),
+                    .map(entry)
+                    .filter(|it| it.event != TraceEvent::LastSent || known.sent > 1),
             );
         }
-        stops.sort_by_key(|stop| (std::cmp::Reverse(stop.ago_us), stop.station));
-        stops
+        timeline.sort_by_key(|entry| (std::cmp::Reverse(entry.ago_us), entry.event));
+        timeline
     }
 
     /// Nodes whose records do not reach back `ago_us`.
     pub fn incomplete(&self, ago_us: i64) -> impl Iterator<Item = NodeId> {
-        let is_short = move |(node, known, now): (NodeId, &NodeStations, i64)| {
+        let is_short = move |(node, known, now): (NodeId, &NodeTrace, i64)| {
             (known.complete_since > Time(0)
                 && now.wrapping_sub(known.complete_since.0.cast_signed()) <= ago_us)
                 .then_some(node)
@@ -138,15 +138,15 @@ mod tests {
     fn clocks_are_aligned_by_the_minute_unless_they_differ() {
         // The second node answers 5 ms later, and its clock is three minutes ahead; then also a second.
         for (ahead, expected) in [(180_000_000, 900), (181_000_000, 5900)] {
-            let node = |now, station, at| NodeStations {
+            let node = |now, event, at| NodeTrace {
                 now: Time(now),
-                stations: vec![(station, Time(at))],
-                ..NodeStations::default()
+                events: vec![(event, Time(at))],
+                ..NodeTrace::default()
             };
-            let first = (NodeId(1), node(10_000, Station::Forwarded, 9000));
-            let second = (NodeId(2), node(ahead + 15_000, Station::AtLeader, ahead + 9100));
-            let stops = MessageReport { topic: None, nodes: [first, second].into() }.stops();
-            assert_eq!(stops.iter().find(|stop| stop.node == NodeId(2)).unwrap().ago_us, expected);
+            let first = (NodeId(1), node(10_000, TraceEvent::Forwarded, 9000));
+            let second = (NodeId(2), node(ahead + 15_000, TraceEvent::AtLeader, ahead + 9100));
+            let timeline = MessageReport { topic: None, nodes: [first, second].into() }.timeline();
+            assert_eq!(timeline.iter().find(|entry| entry.node == NodeId(2)).unwrap().ago_us, expected);
         }
     }
 }
