@@ -188,7 +188,7 @@ fn eviction_makes_gap_certain_for_followers() {
             node.run();
         }
         let state = followed.unwrap();
-        (state.floor.0, state.uncertain_to.0)
+        (state.start.0, state.uncertain_to.0)
     };
     assert_eq!(state_after(&mut node, &mut publisher, 6, 2), (2, 2), "the second topic was forgotten last");
     assert_eq!(state_after(&mut node, &mut publisher, 8, 2), (7, 2));
