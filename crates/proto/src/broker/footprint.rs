@@ -20,9 +20,9 @@ pub struct Footprint {
     pub session: usize,
     /// Each further subscription.
     pub subscription: usize,
-    /// A topic log without messages, with its first two members.
+    /// A topic log without messages, with its first two subscribers.
     pub topic_log: usize,
-    /// Each further member of a topic log.
+    /// Each further subscriber of a topic log.
     pub subscriber: usize,
     /// An entry of the hash table of names: a slot and one byte of metadata.
     pub name_slot: usize,
@@ -34,13 +34,13 @@ pub struct Footprint {
     pub entry: usize,
     /// Reference to a message in the log of a filter.
     pub matched: usize,
-    /// Record of consecutive frames of equal size in flight to a client.
+    /// A run of consecutive frames of equal size in flight to a client.
     pub run: usize,
-    /// Maximum number of such records per client.
+    /// Maximum number of runs per client.
     pub runs_max: usize,
-    /// A producer in the deduplication table, without its numbers.
+    /// A producer in the deduplication table, without its sequence numbers.
     pub producer: usize,
-    /// The remembered numbers of a producer.
+    /// The remembered sequence numbers of a producer.
     pub producer_numbers: usize,
     /// The empty tables of requests, answers and receipts of a session.
     pub tables: usize,

@@ -1,6 +1,6 @@
 //! [`Logs`]: the topic logs of a shard, with the index of filters, retention, and the memory budget.
 //!
-//! A log is found by its name or its slot. This module knows nothing of replication: the callers say where a partition ends.
+//! A log is found by its name or its slot. This module knows nothing about replication, so callers pass in a partition's end.
 
 mod filters;
 pub(crate) mod frames;
@@ -36,29 +36,29 @@ use topic_log::{Match, Source, TopicLog};
 #[derive(Debug)]
 pub(crate) struct Logs {
     names: SlotIndex,
-    /// The topic log that was found last. Each publish needs its topic several times.
+    /// The topic log that was found last, cached because each publish looks up its topic several times.
     recent: Cell<LogSlot>,
     /// Key of the hash, secret because clients choose the names.
     secret: u64,
     table: Table<TopicLog>,
-    /// The partitions of which this is the home shard.
+    /// The partitions whose home is this shard.
     partitions: BTreeMap<PartitionId, PartitionLogs>,
     classes: Arc<ClassSet>,
-    /// Filters of which this is the home shard.
+    /// The filters in partitions whose home is this shard.
     filters: FilterIndex,
     search: Search,
     /// Messages that other shards relay for filters of this one.
     relays: BTreeMap<PartitionId, Relay>,
     pools: Pools,
-    /// Memory for messages and their indexes.
+    /// Memory budget for messages and their indexes.
     bytes_max: usize,
-    /// Logs with messages that expire: tick and slot.
+    /// Logs with messages that will expire, ordered by the tick of their next expiry.
     expiry: BTreeSet<(u32, LogSlot)>,
     /// Number of stored messages.
     messages: usize,
-    /// Removed logs with much memory, until [`Logs::free_removed`].
+    /// Large logs that were removed and wait for [`Logs::free_removed`].
     removed: Vec<TopicLog>,
-    /// Idle topic logs of this home shard, with their time of last use when they were queued.
+    /// Idle topic logs of this home shard, each with the value of its `used` at the time when it was queued.
     idle: VecDeque<(TopicLogId, u64)>,
     uses: u64,
     evictions: Evictions,
@@ -139,7 +139,7 @@ impl Logs {
         self.table.len()
     }
 
-    /// Slots of topic logs are below.
+    /// An upper bound (exclusive) for the slots of topic logs.
     pub(crate) fn end(&self) -> LogSlot {
         self.table.end()
     }
@@ -166,7 +166,7 @@ impl Logs {
         self.recent.get()
     }
 
-    /// The next search begins at `slot`.
+    /// Hints that the next lookup is probably for the log in `slot`.
     pub(crate) fn expect(&self, slot: LogSlot) {
         self.recent.set(slot);
     }
@@ -175,7 +175,7 @@ impl Logs {
         self.find(topic, None, false)
     }
 
-    /// As [`Logs::find_topic`], and faster if the log was found last.
+    /// As [`Logs::find_topic`], but faster if the same log was found last.
     #[inline]
     pub(crate) fn find_known(&self, topic: &SmolStr) -> Option<LogSlot> {
         let is_wanted = |log: &TopicLog| log.text == *topic && !log.filter && !log.is_proxied();
@@ -208,7 +208,7 @@ impl Logs {
         self.table.prefetch(slot);
     }
 
-    /// Prefetches the log that is most likely that of a topic.
+    /// Prefetches the log that most likely belongs to `topic`.
     pub(crate) fn prefetch_topic(&self, topic: &str) {
         if let Some(slot) = self.names.find(hash(self.secret, topic, None, false), |_| true) {
             self.prefetch(slot);
@@ -221,13 +221,14 @@ impl Logs {
         if used == id.generation || mutations::on(Mutation::StaleToken) { Some(id.slot) } else { None }
     }
 
-    /// The logs with this name: that of this node's replica or a copy of it, and the proxied one. Both exist while the readers
+    /// The logs with this name: the log of this node's replica (or a copy of it), and the proxied log. Both exist while readers
     /// move from one to the other.
     pub(crate) fn find_both(&self, name: &TopicLogName) -> impl Iterator<Item = LogSlot> + use<> {
         [self.find_name(name), self.find_proxied(name)].into_iter().flatten()
     }
 
-    /// The logs of a partition of this home shard, from the slot `from` on: the proxied ones, or those of this node's replica.
+    /// The logs of a partition of this home shard, starting at slot `from`: either the proxied ones or those of this node's
+    /// replica.
     pub(crate) fn of_partition(
         &self,
         id: PartitionId,
@@ -255,7 +256,8 @@ impl Logs {
         self.classes = classes;
     }
 
-    /// Topic logs that a change of the classes affects: their topic, or a topic of their filter, has another partition.
+    /// Topic logs that a change of the classes affects, because their topic, or a topic of their filter, has moved to another
+    /// partition.
     pub(crate) fn moved(&self, before: &ClassSet) -> Vec<LogSlot> {
         let mut filters: BTreeMap<SmolStr, bool> = BTreeMap::new();
         let is_moved = |filter: &str| {
@@ -265,7 +267,7 @@ impl Logs {
                 || !before.partitions_with_unicast(filter).eq(self.classes.partitions_with_unicast(filter))
         };
         let mut is_affected = |topic_log: &TopicLog| match (&*topic_log.text, topic_log.filter) {
-            // The messages that another shard relays for filters.
+            // A relay log, which has the messages that another shard sends for filters.
             ("", _) => false,
             (filter, true) => *filters.entry(topic_log.text.clone()).or_insert_with(|| is_moved(filter)),
             (topic, false) => self.classes.partition_of(topic) != topic_log.partition,
@@ -274,13 +276,13 @@ impl Logs {
         logs.map(|(slot, ..)| slot).collect()
     }
 
-    /// Drops what is known of the partitions of classes that do not exist any more.
+    /// Removes the state of the partitions whose class no longer exists.
     pub(crate) fn remove_partitions(&mut self) {
         self.partitions.retain(|id, _| self.classes.contains(*id));
     }
 
-    /// Opens a topic log on its home shard. The history of a new filter is searched before its subscriptions
-    /// start, see [`Logs::search`]. `end` is the last message of the partition that the logs have got.
+    /// Opens a topic log on its home shard. The history of a new filter is searched before its subscriptions start, see
+    /// [`Logs::search`]. `end` is the last message of the partition that was applied to the logs.
     pub(crate) fn open_home(
         &mut self,
         name: &TopicLogName,
@@ -299,8 +301,8 @@ impl Logs {
         Ok(self.insert_home(name, home, end))
     }
 
-    /// Opens the log of a topic with a committed message. If no other is idle, this is one beyond the limit, and no
-    /// subscription keeps it.
+    /// Opens the log of a topic for a committed message, which must not be refused. If no idle log can be evicted, the new log
+    /// exceeds the limit, and no subscription keeps it open.
     pub(crate) fn open_committed(
         &mut self,
         name: &TopicLogName,
@@ -320,7 +322,7 @@ impl Logs {
     fn insert_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
         let Position { generation, offset: last } = end;
         let evicted_to = self.evicted_to(name.partition, generation);
-        // Later messages reach the log of a filter by themselves.
+        // Later messages are added to the log of a filter when they are committed.
         let start = if name.filter { last } else { evicted_to };
         let state = TopicLogState {
             generation,
@@ -342,7 +344,7 @@ impl Logs {
         slot
     }
 
-    /// Opens a new topic log that follows one of another shard, or with `is_proxied` of another node.
+    /// Opens a new copy of a topic log on another shard, or on another node if `is_proxied` is set.
     pub(crate) fn open_copy(
         &mut self,
         name: &TopicLogName,
@@ -414,8 +416,8 @@ impl Logs {
         }
     }
 
-    /// Frees the memory of a removed topic log, and returns how much it was. Much memory goes back to the system, which
-    /// takes long: 20 ms for the logs of 250 filters that match 65,536 messages each.
+    /// Frees one removed topic log, and returns its size. This is deferred because returning much memory to the system is slow:
+    /// 20 ms for the logs of 250 filters that match 65,536 messages each.
     pub(crate) fn free_removed(&mut self) -> Option<usize> {
         self.removed.pop().map(|topic_log| topic_log.memory())
     }
@@ -470,8 +472,8 @@ impl Logs {
         self.filters.find(topic, partition, found).into()
     }
 
-    /// Adds the message at `offset` to the log of a filter: the one at that index of the log `topic`, or without that a gap. Returns
-    /// false if the filter is already past it.
+    /// Adds the message at `offset` to the log of a filter. `topic` is the log and index where the message is stored; without it,
+    /// a gap is added. Returns false if the filter is already past the offset.
     pub(crate) fn add_to_filter(
         &mut self,
         filter: LogSlot,
@@ -520,8 +522,8 @@ impl Logs {
         }
     }
 
-    /// Handles a topic log of this home shard without subscribers and readers. It is removed if it is that of a
-    /// filter, which only has references, or if it never had a message.
+    /// Releases a topic log of this home shard that has no subscribers and no readers. It is removed if it belongs to a filter,
+    /// whose log only has references, or if it never had a message.
     pub(crate) fn release(&mut self, slot: LogSlot) {
         let topic_log = &self[slot];
         let evicted_to = self.evicted_to(topic_log.partition, topic_log.generation());
@@ -532,7 +534,7 @@ impl Logs {
         }
     }
 
-    /// Evicts the topic logs that were idle longest, until there is a free place.
+    /// Evicts the topic logs that were idle longest, until there is capacity for one more.
     fn evict_idle(&mut self, topics_max: usize) -> Result<(), Full> {
         while self.len() >= topics_max {
             let slot = self.longest_idle().ok_or(Full)?;
@@ -542,7 +544,7 @@ impl Logs {
         Ok(())
     }
 
-    /// Removes a topic log with its messages. Its partition remembers up to where there may have been some.
+    /// Evicts a topic log with its messages. Its partition remembers the head, so that later subscriptions can report a gap.
     pub(crate) fn evict_topic(&mut self, slot: LogSlot) {
         self.note_evicted(self[slot].partition, self[slot].head());
         self.remove(slot);
@@ -612,7 +614,7 @@ const FIELD: u64 = (1 << 61) - 1;
 fn hash(secret: u64, text: &str, filter: Option<PartitionId>, is_proxied: bool) -> u64 {
     let point = mix(secret) >> 3;
     let kind = filter.map_or(0, |partition| 1 + u64::from(partition.number())) << 1 | u64::from(is_proxied);
-    // The length tells names apart whose last words are equal but for zeros.
+    // The length distinguishes names that differ only in the zero padding of their last word.
     let mut sum = kind << 16 | text.len() as u64;
     let mut rest = text.as_bytes();
     while let Some((word, after)) = rest.split_first_chunk() {
@@ -624,14 +626,14 @@ fn hash(secret: u64, text: &str, filter: Option<PartitionId>, is_proxied: bool) 
     mix(times(sum, point) + last)
 }
 
-/// The product in [`FIELD`], or more by a few times its order. `a` has up to 62 bits, `b` up to 61.
+/// Multiplies modulo [`FIELD`]. The result may be too high by a small multiple of it. `a` has up to 62 bits, `b` up to 61.
 const fn times(a: u64, b: u64) -> u64 {
     let product = a as u128 * b as u128;
     let sum = (product as u64 & FIELD) + (product >> 61) as u64;
     (sum & FIELD) + (sum >> 61)
 }
 
-/// Returns the hashes of the names in a table.
+/// Returns a function that hashes the name of the log in a slot.
 fn rehash(secret: u64, table: &Table<TopicLog>) -> impl Fn(&LogSlot) -> u64 + '_ {
     move |slot| {
         let hash = |log: &TopicLog| hash(secret, &log.text, key(log), log.is_proxied());
@@ -669,7 +671,7 @@ mod tests {
             let name = TopicLogName { text: (&*topic).into(), partition, filter: false };
             let slot = logs.open_home(&name, ShardId(0), Position::new(1, 0), config.topics_max).unwrap();
             if topic != stays {
-                // Queued as idle, and removed before its turn.
+                // The log is queued as idle, and removed before it reaches the front of the queue.
                 logs.touch(slot);
                 logs.release(slot);
             }

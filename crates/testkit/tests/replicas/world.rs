@@ -739,7 +739,7 @@ fn text(message: &ReplicaMessage) -> String {
         ReplicaMessage::Entries { commit, entries } => {
             format!("ENTRIES commit {} + {:?}", commit.0, numbers(entries))
         }
-        ReplicaMessage::Snapshot { chunk, .. } => format!("STATE to {}", chunk.to.0),
+        ReplicaMessage::Snapshot { chunk, .. } => format!("SNAPSHOT to {}", chunk.to.0),
         ReplicaMessage::Ask { .. }
         | ReplicaMessage::Have { .. }
         | ReplicaMessage::Ack { .. }

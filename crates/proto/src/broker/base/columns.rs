@@ -1,7 +1,7 @@
 //! Slot tables that return unused memory to the system.
 //!
 //! ```text
-//!   slot = chunk · 1024 + place        chunk 0        chunk 1      chunk 2
+//!   slot = chunk · 1024 + index        chunk 0        chunk 1      chunk 2
 //!                                    ┌──┬──┬──┬──┐     (none)    ┌──┬──┬──┬──┐
 //!                                    │  │▒▒│▒▒│  │               │▒▒│  │  │  │
 //!                                    └──┴──┴──┴──┘               └──┴──┴──┴──┘
@@ -20,7 +20,7 @@ use std::ops::{Index, IndexMut};
 /// few connections stay cheap.
 const CHUNK: usize = 1024;
 
-/// A slot that takes no chunk, and that [`Column::iter`] leaves out.
+/// A slot that is stored outside of the chunks, and that [`Column::iter`] skips.
 pub(crate) const EXTRA_SLOT: u32 = u32::MAX;
 
 impl crate::ids::ConnectionId {
@@ -115,7 +115,7 @@ impl<T> Column<T> {
         Some(value)
     }
 
-    /// All slots in use are below this.
+    /// An upper bound (exclusive) for the slots in use.
     #[must_use]
     pub fn slots(&self) -> u32 {
         (self.chunks.len() * CHUNK) as u32
@@ -156,13 +156,13 @@ const fn split(slot: u32) -> (usize, usize) {
     (slot as usize / CHUNK, slot as usize % CHUNK)
 }
 
-/// A table that assigns slots. Each use of a slot has a unique number, so that an outdated id finds nothing.
+/// A table that assigns slots. Each use of a slot gets a unique *use number*, so that a stale id finds nothing.
 #[derive(Debug)]
 pub struct Table<T> {
     /// `NonZeroU32` saves eight bytes per empty slot.
     column: Column<(NonZeroU32, T)>,
     free: BinaryHeap<Reverse<u32>>,
-    /// Slots from here on are unused since the table was last empty.
+    /// This slot and all higher ones have not been used since the table was last empty.
     fresh: u32,
     taken: usize,
     uses: NonZeroU32,
@@ -230,7 +230,7 @@ impl<T> Table<T> {
         self.column.prefetch(slot);
     }
 
-    /// Present use number of `slot`.
+    /// The current use number of `slot`.
     #[must_use]
     #[inline]
     pub fn used(&self, slot: u32) -> Option<u32> {

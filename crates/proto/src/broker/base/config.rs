@@ -7,15 +7,15 @@ use smol_str::SmolStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// From this value on, a limit of connections can't be reached, and they are not counted.
+/// A connection limit of this value or more cannot be reached, so connections are not counted for it.
 pub const CONNECTIONS_UNCOUNTED: u32 = 1 << 24;
 
 /// Settings of the sessions and topics of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardConfig {
-    /// Topic classes, until [`crate::Routes`] has those of the cluster.
+    /// The topic classes that apply until [`crate::Routes`] provides those of the cluster.
     pub classes: Arc<ClassSet>,
-    /// Until [`crate::Shard::configure`] replaces it.
+    /// The access policy that applies until [`crate::Shard::configure`] replaces it.
     pub access: Access,
     /// Memory of this shard for stored messages and their indexes. At the limit, the oldest messages are
     /// evicted.
@@ -28,7 +28,7 @@ pub struct ShardConfig {
     pub ack_timeout: Duration,
     /// Time to complete a publish; afterwards it ends with outcome *unknown*.
     pub publish_deadline: Duration,
-    /// Period over which an isolated node spreads the slots of its redirected clients.
+    /// Period over which an isolated node spreads the retry-after times of its redirected clients.
     pub goaway_spread: Duration,
     /// Credit for unanswered publishes per client, see [`multibeam_wire::flow::credit`]. At the limit the input
     /// of the client is not read.
@@ -38,23 +38,23 @@ pub struct ShardConfig {
     pub requests_in_flight_max: usize,
     /// Subscriptions per session.
     pub subscriptions_max: usize,
-    /// Topic logs of this shard, as home shard or follower. At the limit, idle ones are removed.
+    /// Maximum number of topic logs on this shard, including copies. At the limit, idle ones are evicted.
     pub topics_max: usize,
-    /// Memory of this shard for the numbers of producers, which it remembers for deduplication. At the limit,
-    /// producers that have not published for longest are forgotten.
+    /// Memory of this shard for the sequence numbers that deduplication needs. At the limit, the producers that have been idle
+    /// longest are evicted.
     pub dedup_bytes_max: usize,
-    /// Work that the input of one connection may cause in a turn of the event loop, in units of about 20 ns. What
-    /// exceeds it waits for the next turn.
+    /// Work that the input of one connection may cause per iteration of the event loop, in units of about 20 ns. The remaining
+    /// input waits for the next iteration.
     pub connection_work_max: u64,
-    /// Work that all input may cause in a turn.
+    /// Work that the input of all connections may cause per iteration.
     pub turn_work_max: u64,
-    /// Logs and messages that one step of the search for the history of new filters looks at.
+    /// Number of topic logs and messages examined in one step of the search for the history of new filters.
     pub search_step: u32,
     /// Unanswered requests to another shard: the reply slots of the ring quota.
     pub ring_replies: usize,
-    /// Commands for one thread that are published as a batch.
+    /// Number of commands for one thread that are written to its ring as a batch.
     pub command_batch: usize,
-    /// New sessions of the node in a second; each shard admits an equal share.
+    /// New sessions per second for the whole node. Each shard admits an equal share.
     pub admissions_per_second: u32,
     /// Sessions of one address on this shard.
     pub address_connections_max: u32,
@@ -62,15 +62,15 @@ pub struct ShardConfig {
     pub subject_connections_max: u32,
     /// Groups with members on this shard.
     pub groups_max: usize,
-    /// Sends in the record of deliveries.
+    /// Number of sends that the delivery history keeps.
     pub history_entries: usize,
     /// Filters of the topics whose joins and leaves are published.
     pub presence: Arc<[SmolStr]>,
 }
 
 impl ShardConfig {
-    /// Unanswered requests to follow filters that a shard may have at another one. Their replies wait for a search, so they only
-    /// get an eighth of the reply slots.
+    /// Maximum number of unanswered requests to follow a filter, per other shard. Their replies wait for a search, so they get
+    /// only an eighth of the reply slots.
     pub(crate) fn searches_max(&self) -> usize {
         (self.ring_replies / 8).max(1)
     }
@@ -92,13 +92,13 @@ impl Default for ShardConfig {
             subscriptions_max: 1024,
             topics_max: 1 << 20,
             dedup_bytes_max: 64 << 20,
-            // 0.3 ms and 2 ms: so a client that causes expensive work delays others by little.
+            // These are 0.3 ms and 2 ms, so a client that causes expensive work delays others only briefly.
             connection_work_max: 16 * 1024,
             turn_work_max: 96 * 1024,
             search_step: 4096,
             ring_replies: 256,
             command_batch: 16,
-            // Half a core without TLS, and three cores with it.
+            // This rate takes half a core without TLS, and three cores with it.
             admissions_per_second: 10_000,
             // Any number of clients may be behind one address.
             address_connections_max: CONNECTIONS_UNCOUNTED,
@@ -110,7 +110,7 @@ impl Default for ShardConfig {
     }
 }
 
-/// What a shard needs to judge tokens.
+/// What a shard needs to validate tokens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Access {
     pub policy: Arc<Policy>,
@@ -119,7 +119,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// `wall_ms`: milliseconds since 1970 at `now`.
+    /// `wall_ms` is the Unix time in milliseconds at `now`.
     #[must_use]
     pub const fn new(policy: Arc<Policy>, wall_ms: u64, now: Time) -> Self {
         Self { policy, wall_offset_ms: wall_ms.cast_signed() - (now.0 / 1000).cast_signed() }

@@ -1,4 +1,4 @@
-//! What tells clients apart: their addresses, ids and subjects.
+//! Identity of clients: their addresses, ids and subjects.
 
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use multibeam_random::mix;
@@ -8,10 +8,10 @@ use smol_str::SmolStr;
 use std::fmt;
 use std::num::NonZeroU64;
 
-/// Marks an IPv4 address. No IPv6 network in use begins like that.
+/// Prefix that marks an IPv4 address. No IPv6 network in use has this prefix.
 const V4: u64 = 0xffff_0000_0000;
 
-/// An IPv4 address, or the /64 network of an IPv6 address, in which a host chooses its addresses itself.
+/// An IPv4 address, or the /64 network of an IPv6 address, because a host can choose any address in that network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientAddress(NonZeroU64);
 
@@ -26,7 +26,7 @@ impl From<IpAddr> for ClientAddress {
             IpAddr::V4(address) => V4 | u64::from(u32::from(address)),
             IpAddr::V6(address) => (u128::from(address) >> 64) as u64,
         };
-        // Only the network of the loopback address is 0.
+        // Only the network of the IPv6 loopback address is 0.
         Self(NonZeroU64::new(bits).unwrap_or(NonZeroU64::MIN))
     }
 }
@@ -42,8 +42,8 @@ impl fmt::Display for ClientAddress {
     }
 }
 
-/// Public name of a client, which it keeps over reconnects. Its producer id has to stay secret: a publish under it
-/// would make a partition refuse those of the client.
+/// Public id of a client, which stays the same across reconnects. The producer id must stay secret instead: a publish by someone
+/// else with that id would make a partition refuse the client's own publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientId(pub u64);
 
@@ -68,7 +68,7 @@ pub struct ClientInfo {
     pub address: ClientAddress,
 }
 
-/// What an operator calls a client: the subject of its token, its id, or its address.
+/// How an operator refers to a client: by the subject of its token, by its id, or by its address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClientName {
     subject: SmolStr,

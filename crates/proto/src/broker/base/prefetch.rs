@@ -1,7 +1,7 @@
 //! Prefetch: asks the processor to load memory that is needed soon.
 //!
-//! The system calls of a turn displace a shard's data from the caches. So the shard loads what the next
-//! messages need ahead of time. That has no effect besides the time it saves.
+//! The system calls in each iteration of the event loop push a shard's data out of the caches, so the shard loads the data for
+//! the next messages ahead of time. Prefetching affects only speed.
 
 /// Size of a cache line.
 pub const CACHE_LINE_BYTES: usize = 64;
@@ -21,7 +21,7 @@ pub(crate) fn prefetch_bytes<T>(start: *const T, bytes: usize) {
     let first = start.addr().wrapping_sub(origin.as_ptr().addr());
     // The index may be outside of the slice.
     let load = |offset: usize| prefetch_index::prefetch_index(origin, first.wrapping_add(offset));
-    // Independent of the address, so that the loop is unrolled for a constant length.
+    // The number of loads does not depend on the address, so that the loop is unrolled for a constant length.
     let Some(last) = bytes.min(BYTES_MAX).checked_sub(1) else { return };
     (0..last.div_ceil(CACHE_LINE_BYTES)).for_each(|line| load(line * CACHE_LINE_BYTES));
     load(last);

@@ -1,32 +1,32 @@
-//! Queue in which clients have their turns one after the other, however much each of them has in it.
+//! Round-robin queue: serves one item per client in each round, however many items a client has queued.
 //!
-//! For searches, of which each new filter takes one, for places in a ring, and for the handshakes of new connections.
+//! It schedules the searches for new filters, the slots of a full ring, and the handshakes of new connections.
 
 use std::collections::BTreeMap;
 
 /// [`RoundRobin::tidy`] leaves queues with fewer items alone.
 const TIDY_MIN: usize = 1024;
 
-/// Clients without an item that are remembered. A queue that never gets empty would keep all that it has ever served.
+/// Maximum number of clients remembered without an item. Otherwise a queue that never empties would remember all of them.
 const SERVED_MAX: usize = 64 * 1024;
 
-/// `C` tells clients apart.
+/// A queue of items `T`. `C` identifies a client.
 #[derive(Debug)]
 pub struct RoundRobin<T, C = u32> {
-    /// By turn, and within a turn in the order in which they came.
+    /// Ordered by round, and within a round by arrival.
     items: BTreeMap<(u64, u64), T>,
-    /// Turn of the last item of each client. Without those of earlier turns.
+    /// The round of each client's last item. Clients whose last item was in an earlier round are removed.
     clients: BTreeMap<C, u64>,
-    /// The present turn, in which each client has one item.
-    turn: u64,
+    /// The current round, in which each client has at most one item.
+    round: u64,
     next_number: u64,
-    /// Number of items at which [`RoundRobin::tidy`] looks at them.
+    /// Queue length at which [`RoundRobin::tidy`] next removes obsolete items.
     tidy_at: usize,
 }
 
 impl<T, C> Default for RoundRobin<T, C> {
     fn default() -> Self {
-        Self { items: BTreeMap::new(), clients: BTreeMap::new(), turn: 0, next_number: 0, tidy_at: TIDY_MIN }
+        Self { items: BTreeMap::new(), clients: BTreeMap::new(), round: 0, next_number: 0, tidy_at: TIDY_MIN }
     }
 }
 
@@ -35,9 +35,9 @@ impl<T, C: Ord> RoundRobin<T, C> {
         if self.clients.len() > self.items.len() + SERVED_MAX {
             self.clients.clear();
         }
-        let turn = self.clients.get(&client).map_or(self.turn, |last| last + 1);
-        self.clients.insert(client, turn);
-        self.items.insert((turn, self.next_number), item);
+        let round = self.clients.get(&client).map_or(self.round, |last| last + 1);
+        self.clients.insert(client, round);
+        self.items.insert((round, self.next_number), item);
         self.next_number += 1;
     }
 
@@ -51,8 +51,7 @@ impl<T, C: Ord> RoundRobin<T, C> {
         self.items.is_empty()
     }
 
-    /// Removes obsolete items once the queue is twice as long as after the last time. So a push takes constant time on
-    /// average.
+    /// Removes obsolete items if the queue has doubled in length since the last cleanup, which takes amortised constant time.
     pub fn tidy(&mut self, is_needed: impl Fn(&T) -> bool) {
         if self.items.len() >= self.tidy_at {
             self.items.retain(|_, item| is_needed(item));
@@ -72,10 +71,10 @@ impl<T, C: Ord> RoundRobin<T, C> {
 
     /// Removes the next item.
     pub fn pop(&mut self) -> Option<T> {
-        let ((turn, _), item) = self.items.pop_first()?;
-        if turn > self.turn {
-            self.turn = turn;
-            self.clients.retain(|_, last| *last >= turn);
+        let ((round, _), item) = self.items.pop_first()?;
+        if round > self.round {
+            self.round = round;
+            self.clients.retain(|_, last| *last >= round);
         }
         if self.items.is_empty() {
             self.clients.clear();
@@ -83,18 +82,18 @@ impl<T, C: Ord> RoundRobin<T, C> {
         Some(item)
     }
 
-    /// By how many turns the last item is ahead of the first.
+    /// Number of rounds between the first and the last item.
     pub(crate) fn lead_of_last(&self) -> u64 {
-        let turns = self.items.first_key_value().zip(self.items.last_key_value());
-        turns.map_or(0, |(((first, _), _), ((last, _), _))| last - first)
+        let rounds = self.items.first_key_value().zip(self.items.last_key_value());
+        rounds.map_or(0, |(((first, _), _), ((last, _), _))| last - first)
     }
 
-    /// Removes the item that would come last, which is one of the client with the most.
+    /// Removes the item that would be served last. It belongs to the client with the most items.
     pub fn pop_last(&mut self) -> Option<T> {
         self.items.pop_last().map(|(_, item)| item)
     }
 
-    /// A client has left. Another one may get its number.
+    /// Removes the round of a client that has left, because another client may get its id.
     pub fn remove_client(&mut self, client: C) {
         self.clients.remove(&client);
     }
@@ -110,13 +109,13 @@ mod tests {
         (10..14).for_each(|item| queue.push(1, item));
         queue.push(2, 20);
         assert_eq!([queue.pop(), queue.pop(), queue.pop()], [Some(10), Some(20), Some(11)]);
-        // They begin in the present turn, not behind what the first client still has.
+        // New clients start in the current round, not after the remaining items of the first client.
         queue.push(2, 21);
         queue.push(3, 30);
         let rest: Vec<u32> = std::iter::from_fn(|| queue.pop()).collect();
         assert_eq!(rest, [21, 30, 12, 13]);
         assert!(queue.is_empty() && queue.clients.is_empty());
-        // Nor does it help to add each item when the one before it was taken.
+        // A client gains nothing by adding each item just after its previous one was taken.
         for (client, item) in [(1, 10), (2, 20), (2, 21)] {
             queue.push(client, item);
         }

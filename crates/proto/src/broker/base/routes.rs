@@ -15,20 +15,20 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PartitionInfo {
     pub generation: Generation,
-    /// Grows with each change of the record.
+    /// Increases with each change of the partition record.
     pub partition_epoch: u64,
-    /// Number of the present leadership.
+    /// Identifies the current leadership, and increases with each new one.
     pub leader_epoch: u64,
     pub leader: Option<NodeId>,
     /// Replicas that have every acknowledged message, sorted by node.
     pub in_sync: Vec<Replica>,
-    /// Those of `in_sync` that are not members now.
+    /// The replicas in `in_sync` that are currently not members of the cluster.
     pub absent: Vec<Replica>,
-    /// Replicas that the partition should have, first the one that should lead. All are members.
+    /// The replicas that the partition should have, with the preferred leader first. All are members of the cluster.
     pub placed: Vec<Replica>,
-    /// With a smaller in-sync set, no publish is acknowledged.
+    /// No publish is acknowledged while the in-sync set is smaller than this.
     pub min_in_sync: usize,
-    /// `min_in_sync` would be higher if the record was made now. The leader proposes the same set again.
+    /// Whether `min_in_sync` would be higher if the record were written now. The leader then proposes the same set again.
     pub is_outdated: bool,
 }
 
@@ -51,7 +51,7 @@ impl PartitionInfo {
 /// A change of the partition record, for the controller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Proposal {
-    /// The partition_epoch that the record must have.
+    /// The change applies only if the record still has this `partition_epoch`.
     pub if_epoch: u64,
     /// The proposer, or the replica that it hands its leadership to.
     pub leader: NodeId,
@@ -65,9 +65,9 @@ pub struct Routes {
     pub own: Replica,
     /// Epoch of the metadata.
     pub epoch: u64,
-    /// Set for a node without a cluster: the generation of all partitions, which it leads.
+    /// Set for a node without a cluster, which leads all partitions: their generation.
     alone: Option<Generation>,
-    /// `None` until the cluster has set them. Then the node's configuration applies.
+    /// `None` until the cluster has set its classes. Until then, the node's configuration applies.
     pub classes: Option<Arc<ClassSet>>,
     pub revoked: Arc<Revocations>,
     /// Ordered by node.
@@ -123,7 +123,7 @@ impl Routes {
 
     /// The records of all partitions.
     pub fn iter(&self) -> impl Iterator<Item = (PartitionId, &PartitionInfo)> {
-        self.partitions.iter().map(|(id, facts)| (*id, facts))
+        self.partitions.iter().map(|(id, info)| (*id, info))
     }
 
     /// Ids of all partitions that have a record.
@@ -131,7 +131,7 @@ impl Routes {
         self.partitions.keys().copied()
     }
 
-    /// The record of a partition. Without one, it has no leader yet.
+    /// The record of a partition. A partition without a record gets a default one, which has no leader.
     #[must_use]
     pub fn partition(&self, id: PartitionId) -> PartitionInfo {
         if let Some(generation) = self.alone {

@@ -1,15 +1,15 @@
 //! Hash index of slots that grows in small steps.
 //!
-//! A single hash table moves all its entries when it grows, and other work waits meanwhile: a third of a second
-//! for a million names. So the entries are spread over many tables, which grow and shrink one by one. Few
-//! entries are in one table, where they take fewer cache lines.
+//! A single hash table moves all its entries when it grows, which blocks other work for a third of a second with a million names.
+//! So the entries are spread over many tables that grow and shrink independently. A small index uses a single table, which takes
+//! fewer cache lines.
 
 use hashbrown::HashTable;
 
 /// Number of tables. With a million entries, growing one of them moves 4,000.
 const PARTS: usize = 256;
 
-/// Entries that one table has before they are spread.
+/// Number of entries at which the single table is split.
 const SINGLE_MAX: usize = 4096;
 
 /// Slots by hash. The owner of the slots compares and hashes the values in them.
@@ -26,7 +26,7 @@ impl Default for SlotIndex {
 }
 
 impl SlotIndex {
-    /// The table of a hash. Its highest and lowest bits are left to the table itself.
+    /// Selects the table for a hash. It uses the middle bits, because the table itself uses the highest and lowest ones.
     fn part(&self, hash: u64) -> usize {
         (hash >> 40) as usize & (self.parts.len() - 1)
     }
@@ -80,7 +80,7 @@ mod tests {
         fn agrees_with_a_set(steps in proptest::collection::vec((any::<bool>(), 0u32..600), 0..500)) {
             let hash_of = |slot: &u32| mix(u64::from(*slot));
             let (mut index, mut set) = (SlotIndex::default(), BTreeSet::new());
-            // The steps cross the number at which the entries are spread.
+            // Start close to the limit, so that the steps cause the table to be split.
             for slot in (1000..).take(SINGLE_MAX - 50) {
                 set.insert(slot);
                 index.insert(hash_of(&slot), slot, hash_of);

@@ -1,6 +1,6 @@
 //! Statistics of a shard: one table for metrics, tests and documents.
 //!
-//! The numbers belong to the shard's thread; the node publishes copies for other threads.
+//! The values belong to the shard's thread. The node publishes copies for other threads.
 
 macro_rules! stats {
     ($($(#[doc = $doc:literal])* $name:ident $metric:literal $kind:ident,)*) => {
@@ -10,7 +10,7 @@ macro_rules! stats {
         pub enum Stat { $($(#[doc = $doc])* $name,)* }
 
         impl Stat {
-            /// All of them, in the order of their indexes.
+            /// All statistics, in the order of their indexes.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
             /// Name of the metric, without prefix and without `_total`.
@@ -57,25 +57,25 @@ stats! {
     Messages "messages" Gauge,
     /// Bytes reserved for retained messages and their indexes.
     MessageBytes "message_bytes" Gauge,
-    /// Bytes reserved for the numbers of producers.
+    /// Bytes reserved for the sequence numbers of producers.
     DedupBytes "dedup_bytes" Gauge,
     /// Most work done for clients in one iteration of the event loop, in units of about 20 ns.
     TurnWorkMax "turn_work_max" Gauge,
     /// Bytes reserved for incomplete frames.
     PartialFrameBytes "partial_frame_bytes" Gauge,
-    /// Connections that the node may have.
+    /// Maximum number of connections of the node.
     ConnectionsMax "connections_max" Gauge,
-    /// Clients that the node admits in a second.
+    /// Maximum number of clients that the node admits per second.
     AdmissionsMax "admissions_max" Gauge,
-    /// Clients that wait for their admission.
+    /// Clients waiting to be admitted.
     AdmissionsWaiting "admissions_waiting" Gauge,
-    /// Groups with members, counted at each shard that has some.
+    /// Consumer groups, counted once on each shard where they have members.
     Groups "groups" Gauge,
     /// Clients that the surge control has admitted.
     Admitted "admitted" Count,
-    /// Clients that found no token in the bucket of the surge control.
+    /// Clients whose admission was delayed by the surge control.
     AdmissionsDelayed "admissions_delayed" Count,
-    /// Clients refused with a slot, in a surge or at a limit of connections.
+    /// Clients rejected with a retry-after time, during a surge or at a connection limit.
     Rejected "rejected" Count,
     /// Times that a shard has divided the partitions of a group among its members.
     GroupAssignments "group_assignments" Count,
@@ -85,11 +85,11 @@ stats! {
     WebSockets "websockets" Count,
     /// TLS handshakes with clients that were answered.
     TlsHandshakes "tls_handshakes" Count,
-    /// Those of them that resumed a session.
+    /// TLS handshakes with clients that resumed a session.
     TlsResumed "tls_resumed" Rare,
     /// Tokens accepted, at the start of a session or to renew it.
     Tokens "tokens" Count,
-    /// Requests refused because the client has no right for their topic.
+    /// Requests refused because the client has no permission for the topic.
     Forbidden "forbidden" Count,
     /// PING frames received: heartbeats of clients that ask for an answer.
     Pings "pings" Rare,
@@ -101,9 +101,9 @@ stats! {
     TurnsAwakeMax "turns_awake_max" Gauge,
     /// Commands that shards have passed to other threads.
     Commands "commands" Count,
-    /// Batches in which they were published to a ring.
+    /// Batches of commands that shards have written to rings.
     CommandBatches "command_batches" Count,
-    /// Cache lines that they have shared with those threads: of rings, doorbells and messages.
+    /// Cache lines that shards have shared with other threads for rings, doorbells and messages.
     CommandCacheLines "command_cache_lines" Count,
     /// Bytes received from clients.
     BytesIn "received_bytes" Count,
@@ -119,11 +119,11 @@ stats! {
     Delivered "delivered" Count,
     /// Publishes that exceeded their deadline.
     DeadlinePassed "deadline_passed" Count,
-    /// Idle topics removed because the limit of topics was reached.
+    /// Idle topics evicted because the topic limit was reached.
     TopicsEvicted "topics_evicted" Count,
     /// Times that the shard found the lease of its node expired.
     LeasesLost "leases_lost" Count,
-    /// Iterations after which messages for another node still waited, because earlier ones were not sent yet.
+    /// Iterations that ended with messages for another node still waiting for earlier ones to be sent.
     LinkBusy "link_busy" Count,
     /// Messages evicted because of their age.
     EvictedByAge "evicted_by_age" Rare,
@@ -155,7 +155,7 @@ stats! {
     PartialWrites "partial_writes" Rare,
     /// Commands delayed because a ring between threads was full.
     RingFull "ring_full" Rare,
-    /// Input delayed because its client had caused enough work in this iteration.
+    /// Times that the input of a client was deferred at the work limit per iteration.
     TurnFull "turn_full" Rare,
     /// Deliveries delayed because the window of the client was full.
     WindowFull "window_full" Rare,

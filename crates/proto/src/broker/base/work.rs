@@ -1,21 +1,21 @@
-//! Units of work: a measure for what clients make a shard do, where time can't be measured.
+//! Units of work: an estimate of the processor time that clients cause, since the core cannot read a clock.
 //!
-//! One unit is about 20 ns on current machines. A turn of the event loop handles input until a limit is reached;
-//! the rest waits for the next turn, see [`crate::ShardConfig::turn_work_max`]. So a client that causes
-//! expensive work delays others by a few turns at most, and its own further input by more.
+//! One unit is about 20 ns on current machines. An iteration of the event loop handles input up to a limit, and the rest waits
+//! for the next iteration; see [`crate::ShardConfig::turn_work_max`]. So a client that causes expensive work delays others by a
+//! few iterations at most, and mainly delays its own input.
 
 use std::time::Duration;
 
 /// Time that a unit takes, roughly.
 pub(crate) const UNIT: Duration = Duration::from_nanos(20);
 
-/// A frame or command: decoding, checks, the answer.
+/// Decoding, checking and answering a frame or command.
 pub(crate) const FRAME: u64 = 16;
 
 /// Storing one of the messages of a publish with keys.
 pub(crate) const MESSAGE: u64 = 32;
 
-/// One more topic log followed by a subscription, or one less.
+/// Adding a subscription to one topic log, or removing it.
 pub(crate) const SUBSCRIPTION: u64 = 8;
 
 /// A message added to the log of a filter.
@@ -38,7 +38,7 @@ pub(crate) const fn of_parsed(bytes: usize) -> u64 {
     bytes as u64 / 8
 }
 
-/// Notifying the subscribers of a topic log, or a step of similar cost for so many items.
+/// Notifying the subscribers of a topic log, or a step of similar cost for `count` items.
 pub(crate) const fn of_subscribers(count: usize) -> u64 {
     count as u64 / 4
 }
@@ -58,7 +58,7 @@ pub(crate) const fn of_bytes(bytes: usize) -> u64 {
     bytes as u64 / 256
 }
 
-/// Number of recent messages in the rings among which a copy of a body is searched. With more, it is cheaper to copy it again.
+/// How many recent messages in the rings are searched for an existing copy of a body. Beyond that, copying it again is cheaper.
 pub(crate) const fn look_back(bytes: usize) -> usize {
     1 + bytes / 1024
 }

@@ -1,5 +1,4 @@
-//! The requests of a client: those without a result, the answers and receipts that it has not got yet, and the number up to which all
-//! are done.
+//! The requests of a client: open requests, unsent answers and receipts, and the number up to which all requests are done.
 //!
 //! The tables are allocated on demand, and freed when they are empty. A client that publishes keeps them until it is idle.
 
@@ -12,7 +11,7 @@ use multibeam_wire::limits::{DEDUP_WINDOW, RECEIPT_RANGES_MAX};
 use multibeam_wire::{ErrorCode, Offset, Outcome, Position, SubscriptionId};
 use std::collections::VecDeque;
 
-/// The result of a publish whose deadline has passed. Its message may be stored.
+/// The result of a publish whose deadline has passed. The message may still have been stored.
 const LATE: PublishRefusal = PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown };
 
 /// Consecutive publishes that were stored at consecutive offsets.
@@ -29,7 +28,7 @@ pub(crate) struct Receipt {
 pub(crate) enum Answer {
     /// The client is admitted.
     Connected {
-        /// With the addresses of other nodes.
+        /// Whether the answer includes the addresses of other nodes.
         names_nodes: bool,
     },
     /// The latest token was accepted.
@@ -44,7 +43,7 @@ pub(crate) enum Answer {
         code: ErrorCode,
         outcome: Outcome,
     },
-    /// What became of the messages of a publish with keys, see [`Requests::results`].
+    /// The results of a publish with keys, see [`Requests::results`].
     Results {
         request: RequestNumber,
     },
@@ -61,7 +60,7 @@ impl Answer {
     }
 }
 
-/// The requests of a client after the last one that is done. A publish that was stored needs no answer but that.
+/// A client's requests after the last one that is done. A stored publish needs no answer other than being marked as done.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     /// All requests up to this one are done.
@@ -78,7 +77,7 @@ struct Busy {
     open: VecDeque<Request>,
     /// Credit of the publishes in `open`.
     credit: u64,
-    /// Number of keys of the publishes in `open`. Each has a result of its own.
+    /// Total number of keys of the publishes in `open`. Each key gets its own result.
     keys: usize,
     answers: VecDeque<Answer>,
     receipts: VecDeque<Receipt>,
@@ -106,7 +105,7 @@ struct Request {
 
 #[derive(Debug)]
 struct KeyResults {
-    /// Home shards that have not returned their results.
+    /// Number of home shards that have not returned their results yet.
     parts: usize,
     /// In the order of the keys.
     results: Box<[PublishResult]>,
@@ -145,7 +144,7 @@ impl Requests {
         self.len() == 0
     }
 
-    /// Whether the client has to stop reading until a request is answered.
+    /// Whether the shard has to stop reading from the client until a request is answered.
     pub(crate) fn are_full(&self, config: &ShardConfig) -> bool {
         let Some(busy) = &self.busy else { return false };
         busy.open.len() >= config.requests_in_flight_max
@@ -208,8 +207,8 @@ impl Requests {
         }
     }
 
-    /// Sets the results from one home shard, each with the index of its key. If that was the last shard, answers the publish and
-    /// returns true.
+    /// Stores the results from one home shard, each with the index of its key. If no other shard is outstanding, answers the
+    /// publish and returns true.
     pub(super) fn end_keys(
         &mut self,
         request: RequestNumber,
@@ -266,7 +265,7 @@ impl Requests {
         }
     }
 
-    /// The number up to which all requests will be done, if that is `done` and `answered` is done too.
+    /// Returns the number up to which all requests are done once `answered` is, given that all up to `done` are.
     pub(crate) fn done_with(&self, done: RequestNumber, answered: RequestNumber) -> RequestNumber {
         if done.plus(1) != answered {
             return done;
@@ -310,14 +309,14 @@ impl Requests {
         self.busy().answers.push_back(answer);
     }
 
-    /// Queues [`Answer::Authorized`] unless one is waiting. Its content is made when it is sent.
+    /// Queues [`Answer::Authorized`] unless one is queued already. Its content is built when it is sent.
     pub(crate) fn answer_token(&mut self) {
         if !self.busy().answers.contains(&Answer::Authorized) {
             self.busy().answers.push_back(Answer::Authorized);
         }
     }
 
-    /// More partitions of an answered subscription have begun.
+    /// Queues another answer for a subscription, because more of its partitions have started.
     pub(crate) fn answer_again(&mut self, subscription: SubscriptionId) {
         let answer = Answer::Subscribed { request: None, subscription };
         let is_same = |queued: &Answer| match queued {
@@ -327,7 +326,7 @@ impl Requests {
             | Answer::Refused { .. }
             | Answer::Results { .. } => false,
         };
-        // The content is made when it is sent.
+        // One queued answer is enough, because its content is built when it is sent.
         if !self.busy().answers.iter().any(is_same) {
             self.busy().answers.push_back(answer);
         }
@@ -396,7 +395,7 @@ impl Requests {
         }
     }
 
-    /// Frees the tables if they are empty. For a client that publishes, only if `found_idle`.
+    /// Frees the tables if they are empty. A client that publishes keeps them unless `found_idle` is set.
     pub(crate) fn release_memory(&mut self, found_idle: bool) {
         if (found_idle || !self.publishes) && self.busy.as_ref().is_some_and(|busy| busy.is_idle()) {
             self.busy = None;

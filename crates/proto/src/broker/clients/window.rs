@@ -1,9 +1,9 @@
 //! Flow control towards a client: the deliveries that it has not acknowledged, and the window that it has granted.
 //!
-//! Each delivery uses *credit* of the window, as much as its protocol says. Deliveries in flight are stored as *runs* of equal credit
-//! (run-length encoding). The runs of all clients of a shard share a pool, so that idle clients need no memory. If a client has too
-//! many runs, further deliveries share one mixed run, whose credit counts until all of them are acknowledged. So the credit in flight
-//! is never underestimated.
+//! Each delivery uses *credit* of the window; the protocol defines how much. Deliveries in flight are stored as *runs* of equal
+//! credit (run-length encoding). All clients of a shard share one pool of runs, so that idle clients need no memory. If a client
+//! has too many runs, further deliveries share one mixed run, whose credit counts until all of them are acknowledged. So the
+//! credit in flight is never underestimated.
 
 use crate::broker::base::numbers::DeliveryNumber;
 use crate::mutations::{self, Mutation};
@@ -23,9 +23,9 @@ struct Run {
     deliveries: u32,
     bytes: u32,
     next: u32,
-    /// Counts the runs of its client, with wrap-around.
+    /// Serial number among the runs of its client, with wrap-around.
     number: u16,
-    /// The credits differ.
+    /// Whether the deliveries have different credits.
     is_mixed: bool,
 }
 
@@ -195,7 +195,7 @@ impl Window {
         self.invariants();
     }
 
-    /// Since when an acknowledgement is outstanding.
+    /// The time since which the shard has been waiting for an acknowledgement.
     pub(crate) fn waits_since(&self) -> Option<Time> {
         if self.deliveries == 0 { None } else { Some(self.since) }
     }
@@ -243,7 +243,7 @@ mod tests {
     }
 
     proptest! {
-        /// Equal to a list of deliveries, except that mixed runs may count more bytes.
+        /// Compares the window with a plain list of deliveries. Only mixed runs may count more bytes.
         #[test]
         fn bytes_in_flight_are_never_underestimated(steps in proptest::collection::vec((0u32..3, 1u32..40, any::<bool>()), 1..400)) {
             let mut runs = Runs::default();

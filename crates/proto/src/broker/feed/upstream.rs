@@ -7,10 +7,10 @@ use multibeam_wire::link::NodeId;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 
-/// Requests to follow topic logs that one partition may have unanswered.
+/// Maximum number of unanswered follow requests per partition.
 pub(super) const FOLLOWS_MAX: usize = 256;
 
-/// A change of what is followed.
+/// A request to start or stop following a topic log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Interest {
     Follow(TopicLogId),
@@ -19,17 +19,17 @@ pub(super) enum Interest {
 
 #[derive(Debug, Default)]
 pub(super) struct Upstream {
-    /// The one that is followed.
+    /// The node that is followed.
     node: Option<NodeId>,
-    /// Earlier ones that may still send messages. None of them is followed again until these have arrived.
+    /// Previously followed nodes that may still send messages. Such a node is not chosen again until those have arrived.
     former: Vec<NodeId>,
-    /// Topic logs to request, each once. There are no more than this shard has.
+    /// Topic logs that still have to be requested. The set is bounded by the number of logs on this shard.
     to_follow: BTreeSet<TopicLogId>,
-    /// The one that was requested last.
+    /// The topic log that was requested last.
     last: TopicLogId,
     /// Topic logs that were requested.
     followed: BTreeSet<TopicLogId>,
-    /// Those of them that were removed since.
+    /// Requested topic logs that have been removed since.
     to_unfollow: VecDeque<(TopicLogId, TopicLogName)>,
     /// Requests without an answer.
     unanswered: usize,
@@ -40,7 +40,7 @@ impl Upstream {
         self.node
     }
 
-    /// Keeps the present node while it has an in-sync replica and a link. Otherwise takes another one, the leader if possible.
+    /// Keeps the current node while it has an in-sync replica and a link. Otherwise chooses another one, preferably the leader.
     /// Returns whether the node has changed.
     pub(super) fn choose(&mut self, record: &PartitionInfo, is_linked: impl Fn(NodeId) -> bool) -> bool {
         let leader = record.in_sync.iter().filter(|replica| Some(replica.node) == record.leader);
@@ -56,12 +56,12 @@ impl Upstream {
         node != before
     }
 
-    /// Nothing more comes from a node that was followed earlier.
+    /// Records that a previously followed node will send no more messages.
     pub(super) fn has_ended(&mut self, node: NodeId) {
         self.former.retain(|former| *former != node);
     }
 
-    /// Everything has to be requested anew.
+    /// Discards all requests, so that each topic log has to be requested again.
     pub(super) fn restart(&mut self) {
         self.to_follow.clear();
         self.followed.clear();
@@ -69,13 +69,13 @@ impl Upstream {
         self.unanswered = 0;
     }
 
-    /// Requests a topic log. Returns false if that is still to be sent. Without a node to follow there is nothing to send:
-    /// the next one gets all requests.
+    /// Queues a request for a topic log. Returns false if one is already waiting to be sent. Without an upstream node nothing is
+    /// queued, because all logs are requested from the next one.
     pub(super) fn follow(&mut self, id: TopicLogId) -> bool {
         self.node.is_none() || self.to_follow.insert(id)
     }
 
-    /// A proxied log was removed.
+    /// Stops following a proxied log that was removed.
     pub(super) fn unfollow(&mut self, id: TopicLogId, name: TopicLogName) {
         self.to_follow.remove(&id);
         if self.followed.remove(&id) {
@@ -87,7 +87,7 @@ impl Upstream {
         self.unanswered -= 1;
     }
 
-    /// The next change to send. The node must not have two readers with the same name from this one, so the logs to unfollow come first.
+    /// The next request to send. Unfollows come first, so that the upstream node never has two readers of one log from this node.
     pub(super) fn pop(&mut self) -> Option<Interest> {
         if let Some((id, name)) = self.to_unfollow.pop_front() {
             return Some(Interest::Unfollow(id, name));
@@ -131,7 +131,7 @@ mod tests {
         upstream
     }
 
-    /// As when clients subscribe and unsubscribe while the link is stalled.
+    /// This happens when clients subscribe and unsubscribe while the link is stalled.
     #[test]
     fn changes_that_cancel_out_are_not_kept() {
         let mut upstream = upstream();

@@ -18,7 +18,7 @@ pub(crate) struct FilterIndex {
     root: Node,
 }
 
-/// All filters with the same first segments.
+/// A node of the trie, for all filters that begin with the same segments.
 #[derive(Debug, Default)]
 struct Node {
     segments: BTreeMap<SmolStr, Node>,

@@ -1,7 +1,7 @@
 //! Messages of a topic log as encoded frames in one buffer.
 //!
 //! ```text
-//!  entries      │ 17 │ 18 │ 21 │              offset, previous offset, arrival, place
+//!  entries      │ 17 │ 18 │ 21 │              offset, previous offset, arrival, start of the frame
 //!  bytes  ░░░░░░│ frame 17 │ frame 18 │ frame 21 │
 //!        evicted ▲start                          ▲end
 //! ```
@@ -22,13 +22,13 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct IndexEntry {
     pub(crate) offset: Offset,
-    /// Offset of the previous message, or the start. In a relay log, see [`IndexEntry::link`].
+    /// Offset of the previous message, or the log start offset. In a relay log, see [`IndexEntry::link`].
     pub(crate) prev: Offset,
     /// Start of the event loop iteration that received it from the publisher.
     pub(crate) ingress: Time,
     /// Time to live after `ingress`; 0 for no limit.
     ttl_ms: u32,
-    /// Start of its frame, counted from the first frame ever, with wrap-around.
+    /// Start of the frame, in bytes since the log's first frame, with wrap-around.
     at: u32,
 }
 
@@ -38,8 +38,8 @@ impl IndexEntry {
         self.ttl_ms
     }
 
-    /// In a relay log: index of the next message in its hash chain. It takes the place of `prev`, of which each filter has
-    /// its own.
+    /// In a relay log, the index of the next message in the hash chain. It is stored in `prev`, which a relay log does not need
+    /// because each filter has its own.
     pub(crate) fn link(&self) -> u64 {
         self.prev.0
     }
@@ -92,7 +92,7 @@ impl Frames {
         if self.is_empty() { None } else { Some(self.last.offset) }
     }
 
-    /// Number of messages up to `offset`.
+    /// Number of messages at or before `offset`.
     pub(crate) fn passed(&self, offset: Offset) -> usize {
         self.entries.partition_point(|entry| entry.offset <= offset)
     }
@@ -127,7 +127,7 @@ impl Frames {
         self.entry(at + 1).map_or(self.bytes.len(), |next| self.byte_index(next.at))
     }
 
-    /// Lengths of the frame at `at` and of those behind it, until there is a gap or an expired message.
+    /// Lengths of the frames from `at` on, up to the first gap or expired message.
     pub(crate) fn chain(&self, at: usize, now: Time) -> impl Iterator<Item = usize> {
         let (mut entry, mut later) = (self.entry(at), self.entries.range(self.len().min(at + 1)..));
         std::iter::from_fn(move || {
@@ -167,7 +167,7 @@ impl Frames {
         used + frame_bytes <= self.bytes.capacity() && self.entries.len() < self.entries.capacity()
     }
 
-    /// Prefetches where the next message is added, and the entries that are evicted for it.
+    /// Prefetches the memory for the next message, and the entries that will be evicted for it.
     #[inline]
     pub(crate) fn prefetch_push(&self) {
         let last_bytes = self.bytes.len().saturating_sub(self.byte_index(self.last.at));

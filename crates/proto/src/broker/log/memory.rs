@@ -1,9 +1,8 @@
-//! Memory of topic logs: a guaranteed share per class, and the largest logs of each.
+//! Memory accounting for topic logs: decides which log has to free memory when the budget is used up.
 //!
-//! Each class has a pool, and the logs of filters have one. All pools are guaranteed the same share of the
-//! budget, and may use what others leave. When the budget is used up, the pool that exceeds its share most has
-//! to give memory back, and in it the largest log. So a flood of messages evicts its own topic's history, not
-//! that of others.
+//! Each class has a pool, and there is one more for the logs of filters. All pools are guaranteed an equal share of the budget,
+//! and may use what the others do not. When the budget is used up, the largest log of the pool that most exceeds its share frees
+//! memory. So a flood of messages evicts the history of its own topic, not that of others.
 
 use crate::broker::base::LogSlot;
 use crate::class::ClassId;
@@ -27,7 +26,7 @@ pub(crate) struct Pools {
     bytes: usize,
 }
 
-/// Sizes within a factor of two are one size class, so that few messages move a log to another.
+/// Sizes within a factor of two share a size class, so that an append rarely moves a log to another one.
 fn size_class(bytes: usize) -> u8 {
     (usize::BITS - bytes.leading_zeros()) as u8
 }
@@ -38,7 +37,7 @@ impl Pools {
         self.bytes
     }
 
-    /// The memory of the log in `slot` has changed.
+    /// Records that the memory of the log in `slot` has changed.
     pub(crate) fn resized(&mut self, pool: PoolId, slot: LogSlot, before: usize, after: usize) {
         if before == after {
             return;
@@ -75,8 +74,8 @@ impl Pools {
         log.map(|(_, slot)| *slot)
     }
 
-    /// Whether a log of this pool with `memory` bytes is about as large as those that give memory back first. A log
-    /// that has just given back half of its memory is, so that it does not grow again at once.
+    /// Whether a log of this pool with `memory` bytes is about as large as the logs that have to free memory first. This includes
+    /// a log that has just freed half of its memory, so that it does not grow again at once.
     pub(crate) fn is_largest(&self, pool: PoolId, memory: usize) -> bool {
         if mutations::on(Mutation::ClassShareIgnored) || mutations::on(Mutation::FloodEvictsOthers) {
             return false;

@@ -1,7 +1,7 @@
 //! Reads topic logs for subscriptions: the next output after a cursor, and the frames of messages.
 //!
-//! The log of a filter refers to messages in other logs. If one was evicted there, subscribers get a gap at its
-//! place. Frames for a filter are encoded for its first subscriber and copied for the others.
+//! The log of a filter refers to messages in other logs. If a message was evicted there, subscribers get a gap instead. Frames
+//! for a filter are encoded for its first subscriber and copied for the others.
 
 use super::Logs;
 use crate::broker::base::LogSlot;
@@ -13,7 +13,7 @@ use crate::time::Time;
 use multibeam_wire::{Delivery, Position};
 
 impl Logs {
-    /// The log that has the message at `place` of the log of a filter, and its index there.
+    /// For the match at a relative index of a filter's log: the log that stores the message, and its index there.
     fn stored(&self, filter: &TopicLog, relative: usize) -> Option<(&TopicLog, u64)> {
         let matched = filter.matched(relative)?;
         let is_same = self.table.used(matched.log.slot) == Some(matched.log.generation);
@@ -77,7 +77,7 @@ impl Logs {
         Some((entry, Delivery { channel: topic_log.channel, prev: matched.prev, topic, ..delivery }))
     }
 
-    /// What the reader at `at` of a log gets next. Passes over a filter's messages that were evicted.
+    /// What the reader at `at` of a log gets next. Evicted messages of a filter are skipped.
     pub(crate) fn next_sent(&mut self, slot: LogSlot, at: usize) -> Option<NextSent> {
         loop {
             let topic_log = &self[slot];
@@ -108,7 +108,7 @@ impl Logs {
     }
 }
 
-/// Frames of consecutive messages of one filter. For the log of a topic, its functions return the stored frames.
+/// Cache of encoded frames for consecutive messages of one filter. For the log of a topic, its methods return the stored frames.
 #[derive(Debug, Default)]
 pub(crate) struct FilterFrames {
     topic_log: TopicLogId,
@@ -117,7 +117,7 @@ pub(crate) struct FilterFrames {
     frames: Frames,
 }
 
-/// Length of the frames after which they are encoded anew from the message that is wanted.
+/// Once the cache has this many bytes, it is cleared, and encoding starts again at the requested message.
 const FILTER_FRAMES_BYTES_MAX: usize = 64 * 1024;
 
 impl FilterFrames {
@@ -155,7 +155,7 @@ impl FilterFrames {
         self.frames.frame_len(relative)
     }
 
-    /// The frames of a log, and the place among them of the one at `index`.
+    /// The frames of a log, and the relative index among them of the message at `index`.
     #[inline]
     pub(crate) fn frames<'a>(&'a self, topic_log: &'a TopicLog, index: u64) -> (&'a Frames, usize) {
         topic_log.frames().map_or_else(

@@ -1,7 +1,7 @@
 //! Relay log: the messages of a partition that another shard or node sends for the filters of this shard.
 //!
-//! A message comes once for each filter that matches it, and filters that lag behind are at different messages. So the log is
-//! in the order of arrival, and hash chains find a message by its offset.
+//! A message arrives once for each filter that matches it, and lagging filters are at different offsets. So the log is in order
+//! of arrival, and hash chains find a message by its offset.
 //!
 //! ```text
 //!  chains   [ 0 ][ 1 ]──────────────────────┐     newest message of each chain
@@ -10,7 +10,7 @@
 //!                   ▲──────┘▲─────────────┘       link to the one before it
 //! ```
 //!
-//! A chain ends at its first evicted message, so an eviction changes nothing here.
+//! A chain ends at its first evicted message, so evictions do not have to update the chains.
 
 use super::Logs;
 use super::retention::add;
@@ -21,21 +21,20 @@ use crate::mutations::{self, Mutation};
 use multibeam_random::mix;
 use multibeam_wire::Offset;
 
-/// Retained at least: one filter that matches many messages must not evict those of another before its subscribers have
-/// got them.
+/// Minimum retention, so that a filter with many matches does not evict the messages of another filter before they are delivered.
 const RETAIN_MIN: Retention = Retention { messages: 256, bytes: 64 << 10, age: None };
 
-/// Messages per chain at which the number of chains doubles. So the chains take at most a byte per message.
+/// Average chain length at which the number of chains doubles. The chains then take at most one byte per message.
 const CHAIN_MESSAGES: usize = 16;
 
-/// The link behind the oldest message of a chain.
+/// The link of the oldest message of a chain.
 const END: u64 = u64::MAX;
 
 #[derive(Debug)]
 pub(super) struct Relay {
     /// Slot of the log.
     pub(super) slot: LogSlot,
-    /// Filters that refer to it.
+    /// Number of filters that refer to the log.
     pub(super) filters: usize,
     /// Index of the newest message of each chain. The length is a power of two.
     chains: Vec<u64>,
@@ -46,7 +45,7 @@ impl Relay {
         Self { slot, filters: 1, chains: vec![END; RETAIN_MIN.messages as usize / CHAIN_MESSAGES] }
     }
 
-    /// Each filter may refer to as many messages as a topic retains, up to the most that a topic can have.
+    /// Retention of the relay log: that of one topic for each filter, up to the maximum retention of a topic.
     fn retention(&self, of_topic: &Retention) -> Retention {
         let filters = u32::try_from(self.filters).unwrap_or(u32::MAX);
         Retention {
@@ -78,7 +77,7 @@ impl Relay {
     /// Puts the next message of the log at the start of its chain, and returns its link.
     fn link(&mut self, log: &TopicLog, hash: u64) -> u64 {
         if log.len() > CHAIN_MESSAGES * self.chains.len() {
-            // Each chain becomes the older part of two, so no message has to be hashed again.
+            // Each chain is split into two that share its existing messages, so no message has to be hashed again.
             self.chains.extend_from_within(..);
         }
         let chain = self.chain(hash);
@@ -86,8 +85,8 @@ impl Relay {
     }
 }
 
-/// Whether later messages take half of what the log retains. Then a filter that gets the message now could lose it before
-/// its subscribers have read it.
+/// Whether newer messages fill half of the log's retention. If so, a filter that gets the message now could lose it before its
+/// subscribers have read it.
 fn is_near_eviction(log: &TopicLog, index: u64, retain: &Retention) -> bool {
     let later = log.relative_index(index) + 1..log.len();
     let bytes = log.frames().map_or(0, |frames| frames.slice(later.clone()).len());
@@ -95,20 +94,20 @@ fn is_near_eviction(log: &TopicLog, index: u64, retain: &Retention) -> bool {
 }
 
 impl Logs {
-    /// Appends a relayed message to the log of a filter. The relay log stores it if it is new there, and renews it if it
-    /// is near its eviction.
+    /// Appends a relayed message to the log of a filter. The relay log stores the message if it does not have it yet, or if its
+    /// copy is about to be evicted.
     pub(crate) fn append_relayed(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
         let partition = self[slot].partition;
         let relay_slot = self.relays[&partition].slot;
         let (generation, offset) = (arrival.position.generation, arrival.position.offset);
         if self[relay_slot].generation() != generation {
-            // Offsets begin anew.
+            // Offsets restart in a new generation.
             self.restart(relay_slot, generation);
         }
         let relay = self.relays.get_mut(&partition).zip(self.table.at(relay_slot));
         let (relay, log) = relay.expect("a filter keeps the relay log of its partition");
         let retain = relay.retention(&self.classes.class(partition.class).retain_of_filter());
-        // Publishers can choose which offsets a filter matches.
+        // The hash is keyed, because publishers can choose which offsets a filter matches.
         let hash = mix(offset.0 ^ self.secret);
         let known = relay.find(log, offset, hash).filter(|index| !is_near_eviction(log, *index, &retain));
         let index = known.unwrap_or(log.next_index());
@@ -120,7 +119,7 @@ impl Logs {
         self.append_match(slot, Match { offset, prev: arrival.prev, log: self.id(relay_slot), index });
     }
 
-    /// A message that is stored twice among the recent ones of a relay log. For checks, so it does not use the chains.
+    /// Finds a recent message that a relay log stores twice. This is for invariant checks, so it does not rely on the chains.
     pub(crate) fn stored_twice(&self) -> Option<(PartitionId, Offset)> {
         self.relays.iter().find_map(|(partition, relay)| {
             let log = self.at(relay.slot)?;
@@ -142,7 +141,7 @@ mod tests {
     use multibeam_wire::{Generation, Position};
     use std::sync::Arc;
 
-    /// A table, and the slots of its filters.
+    /// Creates logs with `count` filters, and returns the slots of the filters too.
     fn with_filters(count: u32) -> (Logs, Vec<u32>) {
         let mut logs = Logs::new(1, Arc::default(), 1 << 30);
         let open = |number| {

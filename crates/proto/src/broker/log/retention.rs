@@ -16,7 +16,7 @@ const TICK_US: u64 = 100_000;
 const FRAME_OVERHEAD_MAX: usize = 4 + 5 + 1 + 10 + 10 + 10 + 3;
 
 impl Logs {
-    /// The pool that a log's memory counts for: that of its class, or that of all filters.
+    /// The pool that a log's memory is charged to: that of its class, or the one for all filters.
     pub(super) fn pool(topic_log: &TopicLog) -> PoolId {
         (!topic_log.filter).then_some(topic_log.partition.class)
     }
@@ -29,8 +29,8 @@ impl Logs {
         });
     }
 
-    /// At the memory budget, one of the largest logs does not grow: it evicts its own messages and uses their
-    /// space. So logs of similar size do not take memory from each other all the time.
+    /// When the memory budget is used up, a log that is among the largest evicts its own messages instead of growing. This keeps
+    /// logs of similar size from constantly taking memory from each other.
     pub(super) fn ensure_capacity(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
         let topic_log = &self[slot];
         let bytes = arrival.entry.body.len()
@@ -62,8 +62,8 @@ impl Logs {
         });
     }
 
-    /// Changes the messages of a log, and counts its memory and messages. `change` returns how many messages
-    /// were evicted, after `added` ones were added.
+    /// Applies `change` to a log, and updates the totals of memory and messages. `change` adds `added` messages, and returns the
+    /// number that it evicted.
     pub(super) fn change(
         &mut self,
         slot: LogSlot,
@@ -157,10 +157,10 @@ fn stored(topic_log: &TopicLog) -> usize {
     topic_log.frames().map_or(0, |frames| frames.len())
 }
 
-/// Adds a message, and evicts others beyond the limits. Returns how many.
+/// Adds a message, and evicts older ones that exceed the limits. Returns the number of evicted messages.
 pub(super) fn add(topic_log: &mut TopicLog, retain: &Retention, append: impl FnOnce(&mut TopicLog)) -> usize {
     let mut evicted = 0;
-    // Before the message is added: one more than the limit would double the memory of the index.
+    // Evict first, because one message above the limit would double the memory of the index.
     while topic_log.len() >= retain.messages as usize && topic_log.evict() {
         evicted += 1;
     }

@@ -1,11 +1,11 @@
 //! Search for the history of new filters: finds the retained messages that they match.
 //!
-//! A pass compares all topics of the shard with the filters that wait, in steps, so that neither many filters nor many
-//! topics or messages delay other work. Filters that are opened during a pass, or for which it has no memory, wait for the
-//! next one. What is published meanwhile is added to a filter's log as usual.
+//! A *pass* compares all topics of the shard with the waiting filters. It runs in small steps, so that many filters, topics or
+//! messages do not delay other work. Filters that are opened during a pass, or that exceed its memory limit, wait for the next
+//! pass. Messages published meanwhile are added to a filter's log as usual.
 //!
-//! Every other pass is for *large* filters: those that match many messages. So these delay the others by one pass.
-//! Within each kind, clients take turns.
+//! Every second pass is for *large* filters, which match many messages, so they delay the other filters by one pass at most.
+//! Within each kind, clients are served round-robin.
 
 use super::Logs;
 use super::filters::FilterIndex;
@@ -17,18 +17,18 @@ use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use std::collections::{BTreeMap, VecDeque};
 
-/// A pass takes as many filters as fit this memory if each matches all the messages that it may keep, and at least one.
+/// Memory limit of a pass, assuming that each filter matches as many messages as it may keep. A pass has at least one filter.
 const PASS_BYTES_MAX: usize = 64 << 20;
 
-/// A filter is large if the search for it looks at more messages.
+/// A filter is large if its search examines more messages than this.
 const SMALL_MAX: u64 = 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct Search {
-    /// New filters, whose clients become known before the next step, and the last message of the partition when they were
-    /// opened.
+    /// New filters, each with the last offset of its partition when it was opened. They are queued by client in the next step,
+    /// when their clients are known.
     opened: Vec<(TopicLogId, Offset)>,
-    /// Filters for the next pass. In all of these queues, some may have been removed since.
+    /// Filters for the next pass. Any of these queues may contain filters that have been removed.
     waiting: RoundRobin<(TopicLogId, Offset)>,
     /// Large filters for the next pass that takes them.
     large: RoundRobin<(TopicLogId, Offset)>,
@@ -36,25 +36,25 @@ pub(super) struct Search {
     takes_large: bool,
     /// Filters of this pass by slot.
     pass: BTreeMap<LogSlot, Found>,
-    /// The same, to find those that match a topic. May have some that were removed.
+    /// Index of the filters of this pass, to find those that match a topic. It may contain removed filters.
     index: FilterIndex,
     /// The next slot to look at.
     next: LogSlot,
-    /// The topic before it, and the filters that match it and have not got its messages yet.
+    /// The current topic, and the matching filters that have not been given its messages yet.
     topic: TopicLogId,
     matching: Vec<LogSlot>,
 }
 
 #[derive(Debug)]
 struct Found {
-    /// Later messages reach the filter's log by themselves.
+    /// The search ends at this offset. Later messages are added to the filter's log when they are committed.
     last: Offset,
     /// How many messages the search has looked at.
     looked: u64,
     matches: Vec<Match>,
     /// Messages up to here may be missing.
     lost: Offset,
-    /// Enough messages are known that are newer than this one.
+    /// Messages up to this offset are not needed, because enough newer ones were found.
     surplus: Offset,
 }
 
@@ -69,21 +69,21 @@ impl Found {
         }
         let (length, capacity) = (self.matches.len(), self.matches.capacity());
         if length + count > capacity {
-            // Twice as much as before, but no more than can be needed.
+            // Double the capacity, up to the most that can be needed.
             self.matches.reserve_exact((2 * capacity).min(2 * matches_max).max(length + count) - length);
         }
         if topic_log.len() == 0 {
             self.lost = self.lost.max(topic_log.first_prev().offset.min(self.last));
         }
-        // The message before the one looked at last, as that one says.
+        // The `prev` of the message that was examined last.
         let mut before = None;
         let mut looked = 0;
-        // Newest first: once enough are known, most topics have none that is newer.
+        // Go from newest to oldest. Once enough matches are found, most topics have no newer message and end the loop at once.
         for index in (first..end).rev() {
             looked += 1;
             let (Some(offset), Some(prev)) = (topic_log.offset(index), topic_log.prev(index)) else { break };
             if offset <= self.last {
-                // The log of a replica that was away lacks messages in the middle too.
+                // A replica that was disconnected for a while may also lack messages in the middle of a log.
                 self.lose(before.filter(|before| *before != offset));
                 if offset <= self.surplus {
                     before = None;
@@ -97,7 +97,7 @@ impl Found {
         looked
     }
 
-    /// A message is missing, and maybe those before it.
+    /// Records that a message is missing, and possibly earlier ones too.
     fn lose(&mut self, missing: Option<Offset>) {
         self.lost = self.lost.max(missing.unwrap_or_default().min(self.last));
     }
@@ -132,20 +132,21 @@ impl Logs {
             || !self.search.large.is_empty()
     }
 
-    /// The client whose turn a filter takes. Those of other shards have their turns there: here each filter has its own.
+    /// The client whose round-robin share a filter uses. A filter that only other shards read counts as a client of its own,
+    /// because those shards schedule their clients themselves.
     fn client_of(&self, filter: LogSlot) -> u32 {
         let subscribers = self.at(filter).map(|topic_log| &topic_log.subscribers);
         subscribers.and_then(|subscribers| subscribers.first()).map_or(1 << 31 | filter, |first| first.client)
     }
 
-    /// A client has left.
+    /// Removes a client that has left from the round-robin queues.
     pub(crate) fn remove_client(&mut self, client: ClientSlot) {
         self.search.waiting.remove_client(client);
         self.search.large.remove_client(client);
     }
 
-    /// Continues the search until it has looked at `step` topics and messages. Does not stop within a topic log. Appends
-    /// the filters whose history is known now to `finished`, and returns at how many it has looked.
+    /// Continues the search until it has examined `step` topics and messages, but does not stop within a topic log. Appends the
+    /// filters whose search is complete to `finished`. Returns the number of topics and messages examined.
     pub(crate) fn search(&mut self, step: u32, finished: &mut Vec<LogSlot>) -> u64 {
         for (id, last) in std::mem::take(&mut self.search.opened) {
             self.search.waiting.push(self.client_of(id.slot), (id, last));
@@ -198,7 +199,7 @@ impl Logs {
         self.slot(id).and_then(|slot| self.at(slot)).is_some_and(|filter| filter.is_searched)
     }
 
-    /// How many of the waiting filters the next pass searches for.
+    /// Number of waiting filters that the next pass will take.
     fn next_pass(&self) -> usize {
         let Search { waiting, large, takes_large, .. } = &self.search;
         let (filters, found_max) =
@@ -226,7 +227,7 @@ impl Logs {
             }
             return 0;
         };
-        // Either may have been removed since.
+        // The topic or the filter may have been removed in the meantime.
         let topic = self.search.topic;
         let Some(topic_log) = self.slot(topic).and_then(|slot| self.table.at(slot)) else { return 0 };
         let matches_max = self.matches_max(topic_log.partition.class);
@@ -242,14 +243,14 @@ impl Logs {
         looked
     }
 
-    /// Puts the history of a filter before what was published since.
+    /// Inserts the history that was found for a filter before the messages published during the search.
     fn found(&mut self, slot: LogSlot, mut found: Found) {
         let partition = self[slot].partition;
         let (evicted_to, matches_max) =
             (self.evicted_to(partition, self[slot].generation()), self.matches_max(partition.class));
         let topic_log = &mut self[slot];
         if topic_log.first_prev().offset > found.last {
-            // More was published since than the log of the filter holds.
+            // More messages were published during the search than the filter's log can hold.
             (found.matches, found.lost) = (Vec::new(), topic_log.first_prev().offset);
         }
         found.lost = found.lost.max(evicted_to.min(found.last));

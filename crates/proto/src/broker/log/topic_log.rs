@@ -11,8 +11,8 @@
 //!                         ▲cursor of a session
 //! ```
 //!
-//! The log of a topic has the messages themselves. The log of a filter only refers to messages in other logs,
-//! so that a message is stored once, whatever number of filters match it.
+//! The log of a topic stores the messages. The log of a filter only refers to messages in other logs, so that a message is stored
+//! once, however many filters match it.
 
 use crate::broker::base::entry::Entry;
 use crate::broker::base::{ClientSlot, SubIndex};
@@ -40,8 +40,8 @@ pub struct TopicLogName {
 }
 
 impl TopicLogName {
-    /// Whether the partition belongs to the topic or filter. If not, it may do so by the classes of another thread, which are
-    /// newer or older.
+    /// Whether the topic or filter maps to this partition. The name may come from a thread with newer or older classes, for which
+    /// the answer is different.
     pub(crate) fn is_placed(&self, classes: &crate::class::ClassSet) -> bool {
         if self.filter {
             classes.partitions_with_unicast(&self.text).any(|partition| partition == self.partition)
@@ -63,7 +63,7 @@ pub struct TopicLogState {
     pub head_prev: Offset,
     /// Up to here whole topics were evicted, so that it is unknown whether there were messages.
     pub uncertain_to: Offset,
-    /// No message after this position was ever delivered. `None` if the home shard can't know, as another node leads.
+    /// No message after this position was ever delivered. `None` if the home shard cannot know, because another node leads.
     pub newest: Option<Position>,
 }
 
@@ -79,11 +79,11 @@ pub(crate) struct SubscriberRef {
 pub(crate) enum Reader {
     /// Another shard of this node.
     Shard(ShardId),
-    /// The home shard on another node, by a number that this shard gives to its link.
+    /// The home shard on another node, identified by the number that this shard has assigned to the link.
     Node(u16),
 }
 
-/// How far a reader has got in a topic log.
+/// The progress of a reader in a topic log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReaderCursor {
     pub(crate) reader: Reader,
@@ -119,11 +119,11 @@ pub(crate) enum Source {
     Upstream,
 }
 
-/// A message that a filter matches, stored in the log of its topic, or of its partition's relayed messages.
+/// A reference to a message that a filter matches. The message is in the log of its topic, or in its partition's relay log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Match {
     pub(crate) offset: Offset,
-    /// Offset of the previous message that the filter matched. Higher if messages between were lost.
+    /// Offset of the previous message that the filter matched, or a higher one if messages in between were lost.
     pub(crate) prev: Offset,
     /// The log that has the message, and its index there.
     pub(crate) log: TopicLogId,
@@ -131,7 +131,7 @@ pub(crate) struct Match {
 }
 
 impl Match {
-    /// A message that no log has, as after an eviction.
+    /// A match whose message is in no log, for example after an eviction.
     pub(crate) fn missing(offset: Offset, prev: Offset) -> Self {
         Self { offset, prev, log: TopicLogId::default(), index: 0 }
     }
@@ -143,7 +143,7 @@ const KEPT_BYTES: usize = 1024;
 /// Bytes of a match.
 pub(crate) const MATCH_BYTES: usize = size_of::<Match>();
 
-/// Messages of a log. An empty one has no memory.
+/// The messages of a log. An empty log allocates no memory.
 #[derive(Debug)]
 enum Messages {
     None,
@@ -158,7 +158,7 @@ enum Messages {
 pub(crate) struct Item {
     pub(crate) offset: Offset,
     pub(crate) prev: Offset,
-    /// Its time to live is over.
+    /// Its time to live has passed.
     pub(crate) is_expired: bool,
     /// A filter matched it, and the log of its topic has evicted it.
     pub(crate) is_evicted: bool,
@@ -169,7 +169,7 @@ pub(crate) struct Item {
 pub(crate) struct TopicLog {
     /// Topic name or filter; up to 23 bytes are stored inline.
     pub(crate) text: SmolStr,
-    /// Channel in its stored frames, used by its subscribers if possible.
+    /// The channel id in the stored frames. Subscribers use the same id if possible.
     pub(crate) channel: ChannelId,
     pub(crate) partition: PartitionId,
     pub(crate) home: ShardId,
@@ -184,13 +184,13 @@ pub(crate) struct TopicLog {
     pub(crate) subscribers: SmallVec<[SubscriberRef; 2]>,
     #[allow(clippy::box_collection, reason = "most topic logs have none; a box takes one word")]
     readers: Option<Box<Vec<ReaderCursor>>>,
-    /// Time of last use, counted in uses of the table, for the eviction of idle topic logs.
+    /// The value of the shard's use counter when the log was last used. It decides which idle log is evicted first.
     pub(crate) used: u64,
-    /// When its first messages expire, in ticks of the table; 0 if it is not scheduled.
+    /// The tick at which its first messages expire, or 0 if no expiry is scheduled.
     pub(crate) expires: u32,
     generation: Generation,
     start: Offset,
-    /// Up to here the history was forgotten, so that a gap may cover no message.
+    /// Whole topics were evicted up to here, so a reported gap may not contain any message.
     uncertain_to: Offset,
     head: Offset,
     head_prev: Offset,
@@ -289,7 +289,7 @@ impl TopicLog {
         self.begin_after(lost);
     }
 
-    /// Up to here messages may be missing: the begin of the generation, or later.
+    /// The position up to which messages may be missing. It is at least the start of the generation.
     pub(crate) const fn lost(&self) -> Position {
         Position { generation: self.generation, offset: self.uncertain_to }
     }
@@ -336,17 +336,17 @@ impl TopicLog {
     pub(crate) fn set_matches(&mut self, mut matches: VecDeque<Match>, lost: Offset, uncertain_to: Offset) {
         debug_assert!(self.is_searched, "subscriptions read {}", self.text);
         if matches.back().is_some_and(|last| last.offset < lost) {
-            // Only a later message could tell subscriptions about a loss after the last one.
+            // Subscriptions detect a loss only from a later message, and there is none.
             matches.clear();
         }
         let mut last = Offset(0);
         for matched in &mut matches {
-            // A message may have been lost in each space between others.
+            // Messages may have been lost between any two matches.
             matched.prev = last.max(lost.min(Offset(matched.offset.0 - 1)));
             last = matched.offset;
         }
         self.start = matches.front().map_or(lost, |first| first.prev);
-        // Not the last message of the partition: a subscription that waits for the head would wait forever.
+        // The head must not be the last message of the partition, or a subscription that waits for it would wait forever.
         self.head = last.max(lost);
         self.head_prev = matches.back().map_or(self.head, |last| last.prev);
         self.uncertain_to = uncertain_to;
@@ -356,7 +356,7 @@ impl TopicLog {
         self.invariants();
     }
 
-    /// Adds a message to a relay log, regardless of its order, with its [`IndexEntry::link`].
+    /// Adds a message to a relay log, which is not ordered by offset, and sets its [`IndexEntry::link`].
     pub(crate) fn store_relayed(&mut self, arrival: &Arrival<'_>, link: u64) {
         self.store(arrival);
         if let Messages::Stored(frames) = &mut self.messages {
@@ -396,7 +396,7 @@ impl TopicLog {
         last.unwrap_or(self.start)
     }
 
-    /// The last message here, or the start.
+    /// The position of the last message in this log, or the log start offset if it is empty.
     pub(crate) fn last(&self) -> Position {
         self.position(self.last_offset())
     }
@@ -417,14 +417,14 @@ impl TopicLog {
         true
     }
 
-    /// Whether it has more than one message and more than so many bytes. Those of a filter's messages count for their
-    /// logs.
+    /// Whether the log has more than one message and more than `bytes` of frames. The messages of a filter count only for the
+    /// logs that store them.
     pub(crate) fn exceeds(&self, bytes: u32) -> bool {
         self.frames().is_some_and(|frames| frames.len() > 1 && frames.frame_bytes() > bytes as usize)
     }
 
-    /// Gives memory back: what is unused if that is a quarter or more, else that of the older half of its
-    /// messages. Returns how many were evicted.
+    /// Frees the unused memory if that is at least a quarter, and otherwise evicts the older half of the messages. Returns the
+    /// number of evicted messages.
     pub(crate) fn give_back(&mut self) -> usize {
         let memory = self.memory();
         self.shrink();
@@ -439,7 +439,7 @@ impl TopicLog {
         evicted
     }
 
-    /// Frees unused memory if it is most of the whole.
+    /// Frees the unused memory if most of the memory is unused.
     pub(crate) fn tidy(&mut self) {
         if self.len() == 0 || (self.memory() > KEPT_BYTES && 4 * self.memory_used() < self.memory()) {
             self.shrink();
@@ -481,7 +481,7 @@ impl TopicLog {
         if let Messages::Stored(frames) = &self.messages { Some(frames) } else { None }
     }
 
-    /// The match at `place`.
+    /// The match at a relative index, see [`TopicLog::relative_index`].
     pub(crate) fn matched(&self, relative: usize) -> Option<&Match> {
         if let Messages::Matched(matches) = &self.messages { matches.get(relative) } else { None }
     }
@@ -537,7 +537,7 @@ impl TopicLog {
         self.first_index + passed as u64
     }
 
-    /// IndexEntry number of the message at `index`, or of the first message left.
+    /// Converts an index to one relative to the oldest retained message. The result is 0 for an evicted message.
     pub(crate) fn relative_index(&self, index: u64) -> usize {
         (index.max(self.first_index) - self.first_index) as usize
     }
@@ -633,13 +633,13 @@ impl TopicLog {
         TopicLogName { text: self.text.clone(), partition: self.partition, filter: self.filter }
     }
 
-    /// What a reader gets next; `None` if it has everything.
+    /// What a reader gets next, or `None` if it has caught up.
     pub(crate) fn next_sent(&self, reader: &ReaderCursor) -> Option<NextSent> {
         if reader.sent < self.lost() {
             return Some(NextSent::Lost(self.lost()));
         }
         let mut index = reader.next_index.max(self.first_index);
-        // It may have got messages from the log of another replica.
+        // The reader may already have got this message from another replica.
         if self.offset(index).is_some_and(|offset| self.position(offset) <= reader.sent)
             && !mutations::on(Mutation::OldMessagePassedOn)
         {
@@ -652,7 +652,7 @@ impl TopicLog {
         (reader.sent < self.last()).then_some(NextSent::Lost(self.last()))
     }
 
-    /// The reader at `at` gets `next`. Returns whether more messages wait for it.
+    /// Records that `next` was sent to the reader at `at`. Returns whether more messages wait for it.
     pub(crate) fn sent(&mut self, at: usize, next: NextSent) -> bool {
         let (sent, next_index) = match next {
             NextSent::Lost(to) => (to, self.readers()[at].next_index.max(self.first_index)),
@@ -667,12 +667,12 @@ impl TopicLog {
         has_more
     }
 
-    /// The reader at `at` can't get the message at `index`: the log of its topic has evicted it.
+    /// Makes the reader at `at` skip the message at `index`, which was evicted from the log of its topic.
     pub(crate) fn passed_over(&mut self, at: usize, index: u64) {
         self.readers_mut()[at].next_index = index + 1;
     }
 
-    /// The reader at `at` has everything.
+    /// Records that the reader at `at` has caught up.
     pub(crate) fn caught_up(&mut self, at: usize) {
         let next_index = self.next_index();
         let reader = &mut self.readers_mut()[at];
@@ -689,7 +689,7 @@ impl TopicLog {
         self.subscribers.is_empty() && self.readers().is_empty()
     }
 
-    /// The message at `place` of a log that stores messages.
+    /// The message at a relative index, in a log that stores messages.
     pub(crate) fn item(&self, relative: usize, now: Time) -> Option<Item> {
         let IndexEntry { offset, prev, .. } = *self.frames()?.entry(relative)?;
         let is_expired = self.is_expired(relative, now);
@@ -702,8 +702,8 @@ impl TopicLog {
         })
     }
 
-    /// Next output for a subscription at `cursor`, whose next message has `index`. `item` returns the messages
-    /// by place.
+    /// Next output for a subscription at `cursor`, whose next message has `index`. `item` returns the message at a relative
+    /// index.
     pub(crate) fn next_step(
         &self,
         cursor: Position,
@@ -711,7 +711,7 @@ impl TopicLog {
         item: impl Fn(usize) -> Option<Item>,
     ) -> Option<NextStep> {
         let mut at = self.relative_index(index);
-        // A topic log that is filled from its home shard can get messages before the cursor.
+        // A copy that is being filled from its home shard can receive messages that are before the cursor.
         while let Some(passed) = item(at)
             && self.position(passed.offset) <= cursor
         {

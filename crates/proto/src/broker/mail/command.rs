@@ -5,13 +5,14 @@
 //! * *request with a reserved reply slot*: [`Command::Publish`], [`Command::Follow`], [`Command::Probe`],
 //!   [`Command::SendToPeer`], [`Command::FromPeer`], [`Command::Routes`], [`Command::BorrowAdmission`].
 //!   The sender has reserved the slot for the reply.
-//! * *cursor with credit*: [`Command::Append`], [`Command::Lost`]. Sent while the ring has space. Otherwise the follower's
-//!   cursor in the home shard's log waits; if messages are evicted meanwhile, the `prev` of the next message
-//!   shows it.
+//! * *cursor with credit*: [`Command::Append`], [`Command::Lost`]. These are sent while the ring has capacity. Otherwise the
+//!   reader's cursor stays where it is in the home shard's log. If messages are evicted meanwhile, the reader detects the gap
+//!   from the `prev` of the next message.
 //! * *latest value*: [`Command::Unfollow`], [`Command::Reachable`], [`Command::PublishedLate`], [`Command::PeerLink`],
 //!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::SpareCapacity`],
-//!   [`Command::SettingsChanged`], [`Command::Query`], [`Command::QueryResult`], [`Command::Stop`]. Kept as state of the sender until the ring has space.
-//!   [`Command::UseShareOf`] needs no state: the next [`Command::Append`] shows that it is still due.
+//!   [`Command::SettingsChanged`], [`Command::Query`], [`Command::QueryResult`], [`Command::Stop`]. The sender keeps these
+//!   until the ring has capacity.
+//!   [`Command::UseShareOf`] is not kept, because the next [`Command::Append`] shows that it still has to be sent.
 
 use super::query::{Query, QueryResult};
 use crate::broker::base::ClientSlot;
@@ -37,69 +38,69 @@ pub enum Command {
     /// Home shard → shard: result of a publish. The request is returned with its results, so that its memory
     /// can be reused.
     Published(Box<PublishRequest>),
-    /// Home shard → shard: no leader can take a publish for now. Frees its reply slot, which publishes to other partitions
-    /// may need. The result follows as [`Command::PublishedLate`].
+    /// Home shard → shard: no leader can accept the publish at the moment. This frees its reply slot for publishes to other
+    /// partitions. The result follows as [`Command::PublishedLate`].
     PublishWaits,
     /// Home shard → shard: result of a publish after [`Command::PublishWaits`].
     PublishedLate(Box<PublishRequest>),
-    /// Shard → home shard: follow a topic log. Answered by [`Command::Followed`], then by an
-    /// [`Command::Append`] for each retained and each new message. For a topic log that is already followed
-    /// it only returns the state.
+    /// Shard → home shard: become a reader of a topic log. Answered by [`Command::Followed`], then by an [`Command::Append`] for
+    /// each retained and each new message. If the shard is a reader already, it only gets the state of the log.
     Follow {
-        /// Topic log of the follower.
+        /// The reader's copy of the topic log.
         topic_log: TopicLogId,
         name: TopicLogName,
-        /// Slot of the first subscriber's session. Clients take turns when the ring is full.
+        /// The client of the first subscriber. When the ring is full, clients are served round-robin.
         client: ClientSlot,
     },
     /// Home shard → shard: answer to [`Command::Follow`].
     Followed {
-        /// Topic log of the follower.
+        /// The reader's copy of the topic log.
         topic_log: TopicLogId,
-        /// Whether it is that of a filter.
+        /// Whether the topic log belongs to a filter.
         filter: bool,
         result: Result<TopicLogState, ErrorCode>,
     },
-    /// Home shard → shard: the next message of a followed topic log. For several filters that match a message
-    /// the commands follow each other and share it.
+    /// Home shard → shard: the next message of a followed topic log. If several filters match a message, their commands are
+    /// consecutive and share one entry.
     Append {
-        /// Topic log of the follower.
+        /// The reader's copy of the topic log.
         topic_log: TopicLogId,
         position: Position,
         /// Offset of the previous message in the topic log, or the log start offset.
         prev: Offset,
         entry: Arc<Entry>,
-        /// When the home shard has sent it.
+        /// When the home shard sent the command.
         sent_at: Time,
-        /// The client for whose turn the message had to wait, if the ring was that full.
+        /// If the message had to wait for a full ring, the client whose round-robin share it used.
         waited_for: Option<ClientSlot>,
     },
-    /// Shard → home shard: a followed topic log uses the turns of this client from now on.
+    /// Shard → home shard: from now on, a followed topic log uses this client's round-robin share of the ring.
     UseShareOf {
-        /// Topic log of the follower.
+        /// The reader's copy of the topic log.
         topic_log: TopicLogId,
         name: TopicLogName,
         client: ClientSlot,
     },
     /// Home shard → shard: a followed topic log has lost all messages up to that position, or begins a new generation.
     Lost {
-        /// Topic log of the follower.
+        /// The reader's copy of the topic log.
         topic_log: TopicLogId,
         to: Position,
     },
     /// Shard → home shard: stop following a topic log.
     Unfollow {
-        /// Topic log of the follower.
+        /// The reader's copy of the topic log.
         topic_log: TopicLogId,
         name: TopicLogName,
     },
-    /// Home shard → shard: topic logs of the partition can be followed again. Sent after [`Command::Followed`] with
-    /// `OFFLINE`: no node that has the partition could be reached. So requests for it hold no reply slots meanwhile.
+    /// Home shard → shard: topic logs of the partition can be followed again. It comes after a [`Command::Followed`] with
+    /// `OFFLINE`, which is sent when no replica can be reached, so that waiting requests do not hold reply slots.
     Reachable { partition: PartitionId },
-    /// Shard → shard: returning clients have piled up at the sender, which asks for a token of the surge control. Answered
-    /// by [`Command::LentAdmission`].
+    /// Shard → shard: the sender has a backlog of returning clients and asks to borrow an admission token. Answered by
+    /// [`Command::LentAdmission`].
     BorrowAdmission,
-    /// Shard → shard: from when the lent token may be used; `None` if the sender needs its tokens for returning clients.
+    /// Shard → shard: the time from which the token may be used, or `None` if the sender needs its tokens for its returning
+    /// clients.
     LentAdmission(Option<Time>),
     /// Shard → link thread: messages for a node. Answered by [`Command::SentToPeer`]. Messages of a shard are sent
     /// in order.
@@ -113,16 +114,16 @@ pub enum Command {
     /// Shard → link thread: the messages were handled. Returned so that the memory can be reused, with the same
     /// `peer`.
     HandledFromPeer(Box<PeerMessages>),
-    /// Link thread → shard: the link to a node is up, in place of any earlier one, or down. In order with
+    /// Link thread → shard: the link to a node is up and replaces any earlier one, or it is down. This command is ordered with
     /// [`Command::FromPeer`].
     PeerLink {
         peer: Replica,
-        /// Number of the link; `None`: there is none.
+        /// Number of the link, or `None` if it is down.
         link: Option<u64>,
     },
     /// Runtime → shard: the newest cluster metadata. Answered by [`Command::RoutesApplied`].
     Routes(Arc<Routes>),
-    /// Shard → runtime: the shard acts by the metadata of this epoch now.
+    /// Shard → runtime: the shard has applied the metadata of this epoch.
     RoutesApplied { epoch: u64 },
     /// Shard → runtime: changes of partition records that leaders propose.
     Propose(Box<[(PartitionId, Proposal)]>),
@@ -137,21 +138,21 @@ pub enum Command {
     Probed { id: u64 },
     /// Runtime → shard: whether all present and new clients are redirected.
     Redirect(Redirect),
-    /// Runtime → shard: ask so many clients to use one of these nodes, because this one has more than its share.
+    /// Runtime → shard: ask this many clients to move to one of these nodes, because this node has more than its share.
     Balance { clients: u32, to: Arc<[SmolStr]> },
-    /// Runtime → shard: the other nodes that have room for clients.
+    /// Runtime → shard: the other nodes that have capacity for more clients.
     SpareCapacity(SpareCapacity),
     /// Runtime → shard: wakes the event loop, which reads the new settings and calls [`crate::Shard::configure`].
     SettingsChanged,
-    /// Runtime → shard: a question with its number.
+    /// Runtime → shard: a query and its id.
     Query(u64, Arc<Query>),
-    /// Shard → runtime: the answer to the question of that number.
+    /// Shard → runtime: the result of the query with this id.
     QueryResult(u64, Box<QueryResult>),
     /// Runtime → shard: stop accepting clients, send BYE to all, then exit.
     Stop,
 }
 
-/// Other nodes that have room: the address of each, and the clients per second that this node may send there.
+/// Other nodes with spare capacity: the address of each, and how many clients per second this node may redirect to it.
 pub type SpareCapacity = Arc<[(SmolStr, u32)]>;
 
 /// Whether a node asks all its clients to use another one, and why.
@@ -172,7 +173,7 @@ pub enum Redirect {
 }
 
 impl Command {
-    /// Cache lines outside of the ring that its receiver reads or writes. Only messages are counted.
+    /// Number of cache lines outside of the ring that the receiver reads or writes. Only commands that carry messages count.
     #[must_use]
     pub fn cache_lines(&self) -> usize {
         let lines = |blocks: &[usize]| blocks.iter().map(|bytes| bytes.div_ceil(CACHE_LINE_BYTES)).sum();
@@ -249,17 +250,16 @@ impl Command {
 pub struct PeerMessages {
     /// The other node, in its present incarnation.
     pub peer: Replica,
-    /// Number of the link. Those of an earlier link are neither sent nor handled.
+    /// Number of the link. Messages for an earlier link are neither sent nor handled.
     pub link: u64,
-    /// Whole messages, each behind a [`PEER_PREFIX_BYTES`] prefix: how many bytes follow the prefix, and
-    /// [`PartitionId::number`].
+    /// Complete messages. Each has a prefix of [`PEER_PREFIX_BYTES`] with its length and its [`PartitionId::number`].
     pub bytes: Vec<u8>,
 }
 
 /// Bytes before each message: two 32-bit numbers, big-endian.
 pub const PEER_PREFIX_BYTES: usize = 8;
 
-/// Most bytes of one message between home shards, without its prefix.
+/// Maximum size of one message between home shards, without its prefix.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 2 << 20;
 
 /// A publish on its way to the home shard of its partition, or of the partitions of its keys.
@@ -273,7 +273,7 @@ pub struct PublishRequest {
     /// Keys with partitions on this home shard, each with its index in the publish.
     pub keys: Vec<(usize, String)>,
     pub producer: ProducerId,
-    /// The producer's number of the message; with keys, of the message for the first key.
+    /// The producer's sequence number of the message. With keys, it is that of the message for the first key.
     pub number: u64,
     /// Set on a retry: generation of the first attempt.
     pub retry_of: Option<Generation>,
@@ -281,9 +281,9 @@ pub struct PublishRequest {
     pub ttl_ms: u32,
     /// At most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes. The home shard may take it, and leave another buffer here.
     pub body: Vec<u8>,
-    /// When the shard of the publisher has read it; `None` for the admin server.
+    /// When the publisher's shard read the request. `None` for the admin server.
     pub accepted_at: Option<Time>,
-    /// Results, filled by the home shard: one per key, or one.
+    /// The results, filled in by the home shard: one per key, or a single one for a publish without keys.
     pub results: SmallVec<[Result<Stored, PublishRefusal>; 1]>,
 }
 
@@ -292,7 +292,7 @@ pub struct PublishRequest {
 pub struct Stored {
     pub partition: PartitionId,
     pub position: Position,
-    /// In-sync replicas that have it.
+    /// Number of in-sync replicas that have the message.
     pub replicas: u8,
 }
 
@@ -308,7 +308,8 @@ pub struct PublishRefusal {
 }
 
 impl PublishRefusal {
-    /// The refusal of a publish that this attempt has not stored. An earlier attempt may have.
+    /// A refusal for an attempt that stored nothing. For a retry the outcome is unknown, as an earlier attempt may have
+    /// succeeded.
     pub(crate) const fn of_attempt(code: ErrorCode, is_retry: bool) -> Self {
         Self { code, outcome: if is_retry { Outcome::Unknown } else { Outcome::NotStored } }
     }

@@ -4,7 +4,7 @@
 //!  length u32 │ partition u32 │ time of the sender, message (postcard)
 //! ```
 //!
-//! Clocks of nodes differ, so times are sent relative to that of the sender.
+//! The clocks of nodes differ, so the receiver interprets all times relative to the sender's time.
 
 use super::command::PEER_PREFIX_BYTES;
 use super::replica_message::{ReceivedEntry, ReplicaMessage};
@@ -20,20 +20,20 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PeerMessage<E = Arc<Entry>> {
     Replica(ReplicaMessage<E>),
-    /// To the node of the leader: a publish of one of the sender's clients. They are sent in order.
+    /// To the leader's node: a publish from one of the sender's clients. Publishes are forwarded in order.
     Publish(ForwardedPublish<E>),
     /// The result of a publish.
     Published {
         number: u64,
         result: ForwardResult,
     },
-    /// To a node with a replica: topic logs that the sender follows from now on, or no longer.
+    /// To a node with a replica: the topic logs that the sender starts or stops following.
     Follow(Vec<FollowChange>),
     /// The sender follows no topic log of the partition any more.
     UnfollowAll,
-    /// Answer to [`PeerMessage::UnfollowAll`]: nothing follows for those topic logs.
+    /// Answer to [`PeerMessage::UnfollowAll`]: no more messages will be sent for those topic logs.
     Unfollowed,
-    /// The state of a topic log, or the number of an error code. The messages behind it follow.
+    /// The state of a topic log, or an error code. The messages after the requested position are sent next.
     Followed {
         topic_log: TopicLogId,
         result: Result<TopicLogState, u16>,
@@ -41,11 +41,12 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     /// The next message of topic logs that the receiver follows.
     Delivered {
         position: Position,
-        /// Each topic log, and the message before it there.
+        /// The topic logs that get the message, each with the offset of its previous message.
         to: Vec<(TopicLogId, Offset)>,
         entry: E,
     },
-    /// A followed topic log was removed, as its topic may have another partition. The receiver has to follow it again.
+    /// A followed topic log was removed because its topic may have moved to another partition. The receiver has to follow it
+    /// again.
     Ended {
         topic_log: TopicLogId,
     },
@@ -63,13 +64,13 @@ pub(crate) struct FollowChange {
     /// Topic name or filter.
     pub(crate) text: String,
     pub(crate) filter: bool,
-    /// The sender has everything up to here. `None` if it does not follow any longer.
+    /// The sender has all messages up to this position. `None` if it stops following the log.
     pub(crate) after: Option<Position>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ForwardedPublish<E = Arc<Entry>> {
-    /// Number of the publish at the sender.
+    /// The sender's id for this publish, which is returned with the result.
     pub(crate) number: u64,
     /// Set if an earlier attempt may have been stored: generation of the first one.
     pub(crate) retry_of: Option<Generation>,
@@ -78,12 +79,12 @@ pub(crate) struct ForwardedPublish<E = Arc<Entry>> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ForwardResult {
-    /// With the number of in-sync replicas.
+    /// The position of the message, and the number of in-sync replicas.
     Stored(Position, u8),
     Refused {
         /// Number of the error code.
         code: u16,
-        /// It was not stored and will not be.
+        /// Whether it is certain that the message was not stored and never will be.
         is_not_stored: bool,
     },
     /// The receiver does not lead the partition.
@@ -120,7 +121,7 @@ impl PeerMessage {
         out[start + 4..start + PEER_PREFIX_BYTES].copy_from_slice(&partition.number().to_be_bytes());
     }
 
-    /// Decodes the message behind a prefix, with times of this node's clock.
+    /// Decodes a message without its prefix, and converts its times to this node's clock.
     pub(crate) fn decode(bytes: &[u8], now: Time, pool: &mut EntryPool) -> Option<Self> {
         let Incoming { now: theirs, message } = postcard::from_bytes(bytes).ok()?;
         let mut entry = |received: ReceivedEntry<'_>| {
@@ -152,7 +153,7 @@ impl PeerMessage {
     }
 }
 
-/// The first message in `bytes`: its partition number, and its bytes without the prefix. The rest follows.
+/// Splits off the first message. Returns its partition number, its bytes without the prefix, and the remaining bytes.
 pub(crate) fn split_first(bytes: &[u8]) -> Option<(u32, &[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let (partition, rest) = rest.split_first_chunk::<4>()?;

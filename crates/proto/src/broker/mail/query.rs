@@ -16,20 +16,20 @@ use std::num::NonZeroU32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Query {
-    /// Whether a message of this shard reaches a subscription of this shard.
+    /// Tests whether a message published on this shard reaches a subscription on this shard.
     Probe,
-    /// The subscribers of a topic by its name. At most `listed` of them are named.
+    /// Counts the subscribers of a topic by its name, and lists at most `listed` of them.
     Presence {
         topic: SmolStr,
         listed: usize,
     },
-    /// What became of the `last` messages of a topic for a client.
+    /// Finds out what happened to the `last` messages of a topic for one client.
     Why {
         client: ClientName,
         topic: SmolStr,
         last: usize,
     },
-    /// The stations of a message. Its sends need its topic, which an earlier answer tells.
+    /// The trace events of a message. Sends are only found with `topic`, which the result of an earlier query provides.
     Message {
         partition: PartitionId,
         position: Position,
@@ -40,7 +40,7 @@ pub enum Query {
     Connections(ConnectionFilter),
 }
 
-/// The answer of a shard, or of several.
+/// The result from one shard, or the merged results from several.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum QueryResult {
     Probe(Probed),
@@ -50,7 +50,7 @@ pub enum QueryResult {
     },
     Why(Report),
     Message(MessageReport),
-    /// `bytes_sent` begins anew with each link.
+    /// `bytes_sent` restarts at zero with each new link.
     Load {
         latencies: LatencyReport,
         bytes_sent: BTreeMap<NodeId, u64>,
@@ -59,18 +59,18 @@ pub enum QueryResult {
 }
 
 impl Query {
-    /// Whether other nodes may ask it.
+    /// Whether other nodes may send this query.
     #[must_use]
     pub const fn is_for_all_nodes(&self) -> bool {
         matches!(self, Self::Presence { .. } | Self::Why { .. } | Self::Message { .. })
     }
 }
 
-/// Result of a probe, worst last.
+/// Result of a probe, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Probed {
     Delivered,
-    /// The cluster has no topics for nodes yet, as during an update.
+    /// The cluster has no class for internal topics yet, as during an upgrade.
     Unavailable,
     NotThroughOthers,
     NotThroughOwn,
@@ -78,7 +78,7 @@ pub enum Probed {
 }
 
 impl QueryResult {
-    /// Adds the answer of another shard or node to `question`.
+    /// Merges the result of `query` from another shard or node into this one.
     pub fn merge(&mut self, other: Self, query: &Query) {
         match (self, other, query) {
             (Self::Probe(own), Self::Probe(other), _) => *own = other.max(*own),
@@ -106,24 +106,24 @@ impl QueryResult {
     }
 }
 
-/// The kernel's number of a socket, which is unique among the last four billion.
+/// The kernel's id of a socket, which is unique among the last four billion sockets.
 pub type SocketId = NonZeroU32;
 
 /// Conditions that a connection has to meet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ConnectionFilter {
-    /// In ascending order.
+    /// Sorted in ascending order.
     pub sockets: Option<Vec<SocketId>>,
     pub client: Option<ClientName>,
-    /// A topic that it subscribes to, by name or filter.
+    /// A topic that the connection subscribes to, by name or by filter.
     pub topic: Option<SmolStr>,
-    /// Connections to describe.
+    /// Maximum number of connections to list in detail.
     pub listed: usize,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ConnectionList {
-    /// All that meet the conditions.
+    /// The sockets of all connections that meet the conditions.
     pub sockets: Vec<SocketId>,
     pub listed: Vec<ConnectionRow>,
 }
@@ -131,13 +131,13 @@ pub struct ConnectionList {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ConnectionRow {
     pub socket: SocketId,
-    /// As in WELCOME.
+    /// The session id that was sent in WELCOME.
     pub session: u64,
     /// `None` before the handshake.
     pub client: Option<ClientInfo>,
     pub subscriptions: u32,
     pub unacknowledged_bytes: u32,
-    /// Messages wait because unacknowledged ones fill its window.
+    /// Whether deliveries wait because the client's window is full.
     pub is_blocked: bool,
 }
 
@@ -151,7 +151,7 @@ pub struct Subscriber {
 }
 
 impl Subscriber {
-    /// Its form in the stream and in the HTTP API.
+    /// The JSON form that presence events and the HTTP API use.
     #[must_use]
     pub fn to_json(&self) -> Value {
         json!({ "id": format!("{:016x}", self.id), "client": self.client.to_string(), "sub": self.subject })

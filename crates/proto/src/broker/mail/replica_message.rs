@@ -1,14 +1,14 @@
 //! Messages between the replicas of a partition.
 //!
-//! They are ordered: those that a replica has not read when its link ends are lost, and none of them is read
-//! after a message of the next link.
+//! Messages arrive in order. Those that a replica has not read when the link ends are lost, so a message of an old link is never
+//! read after one of the next link.
 
 use crate::broker::base::entry::Entry;
 use crate::time::Time;
 use multibeam_wire::{Generation, Offset, ProducerId};
 use std::sync::Arc;
 
-/// An entry in the buffer in which it arrived.
+/// An entry that borrows from the receive buffer.
 #[derive(Debug, serde::Deserialize)]
 pub(crate) struct ReceivedEntry<'a> {
     pub(crate) producer: ProducerId,
@@ -19,41 +19,41 @@ pub(crate) struct ReceivedEntry<'a> {
     pub(crate) body: &'a [u8],
 }
 
-/// A retained message of the committed state.
+/// A retained message in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Retained<E = Arc<Entry>> {
     pub offset: Offset,
-    /// The message before it in its topic. Those between were evicted.
+    /// Offset of the previous message of its topic, which may have been evicted.
     pub prev: Offset,
-    /// Without the number of its producer.
+    /// The message, without its producer's sequence number.
     pub entry: E,
 }
 
-/// A part of the committed state of a partition, for a replica that misses it: what came after `from`.
+/// A chunk of a snapshot, for a replica that is catching up: the committed state of the partition after `from`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct SnapshotChunk<E = Arc<Entry>> {
     pub from: Offset,
-    /// The replica has everything up to here afterwards.
+    /// After applying the chunk, the replica has everything up to this offset.
     pub to: Offset,
-    /// By ascending offset.
+    /// Sorted by offset.
     pub retained: Vec<Retained<E>>,
-    /// Logs without retained messages, and the last one of each.
+    /// Topics without retained messages, each with the offset of its last message.
     pub emptied: Vec<(String, Offset)>,
-    /// Up to here topics were forgotten.
+    /// Highest head of the topics that were evicted as a whole.
     pub evicted_to: Offset,
-    /// Numbers of producers, also those of evicted messages, by ascending offset.
+    /// Sequence numbers of producers, including those of evicted messages, sorted by offset.
     pub numbers: Vec<(ProducerId, u64, Offset)>,
-    /// Producers were forgotten, with their numbers.
+    /// Whether producers were evicted from the deduplication table, so that `numbers` is incomplete.
     pub has_evicted_producers: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum ReplicaMessage<E = Arc<Entry>> {
-    /// Leader → replica outside of the in-sync set: how much does it have?
+    /// Leader → replica outside of the in-sync set: asks for its commit offset. Answered by `Have`.
     Ask { generation: Generation, leader_epoch: u64 },
     /// Replica → leader: it has everything of that generation up to `commit`.
     Have { generation: Generation, commit: Offset },
-    /// Leader → replica: committed state that it misses. Answered by HAVE.
+    /// Leader → replica: a snapshot chunk with committed state that the replica lacks. Answered by `Have`.
     Snapshot { generation: Generation, leader_epoch: u64, chunk: SnapshotChunk<E> },
     /// Leader → replica: all entries after `commit`. They replace what the replica has there.
     Open { generation: Generation, leader_epoch: u64, commit: Offset, entries: Vec<E> },
@@ -66,7 +66,7 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
 }
 
 impl<E> ReplicaMessage<E> {
-    /// The same message with other entries.
+    /// Converts each entry of the message with `entry`.
     pub(crate) fn with_entries<F>(self, mut entry: impl FnMut(E) -> F) -> ReplicaMessage<F> {
         match self {
             Self::Ask { generation, leader_epoch } => ReplicaMessage::Ask { generation, leader_epoch },

@@ -1,9 +1,8 @@
 //! Ring quotas: how many commands this shard may still send to each other thread in this iteration.
 //!
-//! A command is only built after a place in the ring, and for a request also a reply slot, was reserved here.
-//! Without one the work waits at its source: a socket is not read, a cursor does not move. Requests of
-//! sessions and appends to followers compete for a ring. While a request waits, appends leave it the last
-//! place, so that neither starves.
+//! Before a command is built, a slot in the ring is reserved here, and for a request also a reply slot. If none is free, the work
+//! waits at its source: a socket is not read, or a cursor does not advance. Client requests and appends to readers compete for
+//! the same ring. While a request waits, appends leave the last slot to it, so that neither starves.
 
 use crate::ids::ShardId;
 
@@ -16,13 +15,13 @@ pub(crate) struct RingQuotas {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Quota {
-    /// Free places for commands.
+    /// Free slots in the ring.
     commands: usize,
-    /// Requests without a reply.
+    /// Requests that have not been answered yet.
     pending_replies: usize,
-    /// Work waits for a free place. Waiting for a reply slot needs no flag: each reply resumes such work.
+    /// Whether work waits for a free slot in the ring. Waiting for a reply slot needs no flag, as each reply resumes such work.
     wanted: bool,
-    /// A request is among the waiting work.
+    /// Whether the waiting work includes a request.
     request_waits: bool,
 }
 
@@ -32,7 +31,7 @@ impl RingQuotas {
         Self { to: vec![Quota::default(); threads], replies_max }
     }
 
-    /// Sets the free places towards `to`. Returns whether waiting work should be tried again.
+    /// Sets the number of free slots in the ring to `to`. Returns whether waiting work should be retried.
     pub(crate) fn set(&mut self, to: ShardId, commands: usize) -> bool {
         let quota = &mut self.to[usize::from(to.0)];
         quota.commands = commands;
@@ -56,7 +55,7 @@ impl RingQuotas {
         quota.wanted |= wait && quota.pending_replies < replies_max;
     }
 
-    /// Reserves a place for a command without reply. False: wait.
+    /// Reserves a slot for a command that has no reply. Returns false if the caller has to wait.
     pub(crate) fn take(&mut self, to: ShardId) -> bool {
         let replies_max = self.replies_max;
         let quota = &mut self.to[usize::from(to.0)];
@@ -69,7 +68,7 @@ impl RingQuotas {
         true
     }
 
-    /// Reserves a place before all other waiting work. False: wait.
+    /// As [`RingQuotas::take`], but may also use the slot that is kept for a waiting request.
     pub(crate) fn take_first(&mut self, to: ShardId) -> bool {
         let quota = &mut self.to[usize::from(to.0)];
         if quota.commands == 0 {
@@ -80,7 +79,7 @@ impl RingQuotas {
         true
     }
 
-    /// Reserves a place for a request and the slot for its reply. False: wait.
+    /// Reserves a slot for a request and one for its reply. Returns false if the caller has to wait.
     pub(crate) fn take_request(&mut self, to: ShardId) -> bool {
         if self.requests(to) == 0 {
             self.requests_wait(to, true);
@@ -99,7 +98,7 @@ impl RingQuotas {
         quota.pending_replies -= 1;
     }
 
-    /// A reply from `from` was received.
+    /// Frees a reply slot when a reply from `from` arrives.
     pub(crate) fn replied(&mut self, from: ShardId) {
         let quota = &mut self.to[usize::from(from.0)];
         assert!(quota.pending_replies > 0, "unexpected reply from {from:?}");
@@ -113,13 +112,13 @@ impl RingQuotas {
         );
     }
 
-    /// Whether work waits until the ring to `to` has a free place.
+    /// Whether work waits for a free slot in the ring to `to`.
     pub(crate) fn wants_ring(&self, to: ShardId) -> bool {
         let quota = &self.to[usize::from(to.0)];
         quota.wanted && quota.commands == 0
     }
 
-    /// Whether work waits although there is a free place, which was kept for a request.
+    /// Whether work waits although a slot is free, because that slot was kept for a request.
     pub(crate) fn wants_turn(&self, to: ShardId) -> bool {
         let quota = &self.to[usize::from(to.0)];
         quota.wanted && quota.commands > 0

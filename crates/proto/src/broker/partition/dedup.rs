@@ -1,13 +1,11 @@
-//! Deduplication: recognises retried publishes by the numbers of their producer.
+//! Deduplication: recognises retried publishes by their producer and sequence number.
 //!
-//! Producers number their messages upwards. For each producer and partition the shard remembers the last
-//! [`DEDUP_WINDOW`] stored numbers with their offsets. A higher number is new, and a remembered one was stored
-//! before. Any other number of the window was passed by a later one, and will never be stored, because the
-//! order of a producer's messages is that of its numbers. A hash of the content shows whether a producer has used
-//! a number again for another message.
+//! Producers give their messages increasing sequence numbers. For each producer and partition, the shard remembers the last
+//! [`DEDUP_WINDOW`] stored sequence numbers with their offsets. A higher number is new, and a remembered one is a duplicate. Any
+//! other number within the window was overtaken by a later one and will never be stored, because a producer's messages must stay
+//! in order. A hash of the content detects a producer that reuses a number for a different message.
 //!
-//! All producers share one memory budget. At the limit, those that have not stored anything for longest are
-//! forgotten.
+//! All producers share one memory budget. At the limit, the least recently used producers are evicted.
 
 use crate::broker::base::slot_index::SlotIndex;
 use crate::class::PartitionId;
@@ -18,11 +16,11 @@ use multibeam_wire::{Offset, ProducerId};
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 
-/// A partition since it last began without messages.
+/// Identifies a partition since its last reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct History {
     pub(crate) partition: PartitionId,
-    /// Generations that began while this process runs. Numbers of the earlier ones are found no more.
+    /// Number of generations that have begun since this process started. Lookups do not find entries of earlier generations.
     pub(crate) resets: u16,
 }
 
@@ -33,60 +31,60 @@ pub(crate) enum Verdict {
     Fresh,
     /// The message is stored at this offset.
     Stored(Offset),
-    /// Another message is stored under this number.
+    /// A different message is stored with this sequence number.
     Reused,
-    /// Not stored, and a later number is: it can't be stored any more.
+    /// The message is not stored and never will be, because a later sequence number is stored.
     Passed,
-    /// Unknown: outside of the window.
+    /// The sequence number is older than the window, so it is unknown whether the message was stored.
     Expired,
 }
 
-/// Recent numbers of producers.
+/// The recent sequence numbers of all producers.
 #[derive(Debug)]
 pub(crate) struct Producers {
     index: SlotIndex,
     /// Key of the hash, secret because clients choose their ids.
     secret: u64,
     recent: Vec<Recent>,
-    /// The record that was found last. Each publish needs that of its producer twice.
+    /// The record that was found last, cached because each publish looks up its producer twice.
     found: Cell<usize>,
-    /// Ends of the list by time of the last stored message.
+    /// The two ends of the LRU list.
     oldest: usize,
     newest: usize,
     bytes: usize,
     bytes_max: usize,
-    /// Where a producer was evicted. There an unknown one may have stored messages before.
+    /// Partitions from which a producer was evicted. In these, an unknown producer may have stored messages before.
     evicted_from: BTreeSet<History>,
 }
 
-/// A producer in a partition, linked into a list by time of its last stored message.
+/// A producer in one partition. It is linked into the LRU list, which is ordered by the time of the last stored message.
 #[derive(Debug)]
 struct Recent {
     producer: ProducerId,
     history: History,
-    /// All numbers that the producer ever stored in the partition are remembered.
+    /// Whether `stored` has all sequence numbers that the producer ever stored in the partition.
     is_complete: bool,
     /// The highest stored number. Kept here because most lookups need nothing else, which saves a cache miss.
     last: u64,
-    /// By number and offset, both ascending.
+    /// Sorted by sequence number, and so also by offset.
     stored: VecDeque<Numbered>,
     older: usize,
     newer: usize,
 }
 
-/// A stored number.
+/// The sequence number of a stored message.
 #[derive(Clone, Copy, Debug)]
 struct Numbered {
     number: u64,
     offset: Offset,
-    /// [`crate::broker::partition::replication::Entry::content`] of its message. `None` if this replica has never had the message.
+    /// [`crate::broker::partition::replication::Entry::content`] of the message, or `None` if this replica never had it.
     content: Option<u32>,
 }
 
-/// Bytes of a producer without its numbers: its record and index entry.
+/// Bytes per producer for its record and index entry, without its sequence numbers.
 pub(crate) const PRODUCER_BYTES: usize = size_of::<Recent>() + size_of::<u32>() + 1;
 
-/// Bytes of one remembered number.
+/// Bytes per remembered sequence number.
 pub(crate) const NUMBER_BYTES: usize = size_of::<Numbered>();
 
 const NONE: usize = usize::MAX;
@@ -164,7 +162,7 @@ impl Producers {
         }
     }
 
-    /// Remembers a number that was stored.
+    /// Remembers the sequence number of a stored message.
     pub(crate) fn stored(
         &mut self,
         history: History,
@@ -180,7 +178,7 @@ impl Producers {
         self.use_now(at);
         let recent = &mut self.recent[at];
         if !recent.stored.is_empty() && number <= recent.last {
-            // The leader had forgotten the producer, and took an earlier number for a new one.
+            // The leader had evicted the producer, and so accepted an earlier sequence number as new.
             recent.stored.clear();
             recent.is_complete = false;
         }
@@ -203,7 +201,7 @@ impl Producers {
         self.recent.len()
     }
 
-    /// Numbers that were stored after `after` and up to `to`, in any order.
+    /// The sequence numbers of messages stored after `after` and up to `to`, in any order.
     pub(crate) fn numbers_between(
         &self,
         history: History,
@@ -219,12 +217,12 @@ impl Producers {
         numbers
     }
 
-    /// Whether numbers of forgotten producers are unknown.
+    /// Whether producers of this partition were evicted, so that their sequence numbers are unknown.
     pub(crate) fn has_evicted(&self, history: History) -> bool {
         self.evicted_from.contains(&history)
     }
 
-    /// Another replica has forgotten producers.
+    /// Records that another replica has evicted producers of this partition.
     pub(crate) fn mark_evicted(&mut self, history: History) {
         self.evicted_from.insert(history);
     }
@@ -248,7 +246,7 @@ impl Producers {
         let at = self.oldest;
         self.unlink(at);
         self.remove_from_index(at);
-        // The last record takes the free place.
+        // The last record moves into the freed slot.
         let end = self.recent.len() - 1;
         if at != end {
             let Recent { older, newer, .. } = self.recent[end];
@@ -259,7 +257,7 @@ impl Producers {
                 None => self.oldest = at,
             }
             match self.recent.get_mut(newer) {
-                Some(behind) => behind.older = at,
+                Some(next) => next.older = at,
                 None => self.newest = at,
             }
         }
@@ -302,7 +300,7 @@ impl Producers {
             None => self.oldest = newer,
         }
         match self.recent.get_mut(newer) {
-            Some(behind) => behind.older = older,
+            Some(next) => next.older = older,
             None => self.newest = older,
         }
     }
@@ -338,7 +336,7 @@ mod tests {
         Producers::new(1, 1 << 20)
     }
 
-    /// It has forgotten the producer, and another replica has not.
+    /// This happens when the leader has evicted the producer and another replica has not.
     #[test]
     fn leader_may_store_an_earlier_number() {
         let history = History { partition: PartitionId::default(), resets: 0 };

@@ -1,7 +1,7 @@
 //! Replication of one partition: the state machine of a replica, which may be the leader.
 //!
-//! It owns the *tail*, the entries that are not committed yet, and decides when they are. The committed state
-//! (topic logs, deduplication) belongs to the home shard, which applies what [`Replication::poll_commit`] returns.
+//! It owns the *tail*, the entries that are not committed yet, and decides when to commit them. The committed state (topic logs
+//! and deduplication) belongs to the home shard, which applies what [`Replication::poll_commit`] returns.
 //!
 //! ```text
 //!           leader                                          other replicas
@@ -38,7 +38,7 @@ use std::sync::Arc;
 /// A change of the committed state, for the home shard to apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Committed {
-    /// A new generation begins: discard all messages, numbers of producers and floors.
+    /// A new generation begins: discard all messages, sequence numbers and log start offsets.
     Reset(Generation),
     Snapshot(SnapshotChunk),
     Entry(Offset, Arc<Entry>),
@@ -49,18 +49,18 @@ pub enum Committed {
 pub struct Replication {
     own: Replica,
     generation: Generation,
-    /// Highest leader_epoch accepted from any leader. Survives a new generation.
+    /// Highest `leader_epoch` accepted from any leader. It is kept when a new generation begins.
     accepted_epoch: u64,
     /// Everything up to here is committed and applied.
     applied: Offset,
-    /// What the leader said is committed; at most the end of the tail.
+    /// The leader's commit offset, limited to the end of this replica's tail.
     commit: Offset,
     /// Entries after `applied`.
     tail: VecDeque<Arc<Entry>>,
     tail_bytes: usize,
     /// Changes to apply before further entries.
     changes: VecDeque<Committed>,
-    /// The leader whose OPEN was applied on its present link, and which therefore may send ENTRIES.
+    /// The leader that may send ENTRIES, because its OPEN was applied on the current link.
     source: Option<NodeId>,
     /// The latest answer to each node, until it is sent.
     answers: Vec<(NodeId, ReplicaMessage)>,
@@ -125,23 +125,23 @@ impl Replication {
         Offset(self.applied.0 + self.tail.len() as u64)
     }
 
-    /// The metadata has changed.
-    pub fn update(&mut self, facts: PartitionInfo, now: Time) {
-        let in_sync = facts.in_sync.contains(&self.own);
-        let leads = facts.leader == Some(self.own.node)
+    /// Applies new cluster metadata.
+    pub fn update(&mut self, info: PartitionInfo, now: Time) {
+        let in_sync = info.in_sync.contains(&self.own);
+        let leads = info.leader == Some(self.own.node)
             && in_sync
-            && facts.generation >= self.generation
-            && (facts.leader_epoch >= self.accepted_epoch || mutations::on(Mutation::LeadsBelowAccepted));
+            && info.generation >= self.generation
+            && (info.leader_epoch >= self.accepted_epoch || mutations::on(Mutation::LeadsBelowAccepted));
         if !leads {
             self.leader = None;
             return;
         }
-        if self.leader.as_ref().is_none_or(|leader| leader.epoch() != facts.leader_epoch) {
+        if self.leader.as_ref().is_none_or(|leader| leader.epoch() != info.leader_epoch) {
             let is_chunk = |change: &Committed| matches!(change, Committed::Snapshot(_));
             debug_assert!(!self.changes.iter().any(is_chunk), "a replica that misses state can't lead");
-            self.accepted_epoch = facts.leader_epoch;
+            self.accepted_epoch = info.leader_epoch;
             self.source = None;
-            self.begin(facts.generation);
+            self.begin(info.generation);
             if mutations::on(Mutation::InheritedTailCommitted) {
                 self.commit = self.end();
             }
@@ -149,7 +149,7 @@ impl Replication {
         }
         let end = self.end();
         if let Some(leader) = &mut self.leader {
-            leader.update(facts, &self.connected, end, now);
+            leader.update(info, &self.connected, end, now);
         }
     }
 
@@ -169,7 +169,7 @@ impl Replication {
         self.changes.push_back(Committed::Reset(generation));
     }
 
-    /// A link to a process is up. It replaces any earlier one to that node.
+    /// Handles a new link to a peer, which replaces any earlier link to that node.
     pub fn connected(&mut self, peer: Replica) {
         self.disconnected(peer.node);
         self.connected.push(peer);
@@ -200,7 +200,7 @@ impl Replication {
             }
             ReplicaMessage::Snapshot { generation, leader_epoch, chunk } => {
                 if self.accepts(from.node, generation, leader_epoch) {
-                    // What an earlier leader still sends must not continue this state.
+                    // Further entries from an earlier leader must not be appended to this snapshot.
                     (self.accepted_epoch, self.leader, self.source) = (leader_epoch, None, None);
                     self.begin(generation);
                     self.apply_chunk(chunk);
@@ -256,7 +256,7 @@ impl Replication {
         self.answer(to, ReplicaMessage::Have { generation, commit });
     }
 
-    /// Applies committed state. The tail after it stays: the record may already name this replica as in sync.
+    /// Applies a snapshot chunk. The tail after it is kept, because the record may already list this replica as in sync.
     fn apply_chunk(&mut self, mut chunk: SnapshotChunk) {
         debug_assert!(self.applied == self.commit, "committed entries have to be applied first");
         if chunk.to <= self.applied {
@@ -343,8 +343,8 @@ impl Replication {
         Some(entry)
     }
 
-    /// Returns the next change to apply to the committed state. A leader commits only with a lease: `has_lease` has
-    /// to be read after everything that was handled.
+    /// Returns the next change to apply to the committed state. A leader commits only with a lease, and the caller must read
+    /// `has_lease` after handling all messages.
     pub fn poll_commit(&mut self, has_lease: bool) -> Option<Committed> {
         if let Some(change) = self.changes.pop_front() {
             return Some(change);
@@ -368,21 +368,21 @@ impl Replication {
         Some(Committed::Entry(self.applied, entry))
     }
 
-    /// Whether there may be messages to a node.
+    /// Whether this replica may have messages for `node`.
     #[must_use]
     pub fn concerns(&self, node: NodeId) -> bool {
         self.leader.as_ref().is_some_and(|leader| leader.concerns(node))
             || self.answers.iter().any(|(to, _)| *to == node)
     }
 
-    /// If the next message to a node is STATE: the offset after which the replica needs it.
+    /// If the next message to a node is a snapshot chunk, returns the offset after which the chunk has to start.
     #[must_use]
     pub fn snapshot_needed(&self, to: NodeId) -> Option<Offset> {
         let is_answered = self.answers.iter().any(|(node, _)| *node == to);
         self.leader.as_ref().filter(|_| !is_answered)?.snapshot_needed(to, self.applied)
     }
 
-    /// Returns the next message to a node. `state` reads the committed state after an offset.
+    /// Returns the next message to a node. `make_chunk` builds the snapshot chunk that starts after an offset.
     pub fn poll_message(
         &mut self,
         to: NodeId,

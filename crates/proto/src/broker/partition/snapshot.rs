@@ -181,7 +181,7 @@ impl Partitions<'_> {
         let (history, before) = (known.history(partition), known.applied_snapshot);
         let began = if before.to == chunk.from { before.began } else { chunk.from };
         // The leader still has what earlier chunks contained, unless it has evicted more topics since. That only shows if the
-        // last value of `forgotten` was not cut off at the end of its chunk.
+        // last value of `evicted_to` was not cut off at the end of its chunk.
         let is_known = before.evicted_to < before.to || began == chunk.from;
         let has_grown = is_known && before.evicted_to < chunk.evicted_to;
         let uncertain_to = before.uncertain_to.max(if is_known { Offset(0) } else { chunk.evicted_to });

@@ -6,7 +6,7 @@
 //!             └─ another node leads ──► send it there ──► PUBLISHED ─┘
 //! ```
 //!
-//! After a change of leader all unanswered publishes take this way again, marked as retries.
+//! After a leader change, all unanswered publishes go through these steps again, marked as retries.
 
 use super::dedup::History;
 use super::replication::{Entry, PartitionInfo, Replication};
@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// After a node has answered that it does not lead: metadata reaches all nodes within milliseconds.
+/// Pause after a node has answered that it is not the leader. New metadata reaches all nodes within milliseconds.
 const NOT_LEADER_PAUSE: Duration = Duration::from_millis(20);
 
 /// Where the result of a publish goes.
@@ -30,17 +30,17 @@ const NOT_LEADER_PAUSE: Duration = Duration::from_millis(20);
 pub(crate) enum Origin {
     /// A client of this shard.
     Client(ConnectionId, RequestNumber),
-    /// The message with that index in a request that the shard has taken.
+    /// The message at `index` of the publish request in `slot`.
     Request { slot: u32, index: u32 },
-    /// A publish with that number, which another node has forwarded on that link.
+    /// A publish that another node has forwarded on `link`, with that node's id for it.
     Peer { node: NodeId, link: u64, number: u64 },
 }
 
-/// What was done with a publish.
+/// How far a publish has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     Waiting,
-    /// It is in the tail of this node, which leads.
+    /// This node leads, and has appended it to the tail.
     Appended(Offset),
     /// It was sent to the leader.
     Forwarded,
@@ -49,71 +49,71 @@ pub(super) enum Progress {
 /// A publish without a result.
 #[derive(Debug)]
 pub(super) struct Publish {
-    /// Its number on this home shard.
+    /// The id of the publish on this home shard.
     pub(super) number: u64,
     pub(super) entry: Arc<Entry>,
-    /// Slot in which the log of its topic probably is, which saves a search.
+    /// The likely slot of its topic log, which saves a lookup.
     pub(super) topic_log: LogSlot,
     /// Set if an earlier attempt may have been stored: generation of the first one.
     pub(super) retry_of: Option<Generation>,
-    /// Epoch in which this home shard has received it.
+    /// The metadata epoch when this home shard received it, which becomes `retry_of` if it is published again.
     pub(super) received_in: Generation,
-    /// When the shard of the publisher has read it.
+    /// When the publisher's shard read it.
     pub(super) accepted_at: Time,
     pub(super) received_at: Time,
     pub(super) progressed_at: Time,
     pub(super) origin: Origin,
     pub(super) progress: Progress,
-    /// No leader could take it when it came, or later.
+    /// Whether it has ever had to wait for a leader.
     has_waited: bool,
 }
 
 impl Publish {
-    /// What is known if it is given up now: whether it was, or may have been, stored.
+    /// The outcome to report if the publish fails now: unknown if it may have been stored.
     pub(super) fn outcome(&self) -> Outcome {
         let is_fresh = self.progress == Progress::Waiting && self.retry_of.is_none();
         if is_fresh { Outcome::NotStored } else { Outcome::Unknown }
     }
 }
 
-/// How far this replica has caught up with parts of the leader's state.
+/// How much of the leader's snapshot this replica has applied.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct AppliedSnapshot {
-    /// Where the first of the consecutive parts began.
+    /// Start of the first of the consecutive chunks.
     pub(super) began: Offset,
-    /// End of the last part.
+    /// End of the last chunk.
     pub(super) to: Offset,
-    /// As in the last part: highest head of the topics that the leader has forgotten, up to `to`.
+    /// From the last chunk: the highest head, up to `to`, of the topics that the leader has evicted.
     pub(super) evicted_to: Offset,
-    /// The leader may have forgotten topics between two parts. The next message of a topic that has none since shows a gap
-    /// up to here.
+    /// The leader may have evicted topics between two chunks. For a topic without a message since then, the next message reports
+    /// a gap up to here.
     pub(super) uncertain_to: Offset,
 }
 
 #[derive(Debug)]
 pub(super) struct Partition {
     pub(super) replication: Replication,
-    /// The leader by the metadata.
+    /// The leader according to the cluster metadata.
     pub(super) leader: Option<NodeId>,
-    /// No replica with the newest messages is a member.
+    /// Whether no in-sync replica is a member of the cluster.
     pub(super) is_offline: bool,
     pub(super) applied_snapshot: AppliedSnapshot,
-    /// In the order in which they came.
+    /// Publishes without a result, in order of arrival.
     publishes: VecDeque<Publish>,
     next_number: u64,
-    /// How many of `publishes` have made progress; they come first.
+    /// Number of publishes at the front of `publishes` that were appended or forwarded.
     in_progress: usize,
-    /// The leader has given a result for a forwarded publish. Before, only one is on its way: the leader may not know yet
-    /// that it leads, turn the first away and take the second, and then the first would come too late.
+    /// Whether the leader has answered a forwarded publish. Until then only one is in flight. Otherwise a node that has just
+    /// become leader could reject the first and accept the second, and the first would arrive out of order.
     is_leader_known: bool,
     numbers: TailNumbers,
     /// This node has no in-sync replica. Readers use the proxied topic logs.
     pub(super) is_proxy: bool,
-    /// Generations that began while this process runs.
+    /// Number of generations that have begun since this process started.
     resets: u16,
-    /// Whether the shard will check for publishes and entries to commit.
+    /// Whether the partition is queued to be checked for waiting publishes and entries to commit.
     pub(super) is_queued: bool,
-    /// Nothing is sent to the leader before: it did not know yet that it leads.
+    /// Nothing is forwarded before this time, because the leader did not know yet that it leads.
     pub(super) paused_until: Option<Time>,
     /// When the shard has to check it again.
     pub(super) timer: Option<Time>,
@@ -139,26 +139,26 @@ impl Partition {
         }
     }
 
-    /// The metadata has changed. Returns whether this node has become a proxy or a replica.
-    pub(super) fn update(&mut self, facts: PartitionInfo, now: Time) -> bool {
+    /// Applies new metadata. Returns whether this node has changed from replica to proxy, or back.
+    pub(super) fn update(&mut self, info: PartitionInfo, now: Time) -> bool {
         let own = self.replication.own();
-        let has_record = !facts.in_sync.is_empty();
-        // The messages of any other replica may be incomplete or old.
-        let is_proxy = has_record && !facts.in_sync.contains(&own);
+        let has_record = !info.in_sync.is_empty();
+        // A replica outside of the in-sync set may have incomplete or outdated messages.
+        let is_proxy = has_record && !info.in_sync.contains(&own);
         let was_proxy = std::mem::replace(&mut self.is_proxy, is_proxy);
         let leader_epoch = self.replication.leader_epoch();
-        let leader = std::mem::replace(&mut self.leader, facts.leader);
+        let leader = std::mem::replace(&mut self.leader, info.leader);
         self.is_offline = has_record
-            && facts.leader.is_none()
-            && facts.in_sync.iter().all(|replica| facts.absent.contains(replica));
-        self.replication.update(facts, now);
+            && info.leader.is_none()
+            && info.in_sync.iter().all(|replica| info.absent.contains(replica));
+        self.replication.update(info, now);
         if self.replication.leader_epoch() != leader_epoch || self.leader != leader {
             self.leader_changed();
         }
         self.is_proxy != was_proxy
     }
 
-    /// Unanswered publishes start again. What is in the tail may have been appended by an earlier leader.
+    /// Restarts the unanswered publishes. Entries in the tail may have been appended by an earlier leader.
     pub(super) fn leader_changed(&mut self) {
         self.publish_again();
         self.numbers = TailNumbers::default();
@@ -167,7 +167,7 @@ impl Partition {
         }
     }
 
-    /// Takes all publishes as not sent, but possibly stored.
+    /// Marks all publishes as unsent, but possibly stored.
     pub(super) fn publish_again(&mut self) {
         for publish in self.publishes.iter_mut().take(self.in_progress) {
             publish.progress = Progress::Waiting;
@@ -188,12 +188,12 @@ impl Partition {
         self.replication.applied()
     }
 
-    /// The history that numbers of producers belong to.
+    /// The key under which the sequence numbers of producers are stored.
     pub(super) fn history(&self, partition: PartitionId) -> History {
         History { partition, resets: self.resets }
     }
 
-    /// A new generation begins.
+    /// Starts a new generation.
     pub(super) fn reset(&mut self) {
         self.applied_snapshot = AppliedSnapshot::default();
         self.resets = self.resets.wrapping_add(1);
@@ -205,7 +205,7 @@ impl Partition {
             None => InTail::No,
             Some((number, _)) if number > sought.number => InTail::Passed,
             Some((_, offset)) => {
-                // It may have been committed without this replica, with the state that the new leader has sent.
+                // It may have been committed without this replica, which then got it in a snapshot from the new leader.
                 let Some(index) = offset.0.checked_sub(self.last().0 + 1) else { return InTail::Passed };
                 match self.replication.tail().nth(index as usize) {
                     Some(known) if known.topic == sought.topic && known.body == sought.body => {
@@ -217,17 +217,17 @@ impl Partition {
         }
     }
 
-    /// An entry was appended.
+    /// Records the sequence number of an entry that was appended to the tail.
     pub(super) fn appended(&mut self, producer: ProducerId, number: u64, offset: Offset) {
         self.numbers.add(producer, number, offset);
     }
 
-    /// An entry left the tail because it was committed.
+    /// Removes the sequence number of an entry that was committed and has left the tail.
     pub(super) fn committed(&mut self, producer: ProducerId, number: u64) {
         self.numbers.remove(producer, number);
     }
 
-    /// Takes a publish whose result goes to `origin`.
+    /// Queues a publish whose result goes to `origin`.
     pub(super) fn publish(
         &mut self,
         entry: Arc<Entry>,
@@ -253,7 +253,7 @@ impl Partition {
         });
     }
 
-    /// The next publish that has made no progress.
+    /// The next publish that was neither appended nor forwarded.
     pub(super) fn next_waiting(&self) -> Option<&Publish> {
         self.publishes.get(self.in_progress)
     }
@@ -276,7 +276,7 @@ impl Partition {
         self.next_waiting().filter(|_| is_open && self.paused_until.is_none_or(|until| until <= now))
     }
 
-    /// The node that should lead does not know it yet.
+    /// Pauses forwarding, because the new leader does not know yet that it leads.
     pub(super) fn wait_for_leader(&mut self, now: Time) {
         self.publish_again();
         self.paused_until = Some(now + NOT_LEADER_PAUSE);
@@ -290,12 +290,12 @@ impl Partition {
         }
     }
 
-    /// Removes [`Partition::next_waiting`], which will make none.
+    /// Removes [`Partition::next_waiting`] without appending or forwarding it.
     pub(super) fn remove_waiting(&mut self) -> Option<Publish> {
         self.publishes.remove(self.in_progress)
     }
 
-    /// Removes the publishes to certain logs.
+    /// Removes the publishes whose topic matches `is_removed`.
     pub(super) fn remove_publishes(&mut self, mut is_removed: impl FnMut(&str) -> bool) -> Vec<Publish> {
         let (mut removed, mut kept) = (Vec::new(), VecDeque::new());
         for (at, publish) in std::mem::take(&mut self.publishes).into_iter().enumerate() {
@@ -334,7 +334,7 @@ impl Partition {
         self.in_progress -= 1;
         let publish = self.publishes.pop_front()?;
         if self.publishes.is_empty() {
-            // The queue begins at the start of its buffer again, so that it uses few cache lines.
+            // This moves the queue back to the start of its buffer, so that it uses few cache lines.
             self.publishes.clear();
         }
         Some((offset, publish))
@@ -354,28 +354,28 @@ impl Partition {
     }
 }
 
-/// A number of a producer, looked up in the tail.
+/// The result of looking up a producer's sequence number in the tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InTail {
     No,
     At(Offset),
-    /// It is the number of another message.
+    /// The sequence number belongs to a different message.
     Other,
-    /// It is not there, and a later one is.
+    /// The sequence number is not in the tail, but a later one is.
     Passed,
 }
 
-/// Where the numbers of producers are in the tail.
+/// Index of the tail by producer and sequence number.
 #[derive(Debug, Default)]
 struct TailNumbers {
-    /// The last entry. Most tails have no other.
+    /// The newest entry, kept separately because most tails have only one.
     newest: Option<((ProducerId, u64), Offset)>,
     /// The entries before it.
     before: BTreeMap<(ProducerId, u64), Offset>,
 }
 
 impl TailNumbers {
-    /// The first number of a producer from `number` on, and its offset.
+    /// The producer's lowest sequence number that is at least `number`, and its offset.
     fn next(&self, producer: ProducerId, number: u64) -> Option<(u64, Offset)> {
         let range = (producer, number)..=(producer, u64::MAX);
         let newest = self.newest.filter(|(newest, _)| range.contains(newest));
@@ -388,7 +388,7 @@ impl TailNumbers {
         self.before.extend(self.newest.replace(((producer, number), offset)));
     }
 
-    /// An entry has left the tail.
+    /// Removes an entry that has left the tail.
     fn remove(&mut self, producer: ProducerId, number: u64) {
         if self.before.remove(&(producer, number)).is_none() {
             self.newest = self.newest.filter(|(newest, _)| *newest != (producer, number));

@@ -1,4 +1,4 @@
-//! Report of a shard for `multibeam why`: the open and the remembered sessions of a client, as far as they concern a topic.
+//! A shard's report for `multibeam why`: what a client's open and recently closed sessions got of one topic.
 
 use super::{OpenQuery, Queries};
 use crate::broker::base::SubIndex;
@@ -16,16 +16,16 @@ use multibeam_wire::{ErrorCode, TopicFilter};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
-/// Subscriptions of a session in a report, and gaps and unacknowledged sends of each: the last ones.
+/// A report has at most this many subscriptions per session, and gaps and unacknowledged sends per subscription: the newest.
 const ITEMS_MAX: usize = 16;
 
-/// A session while its entries are read.
+/// The report on one session, while it is built from the delivery history.
 struct Draft {
     report: SessionReport,
     acked: DeliveryNumber,
-    /// What is known of the subscription at each index, before its topic is.
+    /// Subscriptions whose topic is not known yet, by their index.
     begun: BTreeMap<SubIndex, Span>,
-    /// For each span of the report: its index, and the last delivery that it may have sent.
+    /// For each span of the report: the index of its subscription, and the last delivery that can belong to it.
     indexes: Vec<(SubIndex, Option<DeliveryNumber>)>,
 }
 
@@ -50,7 +50,7 @@ impl Draft {
             Event::Gap { sub: index, from, to, reason } => {
                 let span = self.begun.entry(index).or_default();
                 if span.gaps.len() == ITEMS_MAX {
-                    // What is before the dropped gap can't be judged any more.
+                    // Messages before the dropped gap can no longer get a verdict.
                     (span.from, self.report.reach_ms.0) = (None, 0);
                 }
                 push_last(&mut span.gaps, (from, to, reason.number()));
@@ -139,7 +139,7 @@ impl Queries<'_> {
         report
     }
 
-    /// The open sessions, and those of the client that ended last.
+    /// Starts a report for each open session of the client, and for its most recently closed ones.
     fn drafts(
         &self,
         name: &ClientName,

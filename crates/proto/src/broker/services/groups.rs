@@ -1,22 +1,22 @@
 //! Consumer groups: the members of a group divide the partitions of a topic or filter, at any node.
 //!
-//! There is no coordinator. The shards that have members agree through two kinds of retained messages, which are in one
-//! partition and so in one order:
+//! There is no coordinator. The shards that have members agree through two kinds of retained messages. All of them are in one
+//! partition, so every shard sees them in the same order:
 //!
 //! ```text
 //!  $.GROUP.shard.NODE-SHARD   record of a shard: its members, and the partitions that it claims
 //!  $.GROUP.cursor.PARTITION   progress: members have acknowledged everything up to this position
 //! ```
 //!
-//! A record counts while the incarnation of its node is in the cluster metadata, so there are no heartbeats. Each shard
-//! computes the same assignment from the records. A partition changes its member in these steps:
+//! A record is valid while its node's incarnation is in the cluster metadata, so no heartbeats are needed. Each shard computes
+//! the same assignment from the records. A partition moves to another member in these steps:
 //!
 //! ```text
 //!  former shard   stop sending ─► await acknowledgements ─► store progress ─► drop claim ─┐
 //!  next shard     claim ─► read own claim back ─► await that no other shard claims it ◄───┘─► read progress ─► send
 //! ```
 //!
-//! While nodes disagree about the members of the cluster, two members may have a partition. That only repeats messages.
+//! While nodes disagree about cluster membership, two members may read the same partition. This only causes duplicates.
 
 mod assignment;
 mod claim;
@@ -43,22 +43,23 @@ use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Groups of one client, so that one client can't take all those of a shard.
+/// Maximum number of groups per client, so that one client cannot use up the shard's limit.
 const GROUPS_PER_CLIENT_MAX: usize = 16;
 
-/// Members of a group on one shard. A group has no more partitions than that.
+/// Maximum number of members of a group on one shard. More would be idle, as a group has no more partitions than this.
 const MEMBERS_MAX: usize = PARTS_MAX;
 
-/// Interval at which progress is stored. What members acknowledge within it is repeated if their node dies.
+/// Interval at which progress is stored. If a node dies, messages acknowledged within the last interval are delivered again.
 const SAVE_EACH: Duration = Duration::from_millis(100);
 
-/// Interval at which a group is checked while a partition changes its member.
+/// Interval at which a group is checked while a partition moves to another member.
 const HAND_OVER_EACH: Duration = Duration::from_millis(20);
 
-/// A shard repeats its record after this many records of others, so that the log of the filter has it for a shard that joins.
+/// A shard republishes its record after this many records of other shards, so that the filter's log still has it when a new shard
+/// joins.
 const REPEAT_AFTER: u32 = crate::class::UNICAST_FILTER_MESSAGES / 4;
 
-/// Start of the topics of a group, made of its name and its topic or filter.
+/// The common prefix of a group's topics, built from its name and its topic or filter.
 pub(crate) type GroupKey = SmolStr;
 
 #[derive(Debug, Default)]
@@ -78,12 +79,13 @@ struct Group {
     members: BTreeMap<u64, Member>,
     /// The last record of each other shard.
     records: BTreeMap<(NodeId, u16), Record>,
-    /// The last record that this shard has put.
+    /// The last record that this shard has published.
     own: Record,
-    /// Its first version since the watch may have missed a record, and the last of those that was read back.
+    /// The first version of this shard's record since the watch may have missed a record. `read_back` is the latest version from
+    /// then on that the watch has received.
     first_version: u64,
     read_back: Option<u64>,
-    /// Records of others since then.
+    /// Number of records from other shards since this shard last published its own.
     records_since: u32,
     /// `None` if it has to be computed again.
     assigned: Option<BTreeMap<PartitionId, u64>>,
@@ -118,13 +120,13 @@ impl Groups {
         self.memberships.range(all).map(|((_, subscription), key)| (*subscription, key))
     }
 
-    /// A group that must exist, because it has members, claims, watches or a due time.
+    /// Returns a group that must exist, because it has members, claims, watches or a timer.
     #[track_caller]
     fn known(&mut self, key: &GroupKey) -> &mut Group {
         self.all.get_mut(key).expect("the group exists")
     }
 
-    /// Lets a group be checked at this time at the latest.
+    /// Schedules a check of a group for `at` or earlier.
     fn schedule(&mut self, key: &GroupKey, at: Time) {
         let group = self.known(key);
         if group.due_at.is_none_or(|due| at < due) {
@@ -196,7 +198,7 @@ impl Groups {
     }
 }
 
-/// A member needs the right to subscribe to this topic.
+/// The topic that a member needs permission to subscribe to.
 fn right_of(name: &str) -> SmolStr {
     format_smolstr!("$group.{name}")
 }
@@ -211,7 +213,7 @@ impl ServicesState {
         self.groups.memberships.contains_key(&(client, subscription))
     }
 
-    /// The topics and filters that a client needs the right to subscribe to, for its groups.
+    /// The topics and filters that a client needs permission to subscribe to because of its groups.
     pub(crate) fn rights_needed(&self, client: ClientSlot) -> impl Iterator<Item = SmolStr> {
         self.groups.of_client(client).flat_map(|(_, key)| {
             let (name, _hash) = key["$.".len()..].rsplit_once('-').expect("a key ends with a hash");
@@ -236,7 +238,7 @@ impl Services<'_> {
         name: &str,
         text: &str,
     ) -> Result<(), ErrorCode> {
-        // A filter in the class of the nodes would match the secret topic of the console.
+        // A filter on internal topics would match the secret topic of the console.
         if text.starts_with("$.") {
             return Err(ErrorCode::TopicReserved);
         }
@@ -252,7 +254,7 @@ impl Services<'_> {
         let (groups, now) = (&mut self.state.groups, self.turn.now);
         let key = format_smolstr!("$.{name}-{:016x}", stable_hash(text.as_bytes()));
         let has_capacity = match groups.all.get(&key) {
-            // The rights were checked for this text, and not for another one with its hash.
+            // Permissions were checked for this text only, so reject a different text with the same hash.
             Some(group) => group.text == text && group.members.len() < MEMBERS_MAX,
             None => groups.all.len() < self.turn.config.groups_max,
         };
@@ -265,7 +267,7 @@ impl Services<'_> {
             members: BTreeMap::new(),
             records: BTreeMap::new(),
             own: Record { version: now.0, ..Record::default() },
-            // This is above the versions of any earlier time at which this shard had members.
+            // This is higher than any version from an earlier period in which this shard had members.
             first_version: now.0 + 1,
             read_back: None,
             records_since: 0,
@@ -285,7 +287,7 @@ impl Services<'_> {
         Ok(())
     }
 
-    /// Notes, for the deliveries that a member was just sent, which acknowledgement will cover each position.
+    /// Records, for the messages just sent to a member, which acknowledgement will cover each position.
     pub(crate) fn note_sent_to_member(&mut self, client: ClientSlot, now: Time) {
         let groups = &mut self.state.groups;
         for sends in self.subscriptions.take_sent_to_member().chunk_by(|a, b| a.sub == b.sub) {
@@ -305,8 +307,9 @@ impl Services<'_> {
     pub(super) fn handle_member_record(&mut self, key: &GroupKey, watched: Watched<'_>, now: Time) {
         let group = self.state.groups.known(key);
         match watched {
-            // The record of another shard may have been replaced by one that comes after the present record of this shard, but
-            // before its next one. After a loss, the records of others stay until their shards put them again.
+            // The watch may have missed a record of another shard. Its replacement may come after this shard's current record,
+            // but comes before the next one. After a loss, the records of other shards are kept until those shards publish them
+            // again.
             Watched::Current | Watched::Skipped | Watched::Lost => {
                 (group.first_version, group.read_back) = (group.own.version + 1, None);
                 group.records_since = REPEAT_AFTER;
@@ -326,7 +329,7 @@ impl Services<'_> {
         self.state.groups.schedule(key, now);
     }
 
-    /// Checks the groups that are due, as far as the turn allows.
+    /// Checks the groups that are due, within the work limit of this iteration.
     pub(super) fn advance_groups(&mut self, now: Time) {
         let work_max = self.turn.end_of_share();
         while self.state.groups.next_tick().is_some_and(|at| at <= now)
@@ -340,7 +343,7 @@ impl Services<'_> {
         }
     }
 
-    /// Returns after what time the group has to be checked again.
+    /// Advances a group, and returns the time until its next check.
     fn advance_group(&mut self, key: &GroupKey, work_max: u64, now: Time) -> Option<Duration> {
         self.assign_partitions(key);
         let claimed: Vec<PartitionId> = self.state.groups.known(key).claims.keys().copied().collect();
@@ -373,7 +376,7 @@ impl Services<'_> {
     /// Computes the assignment if it is outdated, and claims the partitions of the members here.
     fn assign_partitions(&mut self, key: &GroupKey) {
         let group = self.state.groups.known(key);
-        // The records of the other shards come before the first one of this shard.
+        // Once this shard has read back its own record, it has also seen all earlier records of other shards.
         if group.assigned.is_some() || group.read_back.is_none() {
             return;
         }

@@ -177,7 +177,7 @@ impl Nodes {
     /// As [`Nodes::set_replicas`]. Those that are only placed have replicas that lag behind.
     fn set_in_sync(&mut self, epoch: u64, generation: u64, nodes: &[u64], placed: &[u64]) {
         let in_sync: Vec<Replica> = nodes.iter().copied().map(replica).collect();
-        let facts = PartitionInfo {
+        let info = PartitionInfo {
             generation: Generation(generation),
             partition_epoch: epoch,
             leader_epoch: epoch,
@@ -191,7 +191,7 @@ impl Nodes {
             self.command(
                 node,
                 RUNTIME,
-                Command::Routes(routes(node, epoch, [(self.partition, facts.clone())])),
+                Command::Routes(routes(node, epoch, [(self.partition, info.clone())])),
             );
         }
         self.run();

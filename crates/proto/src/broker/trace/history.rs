@@ -16,13 +16,13 @@ use crate::time::Time;
 use multibeam_wire::{ErrorCode, GapReason, Offset, Position};
 use smol_str::SmolStr;
 
-/// Entries of sends for each one of events, and of passages.
+/// The buffer of sends is this many times as large as each of the two buffers of events.
 const SENDS_PER_EVENT: usize = 4;
 
-/// Entries between the one that is replaced and the one that is prefetched.
+/// Distance between the entry that is overwritten and the one that is prefetched.
 const PREFETCH_AHEAD: usize = 8;
 
-/// Memory for each of `record_entries_per_shard`.
+/// Memory per entry of the setting `delivery_history_entries_per_shard`.
 pub const HISTORY_ENTRY_BYTES: usize = 96;
 
 const _: () = assert!(
@@ -35,17 +35,17 @@ const _: () = assert!(
 pub(crate) struct History {
     pub(crate) sends: Ring<Send>,
     pub(crate) events: Ring<Event>,
-    /// Its entries have no connection.
+    /// Trace events of messages. These entries belong to no connection.
     pub(crate) messages: Ring<MessageEventAt>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Ring<T> {
     entries: Vec<Recorded<T>>,
-    /// Place of the oldest entry, which is replaced next once the ring is full.
+    /// Index of the oldest entry, which is overwritten next once the buffer is full.
     oldest: usize,
     entries_max: usize,
-    /// Time of the last entry that was displaced.
+    /// Time of the last entry that was overwritten.
     displaced_at: Option<Time>,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct Recorded<T> {
 #[derive(Debug)]
 pub(crate) struct Send {
     pub(crate) sub: SubIndex,
-    /// Number and position of the last one.
+    /// Delivery number and position of the last message.
     pub(crate) number: DeliveryNumber,
     pub(crate) to: Position,
     pub(crate) partition: PartitionId,
@@ -68,14 +68,14 @@ pub(crate) struct Send {
     pub(crate) span: u32,
 }
 
-/// The position is that of the last message.
+/// An event with its partition, and the position of the last message that it concerns.
 pub(crate) type MessageEventAt = (PartitionId, Position, MessageEvent);
 
 #[derive(Debug)]
 pub(crate) enum MessageEvent {
-    /// A publish is stored. Without `accepted` it came from another node.
+    /// A publish was stored. `accepted` is `None` if another node forwarded it.
     Publish { topic: SmolStr, accepted: Option<Time>, received: Time, progressed: Time, is_forwarded: bool },
-    /// The messages after `before` have reached a station of a replica.
+    /// A trace event on this replica for all messages after `before`.
     Range { before: Offset, event: TraceEvent },
 }
 
@@ -118,12 +118,12 @@ impl History {
         Self { sends: Ring::new(entries), events: Ring::new(fewer), messages: Ring::new(fewer) }
     }
 
-    /// It keeps nothing, and messages are not stamped.
+    /// Whether the history is disabled. Then messages are not traced either.
     pub(crate) const fn is_off(&self) -> bool {
         self.sends.entries_max == 0
     }
 
-    /// Nothing is missing after this time.
+    /// The history is complete from this time on.
     pub(crate) fn complete_since(&self) -> Time {
         self.sends
             .displaced_at
@@ -153,7 +153,7 @@ impl<T> Ring<T> {
         self.displaced_at = Some(oldest.at);
         *oldest = Recorded { connection, at, what };
         self.oldest = if self.oldest + 1 == self.entries_max { 0 } else { self.oldest + 1 };
-        // The oldest entries have left the caches long ago, and are replaced next.
+        // The oldest entries are overwritten next, and have long left the caches.
         self.entries.get(self.oldest + PREFETCH_AHEAD).into_iter().for_each(prefetch);
     }
 
@@ -167,7 +167,7 @@ impl<T> Ring<T> {
         older.iter().chain(newer)
     }
 
-    /// For how long nothing is missing.
+    /// How many milliseconds back the history is complete.
     pub(crate) fn reach_ms(&self, now: Time) -> u64 {
         self.displaced_at.map_or(u64::MAX, |at| now.ms_since(at))
     }

@@ -4,9 +4,9 @@
 //!  accepted ──Stored──► committed ──Sent──► accepted by a socket ──Acknowledged──► acknowledged by the client
 //! ```
 //!
-//! The node of the publisher times each publish. The later stages are sampled, so that their cost does not grow with the
-//! subscribers: each message begins a *trace* for one subscriber on each shard, unless that one has a trace already.
-//! Stamps are the times of the half-turns of the event loop.
+//! The publisher's node times every publish. The later stages are sampled, so that their cost does not grow with the number of
+//! subscribers: on each shard, a message starts a *trace* for one subscriber, unless that subscriber is already being traced.
+//! Times are those of the clock readings of the event loop, two per iteration.
 
 use crate::broker::base::identity::ClientId;
 use crate::broker::base::numbers::DeliveryNumber;
@@ -23,10 +23,10 @@ use std::collections::BTreeMap;
 const FIRST_BOUND_US: u64 = 32;
 const BUCKETS: usize = 21;
 
-/// Seconds whose slowest messages are kept.
+/// The slowest message of each second is kept for this many seconds.
 pub const SLOWEST_SECONDS: usize = 60;
 
-/// Traces in progress. A connection uses the one at its slot modulo this.
+/// Maximum number of traces in progress. A connection uses the one at its slot modulo this number.
 const TRACES: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -109,7 +109,7 @@ pub struct Timed {
     pub partition: PartitionId,
     pub position: Position,
     pub topic: SmolStr,
-    /// The publisher in the first stage, else the subscriber.
+    /// The publisher in the first stage, and the subscriber in the others.
     pub client: ClientId,
 }
 
@@ -117,9 +117,9 @@ pub struct Timed {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LatencyReport {
     pub now: Time,
-    /// By [`Stage`].
+    /// One histogram per [`Stage`].
     pub classes: BTreeMap<ClassId, [Histogram; 3]>,
-    /// The slowest of each second and stage, by their seconds.
+    /// The slowest message of each second and stage, sorted by second.
     pub slowest: Vec<Timed>,
 }
 
@@ -156,19 +156,19 @@ pub(crate) enum Tracing {
 #[derive(Clone, Debug)]
 pub(crate) struct Sample {
     pub(crate) connection: ConnectionId,
-    /// Of the subscription in its session.
+    /// Index of the subscription in its session.
     pub(crate) sub: SubIndex,
-    /// Set once it was sent: the frame whose acknowledgement covers it.
+    /// Set once the message was sent: the delivery whose acknowledgement covers it.
     pub(crate) frame: Option<DeliveryNumber>,
-    /// Its `ended` is the start of the present stage.
+    /// `message.ended` is the start of the current stage.
     pub(crate) message: Timed,
 }
 
 #[derive(Debug)]
 pub(crate) struct Latencies {
-    /// A shard has messages of few classes.
+    /// A list suffices, because a shard has messages of few classes.
     classes: Vec<(ClassId, [Histogram; 3])>,
-    /// By second modulo [`SLOWEST_SECONDS`], and stage.
+    /// Indexed by the second modulo [`SLOWEST_SECONDS`], and by stage.
     slowest: Box<[[Option<Timed>; 3]]>,
     traces: Box<[Option<Sample>]>,
 }
@@ -181,7 +181,7 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// `message` is called only for the slowest so far.
+    /// Records a latency. `message` is called only if it is the slowest so far.
     #[inline]
     pub(crate) fn record(
         &mut self,
@@ -191,7 +191,7 @@ impl Latencies {
         message: impl FnOnce() -> Timed,
     ) {
         let at = self.classes.iter().position(|(known, _)| *known == class).unwrap_or_else(|| {
-            // Ids are never used again, so the lowest ones are mostly those of removed classes.
+            // Class ids are never reused, so the lowest ones mostly belong to removed classes.
             if self.classes.len() == 2 * CLASSES_MAX {
                 self.classes.sort_by_key(|(class, _)| std::cmp::Reverse(*class));
                 self.classes.pop();
@@ -206,7 +206,7 @@ impl Latencies {
         }
     }
 
-    /// The place for a trace of this connection, if it is free.
+    /// The slot for a trace of this connection, if it is free.
     pub(crate) fn vacancy(&mut self, slot: ClientSlot) -> Option<&mut Option<Sample>> {
         Some(&mut self.traces[slot as usize % TRACES]).filter(|trace| trace.is_none())
     }
@@ -223,7 +223,8 @@ impl Latencies {
         self.record((message.partition.class, stage), message.us, now, || message.clone());
     }
 
-    /// A subscription was sent its messages up to `to`, the last of them as `frame`. Returns whether the traced one was among them.
+    /// Handles a send of a subscription's messages up to `to`, the last one as `frame`. Returns whether it included the traced
+    /// one.
     pub(crate) fn handle_sent(
         &mut self,
         id: ConnectionId,
@@ -246,8 +247,8 @@ impl Latencies {
         trace.map(|mut trace| self.end_stage(&mut trace, Stage::Acknowledged, now)).is_some()
     }
 
-    /// Drops the trace of a message that may never be sent to the subscription at index `sub`; without one, any trace of the
-    /// connection. Returns whether there was one.
+    /// Cancels the trace of the subscription at index `sub`, whose message may never be sent. If `sub` is `None`, cancels any
+    /// trace of the connection. Returns whether there was one.
     pub(crate) fn cancel(&mut self, id: ConnectionId, sub: Option<SubIndex>) -> bool {
         self.take_if(id, |trace| sub.is_none_or(|sub| trace.sub == sub && trace.frame.is_none())).is_some()
     }

@@ -1,4 +1,4 @@
-//! Stations of one message: when which node accepted, forwarded, stored and sent it. `multibeam why --message` prints them.
+//! Trace events of one message: when each node accepted, forwarded, stored and sent it. `multibeam why --message` prints them.
 
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
@@ -6,33 +6,33 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
-/// Stations of one node. A message that was published again has some twice.
+/// Maximum number of events per node. A message that was published again has some events twice.
 const EVENTS_MAX: usize = 64;
 
 /// Clocks of nodes differ by whole minutes if their wall clocks agree.
 const MINUTE_US: i64 = 60_000_000;
 
-/// Nodes answer a question within this time of each other. A larger difference is one of their clocks.
+/// Nodes answer a query within this time of each other. A larger difference means that their clocks differ.
 const ANSWERS_WITHIN_US: i64 = 20_000;
 
-/// In the usual order.
+/// A step on the way of a message. The variants are in their usual order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TraceEvent {
-    /// The shard of the publisher has read it.
+    /// The publisher's shard has read the message.
     Accepted,
-    /// The home shard of its partition on that node has it.
+    /// The message has reached the home shard of its partition on the publisher's node.
     AtHomeShard,
     Forwarded,
-    /// The leader has it from another node.
+    /// The leader has received the message from another node.
     AtLeader,
     Appended,
-    /// A replica has it in its tail.
+    /// A replica has appended the message to its tail.
     Replicated,
     /// The leader has committed it.
     Committed,
     /// A replica has learned of the commit, and may deliver it.
     CommitKnown,
-    /// The node of the publisher has the result of the leader.
+    /// The publisher's node has received the result from the leader.
     Answered,
     FirstSent,
     LastSent,
@@ -43,9 +43,9 @@ pub enum TraceEvent {
 pub struct NodeTrace {
     pub now: Time,
     pub events: Vec<(TraceEvent, Time)>,
-    /// Subscriptions that it was sent to.
+    /// Number of subscriptions that the message was sent to.
     pub sent: u64,
-    /// The record has all sends since this time.
+    /// The delivery history has all sends since this time.
     pub complete_since: Time,
 }
 
@@ -55,10 +55,10 @@ pub struct MessageReport {
     pub nodes: BTreeMap<NodeId, NodeTrace>,
 }
 
-/// A station on the common time axis.
+/// A trace event on the timeline that all nodes share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimelineEntry {
-    /// Before the answers to the question.
+    /// Microseconds before the query was answered.
     pub ago_us: i64,
     pub event: TraceEvent,
     pub node: NodeId,
@@ -97,7 +97,7 @@ impl MessageReport {
         })
     }
 
-    /// All stations, oldest first.
+    /// The events of all nodes, oldest first.
     #[must_use]
     pub fn timeline(&self) -> Vec<TimelineEntry> {
         let mut timeline = Vec::new();
@@ -119,7 +119,7 @@ impl MessageReport {
         timeline
     }
 
-    /// Nodes whose records do not reach back `ago_us`.
+    /// Nodes whose delivery history does not go back `ago_us`.
     pub fn incomplete(&self, ago_us: i64) -> impl Iterator<Item = NodeId> {
         let is_short = move |(node, known, now): (NodeId, &NodeTrace, i64)| {
             (known.complete_since > Time(0)
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn clocks_are_aligned_by_the_minute_unless_they_differ() {
-        // The second node answers 5 ms later, and its clock is three minutes ahead; then also a second.
+        // The second node answers 5 ms later. Its clock is three minutes ahead, and in the second case one more second.
         for (ahead, expected) in [(180_000_000, 900), (181_000_000, 5900)] {
             let node = |now, event, at| NodeTrace {
                 now: Time(now),

@@ -1,7 +1,7 @@
-//! Verdicts of `multibeam why`: what became of the last messages of a topic for one client.
+//! Verdicts of `multibeam why`: what happened to the last messages of a topic for one client.
 //!
-//! Each shard reports the messages that it has, and the sessions of the client that it has or remembers. [`Report::verdicts`]
-//! judges each message by each session, and keeps the verdict that says most. Times are ages, so clocks need not agree.
+//! Each shard reports its retained messages, and the client's open and recently closed sessions. [`Report::verdicts`] checks each
+//! message against each session, and keeps the most informative verdict. Times are given as ages, so clocks need not agree.
 
 use crate::broker::base::identity::ClientInfo;
 use multibeam_wire::Position;
@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
-/// Messages that a question may ask for.
+/// Maximum number of messages in a query.
 pub const MESSAGES_MAX: usize = 100;
 
-/// Sessions in a report: the open ones, then those that ended last.
+/// Maximum number of sessions in a report. Open sessions come first, then the most recently closed ones.
 pub const SESSIONS_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub struct Report {
     /// The last retained messages, with their ages in milliseconds.
     pub messages: BTreeMap<Position, u64>,
     pub sessions: Vec<SessionReport>,
-    /// There are more sessions.
+    /// Whether sessions were left out because of the limit.
     pub is_cut: bool,
 }
 
@@ -29,17 +29,17 @@ pub struct Report {
 pub struct SessionReport {
     pub node: NodeId,
     pub client: ClientInfo,
-    /// How it ended, and how many milliseconds ago.
+    /// How the session ended, and how many milliseconds ago.
     pub ended: Option<(Ending, u64)>,
-    /// Its rights do not include the topic, or a subscription to it was refused for that reason.
+    /// The client has no permission for the topic, or a subscription to it was refused for that reason.
     pub lacks_right: bool,
     /// The error code with which its last subscription to the topic was refused.
     pub refusal: Option<u16>,
-    /// Its window has no room for the next message.
+    /// The client's window is too full for the next message.
     pub is_blocked: bool,
-    /// It has acknowledged all frames.
+    /// The client has acknowledged all frames.
     pub is_all_acked: bool,
-    /// For how many milliseconds the record of its shard has all events, and all sends.
+    /// How many milliseconds back the shard's delivery history has all events, and all sends.
     pub reach_ms: (u64, u64),
     /// Its subscriptions that include the topic.
     pub spans: Vec<Span>,
@@ -61,32 +61,32 @@ pub struct Span {
     /// Topic or filter.
     pub text: SmolStr,
     pub is_open: bool,
-    /// It began after this position; `None` if the record does not reach back so far.
+    /// The subscription began after this position. `None` if the delivery history does not go back that far.
     pub from: Option<Position>,
-    /// The last position that it was sent; `None` while it waits for its partition.
+    /// The last position that was sent. `None` while the subscription waits for its partition.
     pub to: Option<Position>,
-    /// Its last gaps: from, to, and the number of the reason.
+    /// The most recent gaps, each with its start, its end and the code of its reason.
     pub gaps: Vec<(Position, Position, u64)>,
     /// End of the last send that is acknowledged.
     pub acked_to: Option<Position>,
-    /// The later sends: the end of each, and the unacknowledged frames of the session up to there.
+    /// Unacknowledged sends: the end of each, and the number of unacknowledged frames of the session up to it.
     pub unacked: Vec<(Position, u32)>,
 }
 
-/// In the order in which one session's verdict takes precedence over another's.
+/// What happened to a message. If sessions have different verdicts, the order of the variants decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     Acknowledged,
     InFlight,
     Conflated,
-    /// With the number of the reason.
+    /// The message is in a gap with this reason code.
     Gap(u64),
     WaitingForCredit,
-    /// The client does not read, or the partition is out of reach.
+    /// The client is not reading, or the partition cannot be reached.
     Waiting,
     /// Sent, and the connection ended before the acknowledgement.
     Unacknowledged,
-    /// The record does not reach back so far.
+    /// The delivery history does not go back far enough.
     Unknown,
     NoRight,
     /// No session of the client is open, or none was when the message was published.
@@ -144,7 +144,7 @@ impl Report {
         lines
     }
 
-    /// `None` if the session says nothing about the message.
+    /// Returns `None` if the session has no information about the message.
     fn judge(
         &self,
         session: &SessionReport,
@@ -193,7 +193,7 @@ impl Report {
         {
             return Some(of_gap(*reason));
         }
-        // The record has all that happened after the subscription began, or after the message was published.
+        // The history must be complete since the subscription began, or since the message was published.
         if span.from.is_none() && age_ms >= session.reach_ms.0 {
             return Some(Verdict::Unknown);
         }

@@ -1,12 +1,12 @@
-//! Divides the partitions of a group among its members. Each shard computes this by itself, so the result depends only
-//! on the two sets.
+//! Divides the partitions of a group among its members. Each shard computes this independently, so the result must depend only on
+//! the sets of partitions and members.
 
 use crate::class::PartitionId;
 use multibeam_random::mix;
 use std::collections::BTreeMap;
 
-/// Rendezvous hashing with equal loads: the numbers of partitions differ by at most one, and most partitions stay with
-/// their member when another one comes or goes.
+/// Rendezvous hashing with equal loads: the members' partition counts differ by at most one, and most partitions stay with their
+/// member when another one joins or leaves.
 pub(super) fn assign(partitions: &[PartitionId], mut members: Vec<u64>) -> BTreeMap<PartitionId, u64> {
     members.sort_unstable();
     members.dedup();

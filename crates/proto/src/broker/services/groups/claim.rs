@@ -14,24 +14,25 @@ use smol_str::{SmolStr, format_smolstr};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Time for a member to acknowledge what it got of a partition that it has lost. Then the next member gets that again.
+/// Time for a member to acknowledge the messages of a revoked partition. Afterwards the next member gets them again.
 const REVOKED_MAX: Duration = Duration::from_secs(5);
 
-/// Unacknowledged deliveries that are told apart, which is more than fit into the window of a member. Gaps use no credit, so later ones are merged.
+/// Maximum number of unacknowledged sends that are tracked separately; later ones are merged. A member's window holds fewer
+/// messages, but gaps use no credit.
 const SENDS_MAX: usize = 4096;
 
 #[derive(Debug)]
 pub(super) struct Claim {
-    /// Topic of the progress.
+    /// The topic in which the progress is stored.
     topic: SmolStr,
     /// Version of the first record with this claim.
     version: u64,
     watch: Option<SubscriptionId>,
-    /// The stored progress was read.
+    /// Whether the stored progress has been read.
     is_loaded: bool,
-    /// The most that any member is known to have acknowledged.
+    /// The highest position that any member is known to have acknowledged.
     progress: Option<Position>,
-    /// The most that was read from the topic, or put there.
+    /// The highest position that was read from the progress topic or published to it.
     stored: Option<Position>,
     consumer: Option<Consumer>,
 }
@@ -40,11 +41,11 @@ pub(super) struct Claim {
 #[derive(Debug)]
 struct Consumer {
     member: Member,
-    /// Last position that it was sent.
+    /// The last position that was sent to the member.
     cursor: Option<Position>,
-    /// Positions that it was sent, each with the delivery whose acknowledgement covers it.
+    /// Positions that were sent, each with the delivery whose acknowledgement covers it.
     sends: VecDeque<(DeliveryNumber, Position)>,
-    /// Set once it gets nothing more: the end of the wait for its acknowledgements.
+    /// Set once the partition is revoked: the deadline for the member's remaining acknowledgements.
     revoked_until: Option<Time>,
 }
 
@@ -133,7 +134,7 @@ impl Services<'_> {
         }
         match (&mut claim.consumer, next) {
             (Some(Consumer { revoked_until: Some(_), .. }), _) => Some(HAND_OVER_EACH),
-            // The progress is ahead of it if another member has had the partition meanwhile.
+            // The progress is ahead of the cursor if another member has read the partition in the meantime.
             (Some(consumer), _) if Some(consumer.member) == next && consumer.cursor >= claim.progress => {
                 (!consumer.sends.is_empty()).then_some(SAVE_EACH)
             }

@@ -46,15 +46,15 @@ fn committed_message_of_a_topic_in_another_partition_is_a_gap_for_filters() {
 #[test]
 fn publishes_without_a_leader_hold_no_reply_slots() {
     let led_by = |epoch, leader| {
-        let facts = PartitionInfo::of_two([leader, 3].map(replica));
-        let facts = PartitionInfo {
+        let info = PartitionInfo::of_two([leader, 3].map(replica));
+        let info = PartitionInfo {
             min_in_sync: 1,
             in_sync: vec![replica(leader)],
             leader_epoch: epoch,
             partition_epoch: epoch,
-            ..facts
+            ..info
         };
-        (RUNTIME, Command::Routes(routes(1, epoch, [(partition().0, facts)])))
+        (RUNTIME, Command::Routes(routes(1, epoch, [(partition().0, info)])))
     };
     let mut shard = shard(ShardConfig::default(), routes(1, 0, []));
     // The number of each late result, and 0 for each slot that is freed.

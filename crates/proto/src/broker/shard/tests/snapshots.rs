@@ -68,9 +68,9 @@ fn catch_up(evicted: Offset) {
 
 /// The home shard of a replica whose leader is node 1.
 fn replica_shard() -> (Shard, PartitionId) {
-    let (partition, facts) = (partition().0, PartitionInfo::of_two([1, 2].map(replica)));
+    let (partition, info) = (partition().0, PartitionInfo::of_two([1, 2].map(replica)));
     let mut shard =
-        shard(ShardConfig { search_step: 1, ..ShardConfig::default() }, routes(2, 1, [(partition, facts)]));
+        shard(ShardConfig { search_step: 1, ..ShardConfig::default() }, routes(2, 1, [(partition, info)]));
     shard.partitions.open_is_proxy(partition, &shard.turn);
     (shard, partition)
 }

@@ -19,7 +19,7 @@ fn replica(node: usize) -> Replica {
 
 struct Group {
     now_ms: u64,
-    facts: PartitionInfo,
+    info: PartitionInfo,
     replicas: [Replication; 3],
     slow: SlowReplicas,
     /// Between the leader and each replica.
@@ -30,7 +30,7 @@ struct Group {
     appended_ms: VecDeque<u64>,
     /// The longest time until a commit, in the last run.
     commit_ms_max: u64,
-    /// Of the record.
+    /// Number of changes of the partition record.
     changes: usize,
 }
 
@@ -41,11 +41,11 @@ impl Group {
 
     fn with(round_trip_ms: [u64; 3], change: impl FnOnce(&mut PartitionInfo)) -> Self {
         let all = vec![replica(LEADER), replica(HEALTHY), replica(SLOW)];
-        let facts =
+        let info =
             PartitionInfo { in_sync: all.clone(), placed: all, ..PartitionInfo::of_two([0, 1].map(replica)) };
         let mut group = Self {
             now_ms: 0,
-            facts,
+            info,
             replicas: [0, 1, 2].map(|node| Replication::new(replica(node))),
             slow: SlowReplicas::default(),
             round_trip_ms,
@@ -67,13 +67,13 @@ impl Group {
     }
 
     fn change(&mut self, change: impl FnOnce(&mut PartitionInfo)) {
-        change(&mut self.facts);
-        self.facts.partition_epoch += 1;
+        change(&mut self.info);
+        self.info.partition_epoch += 1;
         self.changes += 1;
-        self.replicas[LEADER].update(self.facts.clone(), Time(self.now_ms * 1000));
+        self.replicas[LEADER].update(self.info.clone(), Time(self.now_ms * 1000));
     }
 
-    /// `stands_still`: by node and time since the start of the run.
+    /// `stands_still` tells whether a node is paused at a time since the start of the run.
     fn run(&mut self, for_ms: u64, stands_still: impl Fn(usize, u64) -> bool) {
         self.commit_ms_max = 0;
         for ms in 0..for_ms {
@@ -113,12 +113,12 @@ impl Group {
             }
         }
         if let Some(proposal) = proposal {
-            self.change(|facts| (facts.leader, facts.in_sync) = (Some(proposal.leader), proposal.in_sync));
+            self.change(|info| (info.leader, info.in_sync) = (Some(proposal.leader), proposal.in_sync));
         }
     }
 
     fn is_in_sync(&self, node: usize) -> bool {
-        self.facts.in_sync.contains(&replica(node))
+        self.info.in_sync.contains(&replica(node))
     }
 
     /// Runs without faults until the slow replica is in sync.
@@ -194,21 +194,21 @@ fn slow_replica_returns_at_once_when_another_one_fails() {
     group.replicas[LEADER].disconnected(replica(HEALTHY).node);
     group.run(10, |node, _| node == HEALTHY);
     assert!(group.is_in_sync(SLOW));
-    group.change(|facts| {
-        (facts.absent, facts.placed) = (vec![replica(HEALTHY)], [LEADER, SLOW].map(replica).into())
+    group.change(|info| {
+        (info.absent, info.placed) = (vec![replica(HEALTHY)], [LEADER, SLOW].map(replica).into())
     });
     let before = group.replicas[LEADER].applied();
     group.run(10_000, |node, ms| node == HEALTHY || (node == SLOW && ms % 1000 < 300));
-    assert_eq!(group.facts.in_sync, [LEADER, SLOW].map(replica));
+    assert_eq!(group.info.in_sync, [LEADER, SLOW].map(replica));
     assert!(group.replicas[LEADER].acked().unwrap().0 > before.0 + 990);
 }
 
 #[test]
 fn slow_replica_stays_if_too_few_would_be_left() {
-    let all_required: fn(&mut PartitionInfo) = |facts| facts.min_in_sync = 3;
-    let one_copy_left = |facts: &mut PartitionInfo| {
-        facts.placed = [LEADER, SLOW].map(replica).into();
-        (facts.in_sync, facts.min_in_sync) = (facts.placed.clone(), 1);
+    let all_required: fn(&mut PartitionInfo) = |info| info.min_in_sync = 3;
+    let one_copy_left = |info: &mut PartitionInfo| {
+        info.placed = [LEADER, SLOW].map(replica).into();
+        (info.in_sync, info.min_in_sync) = (info.placed.clone(), 1);
     };
     for change in [all_required, one_copy_left] {
         let mut group = Group::with(LOCAL, change);
@@ -235,7 +235,7 @@ fn replica_that_always_takes_longer_than_any_supported_round_trip_is_slow() {
         let mut group = Group::new(at_start);
         group.round_trip_ms = [0, 2, 500];
         group.run(20_000, |_, _| false);
-        assert_eq!(group.facts.in_sync, [LEADER, HEALTHY].map(replica), "{at_start:?}");
+        assert_eq!(group.info.in_sync, [LEADER, HEALTHY].map(replica), "{at_start:?}");
     }
 }
 
@@ -267,23 +267,23 @@ fn leader_that_stands_still_blames_no_replica() {
 
 #[test]
 fn leadership_is_not_handed_to_a_slow_replica() {
-    let mut group = Group::with(LOCAL, |facts| {
-        facts.placed.reverse();
-        facts.min_in_sync = 3;
+    let mut group = Group::with(LOCAL, |info| {
+        info.placed.reverse();
+        info.min_in_sync = 3;
     });
     group.stutter(SLOW, 20);
-    assert_eq!(group.facts.leader, Some(replica(LEADER).node));
+    assert_eq!(group.info.leader, Some(replica(LEADER).node));
     group.run(6_000, |_, _| false);
-    assert_eq!(group.facts.leader, Some(replica(SLOW).node));
+    assert_eq!(group.info.leader, Some(replica(SLOW).node));
 }
 
 #[test]
 fn leader_that_drains_does_not_wait_for_a_slow_replica() {
     let mut group = Group::new(LOCAL);
     group.stutter(SLOW, 5);
-    group.change(|facts| facts.placed = [SLOW, HEALTHY].map(replica).into());
+    group.change(|info| info.placed = [SLOW, HEALTHY].map(replica).into());
     group.run(20, |_, _| false);
-    assert_eq!(group.facts.leader, Some(replica(HEALTHY).node));
+    assert_eq!(group.info.leader, Some(replica(HEALTHY).node));
 }
 
 #[test]
