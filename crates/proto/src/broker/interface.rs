@@ -6,6 +6,7 @@
 //! | step | function | result |
 //! | --- | --- | --- |
 //! | connect | [`Broker::connect`] | admitted, refused, or stalled until later |
+//! | before each request | [`Broker::check_share`], [`Broker::check_request`] | go on, or stalled until later |
 //! | publish | [`Broker::publish`] | later, the request is done or has an answer |
 //! | subscribe | [`Broker::subscribe`], [`Broker::unsubscribe`] | later, an answer |
 //! | next | [`Broker::outgoing`] | the answers, and for each pending subscription its messages and gaps |

@@ -11,7 +11,7 @@ mod ring_quota;
 
 pub(crate) use peers::{BUFFER_BYTES, Inbox, Peer, PeerInput};
 
-use crate::broker::base::entry::EntryPool;
+use crate::broker::base::entry::{EntryPool, POOLED_BODY_MAX};
 use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
 use crate::ids::ShardId;
 use command::{Command, PeerMessages, PublishRequest};
@@ -77,7 +77,7 @@ impl Outbox {
     }
 
     pub(crate) fn release_request(&mut self, request: Box<PublishRequest>) {
-        if self.spare_requests.len() < SPARE_REQUESTS_MAX {
+        if self.spare_requests.len() < SPARE_REQUESTS_MAX && request.body.capacity() <= POOLED_BODY_MAX {
             self.spare_requests.push(request);
         }
     }

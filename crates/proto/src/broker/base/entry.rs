@@ -55,8 +55,8 @@ pub(crate) struct EntryPool {
 /// Entries kept for reuse: as many as the clients of a busy shard publish in a turn.
 const POOLED_ENTRIES_MAX: usize = 1024;
 
-/// Entries with more memory are not kept.
-const POOLED_BODY_MAX: usize = 4096;
+/// Entries and requests with a larger buffer are not kept.
+pub(crate) const POOLED_BODY_MAX: usize = 4096;
 
 impl EntryPool {
     /// An entry that `fill` completes. Its body is empty.

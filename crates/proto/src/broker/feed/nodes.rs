@@ -13,8 +13,8 @@ use crate::broker::mail::peer_message::{FollowChange, PeerMessage};
 use crate::class::PartitionId;
 use crate::ids::TopicLogId;
 use crate::mutations::{self, Mutation};
-use multibeam_wire::Offset;
 use multibeam_wire::link::NodeId;
+use multibeam_wire::{Offset, TopicFilter};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
@@ -194,6 +194,10 @@ impl Feeds<'_> {
         }
         let reader = self.state.nodes.open(node);
         for FollowChange { topic_log: copy, text, filter, after } in changes {
+            // The logs that the shard keeps for itself have names that no client could use.
+            if TopicFilter::check(&text).is_err() {
+                continue;
+            }
             let name = TopicLogName { text: text.into(), partition, filter };
             match after {
                 Some(after) => self.state.unanswered.push(Follow { reader, copy, name, client: 0, after }),

@@ -12,6 +12,7 @@ use crate::broker::log::{Full, TopicLogName};
 use crate::broker::mail::command::Command;
 use crate::broker::mail::peer_message::{FollowChange, PeerMessage};
 use crate::class::PartitionId;
+use crate::ids::TopicLogId;
 use crate::mutations::{self, Mutation};
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{ErrorCode, Offset, Position};
@@ -56,6 +57,36 @@ impl Feeds<'_> {
             self.request_from_upstream(slot);
         }
         Ok(slot)
+    }
+
+    /// Whether a message about proxied logs counts. It must come from the upstream node of its partition, and must not name other logs
+    /// or contradict itself, because nothing that another node sends may make this one panic.
+    pub(crate) fn accepts(&self, partition: PartitionId, from: NodeId, message: &PeerMessage) -> bool {
+        // A log that was removed since is counted as stale later.
+        let is_proxied = |id: &TopicLogId| {
+            self.logs
+                .slot(*id)
+                .is_none_or(|slot| self.logs.of_partition(partition, true, slot).next() == Some(slot))
+        };
+        let is_valid = match message {
+            PeerMessage::Followed { topic_log, result } => {
+                is_proxied(topic_log)
+                    && result.iter().all(|state| state.start.max(state.head_prev) <= state.head)
+            }
+            PeerMessage::Delivered { position, to, .. } => {
+                to.iter().all(|(id, prev)| is_proxied(id) && *prev < position.offset)
+            }
+            PeerMessage::Ended { topic_log } | PeerMessage::Lost { topic_log, .. } => is_proxied(topic_log),
+            PeerMessage::Replica(_)
+            | PeerMessage::Publish(_)
+            | PeerMessage::Published { .. }
+            | PeerMessage::Follow(_)
+            | PeerMessage::UnfollowAll
+            | PeerMessage::Unfollowed => return true,
+        };
+        is_valid
+            && (self.state.upstream_node(partition) == Some(from)
+                || mutations::on(Mutation::FormerUpstreamRead))
     }
 
     /// Whether the state of a topic log is unknown, and no node that has it can be reached.

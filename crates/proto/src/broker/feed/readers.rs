@@ -195,6 +195,11 @@ impl Feeds<'_> {
         }
     }
 
+    /// Frees the entries that readers on other shards have handled. Called once per turn.
+    pub(crate) fn release_shared(&mut self) {
+        self.state.shared.release(self.outbox.entries());
+    }
+
     /// Tells all readers of a topic log that messages are lost, or that a new generation has begun.
     pub(crate) fn send_lost(&mut self, slot: LogSlot) {
         for at in 0..self.logs[slot].readers().len() {

@@ -31,16 +31,21 @@ impl SharedEntries {
         if self.recent.back().is_some_and(|(.., last)| Arc::ptr_eq(last, entry)) {
             return;
         }
+        self.release(pool);
+        self.recent.push_back((partition, position, Arc::clone(entry)));
+    }
+
+    /// Returns the oldest entries to the pool, as far as all readers have dropped them.
+    pub(super) fn release(&mut self, pool: &mut EntryPool) {
         while let Some((.., oldest)) = self.recent.front()
             && (Arc::strong_count(oldest) == 1 || self.recent.len() >= SHARED_MAX)
             && let Some((.., oldest)) = self.recent.pop_front()
         {
             pool.release(oldest);
         }
-        self.recent.push_back((partition, position, Arc::clone(entry)));
     }
 
-    /// The entry for a message of a topic log. It is copied from the log unless it was sent recently, as happens for a reader that lags.
+    /// The entry for a message of a topic log. For a reader that lags, it may have to be copied from the log.
     pub(crate) fn entry(
         &mut self,
         log: &TopicLog,
@@ -69,6 +74,7 @@ pub(super) fn copy_entry(
     pool: &mut EntryPool,
 ) -> Arc<Entry> {
     pool.fill(|entry| {
+        (entry.producer, entry.number) = Default::default();
         (entry.ttl_ms, entry.ingress) = (stored.ttl_ms(), stored.ingress);
         entry.topic = delivery.topic.map_or_else(|| log.text.clone(), SmolStr::new);
         entry.body.extend_from_slice(delivery.body);

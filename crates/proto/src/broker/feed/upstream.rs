@@ -84,7 +84,8 @@ impl Upstream {
     }
 
     pub(super) fn answered(&mut self) {
-        self.unanswered -= 1;
+        // Another node may answer more often than it was asked.
+        self.unanswered = self.unanswered.saturating_sub(1);
     }
 
     /// The next request to send. Unfollows come first, so that the upstream node never has two readers of one log from this node.

@@ -87,6 +87,7 @@ impl Shard {
     ) {
         let node = from.peer.node;
         match message {
+            _ if !self.feeds().accepts(partition, node, &message) => {}
             PeerMessage::Replica(message) => {
                 self.partitions().handle_replica_message(partition, from.peer, message, now)
             }
@@ -105,9 +106,6 @@ impl Shard {
                     self.subscriptions().handle_upstream_changed(partition);
                 }
             }
-            // The remaining messages only count if they come from the present upstream node.
-            _ if self.feeds.upstream_node(partition) != Some(node)
-                && !mutations::on(Mutation::FormerUpstreamRead) => {}
             PeerMessage::Followed { topic_log, result } => {
                 self.feeds.count_upstream_reply(partition);
                 let result =

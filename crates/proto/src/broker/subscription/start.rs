@@ -313,7 +313,7 @@ impl Subscriptions<'_> {
     /// Handles the reply of a home shard or upstream node to a request for the state of a topic log.
     pub(crate) fn handle_followed(&mut self, id: TopicLogId, result: Result<TopicLogState, ErrorCode>) {
         let Some(slot) = self.feeds().find_copy(id) else { return };
-        self.logs[slot].pending_replies -= 1;
+        self.logs[slot].pending_replies = self.logs[slot].pending_replies.saturating_sub(1);
         for subscriber in self.waiting(slot) {
             let waiting = self.clients[subscriber.client].cursors[subscriber.sub].waiting_mut();
             waiting
@@ -402,6 +402,7 @@ impl Subscriptions<'_> {
         self.feeds().answer_requests();
         self.state.is_end_final = false;
         self.feeds().send_reachable();
+        self.feeds().release_shared();
         while let Some(name) = self.feeds().poll_switch() {
             self.move_subscribers(&name);
         }

@@ -1,6 +1,7 @@
 //! Nodes that follow the topic logs of other nodes.
 
 use super::*;
+use crate::broker::mail::peer_message::FollowChange;
 
 #[test]
 fn message_crosses_once_however_many_topic_logs_have_it() {
@@ -262,4 +263,43 @@ fn readers_get_the_messages_of_a_new_generation() {
     nodes.set_replicas(2, 2, &[1]);
     nodes.publish(1, 2);
     assert_eq!(nodes.positions(2, 0), [(1, 1), (2, 0), (2, 1)]);
+}
+
+#[test]
+fn invalid_messages_of_the_upstream_node_are_ignored() {
+    let mut nodes = Nodes::new(2);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.follow(2, 0, "a.*");
+    let (partition, shard) = (nodes.partition, nodes.shard(2));
+    let proxied = shard.logs.id(shard.logs.find_proxied(&name("a.*", partition)).unwrap());
+    let other = shard
+        .logs
+        .open_home(&name("b.*", PartitionId::default()), ShardId(0), Position::new(1, 0), 10)
+        .unwrap();
+    let (other, state) = (shard.logs.id(other), shard.logs[proxied.slot].state());
+    let delivered = |to| PeerMessage::Delivered {
+        position: Position::new(1, 5),
+        to: vec![to],
+        entry: Arc::new(entry("a.1", 1)),
+    };
+    for message in [
+        PeerMessage::Follow(vec![FollowChange {
+            topic_log: copy(0),
+            text: String::new(),
+            filter: true,
+            after: None,
+        }]),
+        delivered((other, Offset(0))),
+        delivered((proxied, Offset(9))),
+        PeerMessage::Followed { topic_log: proxied, result: Ok(state) },
+        PeerMessage::Followed {
+            topic_log: proxied,
+            result: Ok(TopicLogState { head_prev: Offset(3), ..state }),
+        },
+    ] {
+        let (from, command) = from_peer(1, partition, &message);
+        nodes.command(2, from, command);
+    }
+    nodes.publish(1, 1);
+    assert_eq!(nodes.positions(2, 0), [(1, 1)]);
 }

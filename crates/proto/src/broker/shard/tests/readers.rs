@@ -115,12 +115,22 @@ fn body_of_a_request_reaches_the_readers_without_a_copy() {
         100,
         NOW,
     );
-    let request =
-        PublishRequest { number: 1, topic: topic().into(), body: vec![7; 100], ..PublishRequest::default() };
+    let request = PublishRequest {
+        number: 1,
+        topic: topic().into(),
+        body: vec![7; 10_000],
+        ..PublishRequest::default()
+    };
     let buffer = request.body.as_ptr();
     let sent = turn(&mut shard, vec![(READER, Command::Publish(Box::new(request)))], 100, NOW);
     let is_shared = |(_, command): &&(ShardId, Command)| matches!(command, Command::Append { entry, .. } if entry.body.as_ptr() == buffer);
     assert_eq!(sent.iter().filter(is_shared).count(), 2, "{sent:?}");
+    // The home shard does not keep the entry once the readers have handled it.
+    let entry = sent.into_iter().find_map(|(_, command)| {
+        if let Command::Append { entry, .. } = command { Some(Arc::downgrade(&entry)) } else { None }
+    });
+    turn(&mut shard, Vec::new(), 100, NOW);
+    assert_eq!(entry.map(|entry| entry.strong_count()), Some(0));
 }
 
 /// Of 200 filters, every other one is a message ahead.
