@@ -64,7 +64,7 @@ fn others() -> Vec<Term> {
         ("slow reader: in-flight frames of equal size", shard.run, "64 per client, 1 KiB"),
         ("slow reader: half-written frame, without its bytes", event_loop.tail, "one per connection"),
         (
-            "half-received frame, besides its buffer",
+            "partial frame, without its buffer",
             event_loop.partial,
             "`partial_bytes_max`, together with the buffers",
         ),
@@ -74,7 +74,7 @@ fn others() -> Vec<Term> {
         ("publisher: unanswered request", shard.request, "`requests_in_flight_max`"),
         ("publisher: unsent receipt", shard.receipt, "256"),
         ("producer of a partition", shard.producer, "`dedup_bytes_max`"),
-        ("producer: deduplication window", shard.producer_numbers, "256 numbers"),
+        ("producer: deduplication window", shard.producer_numbers, "256 sequence numbers"),
         ("publish between shards, without topic and body", shard.publish_request, "256 are kept for reuse"),
         ("message between shards, without its body", shard.message, "1024 are kept for reuse"),
     ]
