@@ -57,6 +57,12 @@ fn certificate_is_replaced_without_a_restart_and_refusals_are_logged() {
     issue(&folder, 90);
     wait_until("it is reloaded", || days_left() == 90);
     assert_eq!(publish(&node, &certificate), "");
+    let https = |trusted: &Path| {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--noproxy", "*", "--max-time", "30", "--cacert"]).arg(trusted);
+        curl.arg(format!("https://{}/healthz", node.admin())).output().unwrap().status.success()
+    };
+    assert_eq!([https(&certificate), https(&first)], [true, false], "the admin server has the new one");
     let error = publish(&node, &first);
     assert!(error.contains("invalid peer certificate") && error.contains("does --tls-ca name it"), "{error}");
     logged(&["client refused", "client=127.0.0.1", "code=106"]);
