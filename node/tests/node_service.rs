@@ -303,12 +303,8 @@ fn notice_reaches_all_connected_clients() {
     std::fs::remove_dir_all(&dir).unwrap();
 }
 
-/// A node with four shards whose reloads read the settings that `change` makes.
-fn reloading_node(dir: &Path, change: impl Fn(&mut NodeConfig) + Send + Sync + 'static) -> Node {
-    let mut config = NodeConfig { shards: 4, ..NodeConfig::with_data_dir(dir.to_owned()) };
-    // No timer of a connection wakes a shard during a test.
-    config.shard.heartbeat_interval = Duration::from_secs(600);
-    config.shard.hello_timeout = Duration::from_secs(600);
+/// A node that starts with `config`, and whose reloads read the settings that `change` makes of it.
+fn reloading_node(mut config: NodeConfig, change: impl Fn(&mut NodeConfig) + Send + Sync + 'static) -> Node {
     let first = config.clone();
     let load = move || {
         let mut next = first.clone();
@@ -322,7 +318,11 @@ fn reloading_node(dir: &Path, change: impl Fn(&mut NodeConfig) + Send + Sync + '
 #[test]
 fn reload_reaches_sleeping_shards_and_the_admin_server() {
     let dir = scratch("reload-rights");
-    let node = reloading_node(&dir, |config| config.auth.policy.anonymous = None);
+    let mut config = NodeConfig { shards: 4, ..NodeConfig::with_data_dir(dir.clone()) };
+    // Neither a heartbeat nor a query of the tracker wakes a shard during the test.
+    (config.shard.heartbeat_interval, config.monitor.trouble_after) = (Duration::from_secs(600), None);
+    config.shard.hello_timeout = Duration::from_secs(600);
+    let node = reloading_node(config, |config| config.auth.policy.anonymous = None);
     block_on(async {
         let clients: Vec<Client> = (1..=32).map(|seed| node.client(seed)).collect();
         for client in &clients {
@@ -344,7 +344,7 @@ fn reload_reaches_sleeping_shards_and_the_admin_server() {
 #[test]
 fn reload_reaches_the_tracker_and_the_sampler() {
     let dir = scratch("reload-monitor");
-    let node = reloading_node(&dir, |config| {
+    let node = reloading_node(NodeConfig::with_data_dir(dir.clone()), |config| {
         (config.monitor.trouble_after, config.monitor.sample_interval) = (None, None)
     });
     let wait_until_off = |is_off: bool| {
@@ -368,7 +368,7 @@ fn reload_reaches_the_tracker_and_the_sampler() {
 fn node_answers_while_a_reload_waits_for_the_file_system() {
     let (dir, barrier) = (scratch("reload-slow"), Arc::new(Barrier::new(2)));
     let reading = Arc::clone(&barrier);
-    let node = reloading_node(&dir, move |_| {
+    let node = reloading_node(NodeConfig::with_data_dir(dir.clone()), move |_| {
         reading.wait();
         reading.wait();
     });
