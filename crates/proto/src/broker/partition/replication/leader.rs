@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  replica in the in-sync set:       link ──► OPEN ──► ENTRIES …
-//!  any other:  link ──► ASK ──► HAVE ──► STATE … ──► OPEN ──► ENTRIES … ──► proposed ──► in the set
+//!  any other:  link ──► ASK ──► HAVE ──► SNAPSHOT … ──► OPEN ──► ENTRIES … ──► proposed ──► in the set
 //! ```
 //!
 //! A proposal is settled only by a later partition_epoch in the metadata: a time-out or a rejection does not show
@@ -26,26 +26,26 @@ pub const REPLICA_STALL_MAX: Duration = Duration::from_millis(1500);
 /// A proposal that was not applied after this time is made again.
 pub const PROPOSAL_RETRY: Duration = Duration::from_millis(1000);
 
-/// The first replica of the placement gets the leadership back once the record has not changed for this time. Each
-/// hand-over delays publishes by some tens of milliseconds.
+/// The preferred replica gets the leadership back once the record has not changed for this long. Each hand-over delays publishes
+/// by some tens of milliseconds.
 pub const HAND_OVER_AFTER: Duration = Duration::from_secs(5);
 
-/// Commits wait for a replica that has almost caught up, so that it can join the in-sync set while messages come without a
-/// pause. The first wait has this length. Catching up takes up to three round trips, so each wait that was in vain doubles it.
+/// Commits wait for a replica that has almost caught up, so that it can join the in-sync set under continuous load. This is the
+/// length of the first wait. Catching up takes up to three round trips, so the length doubles after each unsuccessful wait.
 const JOIN_WAIT_MIN: Duration = Duration::from_millis(100);
 const JOIN_WAIT_MAX: Duration = Duration::from_millis(800);
 
 /// Time from the end of one such wait to the next.
 const JOIN_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A replica that lacks more messages has not almost caught up.
+/// A replica has almost caught up if it lacks at most this many messages.
 const JOIN_DISTANCE_MAX: u64 = 1024;
 
-/// A slow replica is dropped only if so many others remain, even if `min_in_sync` is lower: latency is no reason to give up the
-/// second copy.
+/// A slow replica is dropped only if this many others remain, even if `min_in_sync` is lower, because latency is no reason to
+/// give up the second copy.
 const COPIES_WITHOUT_SLOW_MIN: usize = 2;
 
-/// Most bytes of entries that are not committed, per partition. Then publishes wait.
+/// Maximum bytes of uncommitted entries per partition. At the limit, publishes wait.
 pub const TAIL_BYTES_MAX: usize = 1 << 20;
 
 /// Why a publish cannot be appended now.
@@ -57,7 +57,7 @@ pub enum PublishStop {
     TooFewReplicas,
     /// The other replicas are behind.
     TailFull,
-    /// Leadership is handed over.
+    /// Leadership is being handed over.
     HandOver,
 }
 
@@ -67,31 +67,31 @@ enum Phase {
     Unlinked,
     /// Nothing was sent yet.
     Linked,
-    /// HAVE is awaited.
+    /// The leader is waiting for HAVE.
     Asked,
     /// The replica has everything up to this offset.
     Has(Offset),
-    /// ENTRIES follow.
+    /// OPEN was sent, and the replica now gets ENTRIES.
     Open { sent: Offset, commit_sent: Offset },
 }
 
 /// Another replica, as the leader sees it.
 #[derive(Debug)]
-struct ReaderCursor {
+struct Follower {
     replica: Replica,
     phase: Phase,
-    /// It has everything up to here, as acknowledged in this leader_epoch (R5).
+    /// The replica has acknowledged everything up to here in this `leader_epoch` (R5).
     acked: Option<Offset>,
-    /// Since when it has lacked something without any progress.
+    /// Since when the replica has been behind without making progress.
     behind_since: Option<Time>,
     probe: Option<Probe>,
-    /// The last probe, until [`SlowReplicas`] has it.
+    /// The result of the last probe, until it is passed to [`SlowReplicas`].
     sample: Option<Sample>,
-    /// The verdict of [`SlowReplicas`].
+    /// Until when [`SlowReplicas`] considers the replica slow.
     slow_until: Option<Time>,
 }
 
-impl ReaderCursor {
+impl Follower {
     const fn new(replica: Replica, phase: Phase, now: Time) -> Self {
         Self {
             replica,
@@ -112,13 +112,13 @@ impl ReaderCursor {
 #[derive(Debug)]
 pub(super) struct Leader {
     own: Replica,
-    facts: PartitionInfo,
-    followers: Vec<ReaderCursor>,
+    info: PartitionInfo,
+    followers: Vec<Follower>,
     /// Replicas that unsettled proposals would add (R2).
     proposed: Vec<Replica>,
     /// The member that leadership is handed to.
     successor: Option<NodeId>,
-    /// The hand-over is proposed: nothing may be committed until the record changes.
+    /// Whether the hand-over was proposed. Then nothing may be committed until the record changes.
     is_stopped: bool,
     /// When the last unsettled proposal was made.
     proposed_at: Option<Time>,
@@ -126,9 +126,9 @@ pub(super) struct Leader {
     joining: Option<(Replica, Time)>,
     /// Length of the next wait.
     join_wait: Duration,
-    /// Commits wait for no replica before.
+    /// Commits do not wait for another joining replica before this time.
     next_join: Time,
-    /// They do not wait any longer, and have not been made yet.
+    /// Whether the wait has ended and the delayed commits have not been made yet.
     are_commits_due: bool,
     /// Publishes up to here may be acknowledged.
     acked: Offset,
@@ -140,7 +140,7 @@ impl Leader {
     pub(super) fn new(own: Replica, now: Time) -> Self {
         Self {
             own,
-            facts: PartitionInfo::default(),
+            info: PartitionInfo::default(),
             followers: Vec::new(),
             proposed: Vec::new(),
             successor: None,
@@ -161,11 +161,11 @@ impl Leader {
     }
 
     pub(super) fn epoch(&self) -> u64 {
-        self.facts.leader_epoch
+        self.info.leader_epoch
     }
 
-    pub(super) fn update(&mut self, facts: PartitionInfo, connected: &[Replica], end: Offset, now: Time) {
-        if facts.partition_epoch > self.facts.partition_epoch {
+    pub(super) fn update(&mut self, info: PartitionInfo, connected: &[Replica], end: Offset, now: Time) {
+        if info.partition_epoch > self.info.partition_epoch {
             self.proposed.clear();
             self.proposed_at = None;
             self.is_stopped = false;
@@ -173,10 +173,10 @@ impl Leader {
             self.end_join(|_, _| true);
             (self.changed_at, self.join_wait) = (now, JOIN_WAIT_MIN);
         }
-        self.facts = facts;
-        let (own, facts, proposed) = (self.own, &self.facts, &self.proposed);
+        self.info = info;
+        let (own, info, proposed) = (self.own, &self.info, &self.proposed);
         let others = || {
-            let listed = facts.in_sync.iter().chain(proposed).chain(&facts.placed);
+            let listed = info.in_sync.iter().chain(proposed).chain(&info.placed);
             listed.copied().filter(|replica| *replica != own)
         };
         self.followers.retain(|follower| others().any(|replica| replica == follower.replica));
@@ -185,7 +185,7 @@ impl Leader {
                 continue;
             }
             let phase = if connected.contains(&replica) { Phase::Linked } else { Phase::Unlinked };
-            self.followers.push(ReaderCursor::new(replica, phase, now));
+            self.followers.push(Follower::new(replica, phase, now));
         }
         debug_assert!(self.followers.iter().all(|follower| follower.acked.is_none_or(|acked| acked <= end)));
     }
@@ -204,20 +204,20 @@ impl Leader {
         self.end_join(|joining, _| joining.node == node);
     }
 
-    /// Commits go on, if they wait for a replica that is meant.
-    fn end_join(&mut self, is_meant: impl FnOnce(Replica, Time) -> bool) {
-        self.are_commits_due |= self.joining.take_if(|(joining, until)| is_meant(*joining, *until)).is_some();
+    /// Lets commits continue if they wait for a joining replica that the predicate matches.
+    fn end_join(&mut self, matches: impl FnOnce(Replica, Time) -> bool) {
+        self.are_commits_due |= self.joining.take_if(|(joining, until)| matches(*joining, *until)).is_some();
     }
 
-    fn follower(&mut self, replica: Replica) -> Option<&mut ReaderCursor> {
-        let is_meant = |known: Replica| {
+    fn follower(&mut self, replica: Replica) -> Option<&mut Follower> {
+        let matches = |known: Replica| {
             known == replica
                 || (known.node == replica.node && mutations::on(Mutation::AckOfEarlierIncarnation))
         };
-        self.followers.iter_mut().find(|follower| is_meant(follower.replica))
+        self.followers.iter_mut().find(|follower| matches(follower.replica))
     }
 
-    /// HAVE: the replica has everything up to `commit`. `applied`: what is committed.
+    /// Handles HAVE: the replica has everything up to `commit`. `applied` is the leader's commit offset.
     pub(super) fn has(&mut self, from: Replica, commit: Offset, applied: Offset, now: Time) {
         let Some(follower) = self.follower(from).filter(|known| known.phase != Phase::Unlinked) else {
             return;
@@ -229,7 +229,7 @@ impl Leader {
 
     /// Lets commits wait for a replica that has everything up to `last`, if it has almost caught up.
     fn begin_join(&mut self, replica: Replica, last: Offset, applied: Offset, now: Time) {
-        let is_wanted = self.facts.placed.contains(&replica) && !self.facts.in_sync.contains(&replica);
+        let is_wanted = self.info.placed.contains(&replica) && !self.info.in_sync.contains(&replica);
         let is_near = applied.0.saturating_sub(last.0) <= JOIN_DISTANCE_MAX;
         if is_wanted
             && is_near
@@ -244,7 +244,7 @@ impl Leader {
         }
     }
 
-    /// ACK: the replica has everything up to `last`. `end`: of the leader's own tail, which begins after `applied`.
+    /// Handles ACK: the replica has everything up to `last`. The leader's tail begins after `applied` and ends at `end`.
     pub(super) fn acked(
         &mut self,
         from: Replica,
@@ -270,12 +270,12 @@ impl Leader {
         }
     }
 
-    /// An entry was appended, so that replicas that were level are behind.
+    /// Records that an entry was appended, so replicas that had caught up are now behind.
     fn appended(&mut self, offset: Offset, now: Time) {
         for follower in &mut self.followers {
             follower.behind_since.get_or_insert(now);
-            // A new replica that still copies the state is expected to be late.
-            let is_timed = || follower.slow_until.is_some() || self.facts.in_sync.contains(&follower.replica);
+            // A new replica that is still copying the snapshot is expected to be late.
+            let is_timed = || follower.slow_until.is_some() || self.info.in_sync.contains(&follower.replica);
             if follower.probe.is_none() && follower.phase != Phase::Unlinked && is_timed() {
                 follower.probe = Some(Probe::new(offset, now));
             }
@@ -286,15 +286,15 @@ impl Leader {
     fn others_have(&self, replica: Replica, offset: Offset) -> Option<bool> {
         let needed = self.copies_without_slow() - 1;
         let others = self.followers.iter().filter(|other| other.replica != replica);
-        let others = others.filter(|other| self.facts.in_sync.contains(&other.replica));
+        let others = others.filter(|other| self.info.in_sync.contains(&other.replica));
         (others.clone().count() >= needed)
             .then(|| others.filter(|other| other.acked >= Some(offset)).count() >= needed)
     }
 
-    /// A replica has answered that it has everything up to `last`.
+    /// Updates the probes when a replica has acknowledged everything up to `last`.
     fn time_answer(&mut self, from: Replica, last: Offset, now: Time) {
         for at in 0..self.followers.len() {
-            let ReaderCursor { replica, probe: Some(mut probe), .. } = self.followers[at] else { continue };
+            let Follower { replica, probe: Some(mut probe), .. } = self.followers[at] else { continue };
             probe.check(now);
             if self.others_have(replica, probe.offset) == Some(true) {
                 probe.others_have_it();
@@ -314,7 +314,7 @@ impl Leader {
         }
     }
 
-    /// Passes on the samples, and takes the verdicts.
+    /// Passes the samples to `slow`, and reads back which replicas are slow.
     fn update_paces(&mut self, slow: &mut SlowReplicas, now: Time) {
         for follower in &mut self.followers {
             if let Some(probe) = &mut follower.probe {
@@ -332,10 +332,10 @@ impl Leader {
         let proposed = self.proposed.iter().filter(|_| !mutations::on(Mutation::RecordedSetOnly));
         let is_dropped = |replica: &Replica| {
             self.proposed_at.is_some()
-                && self.facts.absent.contains(replica)
+                && self.info.absent.contains(replica)
                 && mutations::on(Mutation::DroppedReplicaIgnored)
         };
-        let required = self.facts.in_sync.iter().chain(proposed).copied();
+        let required = self.info.in_sync.iter().chain(proposed).copied();
         required.filter(move |replica| *replica != self.own && !is_dropped(replica))
     }
 
@@ -357,7 +357,7 @@ impl Leader {
     /// Allows acknowledgements of what is committed, unless the recorded set is too small.
     pub(super) fn settle_acks(&mut self, applied: Offset) {
         let unsettled = if mutations::on(Mutation::ProposedCountAsInSync) { self.proposed.len() } else { 0 };
-        if self.facts.in_sync.len() + unsettled >= self.facts.min_in_sync {
+        if self.info.in_sync.len() + unsettled >= self.info.min_in_sync {
             self.acked = applied;
         }
     }
@@ -365,7 +365,7 @@ impl Leader {
     /// As [`Replication::snapshot_needed`].
     pub(super) fn snapshot_needed(&self, to: NodeId, applied: Offset) -> Option<Offset> {
         // An earlier incarnation may still be in the set.
-        let is_linked = |known: &&ReaderCursor| known.replica.node == to && known.phase != Phase::Unlinked;
+        let is_linked = |known: &&Follower| known.replica.node == to && known.phase != Phase::Unlinked;
         match self.followers.iter().find(is_linked)?.phase {
             Phase::Has(offset) if offset < applied => Some(offset),
             Phase::Open { sent, commit_sent } if sent < applied => Some(commit_sent),
@@ -382,8 +382,7 @@ impl Leader {
         make_chunk: impl FnOnce(Offset) -> SnapshotChunk,
     ) -> Option<ReplicaMessage> {
         let leader_epoch = self.epoch();
-        let is_linked =
-            |known: &&mut ReaderCursor| known.replica.node == to && known.phase != Phase::Unlinked;
+        let is_linked = |known: &&mut Follower| known.replica.node == to && known.phase != Phase::Unlinked;
         let follower = self.followers.iter_mut().find(is_linked)?;
         let end = Offset(applied.0 + tail.len() as u64);
         match follower.phase {
@@ -392,7 +391,7 @@ impl Leader {
             }
             Phase::Unlinked | Phase::Asked => None,
             // Replicas of the in-sync set have everything that is committed, so they get the tail at once.
-            Phase::Linked if !self.facts.in_sync.contains(&follower.replica) => {
+            Phase::Linked if !self.info.in_sync.contains(&follower.replica) => {
                 follower.phase = Phase::Asked;
                 Some(ReplicaMessage::Ask { generation, leader_epoch })
             }
@@ -424,12 +423,12 @@ impl Leader {
         }
     }
 
-    /// Whether this node may have something for another one.
+    /// Whether the leader may have messages for `node`.
     pub(super) fn concerns(&self, node: NodeId) -> bool {
         self.followers.iter().any(|follower| follower.replica.node == node)
     }
 
-    fn known(&self, replica: Replica) -> Option<&ReaderCursor> {
+    fn known(&self, replica: Replica) -> Option<&Follower> {
         self.followers.iter().find(|known| known.replica == replica)
     }
 
@@ -440,7 +439,7 @@ impl Leader {
     }
 
     fn is_present(&self, replica: Replica, now: Time) -> bool {
-        !self.facts.absent.contains(&replica)
+        !self.info.absent.contains(&replica)
             && self.known(replica).is_some_and(|known| !known.is_stalled(now))
     }
 
@@ -449,23 +448,23 @@ impl Leader {
     }
 
     fn copies_without_slow(&self) -> usize {
-        self.facts.min_in_sync.max(COPIES_WITHOUT_SLOW_MIN)
+        self.info.min_in_sync.max(COPIES_WITHOUT_SLOW_MIN)
     }
 
-    /// Whether a replica is slow, and enough sound ones are in sync without it.
+    /// Whether a replica is slow, and enough healthy replicas are in sync without it.
     fn is_left_out(&self, replica: Replica, now: Time) -> bool {
         let is_linked = |other| self.known(other).is_some_and(|known| known.phase != Phase::Unlinked);
         let is_sound = |other: &&Replica| {
             let keeps_up = || is_linked(**other) && self.is_present(**other, now) && !self.is_slow(**other);
-            self.facts.placed.contains(other) && (**other == self.own || keeps_up())
+            self.info.placed.contains(other) && (**other == self.own || keeps_up())
         };
         self.is_slow(replica)
-            && self.facts.in_sync.iter().filter(is_sound).count() >= self.copies_without_slow()
+            && self.info.in_sync.iter().filter(is_sound).count() >= self.copies_without_slow()
     }
 
-    /// Whether the partition has a replica more than it should: all others are in sync, or left out.
+    /// Whether a replica is no longer needed: it is not in the placement, and all that are in it are in sync or left out.
     fn is_surplus(&self, replica: Replica, now: Time) -> bool {
-        let PartitionInfo { placed, in_sync, .. } = &self.facts;
+        let PartitionInfo { placed, in_sync, .. } = &self.info;
         !mutations::on(Mutation::SurplusKept)
             && !placed.is_empty()
             && !placed.contains(&replica)
@@ -474,11 +473,11 @@ impl Leader {
 
     /// Whether a replica outside of the in-sync set has caught up, and is not left out.
     fn is_level(&self, replica: Replica, applied: Offset, now: Time) -> bool {
-        let has_all = |known: &ReaderCursor| {
+        let has_all = |known: &Follower| {
             known.acked.is_some_and(|acked| acked >= applied) || mutations::on(Mutation::AddedBelowCommit)
         };
         let is_ready = || self.commit_offset(applied).is_some();
-        !self.facts.in_sync.contains(&replica)
+        !self.info.in_sync.contains(&replica)
             && !self.is_left_out(replica, now)
             && (!mutations::on(Mutation::AddedOnlyWhenReady) || is_ready())
             && self
@@ -486,13 +485,13 @@ impl Leader {
                 .is_some_and(|known| matches!(known.phase, Phase::Open { .. }) && has_all(known))
     }
 
-    /// Whether the record is as the leader wants it. Most calls end here, without an allocation.
+    /// Whether the record needs no change. Most calls end here, without an allocation.
     fn is_content(&self, applied: Offset, now: Time) -> bool {
         self.proposed_at.is_none()
             && self.successor.is_none()
-            && !self.facts.is_outdated
-            && self.facts.in_sync.iter().all(|replica| self.stays(*replica, now))
-            && !self.facts.placed.iter().any(|replica| self.is_level(*replica, applied, now))
+            && !self.info.is_outdated
+            && self.info.in_sync.iter().all(|replica| self.stays(*replica, now))
+            && !self.info.placed.iter().any(|replica| self.is_level(*replica, applied, now))
     }
 
     /// The in-sync set that the leader wants: without replicas that are absent, stalled or slow, with those that have
@@ -500,35 +499,35 @@ impl Leader {
     fn wanted(&self, applied: Offset, now: Time) -> Vec<Replica> {
         let stays = |replica: &&Replica| self.stays(**replica, now);
         let is_level = |replica: &&Replica| self.is_level(**replica, applied, now);
-        let added: Vec<Replica> = self.facts.placed.iter().filter(is_level).copied().collect();
-        let mut set: Vec<Replica> = self.facts.in_sync.iter().filter(stays).copied().collect();
-        let least = self.facts.min_in_sync.min(self.facts.in_sync.len());
+        let added: Vec<Replica> = self.info.placed.iter().filter(is_level).copied().collect();
+        let mut set: Vec<Replica> = self.info.in_sync.iter().filter(stays).copied().collect();
+        let least = self.info.min_in_sync.min(self.info.in_sync.len());
         if set.len() + added.len() < least && !mutations::on(Mutation::DropBelowMinInSync) {
-            set.clone_from(&self.facts.in_sync);
+            set.clone_from(&self.info.in_sync);
         }
         set.extend(added);
         set.sort_unstable();
         set
     }
 
-    /// The in-sync replica that should lead by the placement, if it is another one. A slow one is chosen only if this
-    /// node has to give up the partition and all others are slow too.
+    /// The preferred leader among the in-sync replicas, if it is not this node. A slow replica is chosen only if this node has to
+    /// give up the partition and all others are slow too.
     fn preferred(&self, now: Time) -> Option<NodeId> {
         let is_other = |first: &&Replica| **first != self.own && !mutations::on(Mutation::LeadershipKept);
-        let (placed, is_quick) = (&self.facts.placed, |replica: &&Replica| !self.is_slow(**replica));
+        let (placed, is_quick) = (&self.info.placed, |replica: &&Replica| !self.is_slow(**replica));
         let first = if placed.contains(&self.own) {
             placed.first().filter(is_quick)
         } else {
             placed.iter().find(is_quick).or(placed.first())
         };
         let first = first.filter(is_other)?;
-        (self.facts.in_sync.contains(first) && self.stays(*first, now)).then_some(first.node)
+        (self.info.in_sync.contains(first) && self.stays(*first, now)).then_some(first.node)
     }
 
     /// When leadership may be handed to [`Leader::preferred`]: at once by a node that should not have a replica any more,
     /// such as one that drains.
     fn hand_over_at(&self) -> Time {
-        let stays = self.facts.placed.contains(&self.own);
+        let stays = self.info.placed.contains(&self.own);
         self.changed_at + if stays { HAND_OVER_AFTER } else { Duration::ZERO }
     }
 
@@ -547,21 +546,21 @@ impl Leader {
         let in_sync = self.wanted(applied, now);
         // The successor has to be in sync before the proposal.
         let may_lead = |replica: &&Replica| in_sync.contains(replica) && Some(replica.node) == self.successor;
-        let leader = self.facts.in_sync.iter().find(may_lead).map_or(self.own.node, |replica| replica.node);
-        let is_same = in_sync == self.facts.in_sync && leader == self.own.node && !self.facts.is_outdated;
+        let leader = self.info.in_sync.iter().find(may_lead).map_or(self.own.node, |replica| replica.node);
+        let is_same = in_sync == self.info.in_sync && leader == self.own.node && !self.info.is_outdated;
         if is_same && self.proposed_at.is_none() {
             return None;
         }
         self.is_stopped |= leader != self.own.node;
-        let new = in_sync.iter().filter(|replica| !self.facts.in_sync.contains(replica));
+        let new = in_sync.iter().filter(|replica| !self.info.in_sync.contains(replica));
         let new: Vec<Replica> = new.filter(|replica| !self.proposed.contains(replica)).copied().collect();
         self.proposed.extend(new);
         self.end_join(|_, _| true);
         self.proposed_at = Some(now);
-        Some(Proposal { if_epoch: self.facts.partition_epoch, leader, in_sync })
+        Some(Proposal { if_epoch: self.info.partition_epoch, leader, in_sync })
     }
 
-    /// Whether it reaches as many in-sync replicas as an acknowledgement needs.
+    /// Whether the leader can reach enough in-sync replicas to acknowledge a publish.
     fn has_enough_replicas(&self) -> bool {
         let is_open = |replica: &&Replica| {
             **replica == self.own
@@ -570,13 +569,13 @@ impl Leader {
                     .iter()
                     .any(|known| known.replica == **replica && matches!(known.phase, Phase::Open { .. }))
         };
-        self.facts.in_sync.iter().filter(is_open).count() >= self.facts.min_in_sync
+        self.info.in_sync.iter().filter(is_open).count() >= self.info.min_in_sync
     }
 
     /// When [`Replication::poll_proposal`] has to be called again.
     fn next_proposal(&self) -> Option<Time> {
         let retry = self.proposed_at.map(|at| at + PROPOSAL_RETRY);
-        let in_sync = |known: &&ReaderCursor| self.facts.in_sync.contains(&known.replica);
+        let in_sync = |known: &&Follower| self.info.in_sync.contains(&known.replica);
         let stalls = self.followers.iter().filter(in_sync).filter_map(|known| known.behind_since);
         let hand_over = self.preferred(self.changed_at).map(|_| self.hand_over_at());
         let own =
@@ -596,7 +595,7 @@ impl Replication {
         self.leader.as_ref().is_some_and(Leader::awaits_join)
     }
 
-    /// Whether commits that have waited for another replica can be made now. True once.
+    /// Whether commits that waited for a joining replica can be made now. Returns true only once per wait.
     pub fn take_due_commits(&mut self) -> bool {
         self.leader.as_mut().is_some_and(|leader| std::mem::take(&mut leader.are_commits_due))
     }
@@ -637,7 +636,7 @@ impl Replication {
     /// As leader: size of the in-sync set.
     #[must_use]
     pub fn in_sync(&self) -> usize {
-        self.leader.as_ref().map_or(0, |leader| leader.facts.in_sync.len())
+        self.leader.as_ref().map_or(0, |leader| leader.info.in_sync.len())
     }
 
     /// Whether this is a leader that knows everything that was ever committed: all required replicas have
@@ -703,22 +702,22 @@ mod tests {
     fn surplus_replica_is_dropped_once_the_others_are_in_sync() {
         let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
         let proposed = |placed: &[u64]| {
-            let facts = PartitionInfo {
+            let info = PartitionInfo {
                 in_sync: [1, 2, 3].map(replica).into(),
                 placed: placed.iter().copied().map(replica).collect(),
                 ..PartitionInfo::of_two([replica(1), replica(2)])
             };
             let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
-            leader.update(facts, now);
+            leader.update(info, now);
             leader.poll_proposal(true, &mut SlowReplicas::default(), now).map(|proposal| proposal.in_sync)
         };
         assert_eq!(proposed(&[1, 2, 4]), None);
         assert_eq!(proposed(&[1, 2]), Some([1, 2].map(replica).into()));
     }
 
-    /// The leader can't drop the earlier one, since too few replicas would be left.
+    /// The leader cannot drop the earlier incarnation, since too few replicas would be left.
     #[test]
-    fn restarted_replica_gets_state_while_its_earlier_incarnation_is_in_sync() {
+    fn restarted_replica_gets_snapshot_while_its_earlier_incarnation_is_in_sync() {
         let replica =
             |node, incarnation| Replica { node: NodeId(node), incarnation: Incarnation(incarnation) };
         let (own, earlier, restarted) = (replica(1, 1), replica(2, 1), replica(2, 2));
@@ -729,8 +728,8 @@ mod tests {
         leader.append(Arc::default(), now).unwrap();
         while leader.poll_commit(true).is_some() {}
         let placed = vec![own, restarted];
-        let facts = PartitionInfo { placed, partition_epoch: 2, ..PartitionInfo::of_two([own, earlier]) };
-        leader.update(facts, now);
+        let info = PartitionInfo { placed, partition_epoch: 2, ..PartitionInfo::of_two([own, earlier]) };
+        leader.update(info, now);
         leader.connected(restarted);
         let ask = leader.poll_message(restarted.node, |_| unreachable!("nothing is known of it"));
         assert!(matches!(ask, Some(ReplicaMessage::Ask { .. })), "{ask:?}");
@@ -742,9 +741,9 @@ mod tests {
     fn outdated_record_is_proposed_again() {
         let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
         let proposed = |is_outdated| {
-            let facts = PartitionInfo { is_outdated, ..PartitionInfo::of_two([1, 2].map(replica)) };
+            let info = PartitionInfo { is_outdated, ..PartitionInfo::of_two([1, 2].map(replica)) };
             let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
-            leader.update(facts, now);
+            leader.update(info, now);
             leader.poll_proposal(true, &mut SlowReplicas::default(), now).map(|proposal| proposal.in_sync)
         };
         assert_eq!([false, true].map(proposed), [None, Some([1, 2].map(replica).into())]);

@@ -4,8 +4,8 @@
 //!  Probe (a leader has one for each replica) ─► Sample ─► SlowReplicas (one for each shard) ─► all its leaders
 //! ```
 //!
-//! A node is slow as a whole, and a single partition may have too few messages to tell, so the leaders of a shard share their
-//! samples and the verdict. The verdict affects only which in-sync set a leader wants, and no rule of safety.
+//! Slowness affects a whole node, and a single partition may have too few messages to detect it, so the leaders of a shard share
+//! their samples and the verdict. The verdict only affects which in-sync set a leader proposes; no safety rule depends on it.
 
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
@@ -14,7 +14,7 @@ use multibeam_wire::Offset;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A leader looks at a probe at least this often. If it looks later, it stood still itself, and that time does not count.
+/// A leader checks a probe at least this often. A longer interval means that the leader itself was paused, and does not count.
 const STEP: Duration = Duration::from_millis(25);
 
 /// A probe that has waited this long needs no more timers.
@@ -23,25 +23,26 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 /// An acknowledgement is late if it takes twice the expected time and this much more. A busy machine causes shorter delays.
 const MARGIN: Duration = Duration::from_millis(75);
 
-/// The longest time that can be the normal one of a replica: more than the longest supported round trip.
+/// Upper limit for the normal latency of a replica. It is above the longest supported round trip.
 const NORMAL_MAX: Duration = Duration::from_millis(250);
 
-/// A late acknowledgement belongs to the same delay as the last one unless its entry was appended this long after that.
+/// A late acknowledgement counts as a new delay only if its entry was appended at least this long after the previous delay.
 const DELAYS_APART_MIN: Duration = Duration::from_millis(200);
 
-/// A replica is slow after so many delays …
+/// A replica is slow after this many delays in a series.
 const DELAYS_MIN: u32 = 3;
 
-/// … that are at most this far apart.
+/// Delays belong to one series if they are at most this far apart.
 const DELAYS_APART_MAX: Duration = Duration::from_secs(5);
 
-/// Time for which a slow replica has to keep up. It doubles each time that the replica becomes slow again …
+/// Time for which a slow replica has to keep up. It doubles each time that the replica becomes slow again.
 const PROBATION_MIN: Duration = Duration::from_secs(5);
 
-/// … up to this time …
+/// Upper limit for the probation time.
 pub const PROBATION_MAX: Duration = Duration::from_secs(300);
 
-/// … unless it was not slow for this long. A replica without samples for this long is forgotten.
+/// The probation time is reset once a replica has not been slow for this long. A replica without samples for this long is
+/// evicted.
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
 
 /// The time that one replica takes to acknowledge one entry.
@@ -50,7 +51,7 @@ pub(super) struct Probe {
     pub(super) offset: Offset,
     began: Time,
     checked_at: Time,
-    /// Without the time in which the leader stood still.
+    /// The time waited so far, excluding pauses of the leader.
     waited: Duration,
     /// How long it took until enough other replicas had the entry.
     others: Option<Duration>,
@@ -72,7 +73,7 @@ impl Probe {
         (self.waited < WAIT_MAX).then(|| self.checked_at.next_multiple(STEP))
     }
 
-    /// From now on a commit waits only for this replica.
+    /// Records that enough other replicas have the entry, so the commit now waits only for this one.
     pub(super) fn others_have_it(&mut self) {
         self.others.get_or_insert(self.waited);
     }
@@ -90,7 +91,7 @@ pub(super) struct Sample {
     began: Time,
     took: Duration,
     others: Duration,
-    /// Otherwise the link ended first, and the answer would have taken longer.
+    /// False if the link ended first, in which case the answer would have taken longer.
     is_answered: bool,
 }
 
@@ -108,12 +109,12 @@ struct Pace {
     sampled_at: Time,
     /// Number of delays in the present series.
     delays: u32,
-    /// End of the last one.
+    /// End of the last delay.
     delayed_at: Option<Time>,
-    /// A sample was on time since then.
+    /// Whether a sample was on time since the last delay.
     has_recovered: bool,
     probation: Duration,
-    /// May be in the past.
+    /// End of the probation, which may be in the past.
     slow_until: Option<Time>,
 }
 
@@ -164,7 +165,7 @@ impl Pace {
     }
 }
 
-/// Replicas on other nodes, as the leaders of one shard have found them.
+/// Tracks which replicas on other nodes are slow, from the samples of all leaders on one shard.
 #[derive(Debug, Default)]
 pub struct SlowReplicas {
     paces: BTreeMap<Replica, Pace>,
@@ -187,7 +188,7 @@ impl SlowReplicas {
         }
     }
 
-    /// If the replica is slow: when it will have kept up for long enough.
+    /// If the replica is slow, returns the end of its probation.
     pub(super) fn until(&self, replica: Replica, now: Time) -> Option<Time> {
         self.paces.get(&replica)?.slow_until.filter(|until| now < *until)
     }
