@@ -14,7 +14,7 @@ const FIRST_FILTER = "alarm.*";
 const GAP_REASONS = {
   overflow: "they were evicted before this page got them",
   generation: "the partition lost its history",
-  uncertain: "the history of the topic was forgotten, so there may have been none",
+  uncertain: "the topic was evicted with its history, so there may have been none",
   conflated: "a later message replaced them",
   expired: "their time to live expired",
 };

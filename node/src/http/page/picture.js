@@ -5,10 +5,10 @@ import { allNodes } from "./status.js";
 
 const [WIDTH, HEIGHT] = [760, 440];
 
-/** With more nodes there is no room for texts. Tooltips and the table have them. */
+/** With more nodes there is no space for labels. Tooltips and the table have them. */
 const LABELLED_MAX = 8;
 
-/** Bytes a second below which a flow is only the traffic of the console and of health checks. */
+/** Bytes per second below which a flow is only the traffic of the console and of health checks. */
 const FLOW_MIN = 5000;
 
 const compact = new Intl.NumberFormat("en", { notation: "compact" }).format;
