@@ -87,7 +87,12 @@ impl Machine {
     }
 
     fn apply_entry(&mut self, entry: Entry) -> Result<Option<Outcome>, StoreError> {
-        debug_assert!(self.applied < Some(entry.log_id), "{:?} is not after {:?}", entry.log_id, self.applied);
+        debug_assert!(
+            self.applied < Some(entry.log_id),
+            "{:?} is not after {:?}",
+            entry.log_id,
+            self.applied
+        );
         let outcome = match &entry.payload {
             EntryPayload::Blank => None,
             EntryPayload::Normal(proposal) => {

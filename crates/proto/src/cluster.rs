@@ -39,7 +39,7 @@ pub use assignment::Assignment;
 pub use balance::{Balance, REPORT_INTERVAL, Surplus};
 pub use clocks::{CLOCK_DIFFERENCE_MAX_MS, Clocks};
 pub use config::{ClusterConfig, ClusterConfigError};
-pub use controller::{Action, ConsensusFacts, Controller, ControllerInput, PROMOTE_LAG_MAX};
+pub use controller::{Action, Controller, ControllerInput, PROMOTE_LAG_MAX, RaftState};
 pub use handshake::{HandshakeVerdict, RefusedPeer, check_peer};
 pub use health::Health;
 pub use isolation::Isolation;

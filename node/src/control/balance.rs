@@ -48,7 +48,7 @@ impl<P: Platform> Cluster<P> {
     /// `None` if the controller is unknown.
     async fn report_clients(&self, room: u32) -> Option<(Surplus, SpareCapacity)> {
         let (node, clients) = (self.own().node, self.clients());
-        let is_controller = self.inner.agent.borrow().facts().is_controller;
+        let is_controller = self.inner.agent.borrow().raft_state().is_controller;
         if is_controller {
             return Some(self.assign_clients(node, clients, room));
         }

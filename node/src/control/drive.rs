@@ -120,12 +120,12 @@ impl<P: Platform> Cluster<P> {
         let metadata = self.inner.consensus.metadata();
         let (status, write_time) = (self.inner.consensus.status(), self.inner.store.write_time());
         let timeout = self.inner.settings.times.consensus_timeout;
-        let facts = self.inner.leadership.borrow_mut().facts(status, write_time, timeout, now);
-        self.inner.events.borrow_mut().consensus(&facts);
+        let raft = self.inner.leadership.borrow_mut().raft_state(status, write_time, timeout, now);
+        self.inner.events.borrow_mut().consensus(&raft);
         {
             let mut agent = self.inner.agent.borrow_mut();
             agent.handle_metadata(metadata, now);
-            agent.handle_consensus_facts(facts, now);
+            agent.handle_raft_state(raft, now);
         }
         self.process_outputs();
     }

@@ -3,7 +3,7 @@
 //! It compares the state with that of the last call. Events that happen at one place in the code are logged there.
 
 use crate::peer::hex;
-use multibeam_proto::cluster::ConsensusFacts;
+use multibeam_proto::cluster::RaftState;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, Refusal};
 use multibeam_proto::{Class, Replica};
 use multibeam_wire::link::{DiskId, VoterSet};
@@ -97,9 +97,9 @@ impl EventLog {
         }
     }
 
-    pub(super) fn consensus(&mut self, facts: &ConsensusFacts) {
-        let (node, term) = (self.node.as_str(), facts.term);
-        let controller_term = facts.is_controller.then_some(term);
+    pub(super) fn consensus(&mut self, raft: &RaftState) {
+        let (node, term) = (self.node.as_str(), raft.term);
+        let controller_term = raft.is_controller.then_some(term);
         if controller_term != self.controller_term {
             match (self.controller_term, controller_term) {
                 (_, Some(term)) => tracing::info!(%node, term, "elected controller"),
@@ -109,8 +109,8 @@ impl EventLog {
             self.controller_term = controller_term;
         }
         // During a change there are two sets; the event is its end.
-        let voters = facts.voters.present;
-        if facts.voters_committed && facts.voters.before.is_empty() && voters != self.voters {
+        let voters = raft.voters.present;
+        if raft.voters_committed && raft.voters.before.is_empty() && voters != self.voters {
             let disks: Vec<String> = voters.disks().iter().map(|DiskId(disk)| hex(*disk)).collect();
             tracing::info!(%node, term, voters = %disks.join(","), "new set of voters");
             self.voters = voters;

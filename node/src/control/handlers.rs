@@ -80,7 +80,7 @@ impl<P: Platform> ControlPlane for Cluster<P> {
             },
             requests::CHANGES => match requests::decode::<Vec<Op>>(bytes) {
                 Some(ops) if ops.iter().all(|op| may_propose(op, peer.node)) => {
-                    let is_controller = self.inner.agent.borrow().facts().is_controller;
+                    let is_controller = self.inner.agent.borrow().raft_state().is_controller;
                     if is_controller {
                         self.merge_changes(ops);
                     }
@@ -89,7 +89,7 @@ impl<P: Platform> ControlPlane for Cluster<P> {
                 Some(_) | None => Reply::Close,
             },
             requests::LOAD => match requests::decode(bytes) {
-                Some((clients, room)) if self.inner.agent.borrow().facts().is_controller => {
+                Some((clients, room)) if self.inner.agent.borrow().raft_state().is_controller => {
                     let (Surplus { clients, to_nodes }, room) = self.assign_clients(peer.node, clients, room);
                     Reply::Bytes(requests::encode(&(clients, to_nodes, room)))
                 }

@@ -3,7 +3,7 @@
 use super::status::millis;
 use multibeam_consensus::{Role, Status};
 use multibeam_proto::Time;
-use multibeam_proto::cluster::ConsensusFacts;
+use multibeam_proto::cluster::RaftState;
 use std::time::Duration;
 
 /// State that is kept between two readings of the status.
@@ -25,13 +25,13 @@ struct Elected {
 
 impl LeaderWatch {
     /// `timeout`: time without an answer of a majority after which a leader does not count as one.
-    pub(super) fn facts(
+    pub(super) fn raft_state(
         &mut self,
         status: Status,
         write_time: Duration,
         timeout: Duration,
         now: Time,
-    ) -> ConsensusFacts {
+    ) -> RaftState {
         if status.reports != self.reported.0 {
             self.reported = (status.reports, now);
         }
@@ -48,7 +48,7 @@ impl LeaderWatch {
             let acknowledged = status.quorum_acked.map(|since| since + now.since(self.reported.1));
             is_leader && (is_alone || acknowledged.unwrap_or(now.since(elected.at)) < timeout)
         });
-        ConsensusFacts {
+        RaftState {
             leads: leading.is_some(),
             // A new leader proposes nothing until its metadata contains everything that was in its log when its term began.
             is_controller: leading.is_some_and(|elected| status.applied >= elected.last_log),

@@ -106,7 +106,7 @@ impl<P: Platform> Cluster<P> {
 
     /// Returns the number of partitions that are offline; `None` if this node is not the controller.
     pub(super) fn abandon_as_controller(&self) -> Option<usize> {
-        if !self.inner.agent.borrow().facts().is_controller {
+        if !self.inner.agent.borrow().raft_state().is_controller {
             return None;
         }
         let offline = self.inner.agent.borrow_mut().abandon_offline(self.now());

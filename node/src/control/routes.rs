@@ -121,7 +121,7 @@ impl<P: Platform> Cluster<P> {
 
     /// Asks the controller to propose operations. Only the metadata shows whether that succeeded.
     pub(super) async fn propose_changes(&self, ops: Vec<Op>) {
-        if self.inner.agent.borrow().facts().is_controller {
+        if self.inner.agent.borrow().raft_state().is_controller {
             return self.merge_changes(ops);
         }
         let bytes = requests::encode(&ops);

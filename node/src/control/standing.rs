@@ -75,7 +75,7 @@ impl<P: Platform> Cluster<P> {
     /// Whether this node is a voter according to its own log.
     pub(super) fn is_voter(&self) -> bool {
         let agent = self.inner.agent.borrow();
-        agent.facts().voters.contains(agent.node_identity().disk)
+        agent.raft_state().voters.contains(agent.node_identity().disk)
     }
 
     /// Acts on the LINK_WELCOME of the node at `address`. Returns whether the connection may go on.

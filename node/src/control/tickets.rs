@@ -12,7 +12,7 @@ impl<P: Platform> Cluster<P> {
     /// As controller, proposes a key if there is none, or the newest is old.
     pub(super) fn rotate_ticket_key(&self) {
         let Some(rotation) = self.ticket_rotation() else { return };
-        if !self.inner.agent.borrow().facts().is_controller {
+        if !self.inner.agent.borrow().raft_state().is_controller {
             return;
         }
         let Some(created_ms) = self.agreed_ms() else { return };

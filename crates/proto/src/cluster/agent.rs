@@ -3,7 +3,7 @@
 use super::assignment::Assignment;
 use super::clocks::Clocks;
 use super::config::ClusterConfig;
-use super::controller::{Action, ConsensusFacts, Controller, ControllerInput, may_stop};
+use super::controller::{Action, Controller, ControllerInput, RaftState, may_stop};
 use super::elections::Elections;
 use super::handshake::{HandshakeVerdict, check_peer};
 use super::health::Health;
@@ -36,7 +36,7 @@ macro_rules! controller_input {
         ControllerInput {
             own: &$agent.own,
             metadata: &$agent.metadata,
-            facts: &$agent.facts,
+            raft: &$agent.raft,
             peers: &$agent.peers,
             config: &$agent.config,
         }
@@ -86,7 +86,7 @@ pub struct Agent {
     config: ClusterConfig,
     metadata: Arc<ClusterMetadata>,
     assignment: Assignment,
-    facts: ConsensusFacts,
+    raft: RaftState,
     peers: Peers,
     clocks: Clocks,
     holder: LeaseHolder,
@@ -154,7 +154,7 @@ impl Agent {
             outputs: VecDeque::new(),
             metadata: Arc::default(),
             assignment: Assignment::default(),
-            facts: ConsensusFacts::default(),
+            raft: RaftState::default(),
             peers: Peers::new(config.heartbeat, config.silent_after),
             clocks: Clocks::new(own.disk),
             own,
@@ -193,8 +193,8 @@ impl Agent {
 
     /// The last reported state of this node's Raft.
     #[must_use]
-    pub const fn facts(&self) -> &ConsensusFacts {
-        &self.facts
+    pub const fn raft_state(&self) -> &RaftState {
+        &self.raft
     }
 
     #[must_use]
@@ -277,8 +277,8 @@ impl Agent {
     /// A heartbeat arrived on a connection that the peer dialled. Returns the answer.
     pub fn handle_heartbeat(&mut self, from: DiskId, heartbeat: &LinkHeartbeat, now: Time) -> Lease {
         let epoch = self.epoch();
-        let (is_voter, may_grant) = (self.facts.voters.contains(self.own.disk), self.may_grant(now));
-        let (voters, pending) = self.basis.sets(&self.facts);
+        let (is_voter, may_grant) = (self.raft.voters.contains(self.own.disk), self.may_grant(now));
+        let (voters, pending) = self.basis.sets(&self.raft);
         let mut lease = Lease {
             number: heartbeat.number,
             granted: false,
@@ -340,10 +340,10 @@ impl Agent {
     }
 
     /// The state of this node's Raft has changed.
-    pub fn handle_consensus_facts(&mut self, facts: ConsensusFacts, now: Time) {
-        self.clocks.handle_voters(facts.voters);
-        self.basis.update(&facts);
-        self.facts = facts;
+    pub fn handle_raft_state(&mut self, raft: RaftState, now: Time) {
+        self.clocks.handle_voters(raft.voters);
+        self.basis.update(&raft);
+        self.raft = raft;
         self.update(now);
     }
 
@@ -460,8 +460,8 @@ impl Agent {
     #[must_use]
     pub fn leader(&self, now: Time) -> Option<DiskId> {
         let input = self.input();
-        let leads = self.facts.leads
-            && self.facts.voters.majority(|disk| input.is_alive(disk, now))
+        let leads = self.raft.leads
+            && self.raft.voters.majority(|disk| input.is_alive(disk, now))
             && !self.controller.is_resigning(&input, now);
         if leads { Some(self.own.disk) } else { self.peers.leader(now) }
     }
@@ -473,7 +473,7 @@ impl Agent {
             Some(_) => Leadership::Follows,
             None => Leadership::None,
         };
-        ConsensusReport { leadership, last_entry: self.facts.last_entry, write_ms: self.facts.write_ms }
+        ConsensusReport { leadership, last_entry: self.raft.last_entry, write_ms: self.raft.write_ms }
     }
 
     /// What a voter, which may be this node, has last reported of its Raft; `None` if it is not heard.
@@ -502,7 +502,7 @@ impl Agent {
     pub fn may_stop(&self, now: Time) -> bool {
         // Voters that another node has reported are committed.
         let voters = self.voters();
-        (voters != self.facts.voters || self.facts.voters_committed) && may_stop(&self.input(), &voters, now)
+        (voters != self.raft.voters || self.raft.voters_committed) && may_stop(&self.input(), &voters, now)
     }
 
     fn input(&self) -> ControllerInput<'_> {
@@ -513,7 +513,7 @@ impl Agent {
     #[must_use]
     pub fn voters(&self) -> Voters {
         let reported = self.holder.voters();
-        if reported.index > self.facts.voters.index { reported } else { self.facts.voters }
+        if reported.index > self.raft.voters.index { reported } else { self.raft.voters }
     }
 
     #[must_use]
@@ -542,7 +542,7 @@ impl Agent {
     /// tick means that the process stood still.
     #[must_use]
     pub fn next_tick(&mut self, now: Time) -> Time {
-        let is_idle = self.peers.is_empty() || !self.facts.voters.contains(self.own.disk);
+        let is_idle = self.peers.is_empty() || !self.raft.voters.contains(self.own.disk);
         let soon = if is_idle { self.heartbeat_at } else { now.next_multiple(self.config.heartbeat / 4) };
         let next = soon.min(self.heartbeat_at);
         self.peers.standstill.expect_tick(next);
@@ -576,8 +576,8 @@ impl Agent {
     fn may_grant(&self, now: Time) -> bool {
         let has_confirmed =
             |voter| voter == self.own.disk || self.peers.get(voter).is_some_and(|peer| peer.dialled);
-        self.basis.sets(&self.facts).0.contains(self.own.disk)
-            && (now >= self.unconfirmed_until || self.facts.voters.all().all(has_confirmed))
+        self.basis.sets(&self.raft).0.contains(self.own.disk)
+            && (now >= self.unconfirmed_until || self.raft.voters.all().all(has_confirmed))
     }
 
     /// Whether this node is isolated and hears no majority of the voters.
@@ -642,13 +642,13 @@ impl Agent {
         self.choose_watched(now);
         self.heartbeats += 1;
         let (number, epoch) = (self.heartbeats, self.epoch());
-        if (self.facts.voters.contains(self.own.disk) || self.may_grant(now)) && !self.signed_off {
+        if (self.raft.voters.contains(self.own.disk) || self.may_grant(now)) && !self.signed_off {
             let disk = self.own.disk;
             self.holder.record_request(disk, number, now);
             let granted = self.may_grant(now)
                 && self.grantor.grant(self.own.node, self.own.incarnation, &self.metadata, now);
             let (incarnation, lease_ms) = (self.own.incarnation, self.lease_ms());
-            let (voters, pending) = self.basis.sets(&self.facts);
+            let (voters, pending) = self.basis.sets(&self.raft);
             let consensus = ConsensusReport::default();
             let lease = Lease {
                 number,

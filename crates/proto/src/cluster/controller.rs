@@ -53,7 +53,7 @@ const UNKNOWN_PAUSE: Duration = Duration::from_millis(100);
 
 /// State of this node's Raft.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ConsensusFacts {
+pub struct RaftState {
     /// This node is the Raft leader. It was elected, or a majority has answered it, within `consensus_timeout`.
     pub leads: bool,
     /// It leads, and the metadata includes all entries of earlier terms.
@@ -80,7 +80,7 @@ pub struct ConsensusFacts {
 pub struct ControllerInput<'a> {
     pub own: &'a NodeIdentity,
     pub metadata: &'a ClusterMetadata,
-    pub facts: &'a ConsensusFacts,
+    pub raft: &'a RaftState,
     pub peers: &'a Peers,
     pub config: &'a ClusterConfig,
 }
@@ -93,7 +93,7 @@ impl ControllerInput<'_> {
     /// Whether a voter is heard, and does not report a disk that hangs.
     pub(super) fn is_working(&self, disk: DiskId, now: Time) -> bool {
         let reported = self.peers.get(disk).map_or(0, |peer| peer.write_ms);
-        let write_ms = if disk == self.own.disk { self.facts.write_ms } else { reported };
+        let write_ms = if disk == self.own.disk { self.raft.write_ms } else { reported };
         self.is_alive(disk, now) && Duration::from_millis(write_ms.into()) < self.config.consensus_timeout
     }
 
@@ -163,12 +163,12 @@ impl Controller {
     pub fn update(&mut self, input: &ControllerInput<'_>, now: Time) -> Vec<Action> {
         let stood_still = self.observed.update(input, now);
         self.exclusion.observe(input, now);
-        if !input.facts.is_controller {
+        if !input.raft.is_controller {
             self.leadership = None;
             return Vec::new();
         }
-        if self.leadership.as_ref().is_none_or(|leadership| leadership.term != input.facts.term) {
-            self.leadership = Some(Term::new(input.facts.term));
+        if self.leadership.as_ref().is_none_or(|leadership| leadership.term != input.raft.term) {
+            self.leadership = Some(Term::new(input.raft.term));
             self.partitions.restart_offline();
         }
         if stood_still {
@@ -176,7 +176,7 @@ impl Controller {
         }
         // Raft notices a disk that hangs only when it has something to write, but fencing votes need the disk too.
         let is_working = |voter| input.is_working(voter, now);
-        if !is_working(input.own.disk) && input.facts.voters.all().any(is_working) {
+        if !is_working(input.own.disk) && input.raft.voters.all().any(is_working) {
             self.resignation.resign(input, now);
         }
         let Some(leadership) = &mut self.leadership else { return Vec::new() };
@@ -196,7 +196,7 @@ impl Controller {
         // Former voters may have granted longer leases than this node's settings say.
         let lease = input.peers.iter().map(|(_, peer)| peer.lease).max().unwrap_or_default();
         let voters_settled = self.observed.voters_settled(lease.max(input.config.lease), now);
-        let mut ops = leadership.fencing.removals(input.facts, voters_settled, now);
+        let mut ops = leadership.fencing.removals(input.raft, voters_settled, now);
         leadership.refused_joins.retain(|_, until| now < *until);
         let is_due = |(node, incarnation)| {
             !leadership.refused_joins.contains_key(&(node, incarnation))
@@ -296,21 +296,21 @@ impl Controller {
 impl Observed {
     /// Updates the observations. Returns whether this process stood still.
     fn update(&mut self, input: &ControllerInput<'_>, now: Time) -> bool {
-        let ControllerInput { own, facts, config, .. } = input;
+        let ControllerInput { own, raft, config, .. } = input;
         let stood_still = now.since(std::mem::replace(&mut self.updated_at, now)) >= config.heartbeat * 2;
         // After a standstill, frames of the peers are still unread. If this node was cut off, the others may not be back
         // yet. And without a vote, it does not hear all members.
         let hears_all = !stood_still
-            && facts.voters.contains(own.disk)
-            && facts.voters.majority(|voter| input.is_alive(voter, now));
+            && raft.voters.contains(own.disk)
+            && raft.voters.majority(|voter| input.is_alive(voter, now));
         if !hears_all {
             self.listening_since = now;
         }
         // Compare the index as well: other sets may have been in force between two equal ones.
-        if facts.voters != self.voters {
-            (self.voters, self.voters_since) = (facts.voters, None);
+        if raft.voters != self.voters {
+            (self.voters, self.voters_since) = (raft.voters, None);
         }
-        if self.voters_since.is_none() && facts.voters_committed && facts.voters.before.is_empty() {
+        if self.voters_since.is_none() && raft.voters_committed && raft.voters.before.is_empty() {
             self.voters_since = Some(now);
         }
         stood_still
@@ -344,15 +344,15 @@ impl Term {
         // Without a majority in reach, no fence can be decided. This node's own fencing votes would still have to be
         // decided once it is back, and would remove members that were alive all the time.
         let in_reach = |voter: DiskId| input.is_dialled(voter) && input.is_alive(voter, now);
-        if !input.facts.voters.majority(in_reach) {
+        if !input.raft.voters.majority(in_reach) {
             return Vec::new();
         }
         self.fences_requested_at = Some(now);
         let request = |voter| Action::RequestFences {
             voter,
-            requests: self.fencing.requests(&input.facts.voters, input.own.disk, voter),
+            requests: self.fencing.requests(&input.raft.voters, input.own.disk, voter),
         };
-        input.facts.voters.all().filter(|voter| input.is_dialled(*voter)).map(request).collect()
+        input.raft.voters.all().filter(|voter| input.is_dialled(*voter)).map(request).collect()
     }
 }
 

@@ -55,7 +55,7 @@ impl Elections {
         is_reluctant: bool,
         now: Time,
     ) -> bool {
-        let is_new_term = std::mem::replace(&mut self.term, input.facts.term) != input.facts.term;
+        let is_new_term = std::mem::replace(&mut self.term, input.raft.term) != input.raft.term;
         if !voters.contains(input.own.disk) || !would_win(input, own, now) {
             self.wait = None;
             return false;
@@ -96,7 +96,7 @@ fn would_win(input: &ControllerInput<'_>, own: &ConsensusReport, now: Time) -> b
         let report = input.peers.consensus(disk, now).filter(|_| input.is_working(disk, now));
         disk == input.own.disk || report.is_some_and(|report| would_vote(&report))
     };
-    would_vote(own) && input.facts.voters.contains(input.own.disk) && input.facts.voters.majority(supports)
+    would_vote(own) && input.raft.voters.contains(input.own.disk) && input.raft.voters.majority(supports)
 }
 
 /// Whether the log of another voter is recent enough for the votes of a majority.
@@ -105,14 +105,14 @@ fn has_rival(input: &ControllerInput<'_>, own: &ConsensusReport, now: Time) -> b
         let report = if disk == input.own.disk { Some(*own) } else { input.peers.consensus(disk, now) };
         report.filter(|_| input.is_working(disk, now)).map(|report| report.last_entry)
     };
-    let voters = &input.facts.voters;
+    let voters = &input.raft.voters;
     let mut rivals = voters.all().filter(|disk| *disk != input.own.disk).filter_map(last_entry);
     rivals.any(|rival| voters.majority(|disk| last_entry(disk).is_some_and(|entry| entry <= rival)))
 }
 
 /// How long an election takes with the slowest working disk and the longest round trip among the voters.
 fn election_time(input: &ControllerInput<'_>, own: &ConsensusReport) -> Duration {
-    let peers = || input.facts.voters.all().filter_map(|disk| input.peers.get(disk));
+    let peers = || input.raft.voters.all().filter_map(|disk| input.peers.get(disk));
     let works = |write_ms: &u32| Duration::from_millis((*write_ms).into()) < input.config.consensus_timeout;
     let write_ms = peers().map(|peer| peer.write_ms).filter(works).fold(own.write_ms, u32::max);
     let round_trip = peers().filter_map(|peer| peer.round_trip).max().unwrap_or_default();

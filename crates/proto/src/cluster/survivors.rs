@@ -66,7 +66,7 @@ impl Agent {
         let rank_of = |status: &&PeerStatus| {
             rank(status.peer.epoch.0, status.disk, status.peer.consensus.unwrap_or_default().last_entry)
         };
-        let own_rank = rank(self.metadata().epoch(), own.disk, self.facts().last_entry);
+        let own_rank = rank(self.metadata().epoch(), own.disk, self.raft_state().last_entry);
         let best = survivors.iter().max_by_key(rank_of);
         if let Some(better) = best.filter(|best| rank_of(best) > own_rank) {
             return Err(NotRecoverable::BetterSurvivor(better.peer.address.to_string()));

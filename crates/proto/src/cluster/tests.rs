@@ -12,7 +12,7 @@ mod removals;
 mod survivors;
 mod voters;
 
-use super::{Action, Agent, ClusterConfig, ConsensusFacts, NodeIdentity, Output, PeerLink};
+use super::{Action, Agent, ClusterConfig, NodeIdentity, Output, PeerLink, RaftState};
 use crate::cluster::metadata::{Batch, ClusterMetadata, Departure, Op};
 use crate::ids::Replica;
 use crate::time::Time;
@@ -116,8 +116,8 @@ fn metadata(batches: &[&[Op]]) -> Arc<ClusterMetadata> {
 }
 
 /// Raft state of node 1 as controller.
-fn as_controller(present: VoterSet, before: VoterSet) -> ConsensusFacts {
-    ConsensusFacts {
+fn as_controller(present: VoterSet, before: VoterSet) -> RaftState {
+    RaftState {
         leads: true,
         is_controller: true,
         term: 1,
@@ -125,7 +125,7 @@ fn as_controller(present: VoterSet, before: VoterSet) -> ConsensusFacts {
         voters_committed: true,
         applied: 9,
         last_log: 9,
-        ..ConsensusFacts::default()
+        ..RaftState::default()
     }
 }
 
@@ -147,7 +147,7 @@ fn controller_of(count: u64, voters: &[u64], ops: &[Op]) -> Agent {
     let matched = matched
         .filter(|(disk, _)| agent.metadata().member_with(*disk).is_some() || set(voters).contains(*disk))
         .collect();
-    agent.handle_consensus_facts(ConsensusFacts { matched, ..as_controller(set(voters), set(&[])) }, ms(0));
+    agent.handle_raft_state(RaftState { matched, ..as_controller(set(voters), set(&[])) }, ms(0));
     agent
 }
 

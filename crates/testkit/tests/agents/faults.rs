@@ -102,7 +102,10 @@ impl World {
     /// alive until it is replaced as a voter. Returns how long that takes.
     fn isolate_with_one_voter(&mut self) -> u64 {
         let Some(controller) = (0..self.nodes()).find(|at| {
-            self.machines[*at].process.as_ref().is_some_and(|process| process.agent.facts().is_controller)
+            self.machines[*at]
+                .process
+                .as_ref()
+                .is_some_and(|process| process.agent.raft_state().is_controller)
         }) else {
             return 0;
         };

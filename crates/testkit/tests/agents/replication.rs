@@ -8,7 +8,7 @@ use super::log::{Disk, Entry, Log, Membership};
 use super::wires::Message;
 use super::world::{Event, MS, Machine, Process, World, tell};
 use multibeam_proto::cluster::metadata::{Batch, Op};
-use multibeam_proto::cluster::{Action, ConsensusFacts, Contact};
+use multibeam_proto::cluster::{Action, Contact, RaftState};
 use multibeam_proto::{NodeId, Replica, Time};
 use multibeam_wire::link::{DiskId, EntryId, VoterSet, Voters};
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ pub(crate) struct Leader {
     operation: Option<(Operation, Time)>,
 }
 
-fn facts(process: &Process, disk: &Disk, now: Time) -> ConsensusFacts {
+fn raft_state(process: &Process, disk: &Disk, now: Time) -> RaftState {
     let voters = disk.voters();
     let leading = process.leading.as_ref();
     let leads = leading.is_some_and(|leader| {
@@ -58,7 +58,7 @@ fn facts(process: &Process, disk: &Disk, now: Time) -> ConsensusFacts {
         let others = others.filter(|disk_id| *disk_id != disk.id);
         others.map(|disk_id| (disk_id, leader.matched.get(&disk_id).map(|has| *has as u64))).collect()
     });
-    ConsensusFacts {
+    RaftState {
         leads,
         is_controller: leads && leading.is_some_and(|leader| process.applied >= leader.first),
         last_entry: EntryId { term: disk.last().0, index: disk.log.len() as u64, ..EntryId::default() },
@@ -74,13 +74,13 @@ fn facts(process: &Process, disk: &Disk, now: Time) -> ConsensusFacts {
 
 impl World {
     /// Passes the state of Raft to the agent if it has changed.
-    pub(crate) fn update_facts(&mut self, at: usize) {
+    pub(crate) fn update_raft_state(&mut self, at: usize) {
         let now = self.clock(at);
         let machine = &mut self.machines[at];
         let Some(process) = &mut machine.process else { return };
-        let facts = facts(process, &machine.disk, now);
-        if facts != *process.agent.facts() {
-            process.agent.handle_consensus_facts(facts, now);
+        let raft = raft_state(process, &machine.disk, now);
+        if raft != *process.agent.raft_state() {
+            process.agent.handle_raft_state(raft, now);
         }
     }
 
@@ -130,7 +130,7 @@ impl World {
         tell!(self, "{at} is elected in term {term} by {helpers:?}");
         self.reached.elected += 1;
         let unaware = self.machines.iter().enumerate().any(|(other, machine)| {
-            let is_controller = |process: &Process| process.agent.facts().is_controller;
+            let is_controller = |process: &Process| process.agent.raft_state().is_controller;
             !helpers.contains(&other) && machine.process.as_ref().is_some_and(is_controller)
         });
         self.reached.deposed_unaware += u64::from(unaware);

@@ -455,7 +455,7 @@ impl World {
     pub(crate) fn drive(&mut self, at: usize) -> Result<(), String> {
         loop {
             self.advance_operation(at);
-            self.update_facts(at);
+            self.update_raft_state(at);
             let Some(output) = self.process(at).and_then(|process| process.agent.poll_output()) else {
                 break;
             };

@@ -3,7 +3,7 @@
 
 use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op};
-use multibeam_proto::cluster::{Agent, ClusterConfig, ConsensusFacts, NodeIdentity};
+use multibeam_proto::cluster::{Agent, ClusterConfig, NodeIdentity, RaftState};
 use multibeam_proto::mutations::Mutation;
 use multibeam_testkit::detects;
 use multibeam_wire::link::{ClusterId, DiskId, Epoch, Incarnation, NodeId, VoterSet, Voters};
@@ -33,9 +33,8 @@ fn lease_counts_once_all_shards_have_its_metadata() {
         agent.handle_metadata(Arc::new(metadata), now);
         let voters =
             Voters { index: 1, present: VoterSet::new([disk]).unwrap(), before: VoterSet::default() };
-        let facts =
-            ConsensusFacts { voters, voters_committed: true, applied: 1, ..ConsensusFacts::default() };
-        agent.handle_consensus_facts(facts, now);
+        let raft = RaftState { voters, voters_committed: true, applied: 1, ..RaftState::default() };
+        agent.handle_raft_state(raft, now);
         agent.tick(now);
         agent.set_served(Epoch(epoch - 1));
         assert_eq!(agent.lease_until(now), None);

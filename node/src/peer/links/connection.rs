@@ -444,11 +444,11 @@ impl<C: ControlPlane> Connection<C> {
     /// unless another voter has replaced it without its knowledge, as while its disk stalls.
     fn accepts_metadata(&self) -> bool {
         let agent = self.control.agent().borrow();
-        let (cluster, facts) = (agent.node_identity().cluster, agent.facts());
+        let (cluster, raft) = (agent.node_identity().cluster, agent.raft_state());
         let peer = &self.established.peer;
         cluster != ClusterId::default()
             && peer.cluster == cluster
-            && (!facts.is_controller || facts.voters.contains(peer.disk))
+            && (!raft.is_controller || raft.voters.contains(peer.disk))
     }
 
     /// Answers a request in a task of its own.

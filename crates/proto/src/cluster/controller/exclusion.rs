@@ -79,7 +79,7 @@ impl Exclusion {
             *history =
                 Exclusions { count: history.count + u32::from(history.epoch != epoch), epoch, seen_at: now };
         }
-        if !input.facts.is_controller {
+        if !input.raft.is_controller {
             self.broken_since = None;
         }
     }
@@ -107,7 +107,7 @@ impl Exclusion {
         let links = self.broken_links(input, is_leaving);
         // A controller that is cut off would take all others for the faulty ones, and fence them once it is back.
         if links.is_empty()
-            || !input.facts.voters.majority(|voter| input.is_alive(voter, now))
+            || !input.raft.voters.majority(|voter| input.is_alive(voter, now))
             || resignation.is_under_way(input, now)
             || mutations::on(Mutation::BrokenLinksIgnored)
         {
@@ -129,7 +129,7 @@ impl Exclusion {
         }
         let could_take_over = |(node, member): (&NodeId, &Member)| {
             !excluded.contains(node)
-                && input.facts.voters.contains(member.disk)
+                && input.raft.voters.contains(member.disk)
                 && input.is_alive(member.disk, now)
         };
         if input.metadata.members().iter().any(could_take_over) && resignation.resign(input, now) {
@@ -183,7 +183,7 @@ impl Exclusion {
             let of_worst: Vec<_> = unstable().filter(|link| link.0 == worst || link.1 == worst).collect();
             match of_worst[..] {
                 [link @ (_, to)]
-                    if !is_mutual(link) && (to != own || input.facts.voters.all().count() > 1) =>
+                    if !is_mutual(link) && (to != own || input.raft.voters.all().count() > 1) =>
                 {
                     links.extend([(to, to)])
                 }

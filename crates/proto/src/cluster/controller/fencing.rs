@@ -1,6 +1,6 @@
 //! Fencing: members to remove, with the fencing votes that make it safe.
 
-use super::{ConsensusFacts, ControllerInput};
+use super::{ControllerInput, RaftState};
 use crate::cluster::Contact;
 use crate::cluster::lease::{FenceRequest, FenceTarget, FenceVote};
 use crate::cluster::metadata::{Departure, Member, Op};
@@ -147,9 +147,9 @@ impl Fencing {
 
     /// Removal of each member that has no lease and gets none: it has signed off, or the votes of a majority
     /// are in effect. `voters_settled`: leases that were counted in an earlier set of voters have ended.
-    pub(super) fn removals(&self, facts: &ConsensusFacts, voters_settled: bool, now: Time) -> Vec<Op> {
+    pub(super) fn removals(&self, raft: &RaftState, voters_settled: bool, now: Time) -> Vec<Op> {
         let is_safe = |fence: &Fence| {
-            let in_effect = facts.voters.majority(|voter| {
+            let in_effect = raft.voters.majority(|voter| {
                 fence.effective_at.get(&voter).is_some_and(|effective_at| *effective_at <= now)
             });
             fence.reason == Departure::Stopped

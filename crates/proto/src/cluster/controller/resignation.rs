@@ -15,7 +15,7 @@ impl Resignation {
     /// Resigns, unless that was tried recently. Returns whether this controller waits for a successor.
     pub(super) fn resign(&mut self, input: &ControllerInput<'_>, now: Time) -> bool {
         if !self.is_recent(now) {
-            self.0 = Some((input.facts.term, now));
+            self.0 = Some((input.raft.term, now));
         }
         self.is_under_way(input, now)
     }
@@ -23,7 +23,7 @@ impl Resignation {
     /// Whether this controller waits for a successor.
     pub(super) fn is_under_way(&self, input: &ControllerInput<'_>, now: Time) -> bool {
         self.0.is_some_and(|(term, at)| {
-            term == input.facts.term && now.since(at) < input.config.consensus_timeout
+            term == input.raft.term && now.since(at) < input.config.consensus_timeout
         })
     }
 

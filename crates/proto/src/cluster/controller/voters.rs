@@ -42,12 +42,12 @@ impl VoterChange {
         resignation: &mut Resignation,
         now: Time,
     ) -> Option<Action> {
-        let facts = input.facts;
-        if !facts.voters_committed {
+        let raft = input.raft;
+        if !raft.voters_committed {
             return None;
         }
-        let voters = facts.voters.present.disks();
-        if !facts.voters.before.is_empty() {
+        let voters = raft.voters.present.disks();
+        if !raft.voters.before.is_empty() {
             // An earlier controller began this change. Until it is finished, no member can be removed.
             return Some(Action::ChangeVoters(voters.to_vec()));
         }
@@ -58,13 +58,13 @@ impl VoterChange {
             }
         }
         let is_member = |disk: &DiskId| input.metadata.member_with(*disk).is_some();
-        let left = facts.matched.keys().filter(|disk| !voters.contains(disk) && !is_member(disk));
+        let left = raft.matched.keys().filter(|disk| !voters.contains(disk) && !is_member(disk));
         let left: Vec<DiskId> = left.copied().collect();
         if !left.is_empty() {
             return Some(Action::RemoveLearners(left));
         }
         let lagging =
-            facts.matched.keys().filter(|disk| !voters.contains(disk) && !has_caught_up(input, **disk));
+            raft.matched.keys().filter(|disk| !voters.contains(disk) && !has_caught_up(input, **disk));
         self.lagging = lagging.map(|disk| (*disk, self.lagging.get(disk).copied().unwrap_or(now))).collect();
 
         // An excluded node keeps its vote, but cannot announce a stop. So the majority should not depend on it either.
@@ -72,7 +72,7 @@ impl VoterChange {
             |disk| input.metadata.departed_with(disk).is_some_and(|gone| gone.reason == Departure::Excluded);
         let any_stops = voters.iter().any(|disk| is_stopping(input, *disk));
         let is_endangered = (any_stops || voters.iter().copied().any(is_excluded))
-            && !facts.voters.majority(|disk| stays(input, disk, now))
+            && !raft.voters.majority(|disk| stays(input, disk, now))
             && !mutations::on(Mutation::VotesKept);
         self.endangered_since = is_endangered.then(|| self.endangered_since.unwrap_or(now));
         let may_shrink =
@@ -105,7 +105,7 @@ impl VoterChange {
 
     /// The voters without one that will not return, or that has been silent for too long.
     fn replaced(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
-        let voters = input.facts.voters.present.disks();
+        let voters = input.raft.voters.present.disks();
         let gone = voters.iter().copied().find(|disk| is_gone(input, *disk));
         let silent = self.silent.iter().find(|(_, since)| now.since(*since) >= input.config.voter_patience);
         let replaced = gone.or(silent.map(|(disk, _)| *disk))?;
@@ -117,7 +117,7 @@ impl VoterChange {
 
     /// A set of voters of which a majority stays. It is smaller than the present one if too few members can take a vote.
     fn with_majority(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
-        let voters = input.facts.voters.present.disks();
+        let voters = input.raft.voters.present.disks();
         let (staying, away): (Vec<_>, Vec<_>) = voters.iter().partition(|disk| stays(input, **disk, now));
         let mut wanted = self.filled(input, staying, voters.len(), now);
         let seats = (wanted.len().checked_sub(1)?).min(voters.len() - wanted.len());
@@ -127,7 +127,7 @@ impl VoterChange {
 
     /// The next odd number of voters, up to the configured one.
     fn grown(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
-        let voters = input.facts.voters.present.disks();
+        let voters = input.raft.voters.present.disks();
         let count = (voters.len() + 1) | 1;
         let wanted =
             (count <= input.config.voters).then(|| self.filled(input, voters.to_vec(), count, now))?;
@@ -136,7 +136,7 @@ impl VoterChange {
 
     /// The voters with one moved from the zone that has most to a zone that has at least two fewer.
     fn spread(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
-        let voters = input.facts.voters.present.disks();
+        let voters = input.raft.voters.present.disks();
         // The controller keeps its vote if it can, which saves an election.
         let rank = |disk: &DiskId| (in_zone_of(input, *disk, voters), *disk != input.own.disk);
         let crowded = voters.iter().copied().max_by_key(rank)?;
@@ -168,7 +168,7 @@ impl VoterChange {
         let members = input.metadata.members().values();
         let candidates = members.filter(|member| {
             member.state == MemberState::Up
-            && !input.facts.voters.contains(member.disk)
+            && !input.raft.voters.contains(member.disk)
             && !others.contains(&member.disk)
             && input.is_alive(member.disk, now)
             && input.is_dialled(member.disk)
@@ -178,7 +178,7 @@ impl VoterChange {
         let zones: Vec<&str> = others.iter().map(|disk| input.metadata.zone_of(*disk)).collect();
         let best = candidates.min_by_key(|member| {
             let in_zone = zones.iter().filter(|zone| **zone == member.zone).count();
-            (in_zone, Reverse(input.facts.matched.get(&member.disk).copied().flatten()))
+            (in_zone, Reverse(input.raft.matched.get(&member.disk).copied().flatten()))
         });
         best.map(|member| member.disk)
     }
@@ -220,14 +220,14 @@ fn in_zone_of(input: &ControllerInput<'_>, disk: DiskId, voters: &[DiskId]) -> u
 }
 
 fn has_caught_up(input: &ControllerInput<'_>, learner: DiskId) -> bool {
-    let matched = input.facts.matched.get(&learner).copied().flatten();
-    matched.is_some_and(|matched| matched + PROMOTE_LAG_MAX >= input.facts.last_log)
+    let matched = input.raft.matched.get(&learner).copied().flatten();
+    matched.is_some_and(|matched| matched + PROMOTE_LAG_MAX >= input.raft.last_log)
 }
 
 /// Changes the voters, or first makes the new ones learners and lets them catch up.
 fn change_to(input: &ControllerInput<'_>, voters: Vec<DiskId>) -> Option<Action> {
-    let new = || voters.iter().copied().filter(|disk| !input.facts.voters.contains(*disk));
-    if let Some(candidate) = new().find(|disk| !input.facts.matched.contains_key(disk)) {
+    let new = || voters.iter().copied().filter(|disk| !input.raft.voters.contains(*disk));
+    if let Some(candidate) = new().find(|disk| !input.raft.matched.contains_key(disk)) {
         return Some(Action::AddLearner(candidate));
     }
     let are_ready = new().all(|disk| has_caught_up(input, disk));

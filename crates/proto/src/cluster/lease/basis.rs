@@ -3,7 +3,7 @@
 //! A voter may grant under a set once it has applied it, because it then knows all removals that earlier voters decided. If it
 //! granted nothing between appending a new set and applying it, every lease would lapse during a commit on slow disks.
 
-use crate::cluster::ConsensusFacts;
+use crate::cluster::RaftState;
 use multibeam_wire::link::{VoterSet, Voters};
 
 /// Entries that a pending set may be ahead of what was applied under the previous set. A removal that a third set has decided
@@ -20,18 +20,18 @@ pub(in crate::cluster) struct GrantBasis {
 }
 
 impl GrantBasis {
-    pub(in crate::cluster) const fn update(&mut self, facts: &ConsensusFacts) {
-        if facts.applied >= facts.voters.index {
-            *self = Self { voters: facts.voters, applied: facts.applied };
+    pub(in crate::cluster) const fn update(&mut self, raft: &RaftState) {
+        if raft.applied >= raft.voters.index {
+            *self = Self { voters: raft.voters, applied: raft.applied };
         }
     }
 
     /// The applied set whose voters may grant, and the pending set whose majority those grants need in addition. Both are empty
     /// if this node has to apply more of its log first.
-    pub(in crate::cluster) fn sets(&self, facts: &ConsensusFacts) -> (Voters, VoterSet) {
-        let newest = facts.voters;
+    pub(in crate::cluster) fn sets(&self, raft: &RaftState) -> (Voters, VoterSet) {
+        let newest = raft.voters;
         let follows = newest.before.is_empty() || newest.before == self.voters.present;
-        if facts.applied >= newest.index {
+        if raft.applied >= newest.index {
             (newest, VoterSet::default())
         } else if follows && newest.index <= self.applied + PENDING_ENTRIES_MAX {
             (self.voters, newest.present)

@@ -7,16 +7,16 @@ use multibeam_wire::link::{EntryId, Leadership};
 /// Raft begins a term each time, and never wins.
 fn elections(reports: &[(u64, ConsensusReport)]) -> Vec<u64> {
     let mut agent = controller_of(3, &[1, 2, 3], &[]);
-    let mut facts = ConsensusFacts { leads: false, is_controller: false, ..agent.facts().clone() };
-    agent.handle_consensus_facts(facts.clone(), ms(0));
+    let mut raft = RaftState { leads: false, is_controller: false, ..agent.raft_state().clone() };
+    agent.handle_raft_state(raft.clone(), ms(0));
     let mut times = Vec::new();
     for now in (0..6000).step_by(50) {
         reports.iter().for_each(|(node, report)| answer(&mut agent, *node, *report, ms(now)));
         agent.tick(ms(now));
         if std::iter::from_fn(|| agent.poll_output()).any(|output| output == Output::Stand) {
             times.push(now);
-            facts.term += 1;
-            agent.handle_consensus_facts(facts.clone(), ms(now));
+            raft.term += 1;
+            agent.handle_raft_state(raft.clone(), ms(now));
         }
     }
     times
@@ -62,16 +62,16 @@ fn voter_does_not_wait_for_the_election_of_one_that_cannot_win() {
     for (own_index, is_awaited) in [(0, true), (1, false)] {
         let mut agent = controller_of(3, &[1, 2, 3], &[]);
         let last_entry = EntryId { index: own_index, ..EntryId::default() };
-        let facts = ConsensusFacts {
+        let raft = RaftState {
             leads: false,
             is_controller: false,
             term: 2,
             last_entry,
-            ..agent.facts().clone()
+            ..agent.raft_state().clone()
         };
         let slow = ConsensusReport { write_ms: 600, ..report(Leadership::None) };
         answer(&mut agent, 2, slow, ms(0));
-        agent.handle_consensus_facts(facts, ms(0));
+        agent.handle_raft_state(raft, ms(0));
         let stands = (0..1000).step_by(50).any(|now| {
             answer(&mut agent, 2, slow, ms(now));
             agent.tick(ms(now));

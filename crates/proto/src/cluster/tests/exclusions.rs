@@ -84,7 +84,7 @@ fn node_that_does_not_report_its_unstable_link_is_the_one_to_exclude() {
 fn controller_whose_disk_hangs_resigns() {
     let mut agent = controller_of(5, &[1, 2, 3], &[]);
     for (write_ms, leader) in [(500, Some(DiskId(101))), (60_000, None)] {
-        agent.handle_consensus_facts(ConsensusFacts { write_ms, ..agent.facts().clone() }, ms(0));
+        agent.handle_raft_state(RaftState { write_ms, ..agent.raft_state().clone() }, ms(0));
         run(&mut agent, &[], 0..100);
         assert_eq!(agent.leader(ms(0)), leader, "with a write of {write_ms} ms");
     }
@@ -109,10 +109,10 @@ fn excluded_node_returns_after_it_has_reached_all_members_for_a_time_that_double
     for (round, probation) in [1000, 2000, 4000].into_iter().enumerate() {
         let began = 10_000 * round as u64;
         metadata.apply(&Batch { if_epoch: None, ops: vec![exclude(4)] });
-        let mut facts = agent.facts().clone();
-        facts.matched.remove(&DiskId(104));
+        let mut raft = agent.raft_state().clone();
+        raft.matched.remove(&DiskId(104));
         agent.handle_metadata(Arc::new(metadata.clone()), ms(began));
-        agent.handle_consensus_facts(facts, ms(began));
+        agent.handle_raft_state(raft, ms(began));
         agent.handle_action_done(None, ms(began));
         while agent.poll_output().is_some() {}
         let mut outputs = run(&mut agent, &[(4, broken(&[5]))], began..began + 3000);

@@ -29,7 +29,7 @@ fn dial(agent: &mut Agent, peer: Identity, address: &str, now: Time) -> LinkChec
 fn controller() -> Agent {
     let mut agent = agent();
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)]]), ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1]), set(&[])), ms(0));
+    agent.handle_raft_state(as_controller(set(&[1]), set(&[])), ms(0));
     agent
 }
 
@@ -120,6 +120,6 @@ fn earlier_proof_does_not_replace_a_node_that_has_joined_since() {
     assert_eq!(claim(&mut agent, forged, "x:1", ms(0)), BY_ADDRESS);
     let left = [Op::Remove { node: NodeId(2), incarnation: Incarnation(1), reason: Departure::Failed }];
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)], &left]), ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1]), set(&[])), ms(0));
+    agent.handle_raft_state(as_controller(set(&[1]), set(&[])), ms(0));
     assert_eq!(operations_until(&mut agent, &[999], 100, 1000), []);
 }

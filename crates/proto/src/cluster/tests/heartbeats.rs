@@ -41,8 +41,8 @@ fn members_without_a_vote_send_each_other_no_heartbeats() {
     for node in 2..=4 {
         link(&mut agent, node, ms(0));
     }
-    let facts = ConsensusFacts { is_controller: false, ..as_controller(set(&[2]), set(&[])) };
-    agent.handle_consensus_facts(facts, ms(0));
+    let raft = RaftState { is_controller: false, ..as_controller(set(&[2]), set(&[])) };
+    agent.handle_raft_state(raft, ms(0));
     assert_eq!(heartbeats(&mut agent, ms(100)), [2]);
     assert_eq!(agent.watched(), [DiskId(102)]);
     assert_eq!(contact(&agent, 2, ms(5000)), Contact::Silent);
@@ -68,8 +68,8 @@ fn voter_sends_members_no_heartbeats() {
     agent.handle_metadata(metadata(&[&members]), ms(0));
     link(&mut agent, 2, ms(0));
     link(&mut agent, 3, ms(0));
-    let facts = ConsensusFacts { is_controller: false, ..as_controller(set(&[1]), set(&[])) };
-    agent.handle_consensus_facts(facts, ms(0));
+    let raft = RaftState { is_controller: false, ..as_controller(set(&[1]), set(&[])) };
+    agent.handle_raft_state(raft, ms(0));
     assert_eq!(heartbeats(&mut agent, ms(0)), [2, 3], "the voter does not know the lease of node 2");
     let lease = Lease {
         pending: VoterSet::default(),

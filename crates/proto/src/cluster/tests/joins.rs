@@ -9,7 +9,7 @@ use crate::cluster::{LinkCheck, Proof};
 fn node_joins_only_after_it_has_stated_its_address() {
     let mut agent = agent();
     agent.handle_metadata(metadata(&[&[join(1, 1, 101)]]), ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1]), set(&[])), ms(0));
+    agent.handle_raft_state(as_controller(set(&[1]), set(&[])), ms(0));
     agent.handle_link_opened(&dialled(&identity(2), "b:1"), None, ms(0));
     agent.mark_heard(DiskId(102), ms(400));
     agent.tick(ms(400));
@@ -24,7 +24,7 @@ fn node_joins_only_after_it_has_stated_its_address() {
 fn late_handshake_of_an_earlier_incarnation_is_ignored() {
     let mut agent = agent();
     agent.handle_metadata(metadata(&[&[join(1, 1, 101)]]), ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1]), set(&[])), ms(0));
+    agent.handle_raft_state(as_controller(set(&[1]), set(&[])), ms(0));
     let earlier = identity(2);
     let later = Identity { incarnation: Incarnation(2), ..earlier };
     let certified = |link| PeerLink { certified: true, ..link };
@@ -51,7 +51,7 @@ fn late_handshake_of_an_earlier_incarnation_is_ignored() {
 fn join_that_would_be_refused_does_not_delay_others() {
     let mut agent = agent();
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 103)]]), ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1]), set(&[])), ms(0));
+    agent.handle_raft_state(as_controller(set(&[1]), set(&[])), ms(0));
     link(&mut agent, 3, ms(0));
     link(&mut agent, 4, ms(0));
     for node in [3, 4] {
@@ -68,7 +68,7 @@ fn join_that_would_be_refused_does_not_delay_others() {
 fn batch_that_changed_nothing_is_repeated_only_after_a_pause() {
     let mut agent = agent();
     agent.handle_metadata(metadata(&[&[join(2, 1, 102)]]), ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1]), set(&[])), ms(0));
+    agent.handle_raft_state(as_controller(set(&[1]), set(&[])), ms(0));
     assert!(matches!(&operations(&mut agent)[..], [Action::Propose(_)]));
     agent.handle_action_done(Some(&Outcome { epoch: 9, changed: false, refused: Vec::new() }), ms(1));
     assert_eq!(operations(&mut agent), []);
@@ -88,7 +88,7 @@ fn feature_level_waits_for_a_node_that_is_away_until_it_is_declared_lost() {
     *feature_level = to;
     let (members, failed) = ([own, join(2, 1, 102)], [remove(2)]);
     agent.handle_metadata(metadata(&[&members, &failed]), ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1]), set(&[])), ms(0));
+    agent.handle_raft_state(as_controller(set(&[1]), set(&[])), ms(0));
     assert_eq!(operations(&mut agent), []);
     agent.handle_metadata(
         metadata(&[&members, &failed, &[Op::DeclareLost { node: NodeId(2), incarnation: Incarnation(1) }]]),

@@ -17,8 +17,8 @@ fn voter_grants_only_once_it_has_applied_its_newest_voters() {
     link(&mut agent, 2, ms(0));
     for (number, applied) in [(1, 4), (2, 5), (3, 6)] {
         let now = ms(number * 1000);
-        agent.handle_consensus_facts(
-            ConsensusFacts { is_controller: false, applied, ..as_controller(set(&[1]), set(&[])) },
+        agent.handle_raft_state(
+            RaftState { is_controller: false, applied, ..as_controller(set(&[1]), set(&[])) },
             now,
         );
         let lease = heartbeat(&mut agent, number, now);
@@ -39,17 +39,17 @@ fn voter_goes_on_granting_while_the_next_set_of_voters_is_pending() {
     let mut agent = agent();
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)]]), ms(0));
     link(&mut agent, 2, ms(0));
-    let facts = ConsensusFacts { is_controller: false, ..as_controller(set(&[1]), set(&[])) };
-    agent.handle_consensus_facts(facts.clone(), ms(0));
+    let raft = RaftState { is_controller: false, ..as_controller(set(&[1]), set(&[])) };
+    agent.handle_raft_state(raft.clone(), ms(0));
     let (one, two) = (set(&[1]), set(&[1, 2]));
     for (index, before, is_granted) in
         [(10, one, true), (13, set(&[]), true), (14, one, false), (12, set(&[2]), false)]
     {
         let voters = Voters { index, present: two, before };
-        agent.handle_consensus_facts(ConsensusFacts { voters, ..facts.clone() }, ms(0));
+        agent.handle_raft_state(RaftState { voters, ..raft.clone() }, ms(0));
         let lease = heartbeat(&mut agent, index, ms(1000));
         assert_eq!(lease.granted, is_granted, "{voters:?}");
-        assert!(!is_granted || (lease.voters, lease.pending) == (facts.voters, two));
+        assert!(!is_granted || (lease.voters, lease.pending) == (raft.voters, two));
     }
 }
 
@@ -59,8 +59,8 @@ fn node_without_a_vote_grants_nothing() {
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)]]), ms(0));
     link(&mut agent, 2, ms(0));
     for (number, (present, expected)) in [(&[2][..], false), (&[1, 2], true)].into_iter().enumerate() {
-        agent.handle_consensus_facts(
-            ConsensusFacts { is_controller: false, ..as_controller(set(present), set(&[])) },
+        agent.handle_raft_state(
+            RaftState { is_controller: false, ..as_controller(set(present), set(&[])) },
             ms(1),
         );
         let lease = heartbeat(&mut agent, number as u64, ms(2));
@@ -78,8 +78,8 @@ fn node_without_a_vote_grants_nothing() {
 #[test]
 fn voter_that_lags_gets_metadata_in_time_to_keep_its_lease() {
     let mut agent = agent();
-    let facts = ConsensusFacts { is_controller: false, ..as_controller(set(&[1, 2]), set(&[])) };
-    agent.handle_consensus_facts(facts, ms(0));
+    let raft = RaftState { is_controller: false, ..as_controller(set(&[1, 2]), set(&[])) };
+    agent.handle_raft_state(raft, ms(0));
     agent.handle_metadata(metadata(&[&[join(1, 1, 101)], &[join(2, 1, 102)]]), ms(0));
     link(&mut agent, 2, ms(0));
     let mut sent = Vec::new();

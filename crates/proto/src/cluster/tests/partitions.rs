@@ -20,7 +20,7 @@ fn controller(config: ClusterConfig) -> Agent {
         ms(0),
     );
     link(&mut agent, 3, ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1, 3]), set(&[])), ms(0));
+    agent.handle_raft_state(as_controller(set(&[1, 3]), set(&[])), ms(0));
     agent
 }
 
@@ -67,8 +67,8 @@ fn operator_gives_up_partitions_that_are_offline() {
 fn offline_timer_restarts_for_a_new_controller() {
     let mut agent = controller(ClusterConfig::default());
     assert_eq!(proposal(&mut agent, 100, 50_000), None);
-    let again = ConsensusFacts { term: 2, ..as_controller(set(&[1, 3]), set(&[])) };
-    agent.handle_consensus_facts(again, ms(50_000));
+    let again = RaftState { term: 2, ..as_controller(set(&[1, 3]), set(&[])) };
+    agent.handle_raft_state(again, ms(50_000));
     assert_eq!(proposal(&mut agent, 50_100, 120_000).map(|(at, _)| at), Some(110_000));
 }
 

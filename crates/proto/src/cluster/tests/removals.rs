@@ -15,7 +15,7 @@ fn fenced_controller_removes_itself() {
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102), join(3, 1, 103)]]), ms(0));
     link(&mut agent, 2, ms(0));
     link(&mut agent, 3, ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1, 2, 3]), set(&[])), ms(1));
+    agent.handle_raft_state(as_controller(set(&[1, 2, 3]), set(&[])), ms(1));
     let own = target(1, 1);
     let requests = vec![FenceRequest { target: own, forced: true }];
     assert_eq!(actions(&mut agent).len(), 3);
@@ -52,7 +52,7 @@ fn fence_votes_about_an_earlier_membership_are_ignored() {
     agent.handle_metadata(metadata(&[&members, std::slice::from_ref(&out), &[join(3, 1, 103)]]), ms(0));
     link(&mut agent, 2, ms(0));
     link(&mut agent, 3, ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1, 2, 3]), set(&[])), ms(0));
+    agent.handle_raft_state(as_controller(set(&[1, 2, 3]), set(&[])), ms(0));
     agent.handle_fence_votes(DiskId(102), &[], &[target(3, 1)], ms(1));
     let requests = |agent: &mut Agent| {
         let request = actions(agent).into_iter().filter_map(|action| match action {
@@ -93,7 +93,7 @@ fn controller_without_a_majority_sends_no_fence_requests() {
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102), join(3, 1, 103)]]), ms(0));
     link(&mut agent, 2, ms(0));
     link(&mut agent, 3, ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1, 2, 3]), set(&[])), ms(0));
+    agent.handle_raft_state(as_controller(set(&[1, 2, 3]), set(&[])), ms(0));
     assert_eq!(actions(&mut agent).len(), 3);
     for tick in 1..=20 {
         agent.tick(ms(tick * 100));
@@ -131,7 +131,7 @@ fn controller_that_stood_still_listens_before_it_fences() {
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102), join(3, 1, 103)]]), ms(0));
     link(&mut agent, 2, ms(0));
     link(&mut agent, 3, ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1, 2, 3]), set(&[])), ms(0));
+    agent.handle_raft_state(as_controller(set(&[1, 2, 3]), set(&[])), ms(0));
     agent.mark_heard(DiskId(102), ms(3000));
     agent.tick(ms(3000));
     let count = |agent: &mut Agent| {
@@ -164,18 +164,18 @@ fn new_controller_removes_a_member_that_was_silent_before_the_election() {
         link(&mut agent, 2, ms(0));
         link(&mut agent, 3, ms(0));
         let controller = as_controller(set(&[1, 2, 3]), set(&[]));
-        let mut follower = ConsensusFacts { is_controller: false, ..controller.clone() };
+        let mut follower = RaftState { is_controller: false, ..controller.clone() };
         if index_changes {
             // The voters are the same as before, but others may have been in force in between.
             follower.voters.index -= 1;
         }
-        agent.handle_consensus_facts(follower, ms(0));
+        agent.handle_raft_state(follower, ms(0));
         for tick in 1..10 {
             agent.mark_heard(DiskId(102), ms(tick * 100));
             agent.tick(ms(tick * 100));
         }
         assert_eq!(actions(&mut agent), []);
-        agent.handle_consensus_facts(controller, ms(950));
+        agent.handle_raft_state(controller, ms(950));
         let requests = vec![FenceRequest { target: target(3, 1), forced: false }];
         let request = |voter, requests: &[FenceRequest]| Action::RequestFences {
             voter: DiskId(voter),

@@ -8,12 +8,12 @@ fn unfinished_change_of_voters_is_finished_by_the_next_controller() {
     let mut agent = agent();
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)]]), ms(0));
     link(&mut agent, 2, ms(0));
-    let mut facts = as_controller(set(&[1, 2]), set(&[1]));
-    facts.voters_committed = false;
-    agent.handle_consensus_facts(facts.clone(), ms(1));
+    let mut raft = as_controller(set(&[1, 2]), set(&[1]));
+    raft.voters_committed = false;
+    agent.handle_raft_state(raft.clone(), ms(1));
     assert_eq!(operations(&mut agent), []);
-    facts.voters_committed = true;
-    agent.handle_consensus_facts(facts, ms(2));
+    raft.voters_committed = true;
+    agent.handle_raft_state(raft, ms(2));
     assert_eq!(operations(&mut agent), [Action::ChangeVoters(vec![DiskId(101), DiskId(102)])]);
 }
 
@@ -24,7 +24,7 @@ fn lost_disk_keeps_its_vote_until_a_majority_of_the_others_is_heard() {
     let members = [join(1, 1, 101), join(2, 1, 102)];
     let out = [Op::Remove { node: NodeId(2), incarnation: Incarnation(1), reason: Departure::Failed }];
     agent.handle_metadata(metadata(&[&members, &out, &[join(2, 2, 202)]]), ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1, 2, 3]), set(&[])), ms(1));
+    agent.handle_raft_state(as_controller(set(&[1, 2, 3]), set(&[])), ms(1));
     assert_eq!(operations(&mut agent), []);
     link(&mut agent, 3, ms(2));
     assert_eq!(operations(&mut agent), [Action::ChangeVoters(vec![DiskId(101), DiskId(103)])]);
@@ -36,7 +36,7 @@ fn operation_without_outcome_is_repeated_only_after_a_pause() {
     let mut agent = agent();
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)]]), ms(0));
     link(&mut agent, 2, ms(0));
-    agent.handle_consensus_facts(as_controller(set(&[1, 3]), set(&[])), ms(1));
+    agent.handle_raft_state(as_controller(set(&[1, 3]), set(&[])), ms(1));
     let learn = [Action::AddLearner(DiskId(102))];
     assert_eq!(operations(&mut agent), learn);
     agent.handle_action_done(None, ms(2));
@@ -52,9 +52,9 @@ fn operation_without_outcome_is_repeated_only_after_a_pause() {
 fn removed_member_stops_being_a_learner() {
     let mut agent = agent();
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)]]), ms(0));
-    let mut facts = as_controller(set(&[1]), set(&[]));
-    facts.matched = [(DiskId(101), Some(9)), (DiskId(102), Some(1)), (DiskId(103), None)].into();
-    agent.handle_consensus_facts(facts, ms(1));
+    let mut raft = as_controller(set(&[1]), set(&[]));
+    raft.matched = [(DiskId(101), Some(9)), (DiskId(102), Some(1)), (DiskId(103), None)].into();
+    agent.handle_raft_state(raft, ms(1));
     assert_eq!(operations(&mut agent), [Action::RemoveLearners(vec![DiskId(103)])]);
 }
 
@@ -68,9 +68,9 @@ fn reachable_candidate_with_most_of_the_log_becomes_voter() {
         link(&mut agent, node, ms(0));
     }
     agent.handle_link_closed(DiskId(102), Incarnation(1), true, ms(0));
-    let mut facts = as_controller(set(&[1, 9]), set(&[]));
-    facts.matched = [(DiskId(101), Some(9)), (DiskId(104), Some(7))].into();
-    agent.handle_consensus_facts(facts, ms(1));
+    let mut raft = as_controller(set(&[1, 9]), set(&[]));
+    raft.matched = [(DiskId(101), Some(9)), (DiskId(104), Some(7))].into();
+    agent.handle_raft_state(raft, ms(1));
     let votes = [101, 109, 104].map(DiskId).to_vec();
     assert_eq!(operations(&mut agent), [Action::ChangeVoters(votes)]);
 }
@@ -133,10 +133,7 @@ fn learner_that_does_not_catch_up_is_passed_over() {
     agent.handle_metadata(metadata(&[&members, &[drain(2, true)]]), ms(0));
     (2..=5).for_each(|node| link(&mut agent, node, ms(0)));
     let matched = [(DiskId(104), None)].into();
-    agent.handle_consensus_facts(
-        ConsensusFacts { matched, ..as_controller(set(&[1, 2, 3]), set(&[])) },
-        ms(0),
-    );
+    agent.handle_raft_state(RaftState { matched, ..as_controller(set(&[1, 2, 3]), set(&[])) }, ms(0));
     for now in (0..=8000).step_by(100) {
         (2..=5).for_each(|node| agent.mark_heard(DiskId(100 + node), ms(now)));
         agent.tick(ms(now));
