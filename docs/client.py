@@ -78,8 +78,8 @@ class Client:
             if self.owed >= (WINDOW << UNIT) / 4 or time.monotonic() >= self.due_at:
                 self.send(ACK if self.owed else HEARTBEAT)
             # Half of the window stays free, so that the next line fits unless it is very long.
-            has_room = len(self.requests) < self.requests_max and sum(self.requests.values()) < self.window / 2
-            sources = [self.socket, self.lines] if self.lines and has_room else [self.socket]
+            has_capacity = len(self.requests) < self.requests_max and sum(self.requests.values()) < self.window / 2
+            sources = [self.socket, self.lines] if self.lines and has_capacity else [self.socket]
             ready = select.select(sources, [], [], 0.1)[0]
             if self.socket in ready:
                 self.receive()

@@ -29,9 +29,9 @@ const CAUGHT: &[Caught] = &[
     Caught("mpsc.tail.claim", Relaxed, "ring_claims_of_others"),
     Caught("mpsc.tail.claim", Acquire, "ring_claims_of_others"),
     Caught("mpsc.tail.claim", Release, "ring_claims_of_others"),
-    Caught("mpsc.want.fence", Relaxed, "ring_want_room"),
-    Caught("mpsc.release.fence", Relaxed, "ring_want_room"),
-    Caught("mpsc.waiting.load", Relaxed, "ring_want_room"),
+    Caught("mpsc.want.fence", Relaxed, "ring_want_capacity"),
+    Caught("mpsc.release.fence", Relaxed, "ring_want_capacity"),
+    Caught("mpsc.waiting.load", Relaxed, "ring_want_capacity"),
     Caught("mpsc.word.store", Relaxed, "mailbox_reply"),
     Caught("mpsc.word.load", Relaxed, "mailbox_reply"),
     Caught("bell.arm.fence", Relaxed, "mailbox_wake"),
@@ -44,9 +44,9 @@ const CAUGHT: &[Caught] = &[
     Caught("bell.ring.swap", Relaxed, "mailbox_two_senders"),
     Caught("bell.ring.swap", Relaxed, "mailbox_grant_late"),
     Caught("mpsc.want.swap", Relaxed, "mailbox_grant_late"),
-    Caught("mpsc.want.swap", Relaxed, "ring_want_room_again"),
+    Caught("mpsc.want.swap", Relaxed, "ring_want_capacity_again"),
     Caught("mpsc.grant.swap", Relaxed, "mailbox_grant_late"),
-    Caught("mpsc.grant.swap", Relaxed, "ring_want_room_again"),
+    Caught("mpsc.grant.swap", Relaxed, "ring_want_capacity_again"),
 ];
 
 #[test]

@@ -17,10 +17,10 @@ const PATIENCE: Duration = Duration::from_secs(10);
 struct NoMailbox;
 
 impl Mailbox for NoMailbox {
-    fn room(&mut self, _: usize) -> usize {
+    fn free_capacity(&mut self, _: usize) -> usize {
         0
     }
-    fn want_room(&mut self, _: usize) -> bool {
+    fn want_capacity(&mut self, _: usize) -> bool {
         false
     }
     fn push(&mut self, _: usize, _: Command) {}

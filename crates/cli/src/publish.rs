@@ -272,13 +272,13 @@ impl Sender<'_> {
 
     async fn next(&mut self, source: &mut Source, exhausted: bool, stopper: &mut Stopper) -> Next {
         let Self { under_way, newest, .. } = self;
-        let has_room = newest.is_none() && under_way.len() < OUTSTANDING_MAX;
+        let has_capacity = newest.is_none() && under_way.len() < OUTSTANDING_MAX;
         tokio::select! {
             biased;
             stop = stopper.stopped() => Next::Stop(stop),
             (number, end) = oldest(under_way) => Next::Ended(number, end),
             () = accepted(newest) => Next::Accepted,
-            line = source.next(), if has_room && !exhausted => Next::Line(line),
+            line = source.next(), if has_capacity && !exhausted => Next::Line(line),
         }
     }
 

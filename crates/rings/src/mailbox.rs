@@ -2,14 +2,14 @@
 //!
 //! Each thread owns one [`Endpoint`]: the consumer of its own ring, and a producer for the ring of each
 //! participant. Pushed items are collected per destination and published in batches. A push cannot
-//! fail: the caller checks [`room`](Endpoint::room) *before* it builds a command, and postpones the work if
+//! fail: the caller checks [`free_capacity`](Endpoint::free_capacity) *before* it builds a command, and postpones the work if
 //! there is none.
 //!
 //! One turn of a thread:
 //!
 //! ```text
 //!  pop() until None          handle each item, push() what follows from it
-//!  granted() until None      continue the work that waited for room
+//!  granted() until None      continue the work that waited for capacity
 //!  flush()                   publish, release what was popped, ring sleeping receivers
 //!  arm();  if is_empty() { sleep until woken };  disarm()
 //! ```
@@ -56,7 +56,7 @@ pub struct Endpoint<T, W> {
     outboxes: Vec<Outbox<T, W>>,
     /// Items in all outboxes.
     collected: usize,
-    /// Outboxes that wait for room.
+    /// Outboxes that wait for capacity.
     waiting: usize,
 }
 
@@ -83,19 +83,19 @@ impl<T, W: Wake> Endpoint<T, W> {
     /// pushed.
     #[must_use]
     #[inline]
-    pub fn room(&self, to: u16) -> usize {
-        self.outboxes[usize::from(to)].room()
+    pub fn free_capacity(&self, to: u16) -> usize {
+        self.outboxes[usize::from(to)].free_capacity()
     }
 
-    /// Requests a wake-up when there is room for a command to `to`, after flushing what was collected for it.
+    /// Requests a wake-up when there is free capacity for a command to `to`, after flushing what was collected for it.
     ///
-    /// True: there is room already. False: as soon as `to` has released slots, this endpoint is rung, is not
+    /// True: there is free capacity already. False: as soon as `to` has released slots, this endpoint is rung, is not
     /// [empty](Self::is_empty), and returns `to` from [`granted`](Self::granted).
     #[must_use]
-    pub fn want_room(&mut self, to: u16) -> bool {
+    pub fn want_capacity(&mut self, to: u16) -> bool {
         self.flush_to(to);
         let outbox = &mut self.outboxes[usize::from(to)];
-        if outbox.producer.want_room() {
+        if outbox.producer.want_capacity() {
             self.stop_waiting(to);
             return true;
         }
@@ -105,16 +105,18 @@ impl<T, W: Wake> Endpoint<T, W> {
         false
     }
 
-    /// A destination that has room after [`want_room`](Self::want_room) returned false. Each request is
+    /// A destination that has free capacity after [`want_capacity`](Self::want_capacity) returned false. Each request is
     /// granted once.
     pub fn granted(&mut self) -> Option<u16> {
         for to in 0..self.participants() {
             if self.waiting == 0 {
                 break;
             }
-            // The answer may belong to an earlier request whose room is used up. Then the request is
+            // The answer may belong to an earlier request whose free capacity is used up. Then the request is
             // repeated.
-            if self.outboxes[usize::from(to)].is_answered() && (self.room(to) > 0 || self.want_room(to)) {
+            if self.outboxes[usize::from(to)].is_answered()
+                && (self.free_capacity(to) > 0 || self.want_capacity(to))
+            {
                 self.stop_waiting(to);
                 return Some(to);
             }
@@ -129,15 +131,15 @@ impl<T, W: Wake> Endpoint<T, W> {
     /// That slot may be used for another request as soon as the reply is popped.
     ///
     /// # Panics
-    /// If a command is pushed without [`room`](Self::room); at the flush, if a reply has no reserved slot.
+    /// If a command is pushed without [`free_capacity`](Self::free_capacity); at the flush, if a reply has no reserved slot.
     #[inline]
     pub fn push(&mut self, to: u16, lane: Lane, item: T) {
         let outbox = &mut self.outboxes[usize::from(to)];
         match lane {
             Lane::Command => {
                 assert!(
-                    outbox.producer.has_room(outbox.commands + 1),
-                    "{} has no room for a command to {to}",
+                    outbox.producer.has_capacity(outbox.commands + 1),
+                    "{} has no free capacity for a command to {to}",
                     self.index
                 );
                 outbox.commands += 1;
@@ -174,7 +176,7 @@ impl<T, W: Wake> Endpoint<T, W> {
         self.inbox.pop()
     }
 
-    /// Releases the slots of all popped items, and rings the participants that wait for room. To be called
+    /// Releases the slots of all popped items, and rings the participants that wait for capacity. To be called
     /// after a drain; free if nothing was popped.
     pub fn released(&mut self) {
         let Self { index, inbox, outboxes, .. } = self;
@@ -186,7 +188,7 @@ impl<T, W: Wake> Endpoint<T, W> {
         });
     }
 
-    /// Whether there is nothing to pop and no answered request for room.
+    /// Whether there is nothing to pop and no answered request for capacity.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.inbox.is_empty() && (self.waiting == 0 || !self.outboxes.iter().any(Outbox::is_answered))
@@ -260,7 +262,7 @@ struct Outbox<T, W> {
     items: Vec<(Lane, T)>,
     /// How many of `items` are commands.
     commands: usize,
-    /// Whether the endpoint waits for room here.
+    /// Whether the endpoint waits for capacity here.
     waiting: bool,
 }
 
@@ -270,13 +272,13 @@ impl<T, W> Outbox<T, W> {
     }
 
     #[inline]
-    fn room(&self) -> usize {
-        let room = self.producer.room();
-        debug_assert!(self.commands <= room, "collected more commands than there was room for");
-        room - self.commands
+    fn free_capacity(&self) -> usize {
+        let free = self.producer.free_capacity();
+        debug_assert!(self.commands <= free, "collected more commands than there was free capacity for");
+        free - self.commands
     }
 
-    /// Whether the destination has answered the request for room. It answers before it rings, so the fences
+    /// Whether the destination has answered the request for capacity. It answers before it rings, so the fences
     /// of the doorbell order this check like the check of the ring.
     fn is_answered(&self) -> bool {
         self.waiting && !self.producer.is_waiting()

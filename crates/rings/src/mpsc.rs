@@ -8,7 +8,7 @@
 //!  ┌──────────────────────┐      ┌─────────┬────────┬────────┬─────────┬───
 //!  │ released commands    │      │ no. 17, │ no. 17 │ no. 17 │ no. 4,  │
 //!  │ released replies     │      │ 3 items │        │        │ 1 item  │ ...
-//!  │ wants room?          │      │ item    │ item   │ item   │ (empty) │
+//!  │ wants capacity?      │      │ item    │ item   │ item   │ (empty) │
 //!  └──────────────────────┘      └─────────┴────────┴────────┴─────────┴───
 //!                                  ▲ head                      ▲ tail: next position to claim
 //!                                  └ private to the consumer
@@ -20,16 +20,16 @@
 //! without reading shared words. The other slots of the range get the same number, so that no word is older
 //! than one lap.
 //!
-//! **Writers.** Producers write `tail`, slots and their own `wants_room`. The consumer writes the released
-//! counters, once per drain, and clears `wants_room`. It never writes to a slot.
+//! **Writers.** Producers write `tail`, slots and their own `wants_capacity`. The consumer writes the released
+//! counters, once per drain, and clears `wants_capacity`. It never writes to a slot.
 //!
-//! **Reservation** needs no call. Room that a producer has seen stays available until it pushes, because no
+//! **Reservation** needs no call. Capacity that a producer has seen stays available until it pushes, because no
 //! other thread uses its quota. A reply slot is reserved by having at most [`Quota::replies`] requests open
 //! at a time.
 //!
 //! **Why a claimed slot is free.** Producer `j` has claimed at most `released[j] + quota[j]` items, by the
 //! counter that it loaded before its claim. (Any earlier value is a valid bound too, so it caches the value
-//! and reloads it only when the cached one leaves no room.) Summed over all claims before mine, position
+//! and reloads it only when the cached one leaves no free capacity.) Summed over all claims before mine, position
 //! `tail - capacity` was popped before one of these counters was stored. Each claim is an acquire-release
 //! operation on `tail`, so my claim has seen everything that the claims before it had seen: the pop of the
 //! item whose slot I overwrite happened before my write.
@@ -54,7 +54,7 @@ const _: () = assert!(usize::BITS == 64 && PRODUCERS_MAX <= 1 << 16);
 /// The part of its producer's quota that an entry uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
-    /// May be pushed whenever the producer has [`room`](Producer::room).
+    /// May be pushed whenever the producer has [`free_capacity`](Producer::free_capacity).
     Command,
     /// The answer to a request of the consumer, which reserved a reply slot before it sent the request. It
     /// may reuse the slot once the reply is popped *and* [released](Consumer::release).
@@ -119,25 +119,25 @@ impl<T> Producer<T> {
     /// when the consumer releases; may be too low for a moment, never too high.
     #[must_use]
     #[inline]
-    pub fn room(&self) -> usize {
+    pub fn free_capacity(&self) -> usize {
         let outstanding = self.pushed.commands - released(&self.credit().commands);
         debug_assert!(outstanding <= self.quota.commands);
         self.quota.commands - outstanding
     }
 
-    /// Requests a wake-up when there is room.
+    /// Requests a wake-up when there is free capacity.
     ///
-    /// True: there is room already, and the request is withdrawn. False: a later release passes this producer
-    /// to its `wake` callback. The producer then checks [`room`](Self::room) and, if there is none, calls
-    /// this again: the release may have answered an earlier request, with room that was used since.
+    /// True: there is free capacity already, and the request is withdrawn. False: a later release passes this producer
+    /// to its `wake` callback. The producer then checks [`free_capacity`](Self::free_capacity) and, if there is none, calls
+    /// this again: the release may have answered an earlier request, with free capacity that was used since.
     #[must_use]
-    pub fn want_room(&self) -> bool {
-        let wants = &self.credit().wants_room;
+    pub fn want_capacity(&self) -> bool {
+        let wants = &self.credit().wants_capacity;
         // Partner: the swap in `Consumer::release`.
         swap("mpsc.want.swap", wants, true);
         // Partner: the fence in `Consumer::release`. Orders the flag before the second check.
         fence("mpsc.want.fence", Ordering::SeqCst);
-        if self.room() == 0 {
+        if self.free_capacity() == 0 {
             return false;
         }
         // Relaxed: a release that has already seen the request may still answer it.
@@ -145,19 +145,19 @@ impl<T> Producer<T> {
         true
     }
 
-    /// Whether a request for room is not answered yet. To be checked between arming a doorbell and sleeping.
-    /// Once this is false, [`room`](Self::room) includes the slots of the release that answered.
+    /// Whether a request for capacity is not answered yet. To be checked between arming a doorbell and sleeping.
+    /// Once this is false, [`free_capacity`](Self::free_capacity) includes the slots of the release that answered.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         // Partner: the swap in `Consumer::release`, which follows the stores of the released counters.
-        self.credit().wants_room.load(ord("mpsc.waiting.load", Ordering::Acquire))
+        self.credit().wants_capacity.load(ord("mpsc.waiting.load", Ordering::Acquire))
     }
 
-    /// Whether there is [`room`](Self::room) for this many commands. Reloads the released counters only if
+    /// Whether there is [`free_capacity`](Self::free_capacity) for this many commands. Reloads the released counters only if
     /// the cached ones leave too little.
     #[must_use]
     #[inline]
-    pub fn has_room(&mut self, commands: usize) -> bool {
+    pub fn has_capacity(&mut self, commands: usize) -> bool {
         self.pushed.commands + commands <= self.limit.commands || {
             self.reload_limit();
             self.pushed.commands + commands <= self.limit.commands
@@ -266,7 +266,11 @@ impl<T> Producer<T> {
             return;
         }
         self.reload_limit();
-        assert!(fits(self), "producer {} pushes {items} items of lane {lane:?} without room", self.index);
+        assert!(
+            fits(self),
+            "producer {} pushes {items} items of lane {lane:?} without free capacity",
+            self.index
+        );
     }
 
     #[cold]
@@ -291,7 +295,7 @@ fn released(counter: &AtomicUsize) -> usize {
 
 /// The consumer of a ring. It may be moved to another thread.
 ///
-/// When it is dropped, producers keep their remaining room and get no more.
+/// When it is dropped, producers keep their remaining free capacity and get no more.
 #[derive(Debug)]
 pub struct Consumer<T> {
     shared: Arc<Shared<T>>,
@@ -336,7 +340,7 @@ impl<T> Consumer<T> {
         match self.range.lane {
             Lane::Command => {
                 popped.counts.commands += count;
-                popped.gives_room = true;
+                popped.gives_capacity = true;
             }
             Lane::Reply => popped.counts.replies += count,
         }
@@ -355,7 +359,7 @@ impl<T> Consumer<T> {
     }
 
     /// Whether there are pops that are not released. A consumer must not sleep then: its producers may be
-    /// waiting for room, and would never wake it.
+    /// waiting for capacity, and would never wake it.
     #[must_use]
     #[inline]
     pub fn has_unreleased(&self) -> bool {
@@ -363,7 +367,7 @@ impl<T> Consumer<T> {
     }
 
     /// Returns the slots of popped items to their producers, and calls `wake` for each producer that
-    /// [requested room](Producer::want_room) and now has some. To be called once after a drain: it costs two
+    /// [requested capacity](Producer::want_capacity) and now has some. To be called once after a drain: it costs two
     /// stores per producer and one fence.
     pub fn release(&mut self, mut wake: impl FnMut(u16)) {
         self.count_pops();
@@ -382,14 +386,14 @@ impl<T> Consumer<T> {
             credit.replies.store(popped.counts.replies, ord("mpsc.released.store", Ordering::Release));
             popped.unreleased = false;
         }
-        // Partner: the fence in `want_room`. Orders the counters before the loads of the flags.
+        // Partner: the fence in `want_capacity`. Orders the counters before the loads of the flags.
         fence("mpsc.release.fence", Ordering::SeqCst);
         for producer in self.unreleased.drain(..) {
-            if !std::mem::take(&mut self.popped[usize::from(producer)].gives_room) {
+            if !std::mem::take(&mut self.popped[usize::from(producer)].gives_capacity) {
                 continue;
             }
-            let wants = &self.shared.credits[usize::from(producer)].wants_room;
-            // Relaxed: ordered by the fence. Partner of the swap: the one in `want_room`.
+            let wants = &self.shared.credits[usize::from(producer)].wants_capacity;
+            // Relaxed: ordered by the fence. Partner of the swap: the one in `want_capacity`.
             if wants.load(Ordering::Relaxed) && swap("mpsc.grant.swap", wants, false) {
                 wake(producer);
             }
@@ -423,6 +427,6 @@ struct Popped {
     counts: LaneCounts,
     /// Whether the producer is in `Consumer::unreleased`.
     unreleased: bool,
-    /// Whether the next release includes commands: released replies do not answer a request for room.
-    gives_room: bool,
+    /// Whether the next release includes commands: released replies do not answer a request for capacity.
+    gives_capacity: bool,
 }

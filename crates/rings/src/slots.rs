@@ -63,8 +63,8 @@ pub(crate) struct Credit {
     pub(crate) commands: AtomicUsize,
     /// The same for replies.
     pub(crate) replies: AtomicUsize,
-    /// Set by the producer; cleared by the first of the two that sees room.
-    pub(crate) wants_room: AtomicBool,
+    /// Set by the producer; cleared by the first of the two that sees free capacity.
+    pub(crate) wants_capacity: AtomicBool,
 }
 
 impl Credit {
@@ -72,7 +72,7 @@ impl Credit {
         Self {
             commands: AtomicUsize::new(0),
             replies: AtomicUsize::new(0),
-            wants_room: AtomicBool::new(false),
+            wants_capacity: AtomicBool::new(false),
         }
     }
 }

@@ -34,7 +34,7 @@ enum Step {
     Flush { from: usize },
     Pop { at: usize, count: usize },
     Released { at: usize },
-    WantRoom { from: usize, to: usize },
+    WantCapacity { from: usize, to: usize },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -45,7 +45,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => participant.clone().prop_map(|from| Step::Flush { from }),
         3 => (participant.clone(), 1..30_usize).prop_map(|(at, count)| Step::Pop { at, count }),
         1 => participant.clone().prop_map(|at| Step::Released { at }),
-        1 => (participant.clone(), participant).prop_map(|(from, to)| Step::WantRoom { from, to }),
+        1 => (participant.clone(), participant).prop_map(|(from, to)| Step::WantCapacity { from, to }),
     ]
 }
 
@@ -94,7 +94,7 @@ impl Reference {
         }
     }
 
-    fn room(&self, from: usize, to: usize) -> usize {
+    fn free_capacity(&self, from: usize, to: usize) -> usize {
         QUOTA.commands - self.commands[from][to]
     }
 }
@@ -110,7 +110,7 @@ proptest! {
         for step in steps {
             match step {
                 Step::Push { from, to, count } => {
-                    for item in items.by_ref().take(count.min(reference.room(from, to))) {
+                    for item in items.by_ref().take(count.min(reference.free_capacity(from, to))) {
                         ends[from].push(to as u16, Lane::Command, item);
                         reference.push(from, to, Lane::Command, item);
                     }
@@ -136,22 +136,22 @@ proptest! {
                     ends[at].released();
                     reference.release(at);
                 }
-                Step::WantRoom { from, to } => {
-                    let has_room = ends[from].want_room(to as u16);
+                Step::WantCapacity { from, to } => {
+                    let has_capacity = ends[from].want_capacity(to as u16);
                     reference.flush_to(from, to);
-                    prop_assert_eq!(has_room, reference.room(from, to) > 0);
-                    reference.waiting[from][to] = !has_room;
+                    prop_assert_eq!(has_capacity, reference.free_capacity(from, to) > 0);
+                    reference.waiting[from][to] = !has_capacity;
                 }
             }
             for (from, end) in ends.iter_mut().enumerate() {
                 let granted: Vec<_> = std::iter::from_fn(|| end.granted()).map(usize::from).collect();
                 let expected: Vec<_> = (0..PARTICIPANTS)
-                    .filter(|&to| reference.waiting[from][to] && reference.room(from, to) > 0)
+                    .filter(|&to| reference.waiting[from][to] && reference.free_capacity(from, to) > 0)
                     .collect();
                 expected.iter().for_each(|&to| reference.waiting[from][to] = false);
                 prop_assert_eq!(granted, expected);
                 for to in 0..PARTICIPANTS {
-                    prop_assert_eq!(end.room(to as u16), reference.room(from, to));
+                    prop_assert_eq!(end.free_capacity(to as u16), reference.free_capacity(from, to));
                 }
                 prop_assert_eq!(end.is_empty(), reference.rings[from].is_empty());
             }
@@ -192,24 +192,24 @@ fn receiver_is_woken_once_and_only_if_it_sleeps() {
 }
 
 #[test]
-fn release_wakes_sender_that_waits_for_room() {
+fn release_wakes_sender_that_waits_for_capacity() {
     let [mut a, mut b, _c] = three(Quota { commands: 1, replies: 1 });
     let wakes = a.wake().0.clone();
     a.push(1, Lane::Command, 1);
-    assert!(!a.want_room(1));
+    assert!(!a.want_capacity(1));
     a.arm();
     assert!(a.is_empty());
     assert_eq!(b.pop(), Some((0, 1)));
     assert_eq!(wakes.get(), 0);
     b.released();
     assert_eq!(wakes.get(), 1);
-    assert!(!a.is_empty(), "a request for room was granted");
+    assert!(!a.is_empty(), "a request for capacity was granted");
     a.disarm();
     assert_eq!((a.granted(), a.granted()), (Some(1), None));
     assert!(a.is_empty());
     // Answered before the sleep: no wake-up, and the sender does not sleep.
     a.push(1, Lane::Command, 2);
-    assert!(!a.want_room(1));
+    assert!(!a.want_capacity(1));
     assert_eq!(b.pop(), Some((0, 2)));
     b.released();
     a.arm();
@@ -231,8 +231,8 @@ fn reply_slot_is_free_when_next_request_arrives() {
 }
 
 #[test]
-#[should_panic(expected = "no room for a command")]
-fn push_without_room_panics_before_flush() {
+#[should_panic(expected = "no free capacity for a command")]
+fn push_without_capacity_panics_before_flush() {
     let [mut a, ..] = three(Quota { commands: 1, replies: 1 });
     a.push(2, Lane::Command, 1);
     a.push(2, Lane::Command, 2);

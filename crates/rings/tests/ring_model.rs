@@ -1,4 +1,4 @@
-//! Model test of the MPSC ring: compares items and room of each producer with a `VecDeque`, on one thread.
+//! Model test of the MPSC ring: compares items and free capacity of each producer with a `VecDeque`, on one thread.
 
 use std::collections::VecDeque;
 
@@ -29,7 +29,7 @@ enum Step {
         count: usize,
     },
     Release,
-    WantRoom {
+    WantCapacity {
         by: usize,
     },
 }
@@ -41,7 +41,7 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(by, commands, replies, how)| Step::Push { by, commands, replies, how }),
         3 => (1..8_usize).prop_map(|count| Step::Pop { count }),
         2 => Just(Step::Release),
-        1 => any::<usize>().prop_map(|by| Step::WantRoom { by }),
+        1 => any::<usize>().prop_map(|by| Step::WantCapacity { by }),
     ]
 }
 
@@ -98,7 +98,7 @@ proptest! {
                     let replies = replies.min(quotas[by].replies - account.replies);
                     account.commands += commands;
                     account.replies += replies;
-                    prop_assert!(producers[by].has_room(commands));
+                    prop_assert!(producers[by].has_capacity(commands));
                     let mut lanes = vec![Lane::Reply; replies];
                     lanes.resize(replies + commands, Lane::Command);
                     if matches!(how, How::Mixed) {
@@ -141,15 +141,15 @@ proptest! {
                     woken.sort_unstable();
                     prop_assert_eq!(woken, expected);
                 }
-                Step::WantRoom { by } => {
+                Step::WantCapacity { by } => {
                     let by = by % quotas.len();
-                    let has_room = accounts[by].commands < quotas[by].commands;
-                    prop_assert_eq!(producers[by].want_room(), has_room);
-                    accounts[by].waiting = !has_room;
+                    let has_capacity = accounts[by].commands < quotas[by].commands;
+                    prop_assert_eq!(producers[by].want_capacity(), has_capacity);
+                    accounts[by].waiting = !has_capacity;
                 }
             }
             for ((producer, account), quota) in producers.iter().zip(&accounts).zip(&quotas) {
-                prop_assert_eq!(producer.room(), quota.commands - account.commands);
+                prop_assert_eq!(producer.free_capacity(), quota.commands - account.commands);
                 prop_assert_eq!(producer.is_waiting(), account.waiting);
             }
         }
@@ -159,17 +159,17 @@ proptest! {
 const QUOTA: Quota = Quota { commands: 2, replies: 1 };
 
 #[test]
-fn released_reply_gives_no_room_for_commands() {
+fn released_reply_gives_no_capacity_for_commands() {
     let (mut producers, mut consumer) = ring(&[QUOTA]);
     producers[0].push_batch(&mut vec![(Lane::Reply, 1), (Lane::Command, 2), (Lane::Command, 3)]);
-    assert!(!producers[0].want_room());
+    assert!(!producers[0].want_capacity());
     assert_eq!(consumer.pop(), Some((0, 1)));
-    consumer.release(|_| unreachable!("a reply gives no room for commands"));
+    consumer.release(|_| unreachable!("a reply gives no free capacity for commands"));
     assert!(producers[0].is_waiting());
     assert_eq!(consumer.pop(), Some((0, 2)));
     let mut woken = None;
     consumer.release(|producer| woken = Some(producer));
-    assert_eq!((woken, producers[0].room()), (Some(0), 1));
+    assert_eq!((woken, producers[0].free_capacity()), (Some(0), 1));
 }
 
 #[test]
@@ -178,32 +178,32 @@ fn batch_longer_than_a_range_is_split() {
     let (mut producers, mut consumer) = ring(&[Quota { commands: ITEMS, replies: 0 }]);
     for lap in 0..3 {
         producers[0].push_all(Lane::Command, &mut (lap..lap + ITEMS).collect());
-        assert!(!producers[0].has_room(1));
+        assert!(!producers[0].has_capacity(1));
         for expected in lap..lap + ITEMS {
             assert_eq!(consumer.pop(), Some((0, expected)));
         }
         assert_eq!(consumer.pop(), None);
-        consumer.release(|_| unreachable!("no producer waits for room"));
-        assert!(producers[0].has_room(ITEMS));
+        consumer.release(|_| unreachable!("no producer waits for capacity"));
+        assert!(producers[0].has_capacity(ITEMS));
     }
 }
 
 #[test]
-#[should_panic(expected = "without room")]
+#[should_panic(expected = "without free capacity")]
 fn single_push_beyond_quota_panics() {
     let (mut producers, _consumer) = ring(&[QUOTA, QUOTA]);
     (0..3).for_each(|item| producers[1].push(Lane::Command, item));
 }
 
 #[test]
-#[should_panic(expected = "without room")]
+#[should_panic(expected = "without free capacity")]
 fn batch_of_commands_beyond_quota_panics() {
     let (mut producers, _consumer) = ring(&[QUOTA, QUOTA]);
     producers[1].push_batch(&mut vec![(Lane::Command, 1), (Lane::Command, 2), (Lane::Command, 3)]);
 }
 
 #[test]
-#[should_panic(expected = "lane Reply without room")]
+#[should_panic(expected = "lane Reply without free capacity")]
 fn reply_beyond_quota_panics() {
     let (mut producers, mut consumer) = ring(&[QUOTA, QUOTA]);
     producers[0].push_batch(&mut vec![(Lane::Reply, 1)]);

@@ -55,11 +55,11 @@ fn version_grows_with_each_publication() {
     let reader = readers.register();
     let seen = reader.load().version();
     assert_eq!((seen, reader.version()), (0, 0));
-    publisher.publish("b".to_owned()).expect("room");
+    publisher.publish("b".to_owned()).expect("free capacity");
     assert!(reader.version() > seen);
     let now = reader.load();
     assert_eq!((now.as_str(), now.version()), ("b", 1));
-    publisher.update(|value| format!("{value}c")).expect("room");
+    publisher.update(|value| format!("{value}c")).expect("free capacity");
     assert_eq!((publisher.current().as_str(), reader.version()), ("bc", 2));
     assert_eq!(format!("{now:?}"), "Guarded { version: 1, value: \"b\" }");
     assert_eq!((readers.clone().register().load().as_str(), now.as_str()), ("bc", "b"));

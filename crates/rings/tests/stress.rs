@@ -57,8 +57,8 @@ fn of_mpsc(times: u64) -> u64 {
     let push = move |(index, mut producer): (u16, mpsc::Producer<Box<(u16, u64)>>)| {
         let (mut number, mut batch) = (0, Vec::new());
         while number < items {
-            let room = producer.room() as u64;
-            let size = (1 + number % 4).min(room).min(items - number);
+            let free = producer.free_capacity() as u64;
+            let size = (1 + number % 4).min(free).min(items - number);
             batch.extend((number..number + size).map(|number| (Lane::Command, item(index, number))));
             producer.push_batch(&mut batch);
             number += size;
@@ -80,7 +80,7 @@ fn of_mpsc(times: u64) -> u64 {
             None => thread::yield_now(),
         }
         if arrivals.count().is_multiple_of(3) {
-            consumer.release(|_| unreachable!("no producer waits for room"));
+            consumer.release(|_| unreachable!("no producer waits for capacity"));
         }
     }
     let _producers: Vec<_> = pushing.into_iter().map(|pushing| pushing.join().expect("a producer")).collect();
@@ -143,12 +143,12 @@ fn exchange_items(mut end: Mailbox, items: u64) -> (Mailbox, u64) {
         while end.granted().is_some() {}
         for to in 0..participants {
             let sent = &mut sent[usize::from(to)];
-            while *sent < items && end.room(to) > 0 {
+            while *sent < items && end.free_capacity(to) > 0 {
                 end.push(to, Lane::Command, item(end.index(), *sent));
                 *sent += 1;
                 is_idle = false;
             }
-            if *sent < items && end.room(to) == 0 && end.want_room(to) {
+            if *sent < items && end.free_capacity(to) == 0 && end.want_capacity(to) {
                 is_idle = false;
             }
         }

@@ -60,7 +60,7 @@ fn take_replies(end: &mut Mailbox, mut answered: u64) -> u64 {
     answered
 }
 
-/// Sends all items and waits for the replies. Returns how often it had to wait for room.
+/// Sends all items and waits for the replies. Returns how often it had to wait for capacity.
 fn send(mut end: Mailbox, to: u16) -> u64 {
     let (mut asked, mut answered, mut waits) = (0, 0, 0);
     for item in 0..ITEMS {
@@ -70,7 +70,7 @@ fn send(mut end: Mailbox, to: u16) -> u64 {
             sleep_if_idle(&mut end);
             answered = take_replies(&mut end, answered);
         }
-        if end.room(to) == 0 && !end.want_room(to) {
+        if end.free_capacity(to) == 0 && !end.want_capacity(to) {
             waits += 1;
             while end.granted() != Some(to) {
                 sleep_if_idle(&mut end);
@@ -114,7 +114,7 @@ fn three_senders_keep_order_without_loss() {
     }
     receiver.flush();
     let waits: u64 = senders.into_iter().map(|sender| sender.join().expect("a sender")).sum();
-    assert!(waits > 0 && sleeps > 0, "{waits} waits for room, {sleeps} sleeps: the test proves nothing");
+    assert!(waits > 0 && sleeps > 0, "{waits} waits for capacity, {sleeps} sleeps: the test proves nothing");
 }
 
 /// Counts its drops.
@@ -141,13 +141,13 @@ fn unpopped_items_are_dropped_once() {
     for _ in 0..8 {
         drop(consumer.pop());
     }
-    consumer.release(|_| unreachable!("no producer waits for room"));
+    consumer.release(|_| unreachable!("no producer waits for capacity"));
     push(1, 4);
     push(0, 3);
     drop(consumer.pop());
     assert_eq!(drops.load(Ordering::Relaxed), 9);
     drop(consumer);
-    // Without a consumer, the remaining room can still be used.
+    // Without a consumer, the remaining free capacity can still be used.
     push(0, 1);
     assert_eq!(drops.load(Ordering::Relaxed), 9, "producers keep the ring alive");
     drop(producers);

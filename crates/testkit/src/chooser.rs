@@ -27,7 +27,7 @@ pub enum Fault {
     /// Only some of the pending edges are returned.
     FewEdges,
     /// A ring reports less room than it has.
-    LessRoom,
+    LessCapacity,
     /// A thread is preempted between claiming slots of a ring and publishing them.
     Preempted,
 }
@@ -44,7 +44,7 @@ impl Fault {
         Self::SpuriousEdge,
         Self::StaleEdge,
         Self::FewEdges,
-        Self::LessRoom,
+        Self::LessCapacity,
         Self::Preempted,
     ];
 }

@@ -86,7 +86,7 @@ pub fn all<R: Rig>(make: impl Fn() -> R) {
     peer_address_is_reported(&mut make());
     stop_listening_keeps_connections(&mut make());
     commands_keep_order_and_wake_receiver(&mut make());
-    released_room_wakes_sender(&mut make());
+    released_capacity_wakes_sender(&mut make());
 }
 
 /// An event loop without work, for platforms that need one.
@@ -459,7 +459,7 @@ fn commands_keep_order_and_wake_receiver<R: Rig>(rig: &mut R) {
     assert!(rig.kernel().is_empty(), "the mailbox is not empty at first");
     rig.woken();
     for id in 0..2 {
-        assert!(rig.other().room(0) > 0);
+        assert!(rig.other().free_capacity(0) > 0);
         rig.other().push(0, Command::Probe { id });
     }
     rig.other().flush();
@@ -486,17 +486,17 @@ fn commands_keep_order_and_wake_receiver<R: Rig>(rig: &mut R) {
     rig.other().drained();
 }
 
-fn released_room_wakes_sender<R: Rig>(rig: &mut R) {
-    let room = rig.kernel().room(1);
-    assert!(room > 0);
-    for _ in 0..room {
+fn released_capacity_wakes_sender<R: Rig>(rig: &mut R) {
+    let free = rig.kernel().free_capacity(1);
+    assert!(free > 0);
+    for _ in 0..free {
         rig.kernel().push(1, Command::Stop);
     }
-    assert_eq!(rig.kernel().room(1), 0);
-    assert!(!rig.kernel().want_room(1), "room that commands take up before they are flushed");
+    assert_eq!(rig.kernel().free_capacity(1), 0);
+    assert!(!rig.kernel().want_capacity(1), "free capacity that commands take up before they are flushed");
     rig.kernel().arm();
     rig.woken();
-    assert!(!rig.kernel().want_room(1), "room without a release");
+    assert!(!rig.kernel().want_capacity(1), "free capacity without a release");
     rig.other().disarm();
     assert_eq!(rig.other().pop(), Some((0, Command::Stop)));
     rig.other().drained();
@@ -507,5 +507,5 @@ fn released_room_wakes_sender<R: Rig>(rig: &mut R) {
         woken
     });
     rig.kernel().disarm();
-    assert_eq!(rig.kernel().room(1), 1);
+    assert_eq!(rig.kernel().free_capacity(1), 1);
 }

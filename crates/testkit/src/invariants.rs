@@ -20,8 +20,8 @@ pub enum Violation {
     LostLease,
     /// No event will resume a stalled connection.
     LostResume(Asleep),
-    /// Work waits for room in the ring of this thread, but no doorbell will report room.
-    LostRoom(usize),
+    /// Work waits for capacity in the ring of this thread, but no doorbell will report free capacity.
+    LostCapacity(usize),
     /// There are commands in the mailbox, but the doorbell was not rung.
     LostDoorbell,
     /// A connection waits to be accepted, but neither edge nor timer will come.
@@ -62,8 +62,8 @@ pub fn check_sleep(
     {
         return Err(Violation::LostAccept);
     }
-    if let Some(at) = state.wants_room_at.iter().find(|at| !mailboxes.will_wake_for_room(own, **at)) {
-        return Err(Violation::LostRoom(*at));
+    if let Some(at) = state.wants_capacity_at.iter().find(|at| !mailboxes.will_wake_for_capacity(own, **at)) {
+        return Err(Violation::LostCapacity(*at));
     }
     if state.awaits_lease && (state.lease_at.is_none() || until.is_none() || until > state.lease_at) {
         return Err(Violation::LostLease);

@@ -24,7 +24,7 @@ struct Inbox {
     popped: Vec<usize>,
     /// By sender: replies in the ring.
     replies: Vec<usize>,
-    /// By sender: whether it waits for room.
+    /// By sender: whether it waits for capacity.
     waiting: Vec<bool>,
     wake: Option<Rc<dyn Fn()>>,
 }
@@ -63,7 +63,7 @@ impl Inbox {
 pub struct Counts {
     /// Threads preempted between claim and publication.
     pub preempted: u64,
-    /// Senders that were woken because there is room.
+    /// Senders that were woken because there is free capacity.
     pub room_rung: u64,
     /// Commands and replies received.
     pub delivered: u64,
@@ -99,7 +99,10 @@ impl Mailboxes {
         replies_max: usize,
         chooser: Rc<RefCell<dyn Chooser>>,
     ) -> Rc<RefCell<Self>> {
-        assert!(commands_max > 0 && replies_max > 0, "each pair needs room for a command and a reply");
+        assert!(
+            commands_max > 0 && replies_max > 0,
+            "each pair needs free capacity for a command and a reply"
+        );
         let inbox = || Inbox {
             unreleased: vec![0; threads],
             popped: vec![0; threads],
@@ -149,7 +152,7 @@ impl Mailboxes {
         !inbox.published.is_empty() && !inbox.rung
     }
 
-    /// Whether thread `of` will be woken: by a command, by the answer to a request, or because it gets room.
+    /// Whether thread `of` will be woken: by a command, by the answer to a request, or because it gets free capacity.
     #[must_use]
     pub fn will_wake(&self, of: usize) -> bool {
         let own = &self.boxes[of];
@@ -160,9 +163,9 @@ impl Mailboxes {
             || self.boxes.iter().any(|inbox| inbox.waiting[of])
     }
 
-    /// Whether thread `of` was woken, or will be when the ring of `at` has room.
+    /// Whether thread `of` was woken, or will be when the ring of `at` has free capacity.
     #[must_use]
-    pub fn will_wake_for_room(&self, of: usize, at: usize) -> bool {
+    pub fn will_wake_for_capacity(&self, of: usize, at: usize) -> bool {
         self.boxes[of].rung || self.boxes[at].waiting[of]
     }
 
@@ -179,7 +182,7 @@ impl Mailboxes {
         }
     }
 
-    fn room(&self, from: usize, to: usize) -> usize {
+    fn free_capacity(&self, from: usize, to: usize) -> usize {
         self.commands_max - self.boxes[to].unreleased[from]
     }
 }
@@ -205,21 +208,21 @@ impl ModelMailbox {
 }
 
 impl multibeam_node::shard::kernel::Mailbox for ModelMailbox {
-    fn room(&mut self, to: usize) -> usize {
+    fn free_capacity(&mut self, to: usize) -> usize {
         let mailboxes = self.mailboxes.borrow();
         let batched = self.batch.iter().filter(|(at, command)| *at == to && !command.is_reply()).count();
-        let room = mailboxes.room(self.own, to) - batched;
-        if room > 0 && mailboxes.chooser.borrow_mut().injects(Fault::LessRoom) { room - 1 } else { room }
+        let free = mailboxes.free_capacity(self.own, to) - batched;
+        if free > 0 && mailboxes.chooser.borrow_mut().injects(Fault::LessCapacity) { free - 1 } else { free }
     }
 
-    fn want_room(&mut self, to: usize) -> bool {
+    fn want_capacity(&mut self, to: usize) -> bool {
         if self.batch.iter().any(|(at, _)| *at == to) {
             self.flush();
         }
         let mut mailboxes = self.mailboxes.borrow_mut();
-        let room = mailboxes.room(self.own, to) > 0;
-        mailboxes.boxes[to].waiting[self.own] = !room;
-        room
+        let free = mailboxes.free_capacity(self.own, to) > 0;
+        mailboxes.boxes[to].waiting[self.own] = !free;
+        free
     }
 
     fn push(&mut self, to: usize, command: Command) {

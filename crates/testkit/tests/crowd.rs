@@ -1,4 +1,4 @@
-//! Many sessions wait for room in one ring: they continue in order, without useless wake-ups.
+//! Many sessions wait for capacity in one ring: they continue in order, without useless wake-ups.
 
 use crate::support::{Node, Peer, publish};
 use multibeam_node::config::LoopLimits;
@@ -45,5 +45,5 @@ fn room_for_one_command_wakes_one_session() {
     for peer in &mut crowd {
         assert_eq!(peer.receive(&mut node), ["Ack"]);
     }
-    assert_eq!(node.stat(Stat::RingFull), stalled, "a session was woken without room");
+    assert_eq!(node.stat(Stat::RingFull), stalled, "a session was woken without free capacity");
 }

@@ -65,19 +65,19 @@ pub(crate) fn wake_by_two() {
     drop((a.join().expect("a"), b.join().expect("b")));
 }
 
-/// A sender without room sleeps until a release of the receiver rings its doorbell.
-pub(crate) fn grant_of_room() {
+/// A sender without free capacity sleeps until a release of the receiver rings its doorbell.
+pub(crate) fn grant_of_capacity() {
     let [mut sender, mut receiver] = participants(1);
     sender.push(1, Lane::Command, 1);
     sender.flush();
     let sending = thread::spawn(move || {
-        if !sender.want_room(1) {
+        if !sender.want_capacity(1) {
             while sender.granted() != Some(1) {
                 sleep_if_idle(&mut sender);
             }
             assert_eq!(sender.granted(), None);
         }
-        assert_eq!(sender.room(1), 1);
+        assert_eq!(sender.free_capacity(1), 1);
         sender.push(1, Lane::Command, 2);
         sender.flush();
         sender
@@ -88,7 +88,7 @@ pub(crate) fn grant_of_room() {
     assert_eq!(receiver.pop(), Some((0, 2)));
 }
 
-/// The same twice in a row: the release that gave room for the second item may answer the request for the
+/// The same twice in a row: the release that gave free capacity for the second item may answer the request for the
 /// third. That must not be reported as a grant.
 pub(crate) fn grant_answered_late() {
     let [mut sender, mut receiver] = participants(1);
@@ -96,12 +96,12 @@ pub(crate) fn grant_answered_late() {
     sender.flush();
     let sending = thread::spawn(move || {
         for item in [2, 3] {
-            if sender.room(1) == 0 && !sender.want_room(1) {
+            if sender.free_capacity(1) == 0 && !sender.want_capacity(1) {
                 while sender.granted() != Some(1) {
                     sleep_if_idle(&mut sender);
                 }
             }
-            assert_eq!(sender.room(1), 1);
+            assert_eq!(sender.free_capacity(1), 1);
             sender.push(1, Lane::Command, item);
             sender.flush();
         }

@@ -37,11 +37,11 @@ pub(crate) fn wrap() {
     push(&mut a, [1]);
     push(&mut b, [1]);
     let try_push = |mut producer: Producer<u32>| {
-        let has_room = producer.room() > 0;
-        if has_room {
+        let has_capacity = producer.free_capacity() > 0;
+        if has_capacity {
             push(&mut producer, [2]);
         }
-        has_room
+        has_capacity
     };
     let a = thread::spawn(move || try_push(a));
     let b = thread::spawn(move || try_push(b));
@@ -49,7 +49,7 @@ pub(crate) fn wrap() {
     for _ in 0..2 {
         seen.extend(consumer.pop());
     }
-    consumer.release(|_| unreachable!("no producer waits for room"));
+    consumer.release(|_| unreachable!("no producer waits for capacity"));
     let sent = |has_pushed| if has_pushed { [1, 2].as_slice() } else { &[1] };
     let (a, b) = (a.join().expect("a"), b.join().expect("b"));
     expect_rest(&mut consumer, seen, [sent(a), sent(b)]);
@@ -61,7 +61,7 @@ pub(crate) fn batches() {
     push(&mut a, [0, 0]);
     push(&mut b, [0, 0]);
     while consumer.pop().is_some() {}
-    consumer.release(|_| unreachable!("no producer waits for room"));
+    consumer.release(|_| unreachable!("no producer waits for capacity"));
     let a = thread::spawn(move || push(&mut a, [1, 2]));
     let b = thread::spawn(move || push(&mut b, [1, 2]));
     let mut seen = Vec::new();
@@ -79,7 +79,7 @@ pub(crate) fn singles() {
     a.push(Lane::Command, 0);
     b.push(Lane::Command, 0);
     while consumer.pop().is_some() {}
-    consumer.release(|_| unreachable!("no producer waits for room"));
+    consumer.release(|_| unreachable!("no producer waits for capacity"));
     let a = thread::spawn(move || a.push(Lane::Command, 1));
     let b = thread::spawn(move || b.push(Lane::Command, 1));
     let mut seen = Vec::new();
@@ -99,22 +99,22 @@ pub(crate) fn range_in_parts() {
     b.push_all(Lane::Command, &mut vec![1, 2]);
     assert_eq!(consumer.pop(), Some((0, 1)));
     let a = thread::spawn(move || {
-        let room = a.room();
-        assert!(room <= 2);
-        a.push_all(Lane::Command, &mut [3, 4][..room].to_vec());
-        room
+        let free = a.free_capacity();
+        assert!(free <= 2);
+        a.push_all(Lane::Command, &mut [3, 4][..free].to_vec());
+        free
     });
     let mut seen = vec![(0, 1)];
     for _ in 0..2 {
-        consumer.release(|_| unreachable!("no producer waits for room"));
+        consumer.release(|_| unreachable!("no producer waits for capacity"));
         seen.extend(consumer.pop());
     }
-    consumer.release(|_| unreachable!("no producer waits for room"));
+    consumer.release(|_| unreachable!("no producer waits for capacity"));
     let pushed = a.join().expect("a");
     expect_rest(&mut consumer, seen, [&[1, 2, 3, 4][..2 + pushed], &[1, 2]]);
 }
 
-/// A batch with both lanes is claimed at once and published as two ranges. Each lane gets its own room back.
+/// A batch with both lanes is claimed at once and published as two ranges. Each lane gets its own free capacity back.
 pub(crate) fn lanes_of_a_batch() {
     let quota = Quota { commands: 1, replies: 1 };
     let (mut a, mut b, mut consumer) = two_producers([quota, quota]);
@@ -124,11 +124,11 @@ pub(crate) fn lanes_of_a_batch() {
     fill(&mut a);
     let b = thread::spawn(move || fill(&mut b));
     let mut seen = vec![consumer.pop().expect("an item")];
-    consumer.release(|_| unreachable!("no producer waits for room"));
-    assert_eq!(a.room(), 0, "a reply gives no room for commands");
+    consumer.release(|_| unreachable!("no producer waits for capacity"));
+    assert_eq!(a.free_capacity(), 0, "a reply gives no free capacity for commands");
     seen.extend(consumer.pop());
-    consumer.release(|_| unreachable!("no producer waits for room"));
-    assert_eq!(a.room(), 1);
+    consumer.release(|_| unreachable!("no producer waits for capacity"));
+    assert_eq!(a.free_capacity(), 1);
     seen.extend(consumer.pop());
     b.join().expect("b");
     expect_rest(&mut consumer, seen, [&[1, 2], &[1, 2]]);
@@ -140,28 +140,28 @@ pub(crate) fn claims_of_others() {
     let (mut a, mut b, mut consumer) = two_producers([ONE, ONE]);
     push(&mut a, [1]);
     push(&mut b, [1]);
-    // From here on `a` has room, for the slot of its own first item.
+    // From here on `a` has free capacity, for the slot of its own first item.
     assert_eq!(consumer.pop(), Some((0, 1)));
-    consumer.release(|_| unreachable!("no producer waits for room"));
+    consumer.release(|_| unreachable!("no producer waits for capacity"));
     let a = thread::spawn(move || push(&mut a, [2]));
     let b = thread::spawn(move || {
-        let has_room = b.room() > 0;
-        if has_room {
+        let has_capacity = b.free_capacity() > 0;
+        if has_capacity {
             push(&mut b, [2]);
         }
-        has_room
+        has_capacity
     });
     // If `b` claims first, `a` overwrites the slot of this item.
     let mut seen = vec![(0, 1)];
     seen.extend(consumer.pop());
-    consumer.release(|_| unreachable!("no producer waits for room"));
+    consumer.release(|_| unreachable!("no producer waits for capacity"));
     a.join().expect("a");
     let sent_b = if b.join().expect("b") { [1, 2].as_slice() } else { &[1] };
     expect_rest(&mut consumer, seen, [&[1, 2], sent_b]);
 }
 
-/// A producer never sees more room than it has, and all of it once the consumer has finished.
-pub(crate) fn room_is_never_overestimated() {
+/// A producer never sees more free capacity than it has, and all of it once the consumer has finished.
+pub(crate) fn capacity_is_never_overestimated() {
     // Not a loom type: loom runs one thread at a time, so this value is always exact.
     static POPPED: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
     let popped = || POPPED.load(std::sync::atomic::Ordering::Relaxed);
@@ -170,26 +170,29 @@ pub(crate) fn room_is_never_overestimated() {
     push(&mut a, [1, 2]);
     push(&mut b, [1]);
     let reader = thread::spawn(move || {
-        let (room, popped_now) = (a.room(), popped());
-        assert!(room <= popped_now, "room for {room}, {popped_now} popped");
-        if room > 0 {
+        let (free, popped_now) = (a.free_capacity(), popped());
+        assert!(free <= popped_now, "free capacity for {free}, {popped_now} popped");
+        if free > 0 {
             push(&mut a, [3]);
-            let (room_left, popped_now) = (a.room(), popped());
-            assert!(room_left < popped_now, "room for {room_left}, {popped_now} popped, 1 pushed");
+            let (capacity_left, popped_now) = (a.free_capacity(), popped());
+            assert!(
+                capacity_left < popped_now,
+                "free capacity for {capacity_left}, {popped_now} popped, 1 pushed"
+            );
         }
-        (a, usize::from(room > 0))
+        (a, usize::from(free > 0))
     });
     for expected in [(0, 1), (0, 2)] {
         assert_eq!(consumer.pop(), Some(expected));
         POPPED.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        consumer.release(|_| unreachable!("no producer waits for room"));
+        consumer.release(|_| unreachable!("no producer waits for capacity"));
     }
     let (a, pushed) = reader.join().expect("reader");
-    assert_eq!((a.room(), b.room()), (2 - pushed, 0));
+    assert_eq!((a.free_capacity(), b.free_capacity()), (2 - pushed, 0));
 }
 
-/// A producer without room sleeps until a release of the consumer wakes it.
-pub(crate) fn want_room() {
+/// A producer without free capacity sleeps until a release of the consumer wakes it.
+pub(crate) fn want_capacity() {
     let (mut producers, mut consumer) = ring(&[ONE]);
     let mut producer = producers.pop().expect("one producer");
     push(&mut producer, [1]);
@@ -197,12 +200,12 @@ pub(crate) fn want_room() {
     let sleeper = {
         let notifier = Arc::clone(&notifier);
         thread::spawn(move || {
-            assert!(producer.room() <= 1);
-            if !producer.want_room() {
+            assert!(producer.free_capacity() <= 1);
+            if !producer.want_capacity() {
                 while producer.is_waiting() {
                     notifier.wait();
                 }
-                assert_eq!(producer.room(), 1);
+                assert_eq!(producer.free_capacity(), 1);
             }
             push(&mut producer, [2]);
         })
@@ -214,7 +217,7 @@ pub(crate) fn want_room() {
 }
 
 /// The same twice in a row; the consumer also sleeps until there is an item.
-pub(crate) fn want_room_again() {
+pub(crate) fn want_capacity_again() {
     let (mut producers, mut consumer) = ring(&[ONE]);
     let mut producer = producers.pop().expect("one producer");
     push(&mut producer, [1]);
@@ -223,8 +226,8 @@ pub(crate) fn want_room_again() {
         let (released, published) = (Arc::clone(&released), Arc::clone(&published));
         thread::spawn(move || {
             for item in [2, 3] {
-                // In a loop: a release may answer the second request with the room that item 2 used.
-                while producer.room() == 0 && !producer.want_room() {
+                // In a loop: a release may answer the second request with the free capacity that item 2 used.
+                while producer.free_capacity() == 0 && !producer.want_capacity() {
                     released.wait();
                 }
                 push(&mut producer, [item]);

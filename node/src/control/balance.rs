@@ -65,6 +65,6 @@ impl<P: Platform> Cluster<P> {
         let (rate, metadata, now) = (self.inner.settings.redirect_rate, self.metadata(), self.now());
         let mut balance = self.inner.balance.borrow_mut();
         let surplus = balance.report(&metadata, node, clients, rate, now);
-        (surplus, balance.report_room(&metadata, node, room, now))
+        (surplus, balance.report_capacity(&metadata, node, room, now))
     }
 }

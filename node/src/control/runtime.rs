@@ -416,8 +416,8 @@ impl<M: Mailbox> MailboxTask<M> {
             if !(shard.stop_pending || !shard.unsent.is_empty() || routes || probe || publish) {
                 return;
             }
-            if self.mailbox.room(to) == 0 {
-                if self.mailbox.want_room(to) {
+            if self.mailbox.free_capacity(to) == 0 {
+                if self.mailbox.want_capacity(to) {
                     continue;
                 }
                 // The shard wakes this task when its ring has a free slot.
@@ -541,10 +541,10 @@ mod tests {
     }
 
     impl Mailbox for Script {
-        fn room(&mut self, to: usize) -> usize {
+        fn free_capacity(&mut self, to: usize) -> usize {
             usize::from(!self.full[to])
         }
-        fn want_room(&mut self, to: usize) -> bool {
+        fn want_capacity(&mut self, to: usize) -> bool {
             self.wanted.push(to);
             !self.full[to]
         }

@@ -233,7 +233,7 @@ impl<K: Kernel> Loop<K> {
         self.shard.stats().add(Stat::Turns, 1);
         self.kernel.disarm();
         for to in self.others() {
-            let room = self.kernel.room(usize::from(to.0));
+            let room = self.kernel.free_capacity(usize::from(to.0));
             self.shard.set_quota(to, room);
         }
         self.take_events();
@@ -467,9 +467,9 @@ impl<K: Kernel> Loop<K> {
         }
         self.free_unused(now);
         // Arm before the last check: a command that arrives after the check then rings the doorbell.
-        let looked_first = mutations::on(Mutation::LookBeforeArm).then(|| self.has_commands_or_room());
+        let looked_first = mutations::on(Mutation::LookBeforeArm).then(|| self.has_commands_or_capacity());
         self.kernel.arm();
-        if looked_first.unwrap_or_else(|| self.has_commands_or_room()) {
+        if looked_first.unwrap_or_else(|| self.has_commands_or_capacity()) {
             return Next::Again;
         }
         self.lease_at = self.shard.awaits_lease().then(|| now + self.limits.lease_retry);
@@ -490,11 +490,11 @@ impl<K: Kernel> Loop<K> {
 
     /// Whether commands have arrived, or a ring for which work is waiting has a free slot. If not, both events will
     /// ring the doorbell.
-    fn has_commands_or_room(&mut self) -> bool {
+    fn has_commands_or_capacity(&mut self) -> bool {
         for to in self.others() {
             if self.shard.wants_ring(to)
                 && !mutations::on(Mutation::SpaceNotSignalled)
-                && self.kernel.want_room(usize::from(to.0))
+                && self.kernel.want_capacity(usize::from(to.0))
             {
                 return true;
             }

@@ -154,13 +154,13 @@ pub trait Io {
 /// A thread's mailbox. Between any two calls other threads may have run.
 pub trait Mailbox {
     /// Free slots for commands in the ring of thread `to`. Replies have reserved slots.
-    fn room(&mut self, to: usize) -> usize;
+    fn free_capacity(&mut self, to: usize) -> usize;
 
     /// Flushes what was pushed to thread `to`, and requests a wake-up when its ring has a free slot again. Returns
     /// true, and requests nothing, if it has one already.
-    fn want_room(&mut self, to: usize) -> bool;
+    fn want_capacity(&mut self, to: usize) -> bool;
 
-    /// Adds a command to the batch for `to`. This can't fail: commands are covered by [`Mailbox::room`],
+    /// Adds a command to the batch for `to`. This can't fail: commands are covered by [`Mailbox::free_capacity`],
     /// replies by the slot that the requesting thread reserved.
     fn push(&mut self, to: usize, command: Command);
 
@@ -246,12 +246,12 @@ impl<I: Io, M> Io for Joined<I, M> {
 }
 
 impl<I, M: Mailbox> Mailbox for Joined<I, M> {
-    fn room(&mut self, to: usize) -> usize {
-        self.mailbox.room(to)
+    fn free_capacity(&mut self, to: usize) -> usize {
+        self.mailbox.free_capacity(to)
     }
 
-    fn want_room(&mut self, to: usize) -> bool {
-        self.mailbox.want_room(to)
+    fn want_capacity(&mut self, to: usize) -> bool {
+        self.mailbox.want_capacity(to)
     }
 
     fn push(&mut self, to: usize, command: Command) {

@@ -266,7 +266,7 @@ fn kernel(random: &mut Random) -> Vec<(String, u16)> {
         }
         let chance = match fault {
             Fault::ShortRead | Fault::ShortWrite => random.pick(&[2_000, 10_000, 30_000]),
-            Fault::Preempted | Fault::LessRoom | Fault::FewEdges => random.pick(&[1_000, 8_000, 25_000]),
+            Fault::Preempted | Fault::LessCapacity | Fault::FewEdges => random.pick(&[1_000, 8_000, 25_000]),
             Fault::Interrupted | Fault::SpuriousEdge | Fault::StaleEdge => random.pick(&[500, 3_000, 8_000]),
             Fault::OutOfBuffers => random.pick(&[200, 1_000, 3_000]),
             Fault::OutOfDescriptors | Fault::Aborted | Fault::RegisterFails => {

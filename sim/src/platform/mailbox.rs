@@ -30,12 +30,12 @@ impl RuntimeMailbox for SimMailbox {
 }
 
 impl Mailbox for SimMailbox {
-    fn room(&mut self, to: usize) -> usize {
-        self.mailbox.room(to)
+    fn free_capacity(&mut self, to: usize) -> usize {
+        self.mailbox.free_capacity(to)
     }
 
-    fn want_room(&mut self, to: usize) -> bool {
-        self.mailbox.want_room(to)
+    fn want_capacity(&mut self, to: usize) -> bool {
+        self.mailbox.want_capacity(to)
     }
 
     fn push(&mut self, to: usize, command: Command) {

@@ -114,7 +114,7 @@ impl Relay {
         let mut buffer = vec![0; self.world.plan.host.relay_bytes];
         let mut peeked = [0];
         loop {
-            let room = self.sockets.borrow().room(self.id);
+            let room = self.sockets.borrow().free_capacity(self.id);
             let (gone, destroyed) = {
                 let sockets = self.sockets.borrow();
                 (sockets.gone(self.id), sockets.destroyed(self.id))

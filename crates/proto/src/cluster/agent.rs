@@ -252,8 +252,8 @@ impl Agent {
 
     /// Whether the table of peers has capacity for this one. Otherwise its connection is refused.
     #[must_use]
-    pub fn has_room(&self, disk: DiskId) -> bool {
-        self.peers.has_room(disk)
+    pub fn has_capacity(&self, disk: DiskId) -> bool {
+        self.peers.has_capacity(disk)
     }
 
     /// A control connection to that incarnation of a peer is closed.

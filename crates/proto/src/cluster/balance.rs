@@ -100,7 +100,7 @@ impl Balance {
     /// Adds the spare capacity of a member to its report. Returns the addresses of other members with spare capacity, each
     /// with the clients per second that the member may send there. All members together get only half of that capacity,
     /// because they learn late that it is used up.
-    pub fn report_room(
+    pub fn report_capacity(
         &mut self,
         metadata: &ClusterMetadata,
         node: NodeId,
@@ -166,7 +166,7 @@ mod tests {
         let (metadata, mut balance, now) = (members(3), Balance::default(), Time(1_000_000));
         surplus(&mut balance, &metadata, &[0; 3], now);
         let mut report =
-            |node, capacity, now| balance.report_room(&metadata, NodeId(node), capacity, now).to_vec();
+            |node, capacity, now| balance.report_capacity(&metadata, NodeId(node), capacity, now).to_vec();
         assert_eq!([report(1, 400, now), report(2, 0, now)], [vec![], vec![("n1:2".into(), 100)]]);
         assert_eq!(report(3, 800, now), [("n1:2".into(), 100)]);
         assert_eq!(report(2, 0, now), [("n3:2".into(), 200), ("n1:2".into(), 100)]);

@@ -256,7 +256,7 @@ impl Peers {
         }
     }
 
-    pub(super) fn has_room(&self, disk: DiskId) -> bool {
+    pub(super) fn has_capacity(&self, disk: DiskId) -> bool {
         self.by_disk.contains_key(&disk)
             || self.by_disk.len() < PEERS_MAX
             || self.by_disk.values().any(|peer| !peer.is_linked())

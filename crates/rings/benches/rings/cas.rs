@@ -1,6 +1,6 @@
 //! A ring whose producers claim by compare-and-swap, for its number of conflicts.
 //!
-//! A producer reads `tail`, checks for room, tries to advance `tail`, and repeats this if another was faster.
+//! A producer reads `tail`, checks for capacity, tries to advance `tail`, and repeats this if another was faster.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -81,7 +81,7 @@ macro_rules! ours {
                 #[inline]
                 fn publish(&mut self, values: Range<u64>) {
                     let count = values.end - values.start;
-                    while !self.ring.has_room(count as usize) {
+                    while !self.ring.has_capacity(count as usize) {
                         spin_loop();
                     }
                     if count == 1 {

@@ -1,6 +1,6 @@
 //! Cost of claims and number of conflicts: producers on separate cores, without a consumer.
 //!
-//! Each turn publishes several laps into a ring that has room for them, and drains it outside of the timed
+//! Each turn publishes several laps into a ring that has free capacity for them, and drains it outside of the timed
 //! part. A lap counts only if the producers ran in parallel.
 
 use std::thread;

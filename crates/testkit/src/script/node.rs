@@ -124,10 +124,10 @@ impl Node {
         self.isolated[at]
     }
 
-    /// Tells all shards whose ring has room whether the node is isolated.
+    /// Tells all shards whose ring has free capacity whether the node is isolated.
     pub(super) fn isolate(&mut self, isolated: bool) {
         for at in 0..self.threads.len() {
-            if self.runtime.room(at) > 0 {
+            if self.runtime.free_capacity(at) > 0 {
                 self.isolated[at] = isolated;
                 self.runtime
                     .push(at, Command::Redirect(if isolated { Redirect::Isolated } else { Redirect::None }));
@@ -139,7 +139,7 @@ impl Node {
     /// Probes a shard unless a probe is pending; the real runtime has at most one open request too.
     pub(super) fn probe(&mut self, to: usize) {
         let pending = self.runtime.mailboxes().borrow().will_wake(self.threads.len());
-        if self.runtime.room(to) > 0 && !pending {
+        if self.runtime.free_capacity(to) > 0 && !pending {
             self.runtime.push(to, Command::Probe { id: 1 });
             self.runtime.flush();
         }
@@ -155,7 +155,7 @@ impl Node {
     pub(super) fn stop(&mut self) -> Result<(), String> {
         self.take_runtime_commands();
         for at in 0..self.threads.len() {
-            if self.runtime.room(at) == 0 {
+            if self.runtime.free_capacity(at) == 0 {
                 return Err(format!("shard {at} did not release the slots of its ring"));
             }
             self.runtime.push(at, Command::Stop);

@@ -41,7 +41,7 @@ impl Sockets {
 
     /// How many bytes [`Sockets::push`] would accept.
     #[must_use]
-    pub fn room(&self, id: SocketId) -> usize {
+    pub fn free_capacity(&self, id: SocketId) -> usize {
         match self.sockets.get(&id) {
             Some(socket) if !socket.reset && !socket.destroyed => self.caps.rx_bytes - socket.rx.len(),
             // Bytes are discarded.

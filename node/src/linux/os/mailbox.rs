@@ -60,12 +60,12 @@ fn index(to: usize) -> u16 {
 }
 
 impl Mailbox for RingMailbox {
-    fn room(&mut self, to: usize) -> usize {
-        self.0.room(index(to))
+    fn free_capacity(&mut self, to: usize) -> usize {
+        self.0.free_capacity(index(to))
     }
 
-    fn want_room(&mut self, to: usize) -> bool {
-        self.0.want_room(index(to))
+    fn want_capacity(&mut self, to: usize) -> bool {
+        self.0.want_capacity(index(to))
     }
 
     #[inline]
@@ -95,7 +95,7 @@ impl Mailbox for RingMailbox {
         self.0.arm();
     }
 
-    /// Also clears notifications of free room, since an awake thread checks the room itself.
+    /// Also clears notifications of free capacity, since an awake thread checks the free capacity itself.
     fn disarm(&mut self) {
         self.0.disarm();
         while self.0.granted().is_some() {}
@@ -116,15 +116,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notification_of_free_room_prevents_sleep_once() {
+    fn notification_of_free_capacity_prevents_sleep_once() {
         let doorbells = vec![Doorbell::new().expect("a descriptor")];
         let Mailboxes { mut shards, mut runtime, .. } = Mailboxes::new(doorbells, 1, 1);
         let shard = &mut shards[0];
-        assert_eq!(runtime.room(0), 1);
+        assert_eq!(runtime.free_capacity(0), 1);
         runtime.push(0, Command::Probe { id: 1 });
         runtime.flush();
-        assert_eq!(runtime.room(0), 0);
-        assert!(!runtime.want_room(0));
+        assert_eq!(runtime.free_capacity(0), 0);
+        assert!(!runtime.want_capacity(0));
         runtime.arm();
         assert!(runtime.is_empty());
 
@@ -133,7 +133,7 @@ mod tests {
         shard.drained();
         assert!(!runtime.is_empty());
         runtime.disarm();
-        assert_eq!((runtime.room(0), runtime.pop()), (1, None));
+        assert_eq!((runtime.free_capacity(0), runtime.pop()), (1, None));
         runtime.arm();
         assert!(runtime.is_empty(), "the notification was not cleared");
         runtime.disarm();

@@ -184,7 +184,7 @@ impl<M: Mailbox> Router<M> {
             for (to, shard_link) in
                 peer.shards.iter_mut().enumerate().filter(|(_, shard_link)| shard_link.announced != link)
             {
-                if has_room(&mut self.mailbox, to) {
+                if has_capacity(&mut self.mailbox, to) {
                     shard_link.announced = link;
                     self.mailbox.push(to, Command::PeerLink { peer: replica, link });
                 } else {
@@ -204,7 +204,8 @@ impl<M: Mailbox> Router<M> {
             let (shard_link, unanswered) = (&mut shards[index], &mut self.unanswered[index]);
             let may_ask =
                 shard_link.unanswered < UNANSWERED_MAX && *unanswered < self.shared.setup.ring_replies;
-            if shard_link.announced == Some(port.number) && may_ask && has_room(&mut self.mailbox, index) {
+            if shard_link.announced == Some(port.number) && may_ask && has_capacity(&mut self.mailbox, index)
+            {
                 shard_link.unanswered += 1;
                 *unanswered += 1;
                 self.mailbox.push(index, Command::FromPeer(messages));
@@ -245,21 +246,21 @@ impl<M: Mailbox> Router<M> {
 }
 
 impl<M: RuntimeMailbox> Router<M> {
-    /// Waits until the mailbox has a command, or room that was asked for.
+    /// Waits until the mailbox has a command, or free capacity that was asked for.
     pub(super) async fn rung(&mut self) {
         self.mailbox.rung().await;
     }
 }
 
-/// Whether a command can be pushed to shard `to`. If not, the shard wakes this thread when there is room.
-fn has_room(mailbox: &mut impl Mailbox, to: usize) -> bool {
+/// Whether a command can be pushed to shard `to`. If not, the shard wakes this thread when there is free capacity.
+fn has_capacity(mailbox: &mut impl Mailbox, to: usize) -> bool {
     loop {
-        if mailbox.room(to) > 0 {
+        if mailbox.free_capacity(to) > 0 {
             return true;
         }
-        // Commands that are collected but not flushed take up room as well.
+        // Commands that are collected but not flushed take up capacity as well.
         mailbox.flush();
-        if !mailbox.want_room(to) {
+        if !mailbox.want_capacity(to) {
             return false;
         }
     }

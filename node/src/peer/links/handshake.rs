@@ -241,7 +241,7 @@ fn check_peer<C: ControlPlane>(
             return Err(HandshakeError::Rejected(refused));
         }
     };
-    if agent.has_room(peer.disk) { Ok(adopted) } else { Err(HandshakeError::Full) }
+    if agent.has_capacity(peer.disk) { Ok(adopted) } else { Err(HandshakeError::Full) }
 }
 
 fn join_cluster<C: ControlPlane>(

@@ -125,7 +125,7 @@ impl Outbox {
             Bulk::Request { number, .. } => *at > 0 || pending.contains_key(number),
             Bulk::Response { .. } => true,
         });
-        let full = !self.has_room(false, bytes.len());
+        let full = !self.has_capacity(false, bytes.len());
         if pending.len() >= PENDING_MAX || full || self.is_closed() {
             let _ = response.send(Err(Unreachable));
             return;
@@ -139,7 +139,7 @@ impl Outbox {
 
     /// Queues a response. Returns `false` and drops it if the queue is full; the request then times out.
     pub(super) fn respond(&self, number: u64, bytes: Vec<u8>) -> bool {
-        let room = self.has_room(true, bytes.len());
+        let room = self.has_capacity(true, bytes.len());
         if room {
             self.bulk.borrow_mut().push_back((Bulk::Response { number }, bytes, 0));
             self.changed.notify_one();
@@ -152,7 +152,7 @@ impl Outbox {
         self.waiting(true).0
     }
 
-    fn has_room(&self, responses: bool, more: usize) -> bool {
+    fn has_capacity(&self, responses: bool, more: usize) -> bool {
         let (count, bytes) = self.waiting(responses);
         count < if responses { RESPONSES_MAX } else { REQUESTS_MAX } && bytes + more <= BULK_BYTES_MAX
     }

@@ -13,7 +13,7 @@ pub struct Asleep {
     pub awaits_read_edge: bool,
     /// Readable, and the loop would read it. Never true in a sleeping loop.
     pub has_unread: bool,
-    /// The session accepts no input until a ring has room or a request is answered.
+    /// The session accepts no input until a ring has free capacity or a request is answered.
     pub stalled: bool,
     /// There is unsent output.
     pub has_output: bool,
@@ -40,8 +40,8 @@ pub struct Sleeper {
     pub stopping: bool,
     /// Number of open connections.
     pub connections: usize,
-    /// Threads in whose rings the loop waits for room.
-    pub wants_room_at: Vec<usize>,
+    /// Threads in whose rings the loop waits for capacity.
+    pub wants_capacity_at: Vec<usize>,
 }
 
 impl<K: Kernel> Loop<K> {
@@ -76,7 +76,7 @@ impl<K: Kernel> Loop<K> {
             lease_at: self.lease_at,
             stopping: self.stop_at.is_some(),
             connections: self.connections.open(),
-            wants_room_at: self
+            wants_capacity_at: self
                 .others()
                 .filter(|to| self.shard.wants_ring(*to))
                 .map(|to| usize::from(to.0))
