@@ -120,10 +120,6 @@ scripts count="20000" target="event-loop":
 fuzz target seconds="60":
     RUSTC_BOOTSTRAP=1 cargo fuzz run -s none --features libfuzzer {{target}} -- -max_total_time={{seconds}}
 
-# Coverage of crates/wire by the fuzz corpus; also `--json`
-coverage *flags:
-    cargo run -p multibeam-fuzz --bin coverage -- {{flags}}
-
 # Benchmark the rings against others; also `--json`
 bench-rings *flags:
     cargo bench -p multibeam-rings --bench rings -- {{flags}}

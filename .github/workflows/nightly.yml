@@ -19,5 +19,4 @@ jobs:
       - run: just scripts 500000
       - run: cargo install cargo-fuzz --version 0.13.2 --locked
       - run: for target in $(basename -s .rs fuzz/targets/*.rs); do just fuzz "$target" 600; done
-      - run: just coverage
       - run: just tsan 100
