@@ -7,7 +7,8 @@ use multibeam_sim::platform::SimPlatform;
 use multibeam_sim::random::Random;
 use multibeam_sim::workload::connector::{ConnectionFaults, MonitorConfig, SimConnector, Streams};
 use multibeam_sim::world::World;
-use multibeam_wire::{Hello, Payload, ProducerId, Seq, Start, Subscribe, SubscriptionId, SystemStart};
+use multibeam_testkit::raw_client::{RawClient, hello, subscribe};
+use multibeam_wire::{Hello, Payload, Start, SystemStart};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,18 +47,9 @@ fn plan(tcp_capacity: usize, relay_bytes: usize) -> Plan {
 
 async fn dead_reader() -> std::io::Result<TcpStream> {
     let mut stream = TcpStream::connect(("node", 7400)).await?;
-    let mut bytes = Vec::new();
-    let hello = Hello {
-        features: multibeam_wire::Features::NONE,
-        window_unit_log2: 15,
-        producer: ProducerId(1),
-        agent: "dead",
-        system: SystemStart::None,
-        token: "",
-    };
-    Payload::Hello(hello).encode(Seq(0), Seq(0), u16::MAX, &mut bytes);
-    let subscribe = Subscribe { subscription: SubscriptionId(1), topic: TOPIC, start: Start::New };
-    Payload::Subscribe(subscribe).encode(Seq(1), Seq(0), u16::MAX, &mut bytes);
+    let mut raw = RawClient::new(u16::MAX);
+    let hello = Hello { window_unit_log2: 15, system: SystemStart::None, ..hello(1) };
+    let bytes = [raw.encode(&Payload::Hello(hello)), raw.encode(&subscribe(1, TOPIC, Start::New))].concat();
     stream.write_all(&bytes).await?;
     Ok(stream)
 }

@@ -4,8 +4,8 @@
 use crate::command_line::wait_until;
 use crate::node_process::NodeProcess;
 use crate::processes::{agree, all_ready, ready, three};
-use crate::raw_client::RawClient;
 use crate::sdk::User;
+use crate::wire_client::BlockingClient;
 use multibeam_client::State;
 use multibeam_wire::FrameType;
 use rustix::process::Signal;
@@ -50,7 +50,7 @@ fn subscriber_of_a_steady_stream_leaves_a_stopped_node() {
 fn stopped_process_acknowledges_nothing_after_its_lease_expired() {
     let nodes = three(LIMITS);
     let (stopped, others) = nodes.split_first().unwrap();
-    let mut raw = RawClient::start(stopped.clients(), "raw.news");
+    let mut raw = BlockingClient::start(stopped.clients(), "raw.news");
     raw.publish(1, "raw.news");
     raw.wait_for(FrameType::Data);
     let at_stopped = User::start(&stopped.clients().to_string(), "sdk.news");

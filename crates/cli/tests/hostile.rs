@@ -1,7 +1,7 @@
 //! Hostile clients of a node: each gets its close code in time, and a well-behaved client notices nothing.
 
 use crate::node_process::NodeProcess;
-use crate::wire_client;
+use crate::wire_client::hello_and_subscribe;
 use multibeam_client::{Client, Config, Event, Start, TcpConnector};
 use multibeam_random::Random;
 use multibeam_wire::{CloseCode, Direction, FrameType, HEADER_BYTES, Header, Inbound, Payload, Seq};
@@ -46,15 +46,11 @@ const ATTACKS: &[Attack] = &[
 ];
 
 fn hello() -> Vec<u8> {
-    let mut out = Vec::new();
-    wire_client::hello(64, 7, &mut out);
-    out
+    hello_and_subscribe(64, 7, "alarm.hostile")[0].clone()
 }
 
 fn subscribe() -> Vec<u8> {
-    let mut out = Vec::new();
-    wire_client::subscribe("alarm.hostile", 64, &mut out);
-    out
+    hello_and_subscribe(64, 7, "alarm.hostile")[1].clone()
 }
 
 fn changed_hello(at: usize, byte: u8) -> Vec<u8> {
@@ -158,9 +154,7 @@ async fn close_code(server: SocketAddr, bytes: Vec<u8>) -> u16 {
 async fn never_reads(node: &NodeProcess) {
     let closed = || node.metric("multibeam_closed_by_reason_total", CloseCode::AckTimeout.label());
     let mut stream = TcpStream::connect(node.clients()).await.unwrap();
-    let mut out = Vec::new();
-    wire_client::hello(u16::MAX, 8, &mut out);
-    wire_client::subscribe("flood.hostile", u16::MAX, &mut out);
+    let out = hello_and_subscribe(u16::MAX, 8, "flood.hostile").concat();
     stream.write_all(&out).await.unwrap();
     let publisher = Client::connect(Config::new(node.clients().to_string(), 3), TcpConnector);
     let flood = tokio::spawn(async move {

@@ -33,8 +33,6 @@ mod processes;
 mod proxy;
 mod publish;
 mod python_client;
-#[path = "support/raw_client.rs"]
-mod raw_client;
 #[path = "support/sdk.rs"]
 mod sdk;
 mod settings;

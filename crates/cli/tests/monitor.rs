@@ -2,7 +2,7 @@
 
 use crate::command_line::{PROGRAM, multibeam, output, wait_until};
 use crate::node_process::NodeProcess;
-use crate::wire_client::{hello, subscribe};
+use crate::wire_client::hello_and_subscribe;
 use multibeam_proto::ClientId;
 use multibeam_wire::ProducerId;
 use rustix::thread::CapabilitySet;
@@ -25,9 +25,7 @@ fn client(node: &NodeProcess, producer: u8, topic: &str) -> (Socket, String) {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.set_recv_buffer_size(4096).unwrap();
     socket.connect(&node.clients().into()).unwrap();
-    let mut bytes = Vec::new();
-    hello(u16::MAX, producer.into(), &mut bytes);
-    subscribe(topic, u16::MAX, &mut bytes);
+    let bytes = hello_and_subscribe(u16::MAX, producer.into(), topic).concat();
     (&socket).write_all(&bytes).unwrap();
     wait_until("it has subscribed", || connections(node, &["--topic", topic]).len() == 1);
     (socket, ClientId::from(ProducerId(producer.into())).to_string())

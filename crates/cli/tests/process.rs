@@ -1,7 +1,7 @@
 //! A node in a process of its own: signals, descriptors, and what attackers leave behind.
 
 use crate::node_process::NodeProcess;
-use crate::wire_client;
+use crate::wire_client::hello_and_subscribe;
 use multibeam_wire::{Bye, CloseCode, Direction, Inbound, Payload, Reject};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -14,8 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 fn greet(node: &NodeProcess) -> TcpStream {
     let mut stream = TcpStream::connect(node.clients()).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    let mut out = Vec::new();
-    wire_client::hello(64, 1, &mut out);
+    let [out, _] = hello_and_subscribe(64, 1, "unused");
     // A node that has no capacity for this connection may have closed it already.
     let _ = stream.write_all(&out);
     stream
@@ -168,22 +167,14 @@ fn read_all(stream: &mut TcpStream) {
 /// Connects, sends a frame or a part of one, and disconnects in one of several ways.
 fn attack(node: &NodeProcess, number: u64) {
     let Ok(mut stream) = TcpStream::connect(node.clients()) else { return };
-    let mut out = Vec::new();
-    match number % 5 {
-        0 => {}
-        1 => out.extend(number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes()),
-        2 => wire_client::hello(64, 2, &mut out),
-        3 => {
-            wire_client::hello(64, 2, &mut out);
-            wire_client::subscribe("storm.news", 64, &mut out);
-            out.truncate(out.len() - 1 - number as usize % 20);
-        }
-        _ => {
-            wire_client::hello(64, 2, &mut out);
-            wire_client::subscribe("storm.news", 64, &mut out);
-            out.extend_from_slice(b"and now something else");
-        }
-    }
+    let [hello, subscribe] = hello_and_subscribe(64, 2, "storm.news");
+    let out = match number % 5 {
+        0 => Vec::new(),
+        1 => number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes().to_vec(),
+        2 => hello,
+        3 => [&hello, &subscribe[..subscribe.len() - 1 - number as usize % 20]].concat(),
+        _ => [hello, subscribe, b"and now something else".to_vec()].concat(),
+    };
     // Any of these may meet a connection that the node has ended already.
     let _ = stream.write_all(&out);
     match number % 3 {

@@ -3,7 +3,7 @@
 use crate::command_line::{PROGRAM, multibeam, output, wait_until};
 use crate::node_process::NodeProcess;
 use crate::processes::three;
-use crate::wire_client::{hello, subscribe};
+use crate::wire_client::hello_and_subscribe;
 use multibeam_wire::{Payload, Seq};
 use serde_json::Value;
 use std::io::Write;
@@ -49,9 +49,7 @@ fn expect(node: &NodeProcess, topic: &str, expected: &[&str]) {
 
 /// A client with a window of so many KiB that has subscribed, as far as it may.
 fn client(node: &NodeProcess, topic: &str, window: u16) -> TcpStream {
-    let mut bytes = Vec::new();
-    hello(window, 7, &mut bytes);
-    subscribe(topic, window, &mut bytes);
+    let bytes = hello_and_subscribe(window, 7, topic).concat();
     let mut stream = TcpStream::connect(node.clients()).unwrap();
     stream.write_all(&bytes).unwrap();
     let answered = [0; 64];

@@ -6,7 +6,8 @@
 //! numbers in the simulator, the fuzzer's bytes in [`script`].
 //!
 //! [`invariants`] detects lost wake-ups when a loop goes to sleep. [`conformance`] checks that a kernel keeps
-//! its contract; it runs for this kernel, the simulator's and epoll.
+//! its contract; it runs for this kernel, the simulator's and epoll. [`raw_client`] speaks the
+//! protocol frame by frame.
 
 #![forbid(unsafe_code)]
 
@@ -15,6 +16,7 @@ pub mod conformance;
 pub mod invariants;
 mod kernel;
 pub mod mailboxes;
+pub mod raw_client;
 pub mod script;
 pub mod sockets;
 

@@ -5,6 +5,7 @@ use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Time};
 use multibeam_testkit::detects;
+use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Seq};
 use std::net::IpAddr;
@@ -110,10 +111,9 @@ impl Shards {
 }
 
 fn hello_bytes(is_returning: bool) -> Vec<u8> {
-    let Payload::Hello(hello) = hello() else { unreachable!() };
     let features = if is_returning { Features::RETURNING } else { Features::NONE };
     let mut bytes = Vec::new();
-    Payload::Hello(Hello { features, ..hello }).encode(Seq(0), Seq(0), 1, &mut bytes);
+    Payload::Hello(Hello { features, ..raw_client::hello(9) }).encode(Seq(0), Seq(0), 1, &mut bytes);
     bytes
 }
 

@@ -3,11 +3,12 @@
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::{Access, ClassSet, Overflow, ShardConfig, Stat, Time, built_in};
+use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
 use multibeam_token::Policy;
 use multibeam_wire::{
-    CloseCode, Cursors, ErrorCode, Features, Generation, Hello, Keys, Payload, Position, ProducerId, Publish,
-    Seq, Start, SubscriptionId, SystemStart, limits,
+    CloseCode, Cursors, ErrorCode, Features, Generation, Hello, Keys, Payload, Position, Publish, Seq, Start,
+    SubscriptionId, SystemStart, limits,
 };
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -42,14 +43,7 @@ fn client_sending(node: &mut Node, payload: &Payload<'_>) -> Peer {
 
 fn client_with_hello(node: &mut Node, features: Features, window_unit_log2: u64) -> Peer {
     let mut peer = node.connect();
-    let hello = Hello {
-        features,
-        window_unit_log2,
-        producer: ProducerId(1),
-        agent: "",
-        system: SystemStart::None,
-        token: "",
-    };
+    let hello = Hello { features, window_unit_log2, system: SystemStart::None, ..raw_client::hello(1) };
     peer.send(node, &Payload::Hello(hello));
     peer
 }
@@ -106,13 +100,13 @@ const CLOSES: &[(CloseCode, Action)] = &[
     (CloseCode::HelloTwice, |node| client_sending(node, &hello())),
     (CloseCode::SeqBroken, |node| {
         let mut peer = node.client();
-        peer.seq = Seq(5);
+        peer.raw.sent = Seq(5);
         peer.send(node, &publish(1, "a", b""));
         peer
     }),
     (CloseCode::AckInvalid, |node| {
         let mut peer = node.client();
-        peer.ack = Seq(1);
+        peer.raw.ack = Some(Seq(1));
         peer.send(node, &Payload::Ack);
         peer
     }),
@@ -141,8 +135,7 @@ const CLOSES: &[(CloseCode, Action)] = &[
     }),
     (CloseCode::MemoryMax, |node| {
         let mut peer = node.client();
-        let mut bytes = Vec::new();
-        publish(1, "a", &[0; 4000]).encode(peer.seq.next(), peer.ack, 1, &mut bytes);
+        let bytes = peer.raw.encode(&publish(1, "a", &[0; 4000]));
         peer.send_raw(node, &bytes[..2000]);
         peer
     }),
@@ -155,7 +148,7 @@ const CLOSES: &[(CloseCode, Action)] = &[
         let config = ShardConfig { classes, ..ShardConfig::default() };
         *node = Node::new(config, LoopLimits::default(), Caps::default());
         let mut peer = node.connect();
-        peer.window = 1;
+        peer.raw.window = 1;
         peer.send(node, &hello());
         peer.send(node, &subscribe(1, "a", Start::New));
         let mut publisher = node.client();
@@ -163,7 +156,7 @@ const CLOSES: &[(CloseCode, Action)] = &[
             publisher.send(node, &publish(number, "a", &[7; 50]));
         }
         assert!(peer.receive(node).iter().any(|frame| frame.starts_with("Delivery")));
-        peer.ack = Seq(1);
+        peer.raw.ack = Some(Seq(1));
         peer.send(node, &Payload::Ack);
         peer
     }),
@@ -174,7 +167,7 @@ const CLOSES: &[(CloseCode, Action)] = &[
     }),
     (CloseCode::Excluded, |node| {
         let peer = node.client();
-        node.tell(multibeam_proto::Command::Redirect(multibeam_proto::Redirect::Closed));
+        node.command(multibeam_proto::Command::Redirect(multibeam_proto::Redirect::Closed));
         peer
     }),
     (CloseCode::TopicsMoved, |node| {

@@ -32,9 +32,7 @@ fn through_load_balancer(node: &mut Node, client: IpAddr) -> Peer {
 
 /// The two halves of a publish of 3 kB.
 fn halves(peer: &mut Peer) -> (Vec<u8>, Vec<u8>) {
-    peer.seq = peer.seq.next();
-    let mut first = Vec::new();
-    publish(1, "alarm.fire", &[7; 3000]).encode(peer.seq, peer.ack, peer.window, &mut first);
+    let mut first = peer.raw.encode(&publish(1, "alarm.fire", &[7; 3000]));
     let second = first.split_off(2000);
     (first, second)
 }

@@ -79,13 +79,13 @@ fn slow_subscriber_gets_one_gap_and_the_retained_messages() {
     let mut node = node(2);
     let mut publisher = node.client();
     let mut subscriber = node.client();
-    subscriber.window = 0;
+    subscriber.raw.window = 0;
     subscriber.send(&mut node, &subscribe(1, "a", Start::New));
     assert_eq!(summary(&mut subscriber, &mut node), ["s 3:0..3:0"]);
     fill(&mut node, &mut publisher, "a", 1, 5);
     assert_eq!(summary(&mut subscriber, &mut node), [""; 0], "the window is 0");
     assert!(node.stat(Stat::WindowFull) > 0);
-    subscriber.window = 100;
+    subscriber.raw.window = 100;
     subscriber.send(&mut node, &Payload::WindowUpdate);
     assert_eq!(summary(&mut subscriber, &mut node), ["g 3:0..3:3 overflow", "d 3:4", "d 3:5"]);
 }
@@ -217,7 +217,7 @@ fn small_window_allows_one_frame_at_a_time() {
     let mut publisher = node.client();
     let mut subscriber = node.client();
     // One unit of 16 bytes: less than any delivery.
-    subscriber.window = 1;
+    subscriber.raw.window = 1;
     subscriber.send(&mut node, &subscribe(1, "a", Start::New));
     subscriber.receive(&mut node);
     for number in 1..=3 {
@@ -226,7 +226,7 @@ fn small_window_allows_one_frame_at_a_time() {
     for expected in 1..=3 {
         assert_eq!(summary(&mut subscriber, &mut node), [format!("d 3:{expected}")]);
         assert_eq!(summary(&mut subscriber, &mut node), [""; 0]);
-        subscriber.ack = Seq(expected);
+        subscriber.raw.ack = Some(Seq(expected));
         subscriber.send(&mut node, &Payload::Ack);
     }
 }
@@ -252,7 +252,7 @@ fn busy_topic_does_not_starve_other_topics() {
     let mut node = Node::new(ShardConfig::default(), limits, Caps::default());
     let mut publisher = node.client();
     let mut subscriber = node.client();
-    subscriber.window = 3;
+    subscriber.raw.window = 3;
     for (subscription, topic) in [(1, "busy"), (2, "calm")] {
         subscriber.send(&mut node, &subscribe(subscription, topic, Start::New));
     }
@@ -263,7 +263,7 @@ fn busy_topic_does_not_starve_other_topics() {
     let mut received = Vec::new();
     for ack in 1..=4 {
         received.extend(subscriber.receive(&mut node));
-        subscriber.ack = Seq(ack);
+        subscriber.raw.ack = Some(Seq(ack));
         subscriber.send(&mut node, &Payload::Ack);
     }
     assert!(received.iter().any(|frame| channel(frame) == calm), "{received:?}");

@@ -6,7 +6,7 @@ use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::{Mutation, activate};
 use multibeam_proto::{ClassSet, Command, ShardConfig, Stat, built_in};
 use multibeam_testkit::sockets::Caps;
-use multibeam_wire::{CloseCode, Payload, Seq, Start};
+use multibeam_wire::{CloseCode, Payload, Start};
 use std::sync::Arc;
 
 type Case = fn() -> Result<(), String>;
@@ -108,9 +108,7 @@ fn searches_in_steps(topics: &[String], count: usize, filters: &[&str]) -> Resul
     let mut subscriber = node.client();
     let mut bytes = Vec::new();
     for (subscription, filter) in (1..).zip(filters) {
-        subscriber.seq = subscriber.seq.next();
-        let request = subscribe(subscription, filter, Start::New);
-        request.encode(subscriber.seq, subscriber.ack, 4096, &mut bytes);
+        bytes.extend(subscriber.raw.encode(&subscribe(subscription, filter, Start::New)));
     }
     subscriber.send_raw(&mut node, &bytes);
     let answers = subscriber.receive(&mut node);
@@ -162,13 +160,11 @@ fn answered_before(clients: u32, messages: usize) -> usize {
         let mut requests = Vec::new();
         for filter in 1..=60 / clients {
             let text = overlapping(client * 60 / clients + filter);
-            let request = subscribe(filter, &text, Start::First);
-            request.encode(Seq(filter), attacker.ack, 4096, &mut requests);
+            requests.extend(attacker.raw.encode(&subscribe(filter, &text, Start::First)));
         }
         attacker.push(&node, &requests);
     }
-    let mut request = Vec::new();
-    subscribe(1, "alarm.*", Start::First).encode(Seq(1), neighbour.ack, 4096, &mut request);
+    let request = neighbour.raw.encode(&subscribe(1, "alarm.*", Start::First));
     neighbour.push(&node, &request);
     while !neighbour.take_sent(&node, &mut Vec::new()) {
         node.turn();
@@ -235,12 +231,11 @@ fn input_that_causes_much_work_waits_for_later_turns() {
             let mut attacker = node.client();
             let mut bytes = Vec::new();
             for number in 1..=100 {
-                attacker.seq = attacker.seq.next();
-                publish(number, "chat.a", b"x").encode(attacker.seq, attacker.ack, 4096, &mut bytes);
+                bytes.extend(attacker.raw.encode(&publish(number, "chat.a", b"x")));
             }
             attacker.send_raw(&mut node, &bytes);
             attacker.receive(&mut node);
-            assert_eq!((node.stat(Stat::Stored), attacker.acked), (100, attacker.seq));
+            assert_eq!((node.stat(Stat::Stored), attacker.raw.acked), (100, attacker.raw.sent));
             let work = node.stat(Stat::TurnWorkMax);
             if work < 600 { Ok(()) } else { Err(format!("{work} units of work in a turn")) }
         },

@@ -1,9 +1,10 @@
 //! Subscriptions whose cursors are ahead of what their home shard has answered.
 
-use crate::support::{Node, hello, subscribe};
+use crate::support::{Node, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::{ClassSet, Command, ShardConfig, Stat, TopicLogName, TopicLogState};
+use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Generation, Hello, Offset, Payload, Position, Start, SystemStart};
 
@@ -57,9 +58,8 @@ fn system_subscription_ahead_of_everything_starts_with_new_messages() {
     let (config, limits) = (ShardConfig::default(), LoopLimits::default());
     let mut node = Node::with_idle_shards(shards - 1, config, limits, Caps::default());
     let mut client = node.connect();
-    let Payload::Hello(hello) = hello() else { unreachable!() };
     let system = SystemStart::After(Position::new(1, 9));
-    client.send(&mut node, &Payload::Hello(Hello { system, ..hello }));
+    client.send(&mut node, &Payload::Hello(Hello { system, ..raw_client::hello(9) }));
     assert!(client.receive(&mut node)[0].starts_with("Welcome"));
     while answer(&mut node, home(shards).into(), 4).is_some() {}
     assert_eq!(node.stat(Stat::Subscriptions), 1);

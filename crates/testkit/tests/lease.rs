@@ -27,12 +27,12 @@ fn publish_is_committed_when_the_lease_returns() {
     node.advance(Duration::from_millis(4500));
     let received = client.receive(&mut node);
     assert!(!received.iter().any(|frame| frame.starts_with("Delivery")), "{received:?}");
-    assert_eq!(client.acked.0, 1);
+    assert_eq!(client.raw.acked.0, 1);
     node.lease.set(ALWAYS);
     node.advance(Duration::from_millis(40));
     let received = client.receive(&mut node);
     assert!(received.iter().any(|frame| frame.starts_with("Delivery")), "{received:?}");
-    assert_eq!(client.acked.0, 2);
+    assert_eq!(client.raw.acked.0, 2);
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn publish_times_out_with_unknown_outcome_without_lease() {
     let received = client.receive(&mut node);
     let errors: Vec<&String> = received.iter().filter(|frame| frame.starts_with("Error")).collect();
     assert!(errors.len() == 1 && errors[0].contains("outcome: Unknown"), "{received:?}");
-    assert_eq!(client.acked.0, 1);
+    assert_eq!(client.raw.acked.0, 1);
     client.send(&mut node, &subscribe(1, "alarm.fire", Start::First));
     assert!(!client.receive(&mut node).iter().any(|frame| frame.starts_with("Delivery")));
     // The message is committed nevertheless.
@@ -73,7 +73,7 @@ fn nothing_is_committed_when_lease_ends_within_a_turn() {
     node.advance(Duration::from_millis(20));
     assert!(subscriber.receive(&mut node)[0].starts_with("Delivery"));
     publisher.receive(&mut node);
-    assert_eq!(publisher.acked.0, 1);
+    assert_eq!(publisher.raw.acked.0, 1);
 }
 
 /// Reason, deadline and slot of each GOAWAY.

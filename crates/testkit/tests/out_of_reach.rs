@@ -60,7 +60,7 @@ fn filter_begins_without_a_partition_out_of_reach() {
     assert_eq!(received.iter().filter(|frame| waiting(frame)).count(), 2, "{received:?}");
     assert!(received.iter().any(|frame| frame.starts_with("Delivery")), "{received:?}");
     // The acknowledgement of the publish does not wait for the subscriptions before it.
-    assert_eq!(client.acked.0, 3);
+    assert_eq!(client.raw.acked.0, 3);
     // The partition starts a new generation on this node.
     set_routes(&mut node, 6, None);
     let received = client.receive(&mut node);

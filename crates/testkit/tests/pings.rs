@@ -20,7 +20,7 @@ fn ping_is_answered_without_a_lease_and_with_a_closed_window() {
         let mut node = node();
         let mut peer = node.client();
         node.lease.set(Time(0));
-        peer.window = 0;
+        peer.raw.window = 0;
         peer.send(&mut node, &Payload::Heartbeat);
         assert_eq!(peer.receive(&mut node), [""; 0]);
         peer.send(&mut node, &Payload::Ping);

@@ -1,9 +1,10 @@
 //! Tokens on one shard: rights, renewal, expiry and revocation, and the cost of many of them.
 
-use crate::support::{Node, Peer, hello, publish, subscribe};
+use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::{Mutation, activate};
 use multibeam_proto::{Access, Command, Replica, Routes, ShardConfig, Stat, Time};
+use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
 use multibeam_token::{Claims, Key, Policy, Revocation, Revocations, SigningKey};
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Keys, Payload, Publish, Seq, Start};
@@ -62,8 +63,7 @@ fn sign(claims: &Claims) -> String {
 }
 
 fn hello_with(token: &str) -> Payload<'_> {
-    let Payload::Hello(hello) = hello() else { unreachable!() };
-    Payload::Hello(Hello { features: Features::TOKEN, token, ..hello })
+    Payload::Hello(Hello { features: Features::TOKEN, token, ..raw_client::hello(9) })
 }
 
 fn connect(node: &mut Node, token: &str) -> Peer {

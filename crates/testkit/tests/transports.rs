@@ -9,7 +9,7 @@ use multibeam_testkit::sockets::Caps;
 use multibeam_transport::Settings;
 use multibeam_transport::client::{self, Client, REQUEST, frame};
 use multibeam_transport::tls::{Resumption, Tickets, server_config};
-use multibeam_wire::{CloseCode, Direction, Inbound, Payload, Seq, Start};
+use multibeam_wire::{CloseCode, Payload, Seq, Start};
 use rustls::ClientConfig;
 use rustls::time_provider::DefaultTimeProvider;
 use std::sync::Arc;
@@ -39,14 +39,14 @@ fn client_config() -> Arc<ClientConfig> {
 struct Remote {
     peer: Peer,
     client: Client,
-    inbound: Inbound,
-    seq: Seq,
 }
 
 impl Remote {
     fn connect(node: &mut Node, tls: Option<Arc<ClientConfig>>, has_websocket: bool) -> Self {
         let client = Client::new(tls, has_websocket);
-        Self { peer: node.connect(), client, inbound: Inbound::new(Direction::ToClient), seq: Seq(0) }
+        let mut peer = node.connect();
+        peer.raw.window = u16::MAX;
+        Self { peer, client }
     }
 
     fn welcomed(node: &mut Node, (has_tls, has_websocket): (bool, bool)) -> Self {
@@ -57,12 +57,7 @@ impl Remote {
     }
 
     fn encode(&mut self, payloads: &[Payload<'_>]) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        for payload in payloads {
-            self.seq = if payload.frame_type().sequenced() { self.seq.next() } else { self.seq };
-            payload.encode(self.seq, Seq(0), u16::MAX, &mut bytes);
-        }
-        bytes
+        payloads.iter().flat_map(|payload| self.peer.raw.encode(payload)).collect()
     }
 
     fn queue(&mut self, payloads: &[Payload<'_>]) {
@@ -84,9 +79,9 @@ impl Remote {
             }
             self.client.receive(&bytes, &mut frames)?;
         }
-        self.inbound.push(&frames);
+        self.peer.raw.push(&frames);
         Ok(std::iter::from_fn(|| {
-            self.inbound.next_frame().unwrap().map(|frame| format!("{:?}", frame.payload))
+            self.peer.raw.next_frame().unwrap().map(|frame| format!("{:?}", frame.payload))
         })
         .collect())
     }

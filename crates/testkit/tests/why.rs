@@ -38,7 +38,7 @@ fn acknowledgement_within_a_send_divides_its_messages() {
     detects(Mutation::SentCalledAcknowledged, || {
         let (mut node, mut reader) = reader(1024);
         assert_eq!(verdicts(&mut node), [NotSubscribed, InFlight, InFlight, InFlight]);
-        reader.ack = Seq(2);
+        reader.raw.ack = Some(Seq(2));
         reader.send(&mut node, &Payload::Ack);
         assert_eq!(verdicts(&mut node), [NotSubscribed, Acknowledged, Acknowledged, InFlight]);
     });
@@ -47,7 +47,7 @@ fn acknowledgement_within_a_send_divides_its_messages() {
 #[test]
 fn message_before_the_reach_of_the_record_is_not_judged() {
     let (mut node, mut reader) = reader(16);
-    reader.ack = Seq(3);
+    reader.raw.ack = Some(Seq(3));
     reader.send(&mut node, &Payload::Ack);
     node.advance(Duration::from_millis(40));
     let _others: Vec<Peer> = (0..4).map(|_| node.client()).collect();

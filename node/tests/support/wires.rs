@@ -13,10 +13,8 @@ use multibeam_node::shard::kernel::{Errno, Event, Io, Joined, Read, Send, Token}
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_node::shard::metrics::ShardMetrics;
 use multibeam_proto::{Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Stat, Time};
-use multibeam_wire::{
-    Direction, Features, Frame, Generation, Hello, Inbound, Payload, ProducerId, Publish, Seq, Start,
-    Subscribe, SubscriptionId, SystemStart, WindowUnit,
-};
+use multibeam_testkit::raw_client::{RawClient, hello, publish, subscribe};
+use multibeam_wire::{Features, Frame, Generation, Hello, Payload, Start};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr};
@@ -234,24 +232,9 @@ impl Node {
     /// As [`Node::client`], before the shard has accepted the connection with its HELLO.
     pub(crate) fn new_client(&mut self, shard: usize, features: Features, socket_bytes: usize) -> Client {
         let wire = self.connect(shard, socket_bytes);
-        let mut client = Client {
-            shard,
-            wire,
-            inbound: Inbound::new(Direction::ToClient),
-            seq: Seq(0),
-            ack: Seq(0),
-            deliveries: 0,
-            gaps: 0,
-            is_welcomed: false,
-        };
-        let hello = Hello {
-            features,
-            window_unit_log2: u64::from(WindowUnit::SMALLEST.log2()),
-            producer: ProducerId(u128::from(wire) << 8 | shard as u128 | 1 << 64),
-            agent: "test",
-            system: SystemStart::New,
-            token: "",
-        };
+        let raw = RawClient::new(u16::MAX);
+        let mut client = Client { shard, wire, raw, deliveries: 0, gaps: 0, is_welcomed: false };
+        let hello = Hello { features, ..hello(u128::from(wire) << 8 | shard as u128 | 1 << 64) };
         client.send(self, &Payload::Hello(hello));
         client
     }
@@ -279,10 +262,7 @@ impl Node {
 pub(crate) struct Client {
     shard: usize,
     wire: u32,
-    inbound: Inbound,
-    seq: Seq,
-    /// Last sequenced frame received, which the client's next frame acknowledges.
-    ack: Seq,
+    raw: RawClient,
     pub(crate) deliveries: u64,
     pub(crate) gaps: u64,
     pub(crate) is_welcomed: bool,
@@ -291,28 +271,24 @@ pub(crate) struct Client {
 impl Client {
     /// Writes a frame to the socket; the node reads it in [`Node::run`].
     pub(crate) fn send(&mut self, node: &mut Node, payload: &Payload<'_>) {
-        if payload.frame_type().sequenced() {
-            self.seq = self.seq.next();
-        }
         let mut wires = node.threads[self.shard].wires.borrow_mut();
         let wire = &mut wires.wires[self.wire as usize];
         if wire.read == wire.input.len() {
             wire.input.clear();
             wire.read = 0;
         }
-        payload.encode(self.seq, self.ack, u16::MAX, &mut wire.input);
+        wire.input.extend(self.raw.encode(payload));
         if wire.token.is_some() {
             wires.edge(self.wire, true, false);
         }
     }
 
     pub(crate) fn publish(&mut self, node: &mut Node, number: u64, topic: &str, body: &[u8]) {
-        self.send(node, &Payload::Publish(Publish::new(number, topic, body)));
+        self.send(node, &publish(number, topic, body));
     }
 
     pub(crate) fn subscribe(&mut self, node: &mut Node, number: u32, topic: &str) {
-        let subscription = SubscriptionId(number);
-        self.send(node, &Payload::Subscribe(Subscribe { subscription, topic, start: Start::New }));
+        self.send(node, &subscribe(number, topic, Start::New));
         node.run();
         self.receive(node);
     }
@@ -321,36 +297,13 @@ impl Client {
     pub(crate) fn receive(&mut self, node: &mut Node) {
         let mut wires = node.threads[self.shard].wires.borrow_mut();
         let wire = &mut wires.wires[self.wire as usize];
-        self.inbound.push(&wire.output);
+        self.raw.push(&wire.output);
         wire.output.clear();
-        while let Some(Frame { header, payload }) = self.inbound.next_frame().unwrap() {
-            self.ack = header.seq;
+        while let Some(Frame { payload, .. }) = self.raw.next_frame().unwrap() {
+            assert!(!matches!(payload, Payload::Error(_) | Payload::Bye(_)), "{payload:?}");
             self.is_welcomed |= matches!(payload, Payload::Welcome(_));
-            match payload {
-                Payload::Welcome(welcome) if welcome.features.has(Features::COMPACT) => {
-                    self.inbound.agree_compact();
-                }
-                Payload::Delivery(_) => self.deliveries += 1,
-                Payload::Gap(_) => self.gaps += 1,
-                Payload::Error(refusal) => panic!("{refusal:?}"),
-                Payload::Bye(bye) => panic!("{bye:?}"),
-                Payload::Welcome(_)
-                | Payload::Publish(_)
-                | Payload::Heartbeat
-                | Payload::Ack
-                | Payload::WindowUpdate
-                | Payload::Hello(_)
-                | Payload::Subscribe(_)
-                | Payload::Subscribed(_)
-                | Payload::Unsubscribe(_)
-                | Payload::GoAway(_)
-                | Payload::Reject(_)
-                | Payload::Results(_)
-                | Payload::Receipts(_)
-                | Payload::Ping
-                | Payload::Token(_)
-                | Payload::Authorized(_) => {}
-            }
+            self.deliveries += u64::from(matches!(payload, Payload::Delivery(_)));
+            self.gaps += u64::from(matches!(payload, Payload::Gap(_)));
         }
     }
 

@@ -50,7 +50,7 @@ async fn hold(world: &Rc<World>, node: usize, port: u16, count: usize, bytes: &[
 /// HELLO, and a publish without its end.
 fn half_frame(random: &mut Random) -> Vec<u8> {
     let mut bytes = Vec::new();
-    Raw::hello_of(random.number()).encode(Seq(0), Seq(0), WIDE, &mut bytes);
+    Payload::Hello(Raw::hello_of(random.number())).encode(Seq(0), Seq(0), WIDE, &mut bytes);
     Payload::Publish(Publish::new(1, "hostile.half", &[b'x'; 700])).encode(Seq(1), Seq(0), WIDE, &mut bytes);
     bytes.truncate(bytes.len() - 1);
     bytes

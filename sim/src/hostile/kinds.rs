@@ -128,7 +128,7 @@ async fn half_close(raw: &mut Raw, random: &mut Random) {
     raw.shutdown().await;
     let mut refused = false;
     raw.listen(END_MAX, |got| refused |= *got == Received::Refused(Seq(1))).await;
-    raw.end.unanswered = sent && !refused && raw.acked != raw.seq && raw.end.byes.is_empty();
+    raw.end.unanswered = sent && !refused && raw.client.acked != raw.client.sent && raw.end.byes.is_empty();
 }
 
 async fn never_reads(raw: &mut Raw, random: &mut Random) {

@@ -5,10 +5,8 @@ use crate::history::HostileEnd;
 use crate::plan::{CLIENT_PORT, TransportKind};
 use crate::transport::{TransportStream, Transports};
 use crate::world::World;
-use multibeam_wire::{
-    Bye, ChannelId, Direction, Encoder, Features, Frame, Hello, Inbound, Payload, ProducerId, Reject, Seq,
-    Start, Subscribe, SubscriptionId, SystemStart,
-};
+use multibeam_testkit::raw_client::{self, RawClient};
+use multibeam_wire::{Bye, ChannelId, Features, Frame, Hello, Payload, Reject, Seq, Start, SubscriptionId};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -36,16 +34,7 @@ pub(super) struct Raw {
     pub(super) world: Rc<World>,
     stream: TransportStream<TcpStream>,
     connection: MonitoredConnection,
-    inbound: Inbound,
-    encoder: Encoder,
-    /// Number of the last sequenced frame sent.
-    pub(super) seq: Seq,
-    /// Number of the last sequenced frame received.
-    pub(super) received: Seq,
-    /// Never acknowledges anything.
-    pub(super) acks_nothing: bool,
-    /// Acknowledged by the node.
-    pub(super) acked: Seq,
+    pub(super) client: RawClient,
     /// Topics by subscription, for messages whose body is their topic.
     pub(super) topics: BTreeMap<SubscriptionId, &'static str>,
     /// Channels announced by the node.
@@ -74,13 +63,8 @@ impl Raw {
             world: Rc::clone(world),
             stream: Transports::new(transport).open(stream, world.time_us()),
             connection: world.monitor.open(format!("hostile {label}"), None),
-            inbound: Inbound::new(Direction::ToClient),
-            encoder: Encoder::new(),
+            client: RawClient::new(0),
             channels: BTreeMap::new(),
-            seq: Seq(0),
-            received: Seq(0),
-            acks_nothing: false,
-            acked: Seq(0),
             topics: BTreeMap::new(),
             sent_invalid: false,
             end: HostileEnd { label, ..HostileEnd::default() },
@@ -107,29 +91,18 @@ impl Raw {
 
     /// Encodes a frame with the next sequence number.
     pub(super) fn frame(&mut self, payload: &Payload<'_>, window: u16) -> Vec<u8> {
-        if payload.frame_type().sequenced() {
-            self.seq = self.seq.next();
-        }
-        let mut bytes = Vec::new();
-        let ack = if self.acks_nothing { Seq(0) } else { self.received };
-        self.encoder.encode(payload, self.seq, ack, window, &mut bytes);
-        bytes
+        self.client.window = window;
+        self.client.encode(payload)
     }
 
     /// HELLO with a window unit of 16 bytes. Producers with an even id ask for compact headers.
     pub(super) fn hello(&mut self, producer: u64, window: u16) -> Vec<u8> {
-        self.frame(&Self::hello_of(producer), window)
+        self.frame(&Payload::Hello(Self::hello_of(producer)), window)
     }
 
-    pub(super) fn hello_of(producer: u64) -> Payload<'static> {
-        Payload::Hello(Hello {
-            features: if producer.is_multiple_of(2) { Features::COMPACT } else { Features::NONE },
-            window_unit_log2: 4,
-            producer: ProducerId(u128::from(producer)),
-            agent: "hostile",
-            system: SystemStart::New,
-            token: "",
-        })
+    pub(super) fn hello_of(producer: u64) -> Hello<'static> {
+        let features = if producer.is_multiple_of(2) { Features::COMPACT } else { Features::NONE };
+        Hello { features, agent: "hostile", ..raw_client::hello(producer.into()) }
     }
 
     /// SUBSCRIBE to one of the plan's topics.
@@ -137,8 +110,7 @@ impl Raw {
         let world = Rc::clone(&self.world);
         let topics = &world.plan.workload.topics;
         let topic = &topics[topic % topics.len()];
-        let subscribe = Subscribe { subscription: SubscriptionId(1), topic, start: Start::New };
-        self.frame(&Payload::Subscribe(subscribe), window)
+        self.frame(&raw_client::subscribe(1, topic, Start::New), window)
     }
 
     pub(super) async fn shutdown(&mut self) {
@@ -173,50 +145,31 @@ impl Raw {
         if !self.end.byes.is_empty() {
             self.broken("bytes after BYE".to_owned());
         }
-        self.inbound.push(bytes);
+        self.client.push(bytes);
+        let sent = self.client.sent;
         loop {
-            self.end.rest = self.inbound.pending_bytes();
-            let summary = match self.inbound.next_frame() {
+            self.end.rest = self.client.pending_bytes();
+            let frame = match self.client.next_frame() {
+                Ok(Some(frame)) => frame,
                 Ok(None) => return,
-                Ok(Some(frame)) => {
-                    let checked = check(&frame, self.received, self.seq, self.sent_invalid)
-                        .and_then(|()| check_topic(&frame, &self.topics, &self.channels));
-                    if let Payload::Bye(Bye { code, .. }) | Payload::Reject(Reject { code, .. }) =
-                        frame.payload
-                    {
-                        self.end.byes.push(code);
-                    }
-                    if let Payload::Subscribed(told) = frame.payload {
-                        self.channels.extend(told.parts.iter().map(|part| (part.channel, told.subscription)));
-                    }
-                    let compact = matches!(
-                        frame.payload,
-                        Payload::Welcome(welcome) if welcome.features.has(Features::COMPACT)
-                    );
-                    if frame.header.frame_type.sequenced() {
-                        self.received = frame.header.seq;
-                    }
-                    self.acked = frame.header.ack_seq;
-                    self.end.frames += 1;
-                    let summary = reduce(&frame);
-                    if compact {
-                        self.inbound.agree_compact();
-                        self.encoder.agree_compact();
-                    }
-                    checked.map(|()| summary)
-                }
-                Err(error) => Err(error.to_string()),
-            };
-            match summary {
-                Ok(summary) => {
-                    if matches!(summary, Received::Delivery { .. }) {
-                        let count = &self.world.hostile_deliveries;
-                        count.set(count.get() + 1);
-                    }
-                    on(&summary);
-                }
                 Err(error) => return self.broken(error),
+            };
+            self.end.frames += 1;
+            let (ack_seq, summary) = (frame.header.ack_seq, reduce(&frame));
+            if !self.sent_invalid && ack_seq.distance(sent) < 0 {
+                return self.broken(format!("{ack_seq:?} acknowledged, {sent:?} sent"));
             }
+            if let Err(error) = check_topic(&frame, &self.topics, &self.channels) {
+                return self.broken(error);
+            }
+            if let Payload::Bye(Bye { code, .. }) | Payload::Reject(Reject { code, .. }) = frame.payload {
+                self.end.byes.push(code);
+            } else if let Payload::Subscribed(told) = frame.payload {
+                self.channels.extend(told.parts.iter().map(|part| (part.channel, told.subscription)));
+            } else if matches!(frame.payload, Payload::Delivery(_)) {
+                self.world.hostile_deliveries.update(|count| count + 1);
+            }
+            on(&summary);
         }
     }
 
@@ -249,19 +202,6 @@ fn reduce(frame: &Frame<'_>) -> Received {
         | Payload::Authorized(_)
         | Payload::Unsubscribe(_) => Received::Other,
     }
-}
-
-/// Checks sequence number and acknowledgement.
-fn check(frame: &Frame<'_>, received: Seq, sent: Seq, sent_invalid: bool) -> Result<(), String> {
-    let header = &frame.header;
-    let expected = if header.frame_type.sequenced() { received.next() } else { received };
-    if header.seq != expected {
-        return Err(format!("{:?} in place of {expected:?}: {frame:?}", header.seq));
-    }
-    if !sent_invalid && header.ack_seq.distance(sent) < 0 {
-        return Err(format!("{:?} acknowledged, {sent:?} sent", header.ack_seq));
-    }
-    Ok(())
 }
 
 /// Checks that the message belongs to the subscribed topic.

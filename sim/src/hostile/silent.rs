@@ -3,7 +3,7 @@
 
 use super::raw::Raw;
 use crate::random::Random;
-use multibeam_wire::Payload;
+use multibeam_wire::{Payload, Seq};
 use std::time::Duration;
 
 const WIDE: u16 = u16::MAX;
@@ -22,7 +22,7 @@ pub(super) async fn mute(raw: &mut Raw, random: &mut Random) {
 /// Sends heartbeats and never acknowledges.
 pub(super) async fn never_acks(raw: &mut Raw, random: &mut Random) {
     raw.end.excused = true;
-    raw.acks_nothing = true;
+    raw.client.ack = Some(Seq(0));
     let mut bytes = raw.hello(random.number(), WIDE);
     bytes.extend(raw.subscribe(random.length(0..=9), WIDE));
     raw.send(&bytes).await;

@@ -29,7 +29,7 @@ const WINDOW: u16 = 64;
 pub(super) async fn act(raw: &mut Raw, node: usize, random: &mut Random) {
     let subject = format!("s{}", random.number());
     let (first, mut expires_ms) = token(&subject, 3);
-    let Payload::Hello(hello) = Raw::hello_of(random.number()) else { return };
+    let hello = Raw::hello_of(random.number());
     let hello = Payload::Hello(Hello { features: Features::TOKEN, token: &first, ..hello });
     let bytes = raw.frame(&hello, WINDOW);
     let other = format!("{PRIVATE}.other");
@@ -85,14 +85,14 @@ pub(super) async fn act(raw: &mut Raw, node: usize, random: &mut Random) {
 /// Sends a request, and returns whether it was refused; `None` without an answer.
 async fn ask(raw: &mut Raw, request: &Payload<'_>) -> Option<bool> {
     let bytes = raw.frame(request, WINDOW);
-    let (seq, mut is_refused) = (raw.seq, false);
+    let (seq, mut is_refused) = (raw.client.sent, false);
     raw.send(&bytes).await;
     for _ in 0..ANSWER_STEPS {
         let has_ended = raw.listen(STEP, |received| is_refused |= *received == Received::Refused(seq)).await;
         if has_ended || !raw.end.byes.is_empty() {
             return None;
         }
-        if is_refused || raw.acked == seq {
+        if is_refused || raw.client.acked == seq {
             return Some(is_refused);
         }
     }

@@ -1,17 +1,16 @@
 //! Client of a script: a friendly one that checks everything it receives, or a hostile one.
-//!
-//! It shares only `multibeam-wire` with the client library, so that both do not have the same errors.
 
 mod connection;
 
 use self::connection::{Connection, SentPublish, UNIT};
 use super::history::{History, MessageId};
+use crate::raw_client::{self, RawClient};
 use crate::sockets::SocketId;
 use multibeam_proto::Time;
 use multibeam_wire::{
-    Bye, CloseCode, Direction, ErrorCode, Features, Frame, FrameType, Gap, Generation, GoAwayReason, Hello,
-    Inbound, Offset, Outcome, Payload, Position, ProducerId, Publish, Reject, Seq, Start, Subscribe,
-    Subscribed, SubscriptionId, SystemStart, flow,
+    Bye, CloseCode, ErrorCode, Features, Frame, FrameType, Gap, Generation, GoAwayReason, Hello, Offset,
+    Outcome, Payload, Position, Publish, Reject, Seq, Start, Subscribe, Subscribed, SubscriptionId,
+    SystemStart, flow,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -91,15 +90,12 @@ impl Client {
         if !self.friendly {
             return;
         }
-        let hello = Hello {
+        let system = if self.id % 4 < 2 { SystemStart::New } else { SystemStart::None };
+        self.send(&Payload::Hello(Hello {
             features: self.features(),
-            window_unit_log2: u64::from(UNIT.log2()),
-            producer: ProducerId(u128::from(self.id)),
-            agent: "script",
-            system: if self.id % 4 < 2 { SystemStart::New } else { SystemStart::None },
-            token: "",
-        };
-        self.send(&Payload::Hello(hello));
+            system,
+            ..raw_client::hello(self.id.into())
+        }));
         let mut again: Vec<_> = self
             .subscriptions
             .iter_mut()
@@ -131,14 +127,8 @@ impl Client {
         if connection.ending {
             return;
         }
-        if payload.frame_type().sequenced() {
-            connection.sent = connection.sent.next();
-        }
         connection.update_limit();
-        let mut bytes = Vec::new();
-        let Connection { sent, received, window, .. } = *connection;
-        connection.encoder.encode(payload, sent, received, window, &mut bytes);
-        connection.outgoing.extend(bytes);
+        connection.outgoing.extend(connection.raw.encode(payload));
         connection.ack_owed = false;
     }
 
@@ -188,7 +178,7 @@ impl Client {
             self.unanswered[at].sent_at.get_or_insert(self.leased_turns);
             self.send(&Payload::Publish(publish));
             if let Some(connection) = &mut self.connection {
-                let (seq, number) = (connection.sent, pending.number);
+                let (seq, number) = (connection.raw.sent, pending.number);
                 connection.publishes.push_back(SentPublish { seq, number, bytes });
             }
         }
@@ -203,9 +193,9 @@ impl Client {
 
     pub(super) fn set_window(&mut self, window: u16) {
         if let Some(connection) = &mut self.connection
-            && connection.window != window
+            && connection.raw.window != window
         {
-            connection.window = window;
+            connection.raw.window = window;
             connection.ack_owed = true;
         }
     }
@@ -233,36 +223,21 @@ impl Client {
     /// Handles and checks received bytes.
     pub(super) fn receive(&mut self, bytes: &[u8], history: &mut History) -> Result<(), String> {
         let Some(connection) = &mut self.connection else { return Ok(()) };
-        let mut inbound = std::mem::replace(&mut connection.inbound, Inbound::new(Direction::ToClient));
-        inbound.push(bytes);
-        connection.received_bytes += bytes.len() as u64;
-        let mut result = Ok(());
-        loop {
-            match inbound.next_frame() {
-                Ok(Some(frame)) => {
-                    result = self.frame(&frame, history);
-                    let welcome = matches!(frame.payload, Payload::Welcome(_));
-                    if welcome && self.features().has(Features::COMPACT) {
-                        inbound.agree_compact();
-                    }
-                    if result.is_err() {
-                        break;
-                    }
-                }
-                Ok(None) => break,
-                Err(error) => {
-                    result = Err(format!("P9: client {} received an invalid frame: {error}", self.id));
-                    break;
-                }
-            }
+        // Frames borrow it while they are checked.
+        let mut raw = std::mem::replace(&mut connection.raw, RawClient::new(0));
+        raw.push(bytes);
+        let (id, sent) = (self.id, raw.sent);
+        while let Some(frame) = raw.next_frame().map_err(|error| format!("P9: client {id}: {error}"))? {
+            self.frame(&frame, sent, history).map_err(|error| format!("client {id}: {error}"))?;
         }
         if let Some(connection) = &mut self.connection {
-            connection.inbound = inbound;
+            connection.raw = raw;
         }
-        result.map_err(|error| format!("client {}: {error}", self.id))
+        Ok(())
     }
 
-    fn frame(&mut self, frame: &Frame<'_>, history: &mut History) -> Result<(), String> {
+    /// `sent` is the last sequenced frame of the client.
+    fn frame(&mut self, frame: &Frame<'_>, sent: Seq, history: &mut History) -> Result<(), String> {
         let Some(connection) = &mut self.connection else { return Ok(()) };
         if connection.bye.is_some() {
             return Err(format!("{:?} came after BYE", frame.header.frame_type));
@@ -277,19 +252,11 @@ impl Client {
         if connection.generation.is_none() && frame.header.frame_type != FrameType::Welcome {
             return Err(format!("{:?} came before WELCOME", frame.header.frame_type));
         }
-        let step = u32::from(frame.header.frame_type.sequenced());
-        if frame.header.seq != connection.received.plus(step) {
-            return Err(format!("frame {:?} came after {:?}", frame.header.seq, connection.received));
-        }
-        connection.received = frame.header.seq;
-        connection.ack_owed |= step == 1;
+        connection.ack_owed |= frame.header.frame_type.sequenced();
         connection.check_window(frame)?;
         match frame.payload {
             Payload::Welcome(welcome) => {
                 connection.generation = Some(welcome.generation);
-                if welcome.features.has(Features::COMPACT) {
-                    connection.encoder.agree_compact();
-                }
                 if welcome.features != self.features() {
                     return Err(format!("the node chose {:?}, not {:?}", welcome.features, self.features()));
                 }
@@ -342,7 +309,7 @@ impl Client {
             | Payload::Token(_)
             | Payload::Authorized(_) => return Err(format!("{:?} from a node", frame.header.frame_type)),
         }
-        self.acknowledged(frame.header.ack_seq, UNIT.bytes(frame.header.window))
+        self.acknowledged(frame.header.ack_seq, sent, UNIT.bytes(frame.header.window))
     }
 
     /// Friendly clients may be closed only because of timeouts, limits or a stop.
@@ -365,13 +332,10 @@ impl Client {
         Ok(())
     }
 
-    fn acknowledged(&mut self, ack: Seq, window: u32) -> Result<(), String> {
+    fn acknowledged(&mut self, ack: Seq, sent: Seq, window: u32) -> Result<(), String> {
         let Some(connection) = &mut self.connection else { return Ok(()) };
-        if connection.acked.distance(ack) < 0 || ack.distance(connection.sent) < 0 {
-            return Err(format!(
-                "acknowledged {ack:?}, sent {:?}, before {:?}",
-                connection.sent, connection.acked
-            ));
+        if connection.acked.distance(ack) < 0 || ack.distance(sent) < 0 {
+            return Err(format!("acknowledged {ack:?}, sent {sent:?}, before {:?}", connection.acked));
         }
         connection.acked = ack;
         connection.node_window = window;
@@ -511,7 +475,7 @@ impl Client {
     pub(super) fn check_end(&self) -> Result<(), String> {
         let Some(connection) = &self.connection else { return Ok(()) };
         // With half a frame at the end, the client did not read the rest in time.
-        let is_complete = connection.inbound.pending_bytes() == 0;
+        let is_complete = connection.raw.pending_bytes() == 0;
         let is_answered = connection.bye.is_some() || connection.publishes.is_empty();
         if self.friendly && connection.ended && is_complete && !is_answered {
             return Err(format!(

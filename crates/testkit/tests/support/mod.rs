@@ -1,7 +1,5 @@
 //! A node with one shard, and its clients, controlled by a test.
 
-#![allow(dead_code, reason = "each test file uses a part of it")]
-
 use multibeam_node::config::{Current, CurrentPublisher, LoopLimits, NodeConfig};
 use multibeam_node::shard::event_loop::{Loop, Next};
 use multibeam_node::shard::kernel::Mailbox;
@@ -12,12 +10,11 @@ use multibeam_proto::{
 };
 use multibeam_testkit::invariants::check_sleep;
 use multibeam_testkit::mailboxes::{Mailboxes, ModelMailbox};
+use multibeam_testkit::raw_client::{self, RawClient};
+pub(crate) use multibeam_testkit::raw_client::{publish, subscribe};
 use multibeam_testkit::sockets::{Caps, SocketId, Sockets};
 use multibeam_testkit::{Chooser, ModelIo, ModelKernel, NoFaults};
-use multibeam_wire::{
-    Direction, Features, Generation, Hello, Inbound, Payload, ProducerId, Publish, Seq, Start, Subscribe,
-    SubscriptionId, SystemStart, WindowUnit,
-};
+use multibeam_wire::{Generation, Payload, Seq, SubscriptionId};
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
@@ -135,14 +132,9 @@ impl Node {
     pub(crate) fn connect_from(&mut self, address: IpAddr) -> Peer {
         let socket = self.sockets.borrow_mut().connect_from(address).expect("refused");
         self.run();
-        Peer {
-            socket,
-            inbound: Inbound::new(Direction::ToClient),
-            seq: Seq(0),
-            ack: Seq(0),
-            acked: Seq(0),
-            window: 4096,
-        }
+        let mut raw = RawClient::new(4096);
+        raw.ack = Some(Seq(0));
+        Peer { socket, raw }
     }
 
     /// A client that has received WELCOME.
@@ -171,24 +163,13 @@ impl Node {
     }
 
     pub(crate) fn stop(&mut self) {
-        self.runtime.push(0, Command::Stop);
-        self.runtime.flush();
-        self.runtime.arm();
-        self.run();
+        self.command(Command::Stop);
     }
 
     pub(crate) fn set_classes(&mut self, classes: ClassSet) {
         let mut routes = Routes::alone(Replica::default(), Generation(4));
         routes.classes = Some(Arc::new(classes));
-        self.tell(Command::Routes(Arc::new(routes)));
-    }
-
-    /// Gives the shard a command of the runtime.
-    pub(crate) fn tell(&mut self, command: Command) {
-        self.runtime.push(0, command);
-        self.runtime.flush();
-        self.runtime.arm();
-        self.run();
+        self.command(Command::Routes(Arc::new(routes)));
     }
 
     pub(crate) fn stat(&mut self, stat: Stat) -> u64 {
@@ -198,13 +179,8 @@ impl Node {
 
 pub(crate) struct Peer {
     pub(crate) socket: SocketId,
-    inbound: Inbound,
-    pub(crate) seq: Seq,
-    /// Acknowledged in the peer's next frame.
-    pub(crate) ack: Seq,
-    /// Last acknowledgement of the node.
-    pub(crate) acked: Seq,
-    pub(crate) window: u16,
+    /// Acknowledges only what the test sets.
+    pub(crate) raw: RawClient,
 }
 
 impl Peer {
@@ -225,11 +201,7 @@ impl Peer {
 
     /// Sends a frame with the next number.
     pub(crate) fn send(&mut self, node: &mut Node, payload: &Payload<'_>) {
-        if payload.frame_type().sequenced() {
-            self.seq = self.seq.next();
-        }
-        let mut bytes = Vec::new();
-        payload.encode(self.seq, self.ack, self.window, &mut bytes);
+        let bytes = self.raw.encode(payload);
         self.send_raw(node, &bytes);
     }
 
@@ -247,19 +219,11 @@ impl Peer {
     /// Appends the frames that the node has sent until now. Returns whether it has sent anything.
     pub(crate) fn take_sent(&mut self, node: &Node, received: &mut Vec<String>) -> bool {
         let bytes = node.sockets.borrow_mut().pull(self.socket, usize::MAX);
-        self.inbound.push(&bytes);
-        while let Some(frame) = self.inbound.next_frame().unwrap() {
-            let compact =
-                matches!(frame.payload, Payload::Welcome(welcome) if welcome.features.has(Features::COMPACT));
-            if let Payload::Subscribed(subscribed) = frame.payload
-                && subscribed.subscription == SubscriptionId::SYSTEM
+        self.raw.push(&bytes);
+        while let Some(frame) = self.raw.next_frame().unwrap() {
+            if !matches!(frame.payload, Payload::Subscribed(it) if it.subscription == SubscriptionId::SYSTEM)
             {
-                continue;
-            }
-            self.acked = frame.header.ack_seq;
-            received.push(format!("{:?}", frame.payload));
-            if compact {
-                self.inbound.agree_compact();
+                received.push(format!("{:?}", frame.payload));
             }
         }
         !bytes.is_empty()
@@ -286,21 +250,5 @@ impl Peer {
 }
 
 pub(crate) fn hello() -> Payload<'static> {
-    let unit = u64::from(WindowUnit::SMALLEST.log2());
-    Payload::Hello(Hello {
-        features: multibeam_wire::Features::NONE,
-        window_unit_log2: unit,
-        producer: ProducerId(9),
-        agent: "test",
-        system: SystemStart::New,
-        token: "",
-    })
-}
-
-pub(crate) fn publish<'a>(number: u64, topic: &'a str, body: &'a [u8]) -> Payload<'a> {
-    Payload::Publish(Publish::new(number, topic, body))
-}
-
-pub(crate) fn subscribe<'a>(subscription: u32, topic: &'a str, start: Start<'a>) -> Payload<'a> {
-    Payload::Subscribe(Subscribe { subscription: SubscriptionId(subscription), topic, start })
+    Payload::Hello(raw_client::hello(9))
 }

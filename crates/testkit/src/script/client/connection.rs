@@ -1,11 +1,9 @@
 //! One connection of a client: its stream, both windows, and checks of window and lease.
 
+use crate::raw_client::RawClient;
 use crate::sockets::SocketId;
 use multibeam_proto::Time;
-use multibeam_wire::{
-    ChannelId, Direction, Encoder, Frame, FrameType, Generation, Inbound, Seq, SubscriptionId, WindowUnit,
-    flow,
-};
+use multibeam_wire::{ChannelId, Frame, FrameType, Generation, Seq, SubscriptionId, WindowUnit, flow};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Unit of both windows.
@@ -21,26 +19,22 @@ pub(in crate::script) struct Connection {
     /// The half is closed after `outgoing`.
     pub(in crate::script) ending: bool,
     pub(in crate::script) ended: bool,
-    pub(super) inbound: Inbound,
-    pub(super) encoder: Encoder,
+    pub(super) raw: RawClient,
     pub(super) channels: BTreeMap<ChannelId, SubscriptionId>,
     pub(super) generation: Option<Generation>,
     pub(in crate::script) bye: Option<u16>,
-    pub(super) sent: Seq,
+    /// The last acknowledgement of the node that was checked.
     pub(super) acked: Seq,
     /// Unacknowledged publishes.
     pub(super) publishes: VecDeque<SentPublish>,
     pub(super) node_window: u32,
-    pub(super) received: Seq,
     /// An acknowledgement or a new window must be sent.
     pub(super) ack_owed: bool,
-    pub(super) window: u16,
     /// Credit of all deliveries received, and the limit by the windows sent.
     data_bytes: u64,
     data_limit: u64,
     /// Values of `data_bytes` at which a window above 0 was sent: then one frame may exceed the window.
     empty_at: BTreeSet<u64>,
-    pub(super) received_bytes: u64,
     /// The last GOAWAY asked the client to leave an isolated node.
     pub(super) redirected: bool,
 }
@@ -62,29 +56,24 @@ impl Connection {
             outgoing: VecDeque::new(),
             ending: false,
             ended: false,
-            inbound: Inbound::new(Direction::ToClient),
-            encoder: Encoder::new(),
+            raw: RawClient::new(window),
             channels: BTreeMap::new(),
             generation: None,
             bye: None,
-            sent: Seq(0),
             acked: Seq(0),
             publishes: VecDeque::new(),
             node_window: 0,
-            received: Seq(0),
             ack_owed: false,
-            window,
             data_bytes: 0,
             data_limit: 0,
             empty_at: BTreeSet::new(),
-            received_bytes: 0,
             redirected: false,
         }
     }
 
     /// Called for each frame to send: its acknowledgement and window allow more deliveries.
     pub(super) fn update_limit(&mut self) {
-        let window = u64::from(UNIT.bytes(self.window));
+        let window = u64::from(UNIT.bytes(self.raw.window));
         self.data_limit = self.data_limit.max(self.data_bytes + window);
         if window > 0 {
             self.empty_at.insert(self.data_bytes);
