@@ -112,9 +112,9 @@ tsan times="3":
     RUSTC_BOOTSTRAP=1 RUSTFLAGS="-Zsanitizer=thread -Cunsafe-allow-abi-mismatch=sanitizer" cargo test \
         --target x86_64-unknown-linux-gnu --target-dir target/tsan -p multibeam-rings --test stress -- {{times}}
 
-# Run random scripts for a node (`event-loop`) or a shard (`session`), without a fuzzer
-scripts count="20000" target="event-loop":
-    cargo run --profile sim -p multibeam-fuzz --bin scripts -- --target {{target}} --count {{count}}
+# Run random scripts for a node, without a fuzzer
+scripts count="20000":
+    cargo run --profile sim -p multibeam-fuzz --bin scripts -- --count {{count}}
 
 # Run a fuzz target (named like its folder in fuzz/corpus); needs cargo-fuzz
 fuzz target seconds="60":

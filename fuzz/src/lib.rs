@@ -1,20 +1,15 @@
 //! Fuzz targets as plain functions of bytes, so that an ordinary test can replay the corpus.
 //!
 //! * [`event_loop`]: a node with the scripted kernel; see `multibeam_testkit::script`.
-//! * [`session`]: one shard with clients and another shard; [`run_session`] also returns its counts.
 //! * [`client_frame`], [`peer_frame`], [`chunked_decoder`], [`compact`]: the codec.
 //! * [`websocket`], [`tls_records`]: the transports.
 
 #![forbid(unsafe_code)]
 
 mod codec;
-#[cfg(feature = "full")]
-mod session;
 mod transport;
 
 pub use codec::{chunked_decoder, client_frame, compact, peer_frame};
-#[cfg(feature = "full")]
-pub use session::{Counts, run as run_session};
 pub use transport::{tls_records, websocket};
 
 /// Runs the bytes as a script.
@@ -24,17 +19,6 @@ pub use transport::{tls_records, websocket};
 #[cfg(feature = "full")]
 pub fn event_loop(bytes: &[u8]) {
     if let Err(error) = multibeam_testkit::script::run(bytes) {
-        panic!("{error}");
-    }
-}
-
-/// Runs the bytes as a sequence of operations on a shard.
-///
-/// # Panics
-/// If a guarantee is violated.
-#[cfg(feature = "full")]
-pub fn session(bytes: &[u8]) {
-    if let Err(error) = run_session(bytes) {
         panic!("{error}");
     }
 }

@@ -73,6 +73,7 @@ const DETECTED: &[Mutation] = &[
     Mutation::TurnsOfFirstClient,
     Mutation::DescriptorReserveTaken,
     Mutation::HalfFrameShareIgnored,
+    Mutation::ReceiptOffByOne,
     Mutation::LeaseReadEarly,
     Mutation::LaterClassIgnored,
     Mutation::ClassIdKept,

@@ -36,6 +36,11 @@ impl Bytes {
     pub(super) fn pick(&mut self, n: usize) -> usize {
         usize::from(self.next()) % n
     }
+
+    /// One of the choices; the first is the friendly alternative.
+    pub(super) fn of<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.pick(choices.len())]
+    }
 }
 
 impl Chooser for Bytes {

@@ -1,6 +1,7 @@
-//! Client of a script: a friendly one that checks everything it receives, or a hostile one.
+//! Client of a script: sends what the script chooses, and checks what it receives.
 
 mod connection;
+mod erratic;
 
 use self::connection::{Connection, SentPublish, UNIT};
 use super::history::{History, MessageId};
@@ -9,7 +10,7 @@ use crate::sockets::SocketId;
 use multibeam_proto::Time;
 use multibeam_wire::{
     Bye, CloseCode, ErrorCode, Features, Frame, FrameType, Gap, Generation, GoAwayReason, Hello, Offset,
-    Outcome, Payload, Position, Publish, Reject, Seq, Start, Subscribe, Subscribed, SubscriptionId,
+    Outcome, Payload, Position, Publish, Receipt, Reject, Seq, Start, Subscribe, Subscribed, SubscriptionId,
     SystemStart, flow,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,12 +18,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Topics on different shards and in different classes.
 pub(super) const TOPICS: [&str; 4] = ["alarm.fire", "chat.a", "user.7.msg", "news.x.y"];
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Follows the protocol, and checks all guarantees.
+    Friendly,
+    /// Sends arbitrary requests, and checks windows and answers, but not the messages.
+    Erratic,
+    /// Sends arbitrary bytes, and checks only that the node's frames are valid.
+    Hostile,
+}
+
 /// State of a client over all its connections.
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) id: u32,
-    /// Follows the protocol, and checks all guarantees.
-    pub(super) friendly: bool,
+    pub(super) kind: Kind,
     pub(super) connection: Option<Connection>,
     next_number: u64,
     unanswered: VecDeque<Pending>,
@@ -60,10 +70,10 @@ struct Subscription {
 }
 
 impl Client {
-    pub(super) fn new(id: u32, friendly: bool) -> Self {
+    pub(super) fn new(id: u32, kind: Kind) -> Self {
         Self {
             id,
-            friendly,
+            kind,
             connection: None,
             next_number: 0,
             unanswered: VecDeque::new(),
@@ -87,7 +97,7 @@ impl Client {
         now: Time,
     ) {
         self.connection = Some(Connection::new(shard, socket, window, now));
-        if !self.friendly {
+        if self.kind == Kind::Hostile {
             return;
         }
         let system = if self.id % 4 < 2 { SystemStart::New } else { SystemStart::None };
@@ -116,9 +126,10 @@ impl Client {
         self.connection = None;
     }
 
-    /// Every other client uses compact headers.
+    /// Every other client uses compact headers, and two of three ask for receipts.
     fn features(&self) -> Features {
-        if self.id % 2 == 1 { Features::COMPACT } else { Features::NONE }
+        let headers = if self.id % 2 == 1 { Features::COMPACT } else { Features::NONE };
+        if self.id.is_multiple_of(3) { headers } else { headers.with(Features::RECEIPTS) }
     }
 
     /// Sends a valid frame.
@@ -201,7 +212,7 @@ impl Client {
     }
 
     pub(super) fn send_heartbeat(&mut self) {
-        if self.friendly && self.connection.as_ref().is_some_and(|it| it.generation.is_some()) {
+        if self.kind != Kind::Hostile && self.connection.as_ref().is_some_and(|it| it.generation.is_some()) {
             self.send(&Payload::Heartbeat);
         }
     }
@@ -246,7 +257,7 @@ impl Client {
             connection.bye = Some(code);
             return self.check_bye(code);
         }
-        if !self.friendly {
+        if self.kind == Kind::Hostile {
             return Ok(());
         }
         if connection.generation.is_none() && frame.header.frame_type != FrameType::Welcome {
@@ -254,6 +265,7 @@ impl Client {
         }
         connection.ack_owed |= frame.header.frame_type.sequenced();
         connection.check_window(frame)?;
+        connection.check_answers(frame, sent)?;
         match frame.payload {
             Payload::Welcome(welcome) => {
                 connection.generation = Some(welcome.generation);
@@ -261,6 +273,8 @@ impl Client {
                     return Err(format!("the node chose {:?}, not {:?}", welcome.features, self.features()));
                 }
             }
+            _ if self.kind == Kind::Erratic => {}
+            Payload::Receipts(receipts) => receipts.iter().try_for_each(|it| self.receipt(&it, history))?,
             Payload::Error(refusal) => self.refused(refusal.ref_seq, refusal.code, refusal.outcome)?,
             // Scripts do not publish to system topics.
             Payload::Subscribed(Subscribed { subscription: SubscriptionId::SYSTEM, .. }) => {}
@@ -272,6 +286,9 @@ impl Client {
                 };
                 if subscription.cursor.is_some_and(|cursor| cursor != from) {
                     return Err(format!("P3: resumed at {from} instead of {:?}", subscription.cursor));
+                }
+                if part.head < from && !part.waits {
+                    return Err(format!("P3: {part:?} begins after its head"));
                 }
                 subscription.cursor = Some(from);
                 subscription.live = true;
@@ -304,7 +321,6 @@ impl Client {
             | Payload::Reject(_)
             | Payload::Bye(_)
             | Payload::Results(_)
-            | Payload::Receipts(_)
             | Payload::Ping
             | Payload::Token(_)
             | Payload::Authorized(_) => return Err(format!("{:?} from a node", frame.header.frame_type)),
@@ -326,13 +342,14 @@ impl Client {
             CloseCode::MemoryMax,
             CloseCode::Shutdown,
         ];
-        if self.friendly && !allowed.contains(&code) {
+        if self.kind == Kind::Friendly && !allowed.contains(&code) {
             return Err(format!("P9: a friendly client was closed by {}", code.label()));
         }
         Ok(())
     }
 
     fn acknowledged(&mut self, ack: Seq, sent: Seq, window: u32) -> Result<(), String> {
+        let needs_receipts = self.features().has(Features::RECEIPTS);
         let Some(connection) = &mut self.connection else { return Ok(()) };
         if connection.acked.distance(ack) < 0 || ack.distance(sent) < 0 {
             return Err(format!("acknowledged {ack:?}, sent {sent:?}, before {:?}", connection.acked));
@@ -342,6 +359,9 @@ impl Client {
         while let Some(SentPublish { seq, number, .. }) =
             connection.publishes.pop_front_if(|sent| sent.seq.distance(ack) >= 0)
         {
+            if needs_receipts && !connection.answered.contains(&seq.0) {
+                return Err(format!("publish {seq:?} was acknowledged without a receipt"));
+            }
             let mut leased_turns = None;
             if let Some(pending) = self.unanswered.iter().find(|pending| pending.number == number) {
                 self.new_acks.push((seq.0, pending.topic));
@@ -384,6 +404,20 @@ impl Client {
         } else {
             Err(format!("a subscription was refused: {}", code.label()))
         }
+    }
+
+    /// Records the positions of a receipt, which have to be those of the deliveries.
+    fn receipt(&self, receipt: &Receipt, history: &mut History) -> Result<(), String> {
+        let Some(connection) = &self.connection else { return Ok(()) };
+        for index in 0..receipt.count {
+            let sent = connection.publishes.iter().find(|sent| sent.seq == receipt.seq.plus(index));
+            let pending = sent.and_then(|sent| self.unanswered.iter().find(|it| it.number == sent.number));
+            let pending = pending.ok_or_else(|| format!("{receipt:?} is for no open publish"))?;
+            let offset = Offset(receipt.position.offset.0 + u64::from(index));
+            let id = MessageId { client: self.id, number: pending.number };
+            history.record(pending.topic, Position { offset, ..receipt.position }, id)?;
+        }
+        Ok(())
     }
 
     fn gap(&mut self, gap: Gap) -> Result<(), String> {
@@ -433,7 +467,7 @@ impl Client {
     /// When the node is idle: all publishes are answered, and all subscriptions up to date.
     pub(super) fn check_complete(&self, history: &History) -> Result<(), String> {
         let Some(connection) = &self.connection else { return Ok(()) };
-        if !self.friendly || connection.bye.is_some() || connection.ending {
+        if self.kind == Kind::Hostile || connection.bye.is_some() || connection.ending {
             return Ok(());
         }
         if connection.generation.is_none() {
@@ -441,6 +475,10 @@ impl Client {
         }
         if !self.unanswered.is_empty() {
             return Err(format!("client {}: no answer to {:?}", self.id, self.unanswered));
+        }
+        if connection.acked != connection.raw.sent {
+            let (acked, sent) = (connection.acked, connection.raw.sent);
+            return Err(format!("P10: client {}: {acked:?} is acknowledged, {sent:?} was sent", self.id));
         }
         for subscription in self.subscriptions.values().filter(|subscription| subscription.live) {
             let (cursor, last) = (subscription.cursor, history.last(subscription.topic));
@@ -458,7 +496,7 @@ impl Client {
     /// R8: when the node is idle, each client is redirected exactly if its shard is isolated.
     pub(super) fn check_redirect(&self, isolated: impl Fn(usize) -> bool) -> Result<(), String> {
         let Some(connection) = &self.connection else { return Ok(()) };
-        if !self.friendly || connection.bye.is_some() || connection.ending {
+        if self.kind != Kind::Friendly || connection.bye.is_some() || connection.ending {
             return Ok(());
         }
         let isolated = isolated(connection.shard);
@@ -477,7 +515,7 @@ impl Client {
         // With half a frame at the end, the client did not read the rest in time.
         let is_complete = connection.raw.pending_bytes() == 0;
         let is_answered = connection.bye.is_some() || connection.publishes.is_empty();
-        if self.friendly && connection.ended && is_complete && !is_answered {
+        if self.kind == Kind::Friendly && connection.ended && is_complete && !is_answered {
             return Err(format!(
                 "client {} closed its half and got no answer to {:?}",
                 self.id, connection.publishes

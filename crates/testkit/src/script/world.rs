@@ -1,7 +1,7 @@
 //! World of a script: a node, its clients and time, controlled by the script's bytes.
 
 use super::bytes::Bytes;
-use super::client::{Client, TOPICS};
+use super::client::{Client, Kind, TOPICS};
 use super::history::History;
 use super::node::{Node, Setup};
 use super::{Outcome, SCRIPT_BYTES_MAX};
@@ -64,7 +64,7 @@ impl World {
             goaway_spread: Duration::from_secs(1),
             publish_window_bytes: [64 * 1024, 16, 64][pick(3)],
             requests_in_flight_max: [256, 1, 2][pick(3)],
-            topics_max: [16, 3][pick(2)],
+            topics_max: [1024, 3][pick(2)],
             classes: classes_keeping([64, 1, 2][pick(3)]),
             messages_bytes_max: [1 << 20, 40_000][pick(2)],
             dedup_bytes_max: 20_000,
@@ -209,8 +209,12 @@ impl World {
     fn connect(&mut self) {
         let which = self.pick(CLIENTS_MAX);
         if which >= self.clients.len() {
-            let friendly = self.pick(8) != 7;
-            self.clients.push(Client::new(self.clients.len() as u32 + 1, friendly));
+            let kind = match self.pick(8) {
+                7 => Kind::Hostile,
+                6 => Kind::Erratic,
+                _ => Kind::Friendly,
+            };
+            self.clients.push(Client::new(self.clients.len() as u32 + 1, kind));
         }
         let which = which.min(self.clients.len() - 1);
         self.connect_client(which);
@@ -249,7 +253,7 @@ impl World {
             return Ok(());
         }
         let which = self.pick(self.clients.len());
-        if !self.clients[which].friendly {
+        if self.clients[which].kind == Kind::Hostile {
             let bytes: Vec<u8> = (0..=self.pick(40)).map(|_| self.script.borrow_mut().next()).collect();
             // Half of them begin like a valid frame.
             let framed = [&b"MB\x01"[..], &bytes].concat();
@@ -259,6 +263,9 @@ impl World {
         let topic = self.pick(TOPICS.len());
         let action = self.pick(16);
         match action.max(if self.churn { action * 2 } else { 0 }).min(15) {
+            0..=9 if self.clients[which].kind == Kind::Erratic => {
+                self.clients[which].send_erratic(&mut self.script.borrow_mut());
+            }
             0..=6 => {
                 for _ in 0..=self.pick(4) {
                     let bytes = [12, 40, 200, 12][self.pick(4)];
@@ -367,6 +374,7 @@ impl World {
         }
         let thread = &mut self.node.threads[at];
         if let Next::Sleep(until) = thread.next {
+            thread.shard.check();
             check_sleep(&mut thread.shard, at, until)
                 .map_err(|violation| format!("shard {at}: {violation}"))?;
         }
@@ -436,7 +444,7 @@ impl World {
         {
             return Ok(());
         }
-        let mut reader = Client::new(1000, true);
+        let mut reader = Client::new(1000, Kind::Friendly);
         let Some(socket) = self.node.threads[0].sockets.borrow_mut().connect() else { return Ok(()) };
         reader.connected(0, socket, u16::MAX, 0, self.now);
         for topic in 0..TOPICS.len() {

@@ -1,9 +1,11 @@
-//! One connection of a client: its stream, both windows, and checks of window and lease.
+//! One connection of a client: its stream, both windows, and checks of windows and answers.
 
 use crate::raw_client::RawClient;
 use crate::sockets::SocketId;
 use multibeam_proto::Time;
-use multibeam_wire::{ChannelId, Frame, FrameType, Generation, Seq, SubscriptionId, WindowUnit, flow};
+use multibeam_wire::{
+    ChannelId, Frame, FrameType, Generation, Payload, Seq, SubscriptionId, WindowUnit, flow,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Unit of both windows.
@@ -27,6 +29,8 @@ pub(in crate::script) struct Connection {
     pub(super) acked: Seq,
     /// Unacknowledged publishes.
     pub(super) publishes: VecDeque<SentPublish>,
+    /// Requests that have got an ERROR, RESULTS or a receipt.
+    pub(super) answered: BTreeSet<u32>,
     pub(super) node_window: u32,
     /// An acknowledgement or a new window must be sent.
     pub(super) ack_owed: bool,
@@ -62,6 +66,7 @@ impl Connection {
             bye: None,
             acked: Seq(0),
             publishes: VecDeque::new(),
+            answered: BTreeSet::new(),
             node_window: 0,
             ack_owed: false,
             data_bytes: 0,
@@ -78,6 +83,25 @@ impl Connection {
         if window > 0 {
             self.empty_at.insert(self.data_bytes);
         }
+    }
+
+    /// A request gets at most one answer, and gets it before it is acknowledged. `sent` is the last request.
+    pub(super) fn check_answers(&mut self, frame: &Frame<'_>, sent: Seq) -> Result<(), String> {
+        let mut requests = Vec::new();
+        if let Payload::Error(refusal) = frame.payload {
+            requests.push(refusal.ref_seq);
+        } else if let Payload::Results(results) = frame.payload {
+            requests.push(results.ref_seq);
+        } else if let Payload::Receipts(receipts) = frame.payload {
+            requests
+                .extend(receipts.iter().flat_map(|it| (0..it.count).map(move |index| it.seq.plus(index))));
+        }
+        for seq in requests {
+            if seq.0 <= self.acked.0 || seq.0 > sent.0 || !self.answered.insert(seq.0) {
+                return Err(format!("{:?} answers {seq:?}, which is not open", frame.payload));
+            }
+        }
+        Ok(())
     }
 
     /// P7: deliveries in flight stay within the window, except for a single frame.
