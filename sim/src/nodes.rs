@@ -141,7 +141,7 @@ impl Node {
     pub(crate) fn kill(&self, power: bool) {
         self.up.set(false);
         for disk in self.disks.borrow().values() {
-            if power { disk.lose_power() } else { disk.kill() }
+            if power { disk.lose_power() } else { disk.file.kill() }
         }
         *self.cluster.borrow_mut() = None;
         if let Some(incarnation) = self.incarnation() {
@@ -150,7 +150,7 @@ impl Node {
     }
 
     pub(crate) fn wipe(&self) {
-        self.disks.borrow().values().for_each(SimDisk::wipe);
+        self.disks.borrow().values().for_each(|disk| disk.file.wipe());
         self.seen.set((DiskId::default(), self.seen.get().1));
     }
 

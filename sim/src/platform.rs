@@ -17,7 +17,7 @@ mod mailbox;
 mod relay;
 
 pub use admin::SimAdminListener;
-pub use disk::{OpenDisk, SimDisk};
+pub use disk::SimDisk;
 pub(crate) use links::WallClock;
 pub use links::{Pause, Resolver, SimLink, SimLinkListener};
 pub use mailbox::SimMailbox;
@@ -26,6 +26,7 @@ use crate::node_monitor::NodeMonitor;
 use crate::nodes::Node;
 use crate::random::Random;
 use crate::world::World;
+use multibeam_consensus::OpenMemoryDisk;
 use multibeam_node::platform::{LinkThread, Platform, ShardsSetup, Started};
 use multibeam_node::shard::event_loop::Loop;
 use multibeam_node::shard::lease::LeaseCell;
@@ -181,7 +182,7 @@ impl Platform for SimPlatform {
     type Kernel = ModelKernel;
     type RuntimeMailbox = SimMailbox;
     type Ended = Pin<Box<dyn Future<Output = Result<(), String>>>>;
-    type Disk = OpenDisk;
+    type Disk = OpenMemoryDisk;
     type LinkStream = SimLink;
     type LinkThread = Self;
     type LinkListener = SimLinkListener;
@@ -227,7 +228,7 @@ impl Platform for SimPlatform {
         Ok(work())
     }
 
-    fn open_disk(&self, name: &str) -> io::Result<OpenDisk> {
+    fn open_disk(&self, name: &str) -> io::Result<OpenMemoryDisk> {
         let (disk, fails_percent) = (self.node().disk(name), self.world.plan.host.disk_fails_percent);
         disk.set_sync_time(Duration::from_millis(self.world.plan.cluster.sync_ms));
         if fails_percent > 0 {

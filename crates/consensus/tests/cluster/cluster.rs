@@ -1,8 +1,9 @@
 //! A cluster of consensus nodes. Checks in every test that all nodes have the same metadata at an epoch (P6).
 
-use crate::disk::Platter;
 use crate::network::Network;
-use multibeam_consensus::{Consensus, ConsensusError, ProposeError, Role, Settings, Setup, Store};
+use multibeam_consensus::{
+    Consensus, ConsensusError, MemoryDisk, ProposeError, Role, Settings, Setup, Store,
+};
 use multibeam_proto::NodeId;
 use multibeam_proto::cluster::metadata::{Batch, Op, Outcome};
 use multibeam_random::Random;
@@ -76,7 +77,7 @@ async fn stand_when_needed(id: u64, node: Consensus, network: Network, mut rando
 
 #[derive(Debug)]
 struct Node {
-    platter: Platter,
+    disk: MemoryDisk,
     consensus: Option<Consensus>,
     store: Option<Store>,
 }
@@ -120,9 +121,9 @@ impl Cluster {
     /// Starts a node with its existing disk.
     pub(crate) async fn try_start(&mut self, id: u64) -> Result<(), ConsensusError> {
         let node = self.nodes.entry(id);
-        let node = node.or_insert_with(|| Node { platter: Platter::default(), consensus: None, store: None });
+        let node = node.or_insert_with(|| Node { disk: MemoryDisk::default(), consensus: None, store: None });
         assert!(node.consensus.is_none(), "node {id} is running");
-        let store = Store::open(node.platter.mount()).unwrap();
+        let store = Store::open(node.disk.open()).unwrap();
         node.store = Some(store.clone());
         let (rpcs, outgoing) = mpsc::channel(64);
         let setup = Setup { store, id: DiskId(id), settings: self.settings, seed: self.seed, rpcs };
@@ -161,7 +162,7 @@ impl Cluster {
             self.network.detach(*id);
             let node = self.nodes.get_mut(id).unwrap();
             let lost = self.random.below(3);
-            node.platter.power_loss(|| lost == 2 || (lost == 1 && self.random.below(2) == 0));
+            node.disk.lose_power(|| lost == 2 || (lost == 1 && self.random.below(2) == 0));
             gone.extend(node.consensus.take());
         }
         for consensus in gone {
@@ -177,8 +178,8 @@ impl Cluster {
         self.nodes[&id].store.as_ref().unwrap()
     }
 
-    pub(crate) fn platter(&self, id: u64) -> &Platter {
-        &self.nodes[&id].platter
+    pub(crate) fn disk(&self, id: u64) -> &MemoryDisk {
+        &self.nodes[&id].disk
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = (u64, &Consensus)> {

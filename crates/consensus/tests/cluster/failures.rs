@@ -1,8 +1,7 @@
 //! Failures of the store and how a node detects them.
 
 use crate::cluster::{Cluster, WITHIN, batch, disk_ids, run};
-use crate::disk::Platter;
-use multibeam_consensus::{Disk, ProposeError, Role, Settings, SettingsError, Store, StoreError};
+use multibeam_consensus::{Disk, MemoryDisk, ProposeError, Role, Settings, SettingsError, Store, StoreError};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -16,10 +15,13 @@ fn broken_disk_stops_only_its_follower() {
         cluster.propose(batch(1)).await;
         let broken = cluster.leader().await % 3 + 1;
         assert!(timeout(SOON, cluster.node(broken).failed()).await.is_err(), "nothing has failed yet");
-        cluster.platter(broken).breaks();
+        cluster.disk(broken).fail_when(|| true);
         cluster.propose(batch(2)).await;
         let why = timeout(SOON, cluster.node(broken).failed()).await.unwrap();
-        assert!(why.contains("writing the log failed: ") && why.contains("the disk is broken"), "{why}");
+        assert!(
+            why.contains("writing the log failed: ") && why.contains("the simulated disk failed"),
+            "{why}"
+        );
         assert_eq!(cluster.node(broken).status().role, Role::Stopped);
         cluster.propose(batch(3)).await;
     });
@@ -30,11 +32,11 @@ fn leader_with_a_broken_disk_is_replaced() {
     run(async || {
         let cluster = Cluster::of(2, 3).await;
         let leader = cluster.leader().await;
-        cluster.platter(leader).breaks();
+        cluster.disk(leader).fail_when(|| true);
         let ended = cluster.node(leader).propose(batch(1), WITHIN).await;
         assert!(matches!(ended, Err(ProposeError::Stopped | ProposeError::Unknown)), "{ended:?}");
         let why = timeout(SOON, cluster.node(leader).failed()).await.unwrap();
-        assert!(why.contains("the disk is broken"), "{why}");
+        assert!(why.contains("the simulated disk failed"), "{why}");
         assert_eq!(cluster.node(leader).propose(batch(1), WITHIN).await, Err(ProposeError::Stopped));
         cluster.propose(batch(2)).await;
     });
@@ -45,7 +47,7 @@ fn failed_write_of_properties_stops_the_node() {
     run(async || {
         let mut cluster = Cluster::new(4);
         cluster.start(1).await;
-        cluster.platter(1).breaks();
+        cluster.disk(1).fail_when(|| true);
         let store = cluster.store(1).clone();
         let error = store.put_properties(&[("incarnation", Some(&[1]))]).unwrap_err();
         assert_eq!(timeout(SOON, cluster.node(1).failed()).await, Ok(error.to_string()));
@@ -58,19 +60,20 @@ fn interrupted_creation_of_a_store_is_repeated() {
     let property = |store: &Store| store.property("incarnation").unwrap();
     let mut cuts = 0;
     for takes in 0.. {
-        let platter = Platter::default();
-        platter.breaks_after(takes);
-        let made = Store::open(platter.mount());
+        let disk = MemoryDisk::default();
+        let mut calls = 0..;
+        disk.fail_when(move || calls.next() >= Some(takes));
+        let made = Store::open(disk.open());
         if takes % 2 == 0 {
-            platter.power_loss(|| takes % 4 == 0);
+            disk.lose_power(|| takes % 4 == 0);
         }
-        platter.repair();
-        let again = Store::open(platter.mount()).unwrap();
+        disk.fail_when(|| false);
+        let again = Store::open(disk.open()).unwrap();
         assert_eq!(property(&again), None);
         again.put_properties(&[("incarnation", Some(&[7]))]).unwrap();
         drop(again);
-        platter.power_loss(|| false);
-        assert_eq!(property(&Store::open(platter.mount()).unwrap()), Some(vec![7]));
+        disk.lose_power(|| false);
+        assert_eq!(property(&Store::open(disk.open()).unwrap()), Some(vec![7]));
         if made.is_ok() {
             break;
         }
@@ -97,11 +100,11 @@ fn shutdown_is_not_reported_as_a_failure() {
 
 #[test]
 fn file_of_another_format_is_rejected() {
-    let platter = Platter::default();
-    let other = platter.mount();
+    let disk = MemoryDisk::default();
+    let other = disk.open();
     other.write(0, b"something else altogether").unwrap();
     other.keep().unwrap();
-    let refused = Store::open(platter.mount());
+    let refused = Store::open(disk.open());
     assert!(matches!(refused, Err(StoreError::Damaged(_))), "{refused:?}");
 }
 

@@ -4,7 +4,6 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 mod cluster;
-mod disk;
 mod elections;
 mod failures;
 mod malformed_rpcs;

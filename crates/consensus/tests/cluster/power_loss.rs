@@ -1,8 +1,7 @@
 //! Power losses do not undo committed entries.
 
 use crate::cluster::{Cluster, attempt, batch, number, run};
-use crate::disk::Platter;
-use multibeam_consensus::Store;
+use multibeam_consensus::{MemoryDisk, Store};
 use multibeam_proto::mutations::{Mutation, activate};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -59,17 +58,17 @@ fn acknowledging_votes_and_entries_before_fsync_is_detected() {
 
 #[test]
 fn properties_are_stored_atomically_and_survive_power_losses() {
-    let platter = Platter::default();
-    let store = Store::open(platter.mount()).unwrap();
+    let disk = MemoryDisk::default();
+    let store = Store::open(disk.open()).unwrap();
     assert_eq!(store.property("cluster").unwrap(), None);
     store.put_properties(&[("cluster", Some(b"one")), ("incarnation", Some(&[0, 1]))]).unwrap();
-    let syncs = platter.syncs();
+    let syncs = disk.syncs();
     store.put_properties(&[("cluster", None), ("incarnation", Some(&[0, 2])), ("empty", Some(&[]))]).unwrap();
-    assert!(platter.syncs() > syncs);
-    platter.power_loss(|| false);
+    assert!(disk.syncs() > syncs);
+    disk.lose_power(|| false);
     assert!(store.put_properties(&[("cluster", Some(b"two"))]).is_err(), "its power is gone");
     drop(store);
-    let store = Store::open(platter.mount()).unwrap();
+    let store = Store::open(disk.open()).unwrap();
     assert_eq!(store.property("cluster").unwrap(), None);
     assert_eq!(store.property("incarnation").unwrap().as_deref(), Some([0, 2].as_slice()));
     assert_eq!(store.clone().property("empty").unwrap().as_deref(), Some([].as_slice()));

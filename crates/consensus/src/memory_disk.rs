@@ -1,0 +1,294 @@
+//! A [`Disk`] in memory, for the simulator and for tests. Synced writes survive a loss of power; each unsynced write survives or
+//! is lost.
+
+use crate::disk::{Disk, DiskJob};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, io};
+
+/// The file of a node, which outlives its process. Clones are the same file.
+#[derive(Clone, Default)]
+pub struct MemoryDisk(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    durable: Vec<u8>,
+    present: Vec<u8>,
+    unsynced: Vec<Change>,
+    /// Number of the process that has it open. Calls of earlier processes fail.
+    process: u64,
+    /// The file has been given its name; before that, the next process finds it empty.
+    kept: bool,
+    /// Decides for each write and sync whether it fails.
+    fails: Option<Box<dyn FnMut() -> bool + Send>>,
+    /// After a failure all calls fail until the next process.
+    failed: bool,
+    failures: u64,
+    syncs: u64,
+}
+
+impl State {
+    fn clear(&mut self) {
+        self.durable.clear();
+        self.present.clear();
+        self.unsynced.clear();
+    }
+}
+
+#[derive(Debug)]
+enum Change {
+    Len(u64),
+    Write(u64, Vec<u8>),
+}
+
+impl Change {
+    fn apply(&self, bytes: &mut Vec<u8>) {
+        match self {
+            Self::Len(len) => bytes.resize(*len as usize, 0),
+            Self::Write(offset, data) => {
+                let end = *offset as usize + data.len();
+                // The change of length before this write was lost.
+                if bytes.len() < end {
+                    bytes.resize(end, 0);
+                }
+                bytes[*offset as usize..end].copy_from_slice(data);
+            }
+        }
+    }
+}
+
+impl MemoryDisk {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Opens the disk for the next process, whose jobs run at once. Handles of earlier processes fail from now on.
+    #[must_use]
+    pub fn open(&self) -> OpenMemoryDisk {
+        self.open_with(|job| job())
+    }
+
+    /// As [`Self::open`], but jobs are passed to `run`.
+    pub fn open_with(&self, run: impl Fn(DiskJob) + Send + Sync + 'static) -> OpenMemoryDisk {
+        let mut state = self.state();
+        state.process += 1;
+        state.failed = false;
+        if !state.kept {
+            state.clear();
+        }
+        OpenMemoryDisk { disk: self.clone(), process: state.process, run: Box::new(run) }
+    }
+
+    /// The process is killed. Its writes are kept.
+    pub fn kill(&self) {
+        self.state().process += 1;
+    }
+
+    /// The machine loses power: `survives` decides for each unsynced write whether it is stored.
+    pub fn lose_power(&self, mut survives: impl FnMut() -> bool) {
+        let mut state = self.state();
+        state.process += 1;
+        let State { durable, present, unsynced, .. } = &mut *state;
+        for change in unsynced.drain(..) {
+            if survives() {
+                change.apply(durable);
+            }
+        }
+        present.clone_from(durable);
+    }
+
+    /// Replaces the disk by an empty one.
+    pub fn wipe(&self) {
+        let mut state = self.state();
+        state.process += 1;
+        state.clear();
+        state.kept = false;
+    }
+
+    /// What a snapshot of the volume has: all that was synced.
+    #[must_use]
+    pub fn copy(&self) -> Vec<u8> {
+        let state = self.state();
+        if state.kept { state.durable.clone() } else { Vec::new() }
+    }
+
+    /// Replaces the disk by a [copy](Self::copy).
+    pub fn restore(&self, copy: Vec<u8>) {
+        self.wipe();
+        let mut state = self.state();
+        (state.kept, state.present, state.durable) = (!copy.is_empty(), copy.clone(), copy);
+    }
+
+    /// From now on, `fails` decides for each write and sync whether it fails.
+    pub fn fail_when(&self, fails: impl FnMut() -> bool + Send + 'static) {
+        self.state().fails = Some(Box::new(fails));
+    }
+
+    /// Number of failed calls.
+    #[must_use]
+    pub fn failures(&self) -> u64 {
+        self.state().failures
+    }
+
+    /// Number of successful syncs.
+    #[must_use]
+    pub fn syncs(&self) -> u64 {
+        self.state().syncs
+    }
+}
+
+impl fmt::Debug for MemoryDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = self.state();
+        write!(f, "{} bytes, {} changes not synced", state.present.len(), state.unsynced.len())
+    }
+}
+
+/// Handle of one process.
+pub struct OpenMemoryDisk {
+    disk: MemoryDisk,
+    process: u64,
+    run: Box<dyn Fn(DiskJob) + Send + Sync>,
+}
+
+impl fmt::Debug for OpenMemoryDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.disk.fmt(f)
+    }
+}
+
+impl OpenMemoryDisk {
+    fn with<T>(&self, writes: bool, call: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
+        let mut state = self.disk.state();
+        if state.process != self.process {
+            return Err(io::Error::other("the process that opened this file is gone"));
+        }
+        if state.failed || (writes && state.fails.as_mut().is_some_and(|fails| fails())) {
+            state.failed = true;
+            state.failures += 1;
+            return Err(io::Error::other("the simulated disk failed"));
+        }
+        call(&mut state)
+    }
+
+    fn change(&self, change: Change) -> io::Result<()> {
+        self.with(true, |state| {
+            change.apply(&mut state.present);
+            state.unsynced.push(change);
+            Ok(())
+        })
+    }
+}
+
+impl Disk for OpenMemoryDisk {
+    fn len(&self) -> io::Result<u64> {
+        self.with(false, |state| Ok(state.present.len() as u64))
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.with(false, |state| {
+            let from = state.present.get(offset as usize..offset as usize + out.len());
+            let from = from.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
+            out.copy_from_slice(from);
+            Ok(())
+        })
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.change(Change::Len(len))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.with(true, |state| {
+            state.syncs += 1;
+            let State { durable, unsynced, .. } = state;
+            for change in unsynced.drain(..) {
+                change.apply(durable);
+            }
+            Ok(())
+        })
+    }
+
+    fn keep(&self) -> io::Result<()> {
+        self.with(true, |state| {
+            state.kept = true;
+            Ok(())
+        })
+    }
+
+    fn run(&self, job: DiskJob) {
+        (self.run)(job);
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.change(Change::Write(offset, data.to_vec()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn content(disk: &MemoryDisk) -> Vec<u8> {
+        let open = disk.open();
+        let mut bytes = vec![0; open.len().unwrap() as usize];
+        open.read(0, &mut bytes).unwrap();
+        bytes
+    }
+
+    #[test]
+    fn synced_writes_survive_power_loss() {
+        for (survives, expected) in [(false, b"ab"), (true, b"ac")] {
+            let disk = MemoryDisk::default();
+            let open = disk.open();
+            open.set_len(2).unwrap();
+            open.write(0, b"ab").unwrap();
+            open.sync().unwrap();
+            open.keep().unwrap();
+            open.write(1, b"c").unwrap();
+            disk.lose_power(|| survives);
+            assert!(open.write(0, b"x").is_err() && open.sync().is_err());
+            assert_eq!(content(&disk), expected);
+        }
+    }
+
+    #[test]
+    fn unsynced_writes_survive_kill_but_not_wipe() {
+        let disk = MemoryDisk::default();
+        let open = disk.open();
+        open.set_len(1).unwrap();
+        open.write(0, b"a").unwrap();
+        open.keep().unwrap();
+        disk.kill();
+        assert!(open.write(0, b"x").is_err());
+        assert_eq!(content(&disk), b"a");
+        disk.wipe();
+        assert_eq!(content(&disk), b"");
+    }
+
+    #[test]
+    fn file_without_name_is_empty_after_restart() {
+        let disk = MemoryDisk::default();
+        let open = disk.open();
+        open.set_len(1).unwrap();
+        open.sync().unwrap();
+        disk.kill();
+        assert_eq!(content(&disk), b"");
+        let open = disk.open();
+        open.set_len(1).unwrap();
+        open.keep().unwrap();
+        disk.wipe();
+        disk.open().set_len(1).unwrap();
+        assert_eq!(content(&disk), b"");
+    }
+
+    #[test]
+    fn disk_error_persists_until_restart() {
+        let disk = MemoryDisk::default();
+        let open = disk.open();
+        disk.fail_when(|| true);
+        assert!(open.set_len(1).is_err());
+        disk.fail_when(|| false);
+        assert!(open.len().is_err() && disk.failures() == 2);
+        assert_eq!(disk.open().len().unwrap(), 0);
+    }
+}
