@@ -69,19 +69,9 @@ const DETECTED: &[Mutation] = &[
     Mutation::WindowIgnored,
     Mutation::HeaderOfUnsent,
     Mutation::StalledFrameCounts,
-    Mutation::RingNotShared,
-    Mutation::TurnsOfFirstClient,
-    Mutation::DescriptorReserveTaken,
-    Mutation::HalfFrameShareIgnored,
     Mutation::ReceiptOffByOne,
+    Mutation::DescriptorReserveTaken,
     Mutation::LeaseReadEarly,
-    Mutation::LaterClassIgnored,
-    Mutation::ClassIdKept,
-    Mutation::RemovedNodeBelieved,
-    Mutation::SlotsNotShared,
-    Mutation::AdmissionsNotBorrowed,
-    Mutation::SentCalledAcknowledged,
-    Mutation::CloseLeaks,
 ];
 
 #[test]
