@@ -104,8 +104,6 @@ mutations! {
     ReceiptOffByOne "receipt-off-by-one",
     /// The subscription to system topics does not resume after a reconnect.
     SystemNotResumed "system-not-resumed",
-    /// The scan of deadlines skips the second connection.
-    DeadlineScanMissesSlot "deadline-scan-misses-slot",
     /// A silent client is never disconnected.
     HalfOpenNeverClosed "half-open-never-closed",
     /// A client that acknowledges nothing is never disconnected.
@@ -154,9 +152,6 @@ mutations! {
     VoteBeforeFsync "vote-before-fsync",
     /// Clients may use descriptors that are reserved for the rest of the node.
     DescriptorReserveTaken "descriptor-reserve-taken",
-    /// When memory for half-received frames is short, the oldest of all clients is dropped, and not the oldest of
-    /// the address that uses most of it.
-    HalfFrameShareIgnored "half-frame-share-ignored",
     /// A leader commits without the replicas that it has proposed to add.
     RecordedSetOnly "recorded-set-only",
     /// A proposal that was not applied in time counts as rejected.
@@ -279,24 +274,16 @@ mutations! {
     SlowReplicaKept "slow-replica-kept",
     /// The time in which a node stood still counts as silence or delay of its peers.
     StandstillBlamedOnPeers "standstill-blamed-on-peers",
-    /// Each dial waits for a new look-up of its name.
-    AddressesForgotten "addresses-forgotten",
     /// Replicas that catch up get their state as fast as it can be read.
     CatchUpUnlimited "catch-up-unlimited",
     /// Publishes that wait for a leader keep the reply slots between two shards.
     ReplySlotsHeld "reply-slots-held",
-    /// Members that drain are still a place for replicas.
-    DrainingPlaced "draining-placed",
     /// A replica too many is never dropped.
     SurplusKept "surplus-kept",
     /// A leader never gives its partition to the replica that should lead.
     LeadershipKept "leadership-kept",
     /// The feature level is raised although a node that is away does not support it.
     LevelIgnored "level-ignored",
-    /// A node stops without waiting until the other voters have a majority without it (R11).
-    VotesKept "votes-kept",
-    /// Members that cannot exchange data with each other all stay in the cluster (R12).
-    BrokenLinksIgnored "broken-links-ignored",
     /// An excluded node joins again although it still does not reach all members (R12).
     ExcludedReturnsAtOnce "excluded-returns-at-once",
     /// An append of the consensus times out after one heartbeat.

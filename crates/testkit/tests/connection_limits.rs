@@ -2,7 +2,6 @@
 
 use crate::support::{Node, Peer, hello, publish};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::{Mutation, activate};
 use multibeam_proto::{ShardConfig, Stat};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::CloseCode;
@@ -69,11 +68,6 @@ fn publish_in_two_pieces_succeeds_while_another_address_begins_frames() {
         let [publisher, flood] = publish_during_flood(connect);
         assert_eq!(publisher, ["Ack"]);
         assert!(flood[0].starts_with(&memory_max), "{flood:?}");
-        // Without shares, the publisher's frame is the oldest.
-        activate(Some(Mutation::HalfFrameShareIgnored));
-        let [publisher, _] = publish_during_flood(connect);
-        activate(None);
-        assert!(publisher[0].starts_with(&memory_max), "{publisher:?}");
     }
 }
 

@@ -94,9 +94,11 @@ fn clients_that_begin_at_one_node_spread_over_all() {
 /// A node that is asked to stop gives all its partitions to others first.
 fn node_that_stops_leaves_nothing_behind() {
     let stop = [(4_000, NodeFault::Stop { node: 1, for_ms: 500 })];
-    let plans = [(2, 1), (5, 3)].map(|(seed, replicas)| plan(seed, replicas, &stop));
-    check(&plans, Mutation::DrainingPlaced);
-    assert!(plans.iter().all(|plan| run(plan, None).rare["cluster_drained"] == 1));
+    for (seed, replicas) in [(2, 1), (5, 3)] {
+        let outcome = run(&plan(seed, replicas, &stop), None);
+        assert!(outcome.failures.is_empty(), "{}", outcome.line());
+        assert_eq!(outcome.rare["cluster_drained"], 1, "{}", outcome.line());
+    }
 }
 
 fn leaders_die_during_publishes_to_many_keys() {

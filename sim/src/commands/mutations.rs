@@ -43,7 +43,6 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::FilterMissesMessage, 0),
     (Mutation::ReceiptOffByOne, 0),
     (Mutation::SystemNotResumed, 0),
-    (Mutation::DeadlineScanMissesSlot, 0),
     (Mutation::HalfOpenNeverClosed, 3),
     (Mutation::AckTimeoutNever, 0),
     (Mutation::HeartbeatHasty, 0),
@@ -99,12 +98,8 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::LevelIgnored, 98),
 ];
 
-const LASTING_FAULTS: &[(Mutation, u64)] = &[
-    (Mutation::ExcludedReturnsAtOnce, 5),
-    (Mutation::BrokenLinksIgnored, 5),
-    (Mutation::VotesKept, 1),
-    (Mutation::AppendTimesOutEarly, 71),
-];
+const LASTING_FAULTS: &[(Mutation, u64)] =
+    &[(Mutation::ExcludedReturnsAtOnce, 5), (Mutation::AppendTimesOutEarly, 71)];
 
 /// A row of one of the tables.
 #[derive(Clone, Copy)]

@@ -20,7 +20,6 @@ use super::metadata::{ClusterMetadata, Member, MemberState};
 use super::placement::{MEMBERS_MAX, Placement};
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::Replica;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
 use smol_str::SmolStr;
@@ -82,7 +81,7 @@ impl Assignment {
                 .insert(*node, Candidate { weight: *weight, zone: zone.clone(), away_since: None });
         }
         self.candidates.retain(|node, candidate| match members.get(node) {
-            Some(member) => member.state != MemberState::Draining || mutations::on(Mutation::DrainingPlaced),
+            Some(member) => member.state != MemberState::Draining,
             None => {
                 metadata.departed().get(node).is_some_and(|gone| gone.reason.may_return())
                     && now.since(*candidate.away_since.get_or_insert(now)) < replace_after
@@ -151,8 +150,7 @@ impl Assignment {
             if at >= replicas && placed.len() >= least {
                 break;
             }
-            let is_place =
-                |member: &&Member| member.state == MemberState::Up || mutations::on(Mutation::DrainingPlaced);
+            let is_place = |member: &&Member| member.state == MemberState::Up;
             let member = metadata.members().get(&node).filter(is_place);
             placed.extend(member.map(|member| Replica { node, incarnation: member.incarnation }));
         }

@@ -4,7 +4,6 @@
 //! time to send the next ones. Only the last standstill is remembered, so a process that keeps stalling still notices a dead
 //! peer.
 
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use std::time::Duration;
 
@@ -39,10 +38,6 @@ impl Standstill {
     /// The time from which silence counts, for a peer that was last heard at `heard`.
     pub(super) fn silent_since(&self, heard: Time, now: Time) -> Time {
         let (begin, end) = self.latest(now);
-        if mutations::on(Mutation::StandstillBlamedOnPeers) {
-            heard
-        } else {
-            heard + end.since(begin.max(heard))
-        }
+        heard + end.since(begin.max(heard))
     }
 }

@@ -6,7 +6,6 @@
 
 use super::{ControlPlane, DIALS_MAX};
 use crate::platform::Platform;
-use multibeam_proto::mutations::{self, Mutation};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
@@ -113,9 +112,6 @@ impl Name {
 
     /// Requests a look-up.
     pub(super) fn refresh(&self) {
-        if mutations::on(Mutation::AddressesForgotten) {
-            self.addresses.take();
-        }
         self.requested.notify_one();
     }
 

@@ -6,7 +6,6 @@
 //! and completes none evicts its own connections, and other clients can still send frames in several pieces.
 
 use multibeam_proto::ClientAddress;
-use multibeam_proto::mutations::{self, Mutation};
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
@@ -156,10 +155,10 @@ impl PartialFrames {
         }
         let above = self.above.iter().max_by_key(|address| self.shares[address]);
         let oldest = match above {
-            Some(address) if !mutations::on(Mutation::HalfFrameShareIgnored) => {
+            Some(address) => {
                 self.by_address.range((*address, PartialId(NonZeroU64::MIN))..).next().map(|(_, id)| id)
             }
-            Some(_) | None => self.inputs.keys().next(),
+            None => self.inputs.keys().next(),
         };
         oldest.map(|id| self.inputs[id].slot)
     }

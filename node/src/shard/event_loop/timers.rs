@@ -5,7 +5,6 @@
 //! earliest deadline expires.
 
 use multibeam_proto::Time;
-use multibeam_proto::mutations::{self, Mutation};
 
 /// Length of a tick in microseconds; timers expire up to one tick late. A scan of a million connections takes
 /// 0.2 ms, so a scan in each tick costs about 1 % of a core.
@@ -83,9 +82,7 @@ impl Timers {
             let left = deadline.wrapping_sub(tick_now).cast_signed();
             if left <= 0 {
                 *deadline = NEVER;
-                if !mutations::on(Mutation::DeadlineScanMissesSlot) || slot != 1 {
-                    due.push(slot as u32);
-                }
+                due.push(slot as u32);
             } else {
                 soonest = Some(soonest.map_or(left, |soonest| soonest.min(left)));
             }

@@ -109,7 +109,6 @@ impl Exclusion {
         if links.is_empty()
             || !input.raft.voters.majority(|voter| input.is_alive(voter, now))
             || resignation.is_under_way(input, now)
-            || mutations::on(Mutation::BrokenLinksIgnored)
         {
             self.broken_since = None;
             return Vec::new();

@@ -8,7 +8,6 @@
 use super::resignation::Resignation;
 use super::{Action, ControllerInput};
 use crate::cluster::metadata::{Departure, MemberState};
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::limits::VOTERS_MAX;
 use multibeam_wire::link::{DiskId, Voters};
@@ -72,8 +71,7 @@ impl VoterChange {
             |disk| input.metadata.departed_with(disk).is_some_and(|gone| gone.reason == Departure::Excluded);
         let any_stops = voters.iter().any(|disk| is_stopping(input, *disk));
         let is_endangered = (any_stops || voters.iter().copied().any(is_excluded))
-            && !raft.voters.majority(|disk| stays(input, disk, now))
-            && !mutations::on(Mutation::VotesKept);
+            && !raft.voters.majority(|disk| stays(input, disk, now));
         self.endangered_since = is_endangered.then(|| self.endangered_since.unwrap_or(now));
         let may_shrink =
             any_stops && self.endangered_since.is_some_and(|since| now.since(since) >= SHRINK_AFTER);
@@ -190,7 +188,7 @@ pub(in crate::cluster) fn may_stop(input: &ControllerInput<'_>, voters: &Voters,
     let own = input.own.disk;
     let others_suffice = voters.before.is_empty() && voters.majority(|disk| stays(input, disk, now));
     let is_dispensable = !voters.contains(own) || (others_suffice && !is_gone(input, own));
-    (is_stopping(input, own) && is_dispensable) || mutations::on(Mutation::VotesKept)
+    is_stopping(input, own) && is_dispensable
 }
 
 pub(super) fn is_stopping(input: &ControllerInput<'_>, disk: DiskId) -> bool {
@@ -210,7 +208,7 @@ fn is_gone(input: &ControllerInput<'_>, disk: DiskId) -> bool {
         Some(member) => member.state == MemberState::Draining,
         None => metadata.departed_with(disk).is_some_and(|gone| gone.reason == Departure::Drained),
     };
-    metadata.is_lost(disk) || (is_drained && !mutations::on(Mutation::VotesKept))
+    metadata.is_lost(disk) || is_drained
 }
 
 /// How many of `voters` are in the zone of that disk's node.
