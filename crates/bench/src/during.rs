@@ -4,7 +4,7 @@
 //! and the right `monitor`.
 
 use crate::report::print;
-use crate::rolling::load::{Load, Served};
+use crate::sdk_load::{Load, Served, Topics};
 use clap::Args;
 use multibeam::Failure;
 use multibeam::admin_client::{Asking, Question};
@@ -119,7 +119,7 @@ pub(crate) fn during(args: &DuringArgs) -> Result<(), String> {
 }
 
 async fn measure(args: &DuringArgs) -> Result<Report, Failure> {
-    let load = timeout(CONNECTED_MAX, Load::start_at(&args.server, args.clients as usize)).await;
+    let load = timeout(CONNECTED_MAX, Load::start(&args.server, args.clients as usize, Topics::Own)).await;
     let load =
         load.map_err(|_| "the clients did not connect; check --server and MULTIBEAM_TOKEN".to_owned())??;
     sleep(STEADY).await;

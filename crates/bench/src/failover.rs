@@ -11,19 +11,16 @@
 //! The node that fails leads the partition of the load. It is the controller as well, or another node. Each client publishes
 //! and subscribes to the same topic, and a third of them is connected to each node.
 
-mod load;
 mod report;
 
 use crate::progress::Progress;
 use crate::report::print;
+use crate::sdk_load::{Load, Recovery, Served, Topics, connect, servers_of};
 use clap::{Args, ValueEnum};
-pub(crate) use load::fresh_seed;
-use load::{Load, Observed};
 use multibeam::Failure;
 use multibeam::admin_client::Question;
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{FEW_SHARDS, LINKS_BRIDGE, Layout, Nodes, begin};
-use multibeam_client::{Client, Config, TcpConnector};
 use multibeam_node::control::ClusterStatus;
 use multibeam_proto::PartitionId;
 use report::FailoverReport;
@@ -33,6 +30,9 @@ use std::time::Duration;
 
 /// The smallest cluster that keeps a majority without one node.
 const NODES: u16 = 3;
+
+/// Clients whose first server is the same node.
+const CLIENTS_EACH: usize = 2;
 
 /// Topics among which one is led by the node that fails.
 const TOPICS: usize = 24;
@@ -89,6 +89,15 @@ enum Victim {
     Controller,
 }
 
+/// Result of one run.
+#[derive(Debug)]
+struct Observed {
+    /// The slowest clients of the surviving nodes, and of the node that failed.
+    surviving: Recovery,
+    failed: Recovery,
+    served: Served,
+}
+
 /// Runs of one fault and victim.
 #[derive(Debug)]
 struct Measured {
@@ -138,8 +147,7 @@ async fn measure_all(
 
 /// Partition of each topic, as the status names it.
 async fn partitions(layout: &Layout) -> Result<BTreeMap<String, String>, Failure> {
-    let servers = layout.places.iter().map(|place| place.clients.to_string()).collect();
-    let client = Client::connect(Config { servers, ..Config::new("", fresh_seed()) }, TcpConnector);
+    let client = connect(servers_of(&layout.places));
     let mut partitions = BTreeMap::new();
     for topic in (0..TOPICS).map(|number| format!("failover.{number}")) {
         let published = client.publish(&topic, "").await.map_err(|error| format!("{topic}: {error}"))?;
@@ -218,24 +226,29 @@ async fn fail(
     index: usize,
     topic: &str,
 ) -> Result<Observed, Failure> {
-    let load = Load::start(layout, topic).await?;
+    let servers = servers_of(&layout.places);
+    let load = Load::start(&servers, servers.len() * CLIENTS_EACH, Topics::Shared(topic.to_owned())).await?;
     tokio::time::sleep(BEFORE).await;
     let bridges = [LINKS_BRIDGE, "clients"];
     let name = layout.places[index].name.as_str();
     let network = layout.network.as_ref().ok_or_else(|| "the nodes have no network".to_owned())?;
-    let failed = load.begin_fault(&layout.places[index]);
-    match fault {
-        Fault::Kill => nodes.kill(index),
-        Fault::Stop => nodes.send(index, Signal::STOP),
-        Fault::Cut => bridges.iter().try_for_each(|bridge| network.cut(name, bridge))?,
-    }
-    let observed = load.until_served(failed, STEP_TIMEOUT).await;
+    let fail = || {
+        match fault {
+            Fault::Kill => nodes.kill(index),
+            Fault::Stop => nodes.send(index, Signal::STOP),
+            Fault::Cut => bridges.iter().try_for_each(|bridge| network.cut(name, bridge))?,
+        }
+        Ok(())
+    };
+    let recovery = load.recovery_from(&servers[index], fail, STEP_TIMEOUT).await;
+    let served = load.finish().await;
     match fault {
         Fault::Kill => nodes.start_again(index)?,
         Fault::Stop => nodes.send(index, Signal::CONT),
         Fault::Cut => bridges.iter().try_for_each(|bridge| network.join(name, bridge))?,
     }
-    observed
+    let [surviving, failed] = recovery?;
+    Ok(Observed { surviving, failed, served })
 }
 
 impl Fault {

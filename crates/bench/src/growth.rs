@@ -7,7 +7,7 @@ use crate::cores::Cores;
 use crate::hosts::{measure, settled};
 use crate::progress::Progress;
 use crate::report::{Machine, print};
-use crate::rolling::load::{Load, Served};
+use crate::sdk_load::{Load, Served, Topics, servers_of};
 use clap::Args;
 use multibeam::Failure;
 use multibeam::load::{Stopwatch, reserve_descriptors};
@@ -80,7 +80,7 @@ async fn resize_all(
 ) -> Result<GrowthReport, Failure> {
     let progress = Progress::new();
     begin(layout, nodes, STEP_MAX).await?;
-    let load = Load::start(layout.initial(), args.clients as usize).await?;
+    let load = Load::start(&servers_of(layout.initial()), args.clients as usize, Topics::Own).await?;
     tokio::time::sleep(STEADY).await;
     let (mut running, mut steps) = (layout.initial().len(), Vec::new());
     for size in SIZES {

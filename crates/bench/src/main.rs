@@ -32,6 +32,7 @@ mod proxies;
 mod replication;
 mod report;
 mod rolling;
+mod sdk_load;
 mod statistics;
 mod storm;
 mod topics;

@@ -8,13 +8,14 @@
 //!
 //! With `--from`, the nodes run another build at first, and each restart updates one.
 
-pub(crate) mod load;
+mod history;
 mod report;
 
 use crate::progress::Progress;
 use crate::report::print;
+use crate::sdk_load::{Load, Topics, servers_of};
 use clap::Args;
-use load::{History, Load};
+use history::History;
 use multibeam::Failure;
 use multibeam::admin_client::Question;
 use multibeam::load::{Stopwatch, reserve_descriptors};
@@ -78,7 +79,7 @@ async fn restart_all(
     progress.say(&format!("storing {} MiB", args.history));
     let history = History::store(layout, args.history).await?;
     progress.say(&format!("connecting {} clients", args.clients));
-    let load = Load::start(&layout.places, args.clients as usize).await?;
+    let load = Load::start(&servers_of(&layout.places), args.clients as usize, Topics::Own).await?;
     tokio::time::sleep(STEADY).await;
     let program = std::env::current_exe().map_err(|error| format!("can't find this program: {error}"))?;
     let mut restarts = Vec::new();

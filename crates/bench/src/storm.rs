@@ -5,9 +5,9 @@
 
 use crate::cores::Cores;
 
-use crate::failover::fresh_seed;
 use crate::hosts::{measure, settled};
 use crate::report::{Machine, print};
+use crate::sdk_load::fresh_seed;
 use clap::Args;
 use multibeam::Failure;
 use multibeam::load::{Stopwatch, reserve_descriptors};

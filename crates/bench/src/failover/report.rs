@@ -1,7 +1,6 @@
 //! Report of `failover`, as a table and as one JSON document.
 
-use super::load::Observed;
-use super::{Fault, Measured, NODES, Victim};
+use super::{Fault, Measured, NODES, Observed, Victim};
 use crate::cores::Cores;
 use crate::report::{Machine, table};
 use crate::statistics::quantile;
@@ -71,9 +70,9 @@ impl CaseReport {
             surviving_delivery: spread(|run| run.surviving.delivery),
             failed_publish: spread(|run| run.failed.publish),
             failed_delivery: spread(|run| run.failed.delivery),
-            acknowledged: sum(|run| run.acknowledged),
-            lost: sum(|run| run.lost),
-            repeated: sum(|run| run.repeated),
+            acknowledged: sum(|run| run.served.acknowledged),
+            lost: sum(|run| run.served.lost),
+            repeated: sum(|run| run.served.repeated),
             limits_ms: [surviving, failed],
             is_met: false,
         };

@@ -2,7 +2,7 @@
 
 use super::STEP_MAX;
 use crate::BODY_BYTES;
-use crate::failover::fresh_seed;
+use crate::sdk_load::fresh_seed;
 use multibeam::load::{Latencies, Stopwatch, machine_ns};
 use multibeam_client::{Client, Config, Event, Message, Publish, Start, Subscription, TcpConnector};
 use multibeam_wire::limits::KEYS_MAX;

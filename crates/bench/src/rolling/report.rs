@@ -1,9 +1,10 @@
 //! Report of `rolling`, as text and as one JSON document.
 
 use super::RollingArgs;
-use super::load::{Read, Served};
+use super::history::Read;
 use crate::cores::Cores;
 use crate::report::Machine;
+use crate::sdk_load::Served;
 use serde::Serialize;
 use std::fmt::Write;
 use std::time::Duration;

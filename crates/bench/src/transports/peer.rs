@@ -1,6 +1,6 @@
 //! A client with a blocking socket, of any kind.
 
-use crate::failover::fresh_seed;
+use crate::sdk_load::fresh_seed;
 use multibeam_transport::client::{self, Client};
 use multibeam_wire::{
     Direction, Encoder, Features, Hello, Inbound, Payload, ProducerId, Publish, Seq, Start, Subscribe,
