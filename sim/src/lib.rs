@@ -3,7 +3,7 @@
 //! [`run::run_seed`] draws a [`plan::Plan`] from a seed and runs it. Each simulated host runs either
 //! `multibeam_node::run`, the same function as the binary, on [`platform::SimPlatform`], or real and hostile
 //! clients. Faults happen as planned. What clients observe goes into a [`history`], which the [`oracles`]
-//! check; [`log`] tells the run for people.
+//! check; [`log`] describes the run for people.
 //!
 //! Equal seeds give equal bytes: see [`trace`] and [`entropy`].
 

@@ -40,7 +40,7 @@ struct State {
     lines: Vec<Line>,
     /// The host whose tasks are running.
     host: Option<String>,
-    /// Names of hosts by the ids of their nodes, as far as events have told.
+    /// Names of hosts by the ids of their nodes, as far as they are known from events.
     hosts: BTreeMap<String, String>,
 }
 

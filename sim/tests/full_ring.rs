@@ -1,8 +1,8 @@
 //! P11 in a full ring: one client has 2,000 filters that match the same topic, and floods it. A neighbour on the same shard
 //! subscribes to a quiet topic with the same home shard.
 //!
-//! Each turn of an event loop takes a millisecond here and the ring is small, so the neighbour's simulated latency shows behind
-//! how many commands its messages wait.
+//! Each turn of an event loop takes a millisecond here and the ring is small, so the neighbour's simulated latency shows how many
+//! commands are ahead of its messages.
 
 use multibeam_client::{Client, Config, Event, Start, Subscription};
 use multibeam_sim::plan::Plan;

@@ -42,11 +42,11 @@ fn elements(mut xml: &str) -> Vec<Element<'_>> {
             let (name, mut rest) = inner.split_once(' ').unwrap_or((inner, ""));
             assert!(name.chars().all(char::is_alphanumeric), "{name:?}");
             let mut attributes = BTreeMap::new();
-            while let Some((attribute, behind)) = rest.split_once("=\"") {
-                let (value, behind) = behind.split_once('"').expect("a value ends");
+            while let Some((attribute, after)) = rest.split_once("=\"") {
+                let (value, after) = after.split_once('"').expect("a value ends");
                 unescaped(value);
                 assert_eq!(attributes.insert(attribute.trim(), value), None, "{attribute} twice");
-                rest = behind;
+                rest = after;
             }
             assert_eq!(rest, "", "attributes of {name}");
             all.push((name, attributes, String::new()));

@@ -4,7 +4,7 @@ use rustix::process::{Pid, setpriority_process};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Ticks a second in `/proc/PID/stat`; the same on every Linux that Rust runs on.
+/// Ticks per second in `/proc/PID/stat`; the same on every Linux that Rust runs on.
 const NS_PER_TICK: u64 = 10_000_000;
 
 /// A process is idle if it used no CPU time for this long.

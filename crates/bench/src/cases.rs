@@ -1,8 +1,8 @@
 //! Cases that servers take turns at: their targets, sizes and estimated duration.
 
-use crate::contest::{Contender, Effort, Quantity, Samples, prepare};
+use crate::baseline::Kind;
+use crate::comparison::{Contender, Effort, Quantity, Samples, prepare};
 use crate::cores::Cores;
-use crate::floor::Kind;
 use crate::processes::{Server, piped};
 use crate::progress::Progress;
 use crate::protocol::{Arrivals, ServerKind};
@@ -10,7 +10,7 @@ use crate::report::{CaseReport, Comparison};
 use multibeam::load::{Amount, Pattern, Stopwatch};
 use std::path::Path;
 
-pub(crate) const FLOOR: &str = "floor";
+pub(crate) const BASELINE: &str = "baseline";
 const OTHER: &str = "other build";
 const PEER: &str = "peer";
 const UNMONITORED: &str = "unmonitored";
@@ -23,7 +23,7 @@ const MONITORING_TARGET: f64 = 1.05;
 const MONITORING_OFF: [(&str, u64); 3] =
     [("trouble_after_ms", 0), ("sample_interval_ms", 0), ("delivery_history_entries_per_shard", 0)];
 
-/// Clients of a turn of `connect`. A node admits 10,000 at once, and as many a second.
+/// Clients of a turn of `connect`. A node admits 10,000 at once, and as many per second.
 const CONNECT_ROUNDS: usize = 1000;
 
 /// Rough CPU time of a send including the receiver's part, for estimates and the size of turns.
@@ -38,13 +38,13 @@ const ROUND_TRIP_NS: u64 = 70_000;
 /// Rounds of a turn of `pingpong`: enough for a median.
 const PING_PONG_ROUNDS: usize = 400;
 
-/// Rough number of connections opened in a second.
+/// Rough number of connections opened per second.
 const CONNECTS_PER_SECOND: f64 = 8_000.0;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Case {
     pattern: Pattern,
-    /// Highest ratio to the floor.
+    /// Highest ratio to the baseline.
     target: Option<f64>,
     arrivals: Arrivals,
 }
@@ -131,7 +131,7 @@ impl Case {
         }
     }
 
-    const fn floor(&self) -> Kind {
+    const fn baseline(&self) -> Kind {
         match self.pattern {
             Pattern::Fanout { .. } => Kind::Fanout,
             Pattern::Unicast { .. } => Kind::Unicast,
@@ -173,12 +173,12 @@ pub(crate) struct Setting<'a> {
     pub(crate) progress: &'a Progress,
     /// Shards of each node.
     pub(crate) shards: &'a [usize],
-    /// Servers that take the place of the floor: another build, another broker, and this build without monitoring.
+    /// Servers that take the place of the baseline: another build, another broker, and this build without monitoring.
     pub(crate) beside: Option<&'a Path>,
     pub(crate) peer: Option<&'a Path>,
     pub(crate) is_unmonitored: bool,
-    /// The floor runs although one of those three is given.
-    pub(crate) keeps_floor: bool,
+    /// The baseline runs although one of those three is given.
+    pub(crate) keeps_baseline: bool,
     /// What all runs have in common.
     pub(crate) amount: Amount,
     pub(crate) pairs: usize,
@@ -186,7 +186,7 @@ pub(crate) struct Setting<'a> {
     pub(crate) rounds: Option<usize>,
 }
 
-/// Name of a node with so many shards.
+/// Name of a node with this many shards.
 pub(crate) fn node_name(shards: usize) -> String {
     format!("{shards} shard{}", if shards == 1 { "" } else { "s" })
 }
@@ -208,7 +208,7 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
         samples.add_pair(&mut contenders, effort)?;
     }
     let of_nodes = setting.shards.iter().flat_map(|shards| comparisons(case, &samples, *shards));
-    let comparisons = of_nodes.chain(samples.compare(case.cpu(), FLOOR, PEER, None)).collect();
+    let comparisons = of_nodes.chain(samples.compare(case.cpu(), BASELINE, PEER, None)).collect();
     Ok(CaseReport {
         name: case.name(setting.amount),
         bench: case.bench(),
@@ -222,14 +222,14 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
     })
 }
 
-/// The node with so many shards, relative to each other server that ran.
+/// The node with this many shards, relative to each other server that ran.
 fn comparisons(case: &Case, samples: &Samples, shards: usize) -> Vec<Comparison> {
     let (of, one, is_ping_pong) = (node_name(shards), node_name(1), case.pattern == Pattern::PingPong);
     let cpu = case.cpu();
     let for_one = |target: Option<f64>| target.filter(|_| shards == 1);
-    let latency = is_ping_pong.then_some((Quantity::Latency, FLOOR, for_one(case.target)));
+    let latency = is_ping_pong.then_some((Quantity::Latency, BASELINE, for_one(case.target)));
     let others = [
-        (FLOOR, for_one(case.target)),
+        (BASELINE, for_one(case.target)),
         (OTHER, None),
         (PEER, for_one(Some(case.peer_target()))),
         (UNMONITORED, for_one(Some(MONITORING_TARGET))),
@@ -264,9 +264,12 @@ fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>, Stri
             ServerKind::Node,
         ));
     }
-    if setting.keeps_floor || servers.len() == setting.shards.len() {
-        let kind = case.floor();
-        servers.insert(1, (FLOOR.to_owned(), Server::floor(cores, kind, &[])?, ServerKind::Floor(kind)));
+    if setting.keeps_baseline || servers.len() == setting.shards.len() {
+        let kind = case.baseline();
+        servers.insert(
+            1,
+            (BASELINE.to_owned(), Server::baseline(cores, kind, &[])?, ServerKind::Baseline(kind)),
+        );
     }
     let contender = |(name, server, kind): (String, _, _)| {
         let mut contender = Contender::new(&name, server, kind, case.pattern, cores)?;

@@ -46,7 +46,7 @@ pub(super) struct DuringArgs {
     /// Clients, each with a topic of its own that it publishes and subscribes to.
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     clients: u32,
-    /// New connections in a second at one node, above which the run fails.
+    /// New connections per second at one node, above which the run fails.
     #[arg(long, value_name = "N")]
     accepts_max: u64,
     /// Prints one JSON document.
@@ -64,7 +64,7 @@ struct Report {
     served: Served,
     /// The longest time in which a client got no answer or no message.
     longest_wait_ms: u128,
-    /// For each node: new connections while the command ran, and the most in a second.
+    /// For each node: new connections while the command ran, and the most per second.
     accepts: Vec<u64>,
     accepts_peak: Vec<u64>,
     accepts_max: u64,
@@ -188,7 +188,7 @@ impl Report {
         let Self { clients, longest_wait_ms, accepts, accepts_peak, accepts_max, .. } = self;
         format!(
             "{clients} clients, each without service for at most {longest_wait_ms} ms\n{}\
-             new connections by node: {accepts:?}, at most {accepts_peak:?} in a second; {accepts_max} are allowed\n{}\n",
+             new connections by node: {accepts:?}, at most {accepts_peak:?} per second; {accepts_max} are allowed\n{}\n",
             self.served.text(),
             if self.is_met { "met" } else { "missed" }
         )

@@ -25,7 +25,7 @@ fn process_orders() -> Result<(), String> {
         serde_json::from_slice(&line).map_err(|error| format!("invalid setup: {error}"))?;
     let forwarder = match server {
         ServerKind::Node => None,
-        ServerKind::Floor(kind) => Some(crate::floor::forwarder(kind)),
+        ServerKind::Baseline(kind) => Some(crate::baseline::forwarder(kind)),
         ServerKind::Peer => Some(crate::peer::FORWARDER),
     };
     let mut load = LoadGenerator::new(plan, forwarder)?;

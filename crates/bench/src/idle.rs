@@ -2,12 +2,12 @@
 //!
 //! Memory is measured of a new node each time: after a few clients have connected and disconnected, with two sevenths of
 //! the clients, with all of them, and after all have disconnected. The bytes of a connection are the slope between the two
-//! numbers of clients. For heartbeats, a node and a floor have all their clients at the same time, since a node's clients
-//! can't pause while the floor is measured.
+//! numbers of clients. For heartbeats, a node and a baseline have all their clients at the same time, since a node's clients
+//! can't pause while the baseline is measured.
 
-use crate::cases::{FLOOR, Setting, node_name};
-use crate::contest::Contender;
-use crate::floor::Kind;
+use crate::baseline::Kind;
+use crate::cases::{BASELINE, Setting, node_name};
+use crate::comparison::Contender;
 use crate::processes::Server;
 use crate::protocol::{Order, Reply, ServerKind};
 use crate::report::{CaseReport, Comparison, Memory};
@@ -21,7 +21,7 @@ const BYTES_TARGET: f64 = 512.0;
 /// Memory after all clients have disconnected, relative to before.
 const LEFT_TARGET: f64 = 1.10;
 
-/// CPU time of heartbeats, relative to the floor.
+/// CPU time of heartbeats, relative to the baseline.
 const HEARTBEATS_TARGET: f64 = 1.3;
 
 /// Nodes measured for each number of shards.
@@ -137,7 +137,7 @@ fn compare_memory(name: &str, runs: &[Memory]) -> Vec<Comparison> {
     let median = |value: fn(&Memory) -> u64| Summary::of(runs.iter().map(|run| value(run) as f64));
     let slope = Summary::of(runs.iter().map(|run| run.slope_bytes));
     let slope = slope.map(|slope| Comparison {
-        what: "memory a connection".to_owned(),
+        what: "memory per connection".to_owned(),
         of: name.to_owned(),
         to: None,
         unit: "B".to_owned(),
@@ -163,9 +163,9 @@ fn compare_memory(name: &str, runs: &[Memory]) -> Vec<Comparison> {
     slope.into_iter().chain(left).collect()
 }
 
-/// CPU time for each heartbeat that clients sent, of a node and the floor in the same intervals.
+/// CPU time for each heartbeat that clients sent, of a node and the baseline in the same intervals.
 fn heartbeats(case: &IdleCase, shards: usize, setting: &Setting<'_>) -> Result<Option<Comparison>, String> {
-    let mut contenders = node_and_floor(shards, setting)?;
+    let mut contenders = node_and_baseline(shards, setting)?;
     for contender in &mut contenders {
         let name = contender.name.clone();
         let progress = |clients| setting.progress.connecting(&name, clients, case.clients);
@@ -174,29 +174,29 @@ fn heartbeats(case: &IdleCase, shards: usize, setting: &Setting<'_>) -> Result<O
     // After one interval, work that connecting caused is done.
     std::thread::sleep(Duration::from_millis(HEARTBEAT_INTERVAL_MS.into()));
     let interval = Duration::from_secs(case.seconds) / setting.pairs as u32;
-    let (mut node, mut floor) = (Vec::new(), Vec::new());
+    let (mut node, mut baseline) = (Vec::new(), Vec::new());
     let mut last = count(&mut contenders)?;
     for pair in 0..setting.pairs {
         setting.progress.pair(pair, setting.pairs);
         std::thread::sleep(interval);
         let now = count(&mut contenders)?;
-        for ((before, after), values) in last.iter().zip(&now).zip([&mut node, &mut floor]) {
+        for ((before, after), values) in last.iter().zip(&now).zip([&mut node, &mut baseline]) {
             values.push((after.cpu_ns - before.cpu_ns) as f64 / after.heartbeats.max(1) as f64);
         }
         last = now;
     }
     let target = (shards == 1).then_some(HEARTBEATS_TARGET);
-    Ok(Comparison::of_pairs("CPU a heartbeat", (&node_name(shards), &node), (FLOOR, &floor), target))
+    Ok(Comparison::of_pairs("CPU per heartbeat", (&node_name(shards), &node), (BASELINE, &baseline), target))
 }
 
-fn node_and_floor(shards: usize, setting: &Setting<'_>) -> Result<[Contender; 2], String> {
+fn node_and_baseline(shards: usize, setting: &Setting<'_>) -> Result<[Contender; 2], String> {
     let (cores, interval_ms) = (setting.cores, HEARTBEAT_INTERVAL_MS);
     let node = Server::node(cores, shards, &[("heartbeat_interval_ms", interval_ms.into())])?;
-    let floor =
-        Server::floor(cores, Kind::Heartbeat, &["--heartbeat-interval-ms", &interval_ms.to_string()])?;
+    let baseline =
+        Server::baseline(cores, Kind::Heartbeat, &["--heartbeat-interval-ms", &interval_ms.to_string()])?;
     Ok([
         Contender::new(&node_name(shards), node, ServerKind::Node, Pattern::Idle, cores)?,
-        Contender::new(FLOOR, floor, ServerKind::Floor(Kind::Heartbeat), Pattern::Idle, cores)?,
+        Contender::new(BASELINE, baseline, ServerKind::Baseline(Kind::Heartbeat), Pattern::Idle, cores)?,
     ])
 }
 
@@ -206,12 +206,12 @@ struct Count {
     heartbeats: u64,
 }
 
-fn count([node, floor]: &mut [Contender; 2]) -> Result<[Count; 2], String> {
+fn count([node, baseline]: &mut [Contender; 2]) -> Result<[Count; 2], String> {
     let count = |contender: &mut Contender| {
         let Reply::Counted(tally) = contender.order(Order::Count, |_| {})? else {
             return Err("the load generator sent an unexpected reply".to_owned());
         };
         Ok(Count { cpu_ns: contender.accounts().cpu_ns()?, heartbeats: tally.heartbeats_sent })
     };
-    Ok([count(node)?, count(floor)?])
+    Ok([count(node)?, count(baseline)?])
 }

@@ -1,23 +1,23 @@
-//! Benchmarks for developers: CPU time, memory and latency of nodes beside a *floor*, the bare system calls that any
+//! Benchmarks for developers: CPU time, memory and latency of nodes beside a *baseline*, the bare system calls that any
 //! server must make; how long clients are without service when a node fails; and replicated publishes beside NATS.
 //!
-//! This process starts nodes, floors and load generators as child processes, gives the generators orders and reads from
+//! This process starts nodes, baselines and load generators as child processes, gives the generators orders and reads from
 //! `/proc` what the servers used. While it measures, it sleeps.
 //!
 //! ```text
 //!        ┌─ orders ─► generate (many clients) ◄─────► serve
 //!   bench┤                                               take turns
-//!     ▲  └─ orders ─► generate (as many)      ◄─────► floor
+//!     ▲  └─ orders ─► generate (as many)      ◄─────► baseline
 //!     └───── CPU time and memory of the servers
 //! ```
 
 mod accounting;
+mod baseline;
 mod cases;
-mod contest;
+mod comparison;
 mod cores;
 mod during;
 mod failover;
-mod floor;
 mod generator;
 mod growth;
 mod hosts;
@@ -100,7 +100,7 @@ enum Bench {
 enum Child {
     /// The bare loop beside which nodes are measured.
     #[command(hide = true)]
-    Floor(floor::FloorArgs),
+    Baseline(baseline::BaselineArgs),
     /// The bare loop beside which TLS handshakes are measured.
     #[command(hide = true)]
     BareTls(transports::BareTlsArgs),
@@ -123,19 +123,19 @@ struct Options {
     /// Turns of each server in a pair. Four times as many halve the intervals.
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=200))]
     turns: u16,
-    /// Compares the CPU time with that of this other `multibeam` instead of the floor, such as an earlier build.
+    /// Compares the CPU time with that of this other `multibeam` instead of the baseline, such as an earlier build.
     #[arg(long, value_name = "FILE")]
     beside: Option<PathBuf>,
-    /// Compares it with that of this broker instead of the floor; crates/bench/peer/build makes one of uWebSockets.
+    /// Compares it with that of this broker instead of the baseline; crates/bench/peer/build makes one of uWebSockets.
     #[arg(long, value_name = "FILE")]
     peer: Option<PathBuf>,
-    /// Compares it with that of a node without tracking, stamps and sampling instead of the floor.
+    /// Compares it with that of a node without tracking, stamps and sampling instead of the baseline.
     #[arg(long)]
     unmonitored: bool,
-    /// Also runs the floor with --beside, --peer or --unmonitored.
+    /// Also runs the baseline with --beside, --peer or --unmonitored.
     #[arg(long)]
-    floor: bool,
-    /// Bodies are longer by 0 to so many bytes, in turn, so that consecutive messages differ in length.
+    baseline: bool,
+    /// Bodies are longer by 0 to this many bytes, in turn, so that consecutive messages differ in length.
     #[arg(long, value_name = "BYTES", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=64))]
     spread: u16,
     /// Clients set TCP_QUICKACK after each ACK frame, so that the load's processor handles TCP's acknowledgements, as with --peer.
@@ -222,7 +222,7 @@ fn bench(bench: Bench) -> Result<(), String> {
         Bench::Members(args) => members::members(&args),
         Bench::Replication(args) => replication::replication(&args),
         Bench::Proxies(args) => proxies::proxies(&args),
-        Bench::Child(Child::Floor(args)) => floor::floor(&args),
+        Bench::Child(Child::Baseline(args)) => baseline::baseline(&args),
         Bench::Transports(args) => transports::transports(&args),
         Bench::Child(Child::BareTls(args)) => transports::bare_tls(&args).map_err(|error| error.to_string()),
         Bench::Child(Child::Generate) => generator::generate(),
@@ -299,7 +299,7 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
         beside: options.beside.as_deref(),
         peer: options.peer.as_deref(),
         is_unmonitored: options.unmonitored,
-        keeps_floor: options.floor,
+        keeps_baseline: options.baseline,
         amount: Amount {
             spread_bytes: options.spread,
             has_quick_acks: options.quick_acks,

@@ -59,7 +59,7 @@ pub(super) struct MillionArgs {
     /// Nodes, if more than the limit of open files demands.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(4..=MEMBERS_MAX as i64))]
     nodes: u16,
-    /// Unicast messages a second.
+    /// Unicast messages per second.
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     rate: u32,
     /// Seconds for which the connections are held idle, and for which unicast messages are sent.
@@ -111,7 +111,7 @@ fn timing(patience: u32) -> String {
     times.map(|(key, time)| format!("{key}_ms = {}\n", (time * patience).as_millis())).concat()
 }
 
-/// Nodes that still hold so many clients, and the publishers, when one of them has failed.
+/// Nodes that still hold this many clients, and the publishers, when one of them has failed.
 fn cluster_size(connections: usize) -> Result<usize, String> {
     let mut config = NodeConfig { shards: 1, ..NodeConfig::with_data_dir(".".into()) };
     config.cluster.listen = Some(LISTEN_DEFAULT);

@@ -1,10 +1,10 @@
-//! Child processes of a benchmark: nodes and floors on one processor, load generators on the other.
+//! Child processes of a benchmark: nodes and baselines on one processor, load generators on the other.
 //!
 //! A process ends when its handle is dropped. The data directory of a node is deleted with it.
 
 use crate::accounting::Accounts;
+use crate::baseline::Kind;
 use crate::cores::{Cores, Side};
-use crate::floor::Kind;
 use crate::protocol::{Order, Reply, Setup};
 use clap::ValueEnum;
 use multibeam::admin_client::{Asking, Question};
@@ -34,7 +34,7 @@ pub(crate) fn piped(program: &Path) -> Command {
     command
 }
 
-/// A node or a floor.
+/// A node or a baseline.
 pub(crate) struct Server {
     child: Child,
     address: SocketAddr,
@@ -44,7 +44,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts a node with so many shards and these settings of `[limits]`.
+    /// Starts a node with this many shards and these settings of `[limits]`.
     ///
     /// # Errors
     /// The node ends before it accepts clients.
@@ -80,14 +80,14 @@ impl Server {
         Self::start(cores, command, Some(data_dir))
     }
 
-    /// Starts a floor.
+    /// Starts a baseline.
     ///
     /// # Errors
-    /// The floor ends before it accepts clients.
-    pub(crate) fn floor(cores: &Cores, kind: Kind, options: &[&str]) -> Result<Self, String> {
+    /// The baseline ends before it accepts clients.
+    pub(crate) fn baseline(cores: &Cores, kind: Kind, options: &[&str]) -> Result<Self, String> {
         let kind = kind.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
         let mut command = this_program()?;
-        command.args(["floor", "--kind", &kind]).args(options);
+        command.args(["baseline", "--kind", &kind]).args(options);
         Self::start(cores, command, None)
     }
 
@@ -96,7 +96,7 @@ impl Server {
         Self::start(cores, piped(program), None)
     }
 
-    /// Starts the floor for TLS handshakes.
+    /// Starts the baseline for TLS handshakes.
     pub(crate) fn bare_tls(cores: &Cores, certificate: &Path, key: &Path) -> Result<Self, String> {
         let mut command = this_program()?;
         command.arg("bare-tls").args([certificate, key]);

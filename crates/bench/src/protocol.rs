@@ -1,6 +1,6 @@
 //! Orders to load generators and their replies: one JSON document a line, over standard input and output.
 
-use crate::floor::Kind;
+use crate::baseline::Kind;
 use multibeam::load::{Amount, Latencies, OPENING_MAX, Plan, RunReport, Tally};
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ pub(crate) struct Setup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ServerKind {
     Node,
-    Floor(Kind),
+    Baseline(Kind),
     /// See [`crate::peer`].
     Peer,
 }
@@ -22,7 +22,7 @@ pub(crate) enum ServerKind {
 /// Each order gets one [`Reply`] other than progress.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
-    /// Connect clients until there are so many subscribers, all subscribed.
+    /// Connect clients until there are this many subscribers, all subscribed.
     Connect { subscribers: usize },
     /// Publish, and wait for all deliveries.
     Run(Amount),
@@ -32,7 +32,7 @@ pub(crate) enum Order {
     Count,
     /// Disconnect all clients.
     Disconnect,
-    /// Connect so many clients, then disconnect them.
+    /// Connect this many clients, then disconnect them.
     ConnectAndLeave { clients: usize, arrivals: Arrivals },
 }
 
@@ -51,7 +51,7 @@ impl Arrivals {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// So many clients are connected, or so many messages published.
+    /// This many clients are connected, or this many messages published.
     Progress(u64),
     Connected,
     Ran(RunReport),

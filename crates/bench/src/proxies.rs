@@ -8,7 +8,7 @@
 //! ```
 
 use crate::accounting::Accounts;
-use crate::contest::{Contender, Effort, FANOUT_TOPIC, Quantity, Samples, prepare};
+use crate::comparison::{Contender, Effort, FANOUT_TOPIC, Quantity, Samples, prepare};
 use crate::cores::Cores;
 use crate::processes::Server;
 use crate::progress::Progress;
@@ -137,7 +137,7 @@ fn unicast(
     progress: &Progress,
 ) -> Result<CaseReport, String> {
     let pattern = Pattern::Unicast { users: SUBSCRIBERS, outstanding: UNICAST_OUTSTANDING };
-    let node = |behind: usize| cluster.addresses[(leader + behind) % NODES];
+    let node = |distance: usize| cluster.addresses[(leader + distance) % NODES];
     let mut addresses = vec![node(1); pattern.publishers()];
     addresses.resize(pattern.clients(SUBSCRIBERS), node(2));
     let single =
@@ -161,7 +161,7 @@ fn broadcast(
     progress: &Progress,
 ) -> Result<CaseReport, String> {
     let pattern = |subscribers| Pattern::Fanout { subscribers, outstanding: FANOUT_OUTSTANDING };
-    let addresses = (0..NODES).map(|behind| cluster.addresses[(leader + behind) % NODES]).collect();
+    let addresses = (0..NODES).map(|distance| cluster.addresses[(leader + distance) % NODES]).collect();
     let single = Contender::new(
         SINGLE,
         Server::node(cores, cluster.shards, &[])?,

@@ -14,7 +14,7 @@ mod report;
 
 use crate::BODY_BYTES;
 use crate::accounting::{Accounts, cpu_ns_of};
-use crate::contest::turn_of;
+use crate::comparison::turn_of;
 use crate::cores::Cores;
 use crate::progress::Progress;
 use crate::report::print;
@@ -53,7 +53,7 @@ pub(super) struct ReplicationArgs {
     /// Publishes of a turn.
     #[arg(long, value_name = "N", default_value_t = 30_000, value_parser = clap::value_parser!(u32).range(3..=10_000_000))]
     publishes: u32,
-    /// Publishes a second while latency is measured.
+    /// Publishes per second while latency is measured.
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(3..=100_000))]
     rate: u32,
     /// Shards of each node. All nodes run on one processor.

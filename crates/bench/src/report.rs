@@ -185,8 +185,8 @@ fn contender_rows(contenders: &[ContenderReport]) -> Vec<Vec<String>> {
     }
     let head = [
         "",
-        "CPU a delivery",
-        "CPU a send",
+        "CPU per delivery",
+        "CPU per send",
         "deliveries a send",
         "deliveries/s",
         "delivered",
@@ -231,7 +231,7 @@ fn shared_rows(contenders: &[ContenderReport]) -> Vec<Vec<String>> {
     };
     let rows: Vec<_> = contenders.iter().filter_map(row).collect();
     let head =
-        ["between shards, a publish", "commands", "batches", "cache lines"].map(str::to_owned).to_vec();
+        ["between shards, per publish", "commands", "batches", "cache lines"].map(str::to_owned).to_vec();
     if rows.is_empty() { rows } else { [vec![head], rows].concat() }
 }
 

@@ -33,7 +33,7 @@ pub(super) struct StormArgs {
     /// Clients that lose their node.
     #[arg(long, value_name = "N", default_value_t = 15_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     clients: u32,
-    /// Clients that each node admits in a second.
+    /// Clients that each node admits per second.
     #[arg(long, value_name = "N", default_value_t = 2000, value_parser = clap::value_parser!(u32).range(2..=1_000_000))]
     rate: u32,
     /// First of the ports of the nodes.
@@ -141,7 +141,7 @@ async fn kill_one(args: &StormArgs, layout: &Layout, nodes: &mut Nodes<'_>) -> R
     })
 }
 
-/// Waits until each client has been welcomed so many times.
+/// Waits until each client has been welcomed this many times.
 async fn all_connected<T>(clients: &[(Client, T)], times: u64) -> Result<(), String> {
     let watch = Stopwatch::start();
     for (client, _) in clients {

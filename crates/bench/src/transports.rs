@@ -57,7 +57,7 @@ struct TransportsReport {
     memory: Vec<Memory>,
 }
 
-/// Work done in a second of CPU time, relative to that of the baseline.
+/// Work done per second of CPU time, relative to that of the baseline.
 #[derive(Debug, Serialize)]
 struct Rate {
     what: String,

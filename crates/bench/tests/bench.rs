@@ -64,35 +64,36 @@ fn all_counted(case: &Value, publishes: u64, deliveries: u64) {
 }
 
 #[test]
-fn fanout_measures_nodes_and_floor() {
+fn fanout_measures_nodes_and_baseline() {
     let case =
         case(&["fanout", "--subscribers", "20", "--outstanding", "3", "--rounds", "5", "--shards", "1", "2"]);
-    assert_eq!(names(&case), ["1 shard", "floor", "2 shards"]);
-    let what = "CPU a delivery";
+    assert_eq!(names(&case), ["1 shard", "baseline", "2 shards"]);
+    let what = "CPU per delivery";
     assert_eq!(
         comparisons(&case),
-        [(what, "1 shard", "floor"), (what, "2 shards", "floor"), (what, "2 shards", "1 shard")]
+        [(what, "1 shard", "baseline"), (what, "2 shards", "baseline"), (what, "2 shards", "1 shard")]
     );
     all_counted(&case, TURNS * 5 * 3, TURNS * 5 * 3 * 20);
 }
 
 #[test]
-fn floor_runs_on_request_and_the_report_names_the_options_of_the_load() {
+fn baseline_runs_on_request_and_the_report_names_the_options_of_the_load() {
     let sizes = ["fanout", "--subscribers", "20", "--outstanding", "3", "--rounds", "5"];
-    let case = case(&[&sizes[..], &["--unmonitored", "--floor", "--spread", "7", "--quick-acks"]].concat());
-    assert_eq!(names(&case), ["1 shard", "floor", "unmonitored"]);
+    let case =
+        case(&[&sizes[..], &["--unmonitored", "--baseline", "--spread", "7", "--quick-acks"]].concat());
+    assert_eq!(names(&case), ["1 shard", "baseline", "unmonitored"]);
     assert_eq!(case["name"], "fanout: 20 subscribers, 3 outstanding, bodies up to 7 B longer, TCP_QUICKACK");
     all_counted(&case, TURNS * 5 * 3, TURNS * 5 * 3 * 20);
 }
 
 /// 300 outstanding messages need two publishers.
 #[test]
-fn unicast_measures_node_and_floor() {
+fn unicast_measures_node_and_baseline() {
     let case =
         case(&["unicast", "--subscribers", "20", "--outstanding", "300", "--rounds", "4", "--shards", "2"]);
-    assert_eq!(names(&case), ["2 shards", "floor"]);
+    assert_eq!(names(&case), ["2 shards", "baseline"]);
     all_counted(&case, TURNS * 4 * 300, TURNS * 4 * 300);
-    assert_eq!(comparisons(&case), [("CPU a delivery", "2 shards", "floor")]);
+    assert_eq!(comparisons(&case), [("CPU per delivery", "2 shards", "baseline")]);
 }
 
 #[test]
@@ -106,14 +107,14 @@ fn commands_between_shards_are_counted() {
 }
 
 #[test]
-fn connect_compares_with_floor_or_with_a_node_without_monitoring() {
+fn connect_compares_with_baseline_or_with_a_node_without_monitoring() {
     for (flags, other) in [
-        (&[][..], "floor"),
-        (&["--outstanding", "1", "--reset"], "floor"),
+        (&[][..], "baseline"),
+        (&["--outstanding", "1", "--reset"], "baseline"),
         (&["--unmonitored"], "unmonitored"),
     ] {
         let case = case(&[&["connect", "--rounds", "20"], flags].concat());
-        assert_eq!(comparisons(&case), [("CPU a connection", "1 shard", other)]);
+        assert_eq!(comparisons(&case), [("CPU per connection", "1 shard", other)]);
         assert!(case["comparisons"][0]["to_value"].as_f64().unwrap() > 0.0, "{case}");
     }
 }
@@ -156,7 +157,7 @@ fn pingpong_measures_round_trips() {
         assert!(0 < p50 && p50 <= p99 && p99 <= p999, "{it}");
         assert_eq!(it["latency"]["count"], TURNS * 20);
     }
-    assert_eq!(comparisons(&case)[0], ("round trip, p50", "1 shard", "floor"));
+    assert_eq!(comparisons(&case)[0], ("round trip, p50", "1 shard", "baseline"));
 }
 
 #[test]
@@ -169,7 +170,7 @@ fn idle_measures_memory_and_heartbeats() {
         assert!(it["rest_bytes"].as_u64().unwrap() > 0 && it["left_bytes"].as_u64().unwrap() > 0, "{it}");
     }
     let what: Vec<&str> = comparisons(&case).iter().map(|(what, _, _)| *what).collect();
-    assert_eq!(what, ["memory a connection", "memory after clients left", "CPU a heartbeat"]);
+    assert_eq!(what, ["memory per connection", "memory after clients left", "CPU per heartbeat"]);
     assert!(case["comparisons"][2]["of_value"].as_f64().unwrap() > 0.0);
 }
 
@@ -261,7 +262,8 @@ fn output_without_json_is_a_table() {
         bench(&["fanout", "--subscribers", "5", "--outstanding", "2", "--rounds", "3", "--pairs", "1"]);
     assert!(status.success());
     let text = String::from_utf8(stdout).unwrap();
-    for part in ["fanout: 5 subscribers, 2 outstanding", "CPU a delivery", "interval", "1 shard: ", "floor: "]
+    for part in
+        ["fanout: 5 subscribers, 2 outstanding", "CPU per delivery", "interval", "1 shard: ", "baseline: "]
     {
         assert!(text.contains(part), "{part:?} is not in {text}");
     }

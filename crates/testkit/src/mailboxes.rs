@@ -1,7 +1,7 @@
 //! Model of the mailboxes between the threads of a node.
 //!
 //! A thread may be preempted between claiming slots of a ring and publishing them. It may resume at any later
-//! call of another thread. As in the real ring, claimed and unpublished slots hide everything behind them.
+//! call of another thread. As in the real ring, claimed and unpublished slots hide everything after them.
 
 use crate::chooser::{Chooser, Fault};
 use multibeam_proto::{Command, ConnectionId};

@@ -108,7 +108,7 @@ fn cursor_of_earlier_generation_causes_gap() {
 fn cursor_of_evicted_topic_causes_uncertain_gap() {
     let mut node = node(8);
     let mut publisher = node.client();
-    // All in one partition, which remembers only the last forgotten position.
+    // All in one partition, which remembers only the last evicted position.
     for (number, topic) in (1..).zip(["alarm.a", "alarm.b", "alarm.c", "alarm.d", "alarm.e"]) {
         fill(&mut node, &mut publisher, topic, number, 1);
     }
@@ -157,7 +157,7 @@ fn eviction_makes_gap_certain_for_followers() {
     // Four topics, and the log for the system messages.
     let config = ShardConfig { classes: classes_keeping(2), topics_max: 5, ..ShardConfig::default() };
     let mut node = Node::with_idle_shards(1, config, LoopLimits::default(), Caps::default());
-    // All in one partition, which remembers only the last forgotten position.
+    // All in one partition, which remembers only the last evicted position.
     let names = (0..).map(|n| format!("t{n}"));
     let classes = ClassSet::default();
     let mut here = names.filter(|name| classes.partition_of(name).home(2).0 == 0);
@@ -190,7 +190,7 @@ fn eviction_makes_gap_certain_for_followers() {
         let state = followed.unwrap();
         (state.start.0, state.uncertain_to.0)
     };
-    assert_eq!(state_after(&mut node, &mut publisher, 6, 2), (2, 2), "the second topic was forgotten last");
+    assert_eq!(state_after(&mut node, &mut publisher, 6, 2), (2, 2), "the second topic was evicted last");
     assert_eq!(state_after(&mut node, &mut publisher, 8, 2), (7, 2));
 }
 

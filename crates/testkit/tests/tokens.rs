@@ -190,7 +190,7 @@ fn revocation_ends_all_sessions_of_its_subject_and_refuses_its_earlier_tokens() 
 }
 
 /// Tokens of an attacker that the node has checked before it welcomes a client of another address.
-fn waits_behind_storm(node: &mut Node) -> (u64, Vec<Peer>) {
+fn waits_during_storm(node: &mut Node) -> (u64, Vec<Peer>) {
     let mut bytes = Vec::new();
     hello_with(&sign(&claims("42"))).encode(Seq(0), Seq(0), 64, &mut bytes);
     let mut peers: Vec<Peer> = (0..1000).map(|_| node.connect_from([192, 0, 2, 1].into())).collect();
@@ -206,15 +206,15 @@ fn waits_behind_storm(node: &mut Node) -> (u64, Vec<Peer>) {
 
 #[test]
 fn storm_of_one_address_does_not_delay_new_clients_of_others() {
-    assert!(waits_behind_storm(&mut node()).0 < 50);
+    assert!(waits_during_storm(&mut node()).0 < 50);
     activate(Some(Mutation::HandshakesNotShared));
-    assert_eq!(waits_behind_storm(&mut node()).0, 1001, "the mutation has no effect");
+    assert_eq!(waits_during_storm(&mut node()).0, 1001, "the mutation has no effect");
 }
 
 #[test]
 fn address_with_the_most_waiting_connections_is_refused_at_the_limit() {
     let mut node = node_with(LoopLimits { handshakes_max: 100, ..LoopLimits::default() });
-    let (_, mut peers) = waits_behind_storm(&mut node);
+    let (_, mut peers) = waits_during_storm(&mut node);
     let byes: Vec<Option<u16>> = peers.iter_mut().map(|peer| peer.bye(&mut node)).collect();
     let welcomed = byes.iter().filter(|bye| bye.is_none()).count();
     assert!((100..150).contains(&welcomed), "{welcomed}");

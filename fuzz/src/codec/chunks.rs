@@ -129,8 +129,8 @@ fn chunks<'a>(stream: &'a [u8], chunk_lens: &'a [u8]) -> impl Iterator<Item = &'
     let mut lens = chunk_lens.iter().map(|len| usize::from(*len).max(1)).cycle();
     std::iter::from_fn(move || {
         let len = lens.next().unwrap_or(usize::MAX).min(rest.len());
-        let (chunk, behind) = rest.split_at(len);
-        rest = behind;
+        let (chunk, after) = rest.split_at(len);
+        rest = after;
         (!chunk.is_empty()).then_some(chunk)
     })
 }
@@ -143,9 +143,9 @@ fn parked(mut reader: impl Reader, stream: &[u8], chunk_lens: &[u8]) -> Outcome 
         while !chunk.is_empty() {
             let is_parked = !park.is_empty();
             let input = if is_parked {
-                let (more, behind) = chunk.split_at(chunk.len().min(needed - park.len()));
+                let (more, after) = chunk.split_at(chunk.len().min(needed - park.len()));
                 park.extend_from_slice(more);
-                chunk = behind;
+                chunk = after;
                 park.as_slice()
             } else {
                 chunk

@@ -49,7 +49,7 @@ pub struct Oracles {
     states: Vec<NodeState>,
     /// Newest metadata seen on any node.
     newest: Option<Arc<ClusterMetadata>>,
-    /// Digest of the metadata of each epoch, with the first node that had it. The flag tells the stranger's
+    /// Digest of the metadata of each epoch, with the first node that had it. The flag marks the stranger's
     /// cluster apart.
     metadata: BTreeMap<(bool, u64), (u64, usize)>,
     /// Members that a voter has fenced, by node and epoch of joining, and whether a fault explains it.

@@ -15,7 +15,7 @@ const RARE_SEEDS_MIN: u64 = 100;
 /// Part of the deliveries by nodes without a replica, in percent. With fewer, a sweep tests proxies too little.
 const PROXIED_MIN: u64 = 30;
 
-/// Without a terminal, a line of progress is printed after so many seeds: about one a minute.
+/// Without a terminal, a line of progress is printed after this many seeds: about one a minute.
 const PROGRESS_SEEDS: u64 = 100;
 
 /// Calls `work` for all items, `jobs` at a time, and passes each result to `each` on the calling thread.

@@ -112,7 +112,7 @@ impl<'a> Checker<'a> {
     ) -> Result<(), String> {
         match self.last.entry(subscription).or_default().insert(partition, position) {
             Some(last) if last >= position => Err(format!(
-                "subscription {subscription} got {what} {position} of partition {partition} behind {last}"
+                "subscription {subscription} got {what} {position} of partition {partition} after {last}"
             )),
             Some(_) | None => Ok(()),
         }
@@ -182,7 +182,7 @@ impl<'a> Checker<'a> {
                 && !(self.unknown.contains(publish) && before.generation < position.generation)
             {
                 return Err(format!(
-                    "{publish:?} is stored at {position}, behind number {number} at {before}"
+                    "{publish:?} is stored at {position}, after number {number} at {before}"
                 ));
             }
         }

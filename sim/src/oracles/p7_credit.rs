@@ -54,8 +54,8 @@ impl Ledger {
         }
         let bytes = HEADER_BYTES + frame.payload.len() as u64;
         let allows = |grants: &Grant| {
-            let behind = |seq: u32| grants.acked.wrapping_sub(seq).cast_signed() < 0;
-            let flight = self.messages.iter().filter(|(seq, _)| behind(*seq));
+            let is_unacknowledged = |seq: u32| grants.acked.wrapping_sub(seq).cast_signed() < 0;
+            let flight = self.messages.iter().filter(|(seq, _)| is_unacknowledged(*seq));
             let before: u64 = flight.map(|(_, bytes)| bytes).sum();
             if before == 0 { grants.window_bytes > 0 } else { before + bytes <= grants.window_bytes }
         };

@@ -176,7 +176,7 @@ impl axum::serve::Listener for SimLinkListener {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolver {
     Healthy,
-    /// It answers after so many milliseconds.
+    /// It answers after this many milliseconds.
     Slow(u64),
     Dead,
     /// It answers one name with the address of another host.

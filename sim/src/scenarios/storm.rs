@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Admissions of each node in a second.
+/// Admissions of each node per second.
 pub(super) const RATE: u32 = 20;
 
 const CLIENTS: u64 = 420;

@@ -30,9 +30,9 @@ pub(super) trait Protocol {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Load {
-    /// Each publisher keeps so many publishes unanswered.
+    /// Each publisher keeps this many publishes unanswered.
     Outstanding(u64),
-    /// All publishers together send so many a second.
+    /// All publishers together send this many per second.
     Rate(u32),
 }
 
@@ -80,7 +80,7 @@ impl Publishers {
         Ok(publishers)
     }
 
-    /// Sends so many publishes, and waits until all are acknowledged.
+    /// Sends this many publishes, and waits until all are acknowledged.
     pub(super) fn run(&mut self, publishes: u64, load: Load) -> Result<Published, String> {
         let mut latencies = Latencies::default();
         let (start_ns, mut sent) = (self.now_ns(), 0);

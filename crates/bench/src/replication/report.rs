@@ -41,7 +41,7 @@ pub(super) struct ReplicationReport {
     body_bytes: usize,
     /// Unanswered publishes of each of the three publishers.
     outstanding: u16,
-    /// Publishes a second at which latency was measured.
+    /// Publishes per second at which latency was measured.
     rate: u32,
     clusters: Vec<ClusterReport>,
     comparisons: Vec<Comparison>,
@@ -74,7 +74,7 @@ impl ReplicationReport {
                     Some(target),
                 ));
             };
-            compare("CPU a publish", Sample::cpu_ns_per_publish, CPU_TARGET);
+            compare("CPU per publish", Sample::cpu_ns_per_publish, CPU_TARGET);
             compare("latency, p99", Sample::p99_ns, 1.0);
         }
         Self {
@@ -89,7 +89,7 @@ impl ReplicationReport {
     }
 
     pub(super) fn text(&self) -> String {
-        let head = ["", "CPU a publish", "publishes/s", "p50", "p99", "p99.9", "max"];
+        let head = ["", "CPU per publish", "publishes/s", "p50", "p99", "p99.9", "max"];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
         rows.extend(self.clusters.iter().map(ClusterReport::row));
         let tables = [table(&rows), table(&comparison_rows(&self.comparisons))];

@@ -1,4 +1,4 @@
-//! The floor for handshakes: rustls on blocking sockets, one connection after the other, with one ticket each.
+//! The baseline for handshakes: rustls on blocking sockets, one connection after the other, with one ticket each.
 //! Like a node, it closes a connection after the client.
 
 use clap::Args;

@@ -1,4 +1,4 @@
-//! Handshake of a floor: WELCOME and SUBSCRIBED, before anything is measured.
+//! Handshake of a baseline: WELCOME and SUBSCRIBED, before anything is measured.
 
 use super::frames::{ACK, WINDOW, channel};
 use multibeam::load::PUBLISHER_AGENT;
@@ -89,7 +89,7 @@ impl Handshake {
                 | Payload::Ping
                 | Payload::Token(_)
                 | Payload::Authorized(_) => {
-                    return Err(io::Error::other("a floor accepts only HELLO and SUBSCRIBE"));
+                    return Err(io::Error::other("a baseline accepts only HELLO and SUBSCRIBE"));
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Floor: the bare loop beside which a node is measured, in a process of its own.
+//! Baseline: the bare loop beside which a node is measured, in a process of its own.
 //!
 //! It answers the handshake, so that clients do the same as with a node. After that it only receives and forwards bytes,
 //! with edge-triggered epoll. Nothing is decoded, stored, numbered, counted or timed.
@@ -50,7 +50,7 @@ pub(crate) enum Kind {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct FloorArgs {
+pub(crate) struct BaselineArgs {
     /// What the loop does.
     #[arg(long, value_enum)]
     kind: Kind,
@@ -63,9 +63,9 @@ pub(crate) struct FloorArgs {
 ///
 /// # Errors
 /// A system call fails, or a socket does not take all bytes at once.
-pub(crate) fn floor(args: &FloorArgs) -> Result<(), String> {
-    let failed = |error: io::Error| format!("the floor failed: {error}");
-    Floor::start(args).and_then(|mut floor| floor.run()).map_err(failed)
+pub(crate) fn baseline(args: &BaselineArgs) -> Result<(), String> {
+    let failed = |error: io::Error| format!("the baseline failed: {error}");
+    Baseline::start(args).and_then(|mut baseline| baseline.run()).map_err(failed)
 }
 
 enum Peer {
@@ -74,7 +74,7 @@ enum Peer {
     Subscriber,
 }
 
-struct Floor {
+struct Baseline {
     kind: Kind,
     heartbeat_interval_ms: u32,
     epoll: OwnedFd,
@@ -87,10 +87,10 @@ struct Floor {
     scratch: Vec<u8>,
 }
 
-impl Floor {
+impl Baseline {
     /// Listens on a free port, with the options of a node, and prints it.
-    fn start(args: &FloorArgs) -> io::Result<Self> {
-        let FloorArgs { kind, heartbeat_interval_ms } = *args;
+    fn start(args: &BaselineArgs) -> io::Result<Self> {
+        let BaselineArgs { kind, heartbeat_interval_ms } = *args;
         let (address, mut listeners) = listen_shards(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1)?;
         let listener = listeners.remove(0);
         defer_accept(&listener)?;

@@ -1,4 +1,4 @@
-//! Contest: servers take turns at the same load. A *pair* has some turns of each, whose sum is one sample.
+//! Comparison: servers take turns at the same load. A *pair* has some turns of each, whose sum is one sample.
 //!
 //! A contender is a server with its own clients. All are connected at the same time, and while one works the others
 //! sleep. The order changes from turn to turn, so that changes of the machine's speed affect all alike.
@@ -21,7 +21,7 @@ const WARM_UP_SHARE: usize = 8;
 /// Draws the users that messages go to; the same for all contenders.
 const SEED: u64 = 0x4D42;
 
-/// Contenders take turns at connecting so many clients, so that their sockets are in the same kind of the kernel's memory.
+/// Contenders take turns at connecting this many clients, so that their sockets are in the same kind of the kernel's memory.
 const CONNECT_STEP: usize = 10;
 
 /// Messages that the class of `user.{id}.msg` retains for each topic.
@@ -102,7 +102,7 @@ impl Contender {
         })
     }
 
-    /// The only process, a node or a floor.
+    /// The only process, a node or a baseline.
     pub(crate) fn accounts(&self) -> &Accounts {
         &self.servers[0]
     }
@@ -218,8 +218,8 @@ pub(crate) enum Quantity {
 impl Quantity {
     const fn label(self) -> &'static str {
         match self {
-            Self::CpuPerDelivery => "CPU a delivery",
-            Self::CpuPerConnection => "CPU a connection",
+            Self::CpuPerDelivery => "CPU per delivery",
+            Self::CpuPerConnection => "CPU per connection",
             Self::Latency => "round trip, p50",
         }
     }

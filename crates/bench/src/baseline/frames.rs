@@ -1,11 +1,11 @@
-//! Frames of a floor, as a node would send them, and what publishers send it.
+//! Frames of a baseline, as a node would send them, and what publishers send it.
 
 use super::Kind;
 use super::relay::Record;
 use multibeam::load::{Forwarder, Message};
 use multibeam_wire::{ChannelId, Delivery, Encoder, Offset, Payload, Position, Seq};
 
-/// What each frame of a floor acknowledges: the SUBSCRIBE.
+/// What each frame of a baseline acknowledges: the SUBSCRIBE.
 pub(super) const ACK: Seq = Seq(1);
 pub(super) const WINDOW: u16 = 64;
 
@@ -14,7 +14,7 @@ pub(super) const fn channel(topic: u64) -> ChannelId {
     ChannelId(topic as u32 + 1)
 }
 
-/// What publishers send to a floor of this kind: frames that are ready to be delivered, after the number of the receiver.
+/// What publishers send to a baseline of this kind: frames that are ready to be delivered, after the number of the receiver.
 pub(crate) fn forwarder(kind: Kind) -> Forwarder {
     let encode = match kind {
         Kind::Fanout => |message: &Message<'_>, _: &str, out: &mut Vec<u8>| {
