@@ -17,6 +17,7 @@ pub mod counter;
 pub mod doorbell;
 #[path = "../../crates/rings/src/mailbox.rs"]
 pub mod mailbox;
+pub mod model;
 pub mod models;
 #[path = "../../crates/rings/src/mpsc.rs"]
 pub mod mpsc;

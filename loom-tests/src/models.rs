@@ -1,43 +1,12 @@
-//! List of all models, and the function that explores them.
+//! List of all models.
 
 mod mailboxes;
 mod rings;
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use loom::sync::{Condvar, Mutex};
 
 use crate::doorbell::Wake;
-
-#[derive(Debug, Clone, Copy)]
-pub struct Model {
-    /// Used in the table of mutations.
-    pub name: &'static str,
-    /// Limit for the preemptions that loom explores; `None` explores all. A small limit hides bugs, so each
-    /// is the largest with which the model ends within seconds.
-    pub preemptions_max: Option<usize>,
-    /// Called for each execution that loom explores.
-    pub body: fn(),
-}
-
-impl Model {
-    /// Explores the model and returns the number of executions.
-    ///
-    /// # Panics
-    /// If an execution fails, deadlocks, or races.
-    #[must_use]
-    pub fn check(self) -> usize {
-        static EXECUTIONS: AtomicUsize = AtomicUsize::new(0);
-        let before = EXECUTIONS.load(Ordering::Relaxed);
-        let mut builder = loom::model::Builder::new();
-        builder.preemption_bound = self.preemptions_max;
-        builder.check(move || {
-            EXECUTIONS.fetch_add(1, Ordering::Relaxed);
-            (self.body)();
-        });
-        EXECUTIONS.load(Ordering::Relaxed) - before
-    }
-}
+use crate::model::Model;
 
 pub const MODELS: &[Model] = &[
     Model { name: "ring_wrap", preemptions_max: None, body: rings::wrap },

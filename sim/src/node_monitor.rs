@@ -124,12 +124,6 @@ impl NodeMonitor {
         }
         std::mem::take(failures)
     }
-
-    /// Failures since the last call, without a check of time-outs.
-    #[must_use]
-    pub fn take_failures(&mut self) -> Vec<Failure> {
-        std::mem::take(&mut self.failures)
-    }
 }
 
 fn failure(oracle: &str, number: u64, detail: &str, now_us: u64) -> Failure {

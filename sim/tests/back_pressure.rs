@@ -1,19 +1,14 @@
 //! Back-pressure works in the simulation: the bytes that a client without reads can absorb are limited by the
 //! simulated buffers.
 
-use multibeam_client::{Client, Config};
+use crate::single_node::{add_node, client};
 use multibeam_sim::plan::Plan;
-use multibeam_sim::platform::SimPlatform;
-use multibeam_sim::random::Random;
-use multibeam_sim::workload::connector::{ConnectionFaults, MonitorConfig, SimConnector, Streams};
 use multibeam_sim::world::World;
 use multibeam_testkit::raw_client::{RawClient, hello, subscribe};
 use multibeam_wire::{Hello, Payload, Start, SystemStart};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::Semaphore;
 use turmoil::net::TcpStream;
 
 const TOPIC: &str = "flood";
@@ -62,35 +57,13 @@ fn swallowed(plan: Plan) -> u64 {
     let network = &world.plan.network;
     builder.tcp_capacity(network.tcp_capacity).max_message_latency(Duration::from_millis(2));
     let mut sim = builder.build();
-    let node = Rc::clone(&world);
-    sim.host("node", move || {
-        let world = Rc::clone(&node);
-        async move {
-            let config = world.plan.node.config();
-            multibeam_node::run(SimPlatform::new(&world, 0), config, |_, _| {}).await?;
-            Ok(())
-        }
-    });
+    add_node(&mut sim, &world, world.plan.node.config());
     let probe = Rc::clone(&world);
     sim.client("probe", async move {
         tokio::time::sleep(Duration::from_millis(100)).await;
         let _dead = dead_reader().await?;
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let permits = Arc::new(Semaphore::new(1));
-        let random = Random::new(1, "probe");
-        let watch =
-            MonitorConfig { monitor: probe.monitor.clone(), name: "probe".to_owned(), handshake_ms: 5_000 };
-        let (kill, streams) = (ConnectionFaults::default(), Streams::default());
-        let connector = SimConnector::new(
-            &probe.plan,
-            multibeam_sim::plan::TransportKind::Plain,
-            kill,
-            streams,
-            watch,
-            permits,
-            random,
-        );
-        let client = Client::connect(Config::new("node", 1), connector);
+        let client = client(&probe, 1);
         for _ in 0..MESSAGES {
             client.publish(TOPIC, vec![b'x'; BODY_BYTES]).await?;
         }

@@ -4,19 +4,16 @@
 //! Each turn of an event loop takes a millisecond here and the ring is small, so the neighbour's simulated latency shows how many
 //! commands are ahead of its messages.
 
-use multibeam_client::{Client, Config, Event, Start, Subscription};
+use crate::single_node::{add_node, client};
+use multibeam_client::{Client, Event, Start, Subscription};
 use multibeam_sim::plan::Plan;
-use multibeam_sim::platform::SimPlatform;
 use multibeam_sim::random::Random;
-use multibeam_sim::workload::connector::{ConnectionFaults, MonitorConfig, SimConnector, Streams};
 use multibeam_sim::world::World;
 use multibeam_testkit::core::Stat;
 use multibeam_testkit::core::mutations::{self, Mutation};
 use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 const FILTERS: usize = 2_000;
@@ -53,20 +50,8 @@ async fn connect(world: &World, shard: u16, random: &mut Random) -> Client {
         node.stats.borrow()[usize::from(shard)][Stat::Connections as usize]
     };
     loop {
-        let (before, seed) = (accepted(), random.number());
-        let watch =
-            MonitorConfig { monitor: world.monitor.clone(), name: seed.to_string(), handshake_ms: 5_000 };
-        let (faults, streams, permits) = (ConnectionFaults::default(), Streams::default(), Semaphore::new(1));
-        let connector = SimConnector::new(
-            &world.plan,
-            multibeam_sim::plan::TransportKind::Plain,
-            faults,
-            streams,
-            watch,
-            Arc::new(permits),
-            Random::new(seed, "client"),
-        );
-        let client = Client::connect(Config::new("node", seed), connector);
+        let before = accepted();
+        let client = client(world, random.number());
         sleep(Duration::from_millis(100)).await;
         if accepted() > before {
             return client;
@@ -118,16 +103,9 @@ fn latency(attacker_is_first: bool, mutation: Option<Mutation>) -> Duration {
     let mut builder = turmoil::Builder::new();
     builder.rng_seed(1).simulation_duration(Duration::from_secs(60));
     let mut sim = builder.tcp_capacity(4096).max_message_latency(Duration::from_millis(1)).build();
-    let shared = Rc::clone(&world);
-    sim.host("node", move || {
-        let world = Rc::clone(&shared);
-        async move {
-            let mut config = world.plan.node.config();
-            config.shard.subscriptions_max = 2 * FILTERS;
-            multibeam_node::run(SimPlatform::new(&world, 0), config, |_, _| {}).await?;
-            Ok(())
-        }
-    });
+    let mut config = world.plan.node.config();
+    config.shard.subscriptions_max = 2 * FILTERS;
+    add_node(&mut sim, &world, config);
     let (shared, result) = (Rc::clone(&world), Rc::clone(&latency));
     sim.client("clients", async move {
         result.set(attack(&shared, attacker_is_first).await);

@@ -7,5 +7,6 @@ mod conformance;
 mod full_ring;
 mod log;
 mod meta;
+mod single_node;
 mod sweep;
 mod timeline;

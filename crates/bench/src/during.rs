@@ -106,8 +106,7 @@ impl Accepts {
 
 pub(crate) fn during(args: &DuringArgs) -> Result<(), String> {
     reserve_descriptors(args.clients as usize)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
+    let runtime = crate::runtime()?;
     let report = LocalSet::new().block_on(&runtime, measure(args));
     let report = report.map_err(|(Failure::Failed(error) | Failure::Usage(error))| error)?;
     print(&report, args.json, &report.text())?;

@@ -15,14 +15,13 @@ mod report;
 
 use crate::progress::Progress;
 use crate::report::print;
-use crate::sdk_load::{Load, Recovery, Served, Topics, connect, servers_of};
+use crate::sdk_load::{Load, Recovery, Served, Topics, connect, partition_of, servers_of};
 use clap::{Args, ValueEnum};
 use multibeam::Failure;
 use multibeam::admin_client::Question;
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{FEW_SHARDS, LINKS_BRIDGE, Layout, Nodes, begin};
 use multibeam_node::control::ClusterStatus;
-use multibeam_proto::PartitionId;
 use report::FailoverReport;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
@@ -150,10 +149,8 @@ async fn partitions(layout: &Layout) -> Result<BTreeMap<String, String>, Failure
     let client = connect(servers_of(&layout.places));
     let mut partitions = BTreeMap::new();
     for topic in (0..TOPICS).map(|number| format!("failover.{number}")) {
-        let published = client.publish(&topic, "").await.map_err(|error| format!("{topic}: {error}"))?;
-        let receipt = published.receipts.first().ok_or_else(|| "a publish has no receipt".to_owned())?;
-        let id = PartitionId::from_number(receipt.partition);
-        partitions.insert(topic, format!("{}/{}", id.class.0, id.index));
+        let partition = partition_of(&client, &topic).await?;
+        partitions.insert(topic, partition);
     }
     client.close().await;
     Ok(partitions)

@@ -20,8 +20,7 @@ pub(crate) fn measure<T: Send>(
     measure: impl AsyncFnOnce(&mut Nodes<'_>) -> Result<T, Failure> + Send,
 ) -> Result<T, String> {
     let measured = layout.on_clients(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
+        let runtime = crate::runtime()?;
         tokio::task::LocalSet::new().block_on(&runtime, run(layout, measure))
     });
     layout.tidy();

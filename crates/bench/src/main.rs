@@ -196,6 +196,12 @@ enum Job {
     Idle(IdleCase),
 }
 
+/// A runtime on the calling thread.
+fn runtime() -> Result<tokio::runtime::Runtime, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| format!("can't start: {error}"))
+}
+
 fn main() -> ExitCode {
     // Nodes are child processes of this program.
     if std::env::args().nth(1).is_some_and(|command| command == "serve") {

@@ -129,9 +129,8 @@ impl Server {
     /// Metrics of shards, summed over all of them; 0 for those that the server does not have.
     pub(crate) fn metrics<const N: usize>(&self, names: [&str; N]) -> Result<[u64; N], String> {
         let Some(admin) = self.admin else { return Ok([0; N]) };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let ask = async { Asking::open(admin).await?.ask(&Question::Look("/metrics")).await?.good(admin) };
-        let text = runtime.map_err(|error| format!("can't start: {error}"))?.block_on(ask)?;
+        let text = crate::runtime()?.block_on(ask)?;
         let of_shard = |line: &str, name: &str| {
             line.strip_prefix(name)?.strip_prefix('{')?.rsplit(' ').next()?.parse::<u64>().ok()
         };

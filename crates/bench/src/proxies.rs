@@ -15,6 +15,7 @@ use crate::progress::Progress;
 use crate::protocol::ServerKind;
 use crate::report::print;
 use crate::report::{CaseReport, Machine, Report};
+use crate::sdk_load::partition_of;
 use crate::{BODY_BYTES, FANOUT_OUTSTANDING, SUBSCRIBERS, UNICAST_OUTSTANDING};
 use clap::Args;
 use multibeam::Failure;
@@ -23,7 +24,7 @@ use multibeam::load::{Pattern, Stopwatch, reserve_descriptors};
 use multibeam::local_cluster::{BASE_PORTS, Layout, Nodes, Place, begin};
 use multibeam_client::{Client, Config, TcpConnector};
 use multibeam_node::control::ClusterStatus;
-use multibeam_proto::{Class, PartitionId, built_in};
+use multibeam_proto::{Class, built_in};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -70,8 +71,7 @@ pub(crate) fn proxies(args: &ProxiesArgs) -> Result<(), String> {
     reserve_descriptors((NODES + 1) * (SUBSCRIBERS + 1))?;
     let (cores, progress) = (Cores::choose(), Progress::new());
     let layout = Layout::prepare(NODES as u16, args.shards.into(), args.base_port, None)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
+    let runtime = crate::runtime()?;
     let mut nodes = cores.on_server(|| Nodes::start(&layout, false))?;
     let started = runtime.block_on(start(&layout, &mut nodes));
     let cases = started.and_then(|()| {
@@ -115,13 +115,10 @@ async fn start(layout: &Layout, nodes: &mut Nodes<'_>) -> Result<(), String> {
 async fn leader(layout: &Layout, topic: &str) -> Result<usize, String> {
     let place = &layout.places[0];
     let client = Client::connect(Config::new(place.clients.to_string(), 1), TcpConnector);
-    let published = client.publish(topic, "").await.map_err(|error| format!("{topic}: {error}"))?;
+    let id = partition_of(&client, topic).await?;
     client.close().await;
-    let receipt = published.receipts.first().ok_or("a publish has no receipt")?;
     let status = Asking::open(place.admin).await?.ask(&Question::Look("/cluster")).await?;
     let status: ClusterStatus = status.json(place.admin)?;
-    let id = PartitionId::from_number(receipt.partition);
-    let id = format!("{}/{}", id.class.0, id.index);
     let record = status.records.iter().find(|record| record.partition == id);
     let clients = status.members.iter().find(|member| record.is_some_and(|it| it.leader == member.node));
     let is_leader = |place: &Place| clients.is_some_and(|member| member.clients == place.clients.to_string());

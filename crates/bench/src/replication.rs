@@ -93,8 +93,7 @@ impl Contender {
 pub(crate) fn replication(args: &ReplicationArgs) -> Result<(), String> {
     let cores = Cores::choose();
     let layout = Layout::prepare(NODES, args.shards.into(), args.base_port, None)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
+    let runtime = crate::runtime()?;
     let report = runtime.block_on(run(args, &layout, cores));
     layout.tidy();
     let report = report.map_err(|(Failure::Usage(error) | Failure::Failed(error))| error)?;

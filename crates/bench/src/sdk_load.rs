@@ -4,7 +4,7 @@
 use multibeam::Failure;
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::Place;
-use multibeam_client::{Client, Config, Event, Start, Subscription, TcpConnector, TokenSource};
+use multibeam_client::{Client, Config, Event, PartitionId, Start, Subscription, TcpConnector, TokenSource};
 use serde::Serialize;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -154,6 +154,13 @@ pub(crate) fn fresh_seed() -> u64 {
 pub(crate) fn connect(servers: Vec<String>) -> Client {
     let token = multibeam::token::from_environment().map(TokenSource::fixed);
     Client::connect(Config { servers, token, ..Config::new("", fresh_seed()) }, TcpConnector)
+}
+
+/// Publishes an empty message, and returns its partition as the status of a cluster names it.
+pub(crate) async fn partition_of(client: &Client, topic: &str) -> Result<String, String> {
+    let published = client.publish(topic, "").await.map_err(|error| format!("{topic}: {error}"))?;
+    let receipt = published.receipts.first().ok_or("a publish has no receipt")?;
+    Ok(PartitionId(receipt.partition).to_string())
 }
 
 pub(crate) async fn subscribe(client: &Client, topic: &str, start: Start) -> Result<Subscription, Failure> {

@@ -7,12 +7,12 @@ use crate::cores::Cores;
 
 use crate::hosts::{measure, settled};
 use crate::report::{Machine, print};
-use crate::sdk_load::fresh_seed;
+use crate::sdk_load::{fresh_seed, partition_of};
 use clap::Args;
 use multibeam::Failure;
 use multibeam::load::{Stopwatch, reserve_descriptors};
 use multibeam::local_cluster::{BASE_PORTS, FEW_SHARDS, Layout, Nodes, begin};
-use multibeam_client::{Client, Config, Connector, Event, PartitionId, Start, State, TcpConnector};
+use multibeam_client::{Client, Config, Connector, Event, Start, State, TcpConnector};
 use multibeam_node::control::ClusterStatus;
 use serde::Serialize;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
@@ -168,12 +168,8 @@ async fn staying_client(
     let victim = status.members.iter().find(|member| member.clients == victim).map(|member| &member.node);
     let client = Client::connect(Config::new(server, fresh_seed()), TcpConnector);
     for topic in (0..100).map(|number| format!("stay.{number}-{}", fresh_seed())) {
-        let published = client.publish(&*topic, "").await.map_err(|error| error.to_string())?;
-        let partition = published.receipts.first().map(|receipt| PartitionId(receipt.partition).to_string());
-        if status
-            .records
-            .iter()
-            .any(|record| Some(&record.partition) == partition.as_ref() && Some(&record.leader) != victim)
+        let partition = partition_of(&client, &topic).await?;
+        if status.records.iter().any(|record| record.partition == partition && Some(&record.leader) != victim)
         {
             return Ok((server.to_owned(), topic));
         }
@@ -183,7 +179,6 @@ async fn staying_client(
 
 /// Round trips from the time at which each message was due, until `stopped` ends.
 fn ping(clients: [(String, String); 2], stopped: &mpsc::Receiver<()>) -> Result<Vec<Duration>, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let one = async |(server, topic): (String, String)| {
         let client = Client::connect(Config::new(server, fresh_seed()), TcpConnector);
         let mut subscription = client.subscribe(&topic, Start::New).map_err(|error| error.to_string())?;
@@ -208,8 +203,7 @@ fn ping(clients: [(String, String); 2], stopped: &mpsc::Receiver<()>) -> Result<
         Ok(round_trips)
     };
     let [first, second] = clients;
-    let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
-    runtime
+    crate::runtime()?
         .block_on(async { tokio::try_join!(one(first), one(second)) })
         .map(|(first, second)| [first, second].concat())
 }

@@ -53,8 +53,7 @@ pub(crate) fn topics(args: &TopicsArgs) -> Result<(), String> {
     progress.case("topics", goals.last().map_or(0.0, |most| f64::from(*most) / 300_000.0));
     // Loading eBPF takes memory some time after the start.
     let server = Server::node(&cores, 1, &[&LIMITS[..], &[("trouble_after_ms", 0)]].concat())?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
+    let runtime = crate::runtime()?;
     let client = runtime
         .block_on(async { Client::connect(Config::new(server.address().to_string(), 1), TcpConnector) });
     let read = || Ok::<_, String>((server.accounts().resident_bytes()?, server.accounts().cpu_ns()?));

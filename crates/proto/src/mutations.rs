@@ -17,12 +17,6 @@ macro_rules! mutations {
                 match self { $(Self::$name => $label,)* }
             }
 
-            /// Description for reports.
-            #[must_use]
-            pub const fn sentence(self) -> &'static str {
-                match self { $(Self::$name => concat!($($doc),*).trim_ascii(),)* }
-            }
-
             #[must_use]
             pub fn by_name(name: &str) -> Option<Self> {
                 Self::ALL.iter().copied().find(|mutation| mutation.name() == name)

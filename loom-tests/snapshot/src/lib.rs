@@ -10,6 +10,8 @@
 #[cfg(not(crossbeam_loom))]
 compile_error!("needs RUSTFLAGS=\"--cfg crossbeam_loom\"; run `just loom-snapshot`");
 
+#[path = "../../src/model.rs"]
+pub mod model;
 pub mod models;
 #[path = "../../../crates/rings/src/snapshot.rs"]
 pub mod snapshot;

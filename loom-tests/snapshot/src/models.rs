@@ -1,4 +1,4 @@
-//! Models of the snapshot cell, and the function that explores them.
+//! Models of the snapshot cell.
 //!
 //! Each has one reader and one or two publications. A second reader would only exercise `crossbeam-epoch`,
 //! and is more than loom can explore. A value is dropped two epochs after it was replaced, so the models must
@@ -10,38 +10,8 @@ use loom::cell::UnsafeCell;
 use loom::sync::Arc;
 use loom::thread;
 
+use crate::model::Model;
 use crate::snapshot::{Reader, cell};
-
-#[derive(Debug, Clone, Copy)]
-pub struct Model {
-    /// Used in the table of mutations.
-    pub name: &'static str,
-    /// Limit for the preemptions that loom explores; `None` explores all. A small limit hides bugs, so each
-    /// is the largest with which the model ends within seconds.
-    pub preemptions_max: Option<usize>,
-    /// Called for each execution that loom explores.
-    pub body: fn(),
-}
-
-impl Model {
-    /// Explores the model and returns the number of executions.
-    ///
-    /// # Panics
-    /// If an execution fails, deadlocks, or races.
-    #[must_use]
-    pub fn check(self) -> usize {
-        static EXECUTIONS: AtomicUsize = AtomicUsize::new(0);
-        let before = EXECUTIONS.load(Ordering::Relaxed);
-        let mut builder = loom::model::Builder::new();
-        builder.preemption_bound = self.preemptions_max;
-        builder.max_branches = 100_000;
-        builder.check(move || {
-            EXECUTIONS.fetch_add(1, Ordering::Relaxed);
-            (self.body)();
-        });
-        EXECUTIONS.load(Ordering::Relaxed) - before
-    }
-}
 
 pub const MODELS: &[Model] = &[
     Model { name: "freed", preemptions_max: Some(2), body: freed_in_time },

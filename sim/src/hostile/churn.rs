@@ -39,7 +39,7 @@ pub(super) async fn act(raw: &mut Raw, random: &mut Random) {
         // The other half closes without BYE.
         let bye = raw.frame(&Payload::bye(multibeam_wire::CloseCode::Normal), WIDE);
         raw.send(&bye).await;
-        raw.listen(Duration::from_secs(2), |_| {}).await;
+        raw.listen(Duration::from_secs(2)).await;
     }
 }
 
@@ -47,6 +47,6 @@ pub(super) async fn act(raw: &mut Raw, random: &mut Random) {
 async fn pause(raw: &mut Raw, bytes: &mut Vec<u8>, random: &mut Random) -> bool {
     let sent = raw.send(bytes).await;
     bytes.clear();
-    let over = raw.listen(Duration::from_millis(random.range(0..=30)), |_| {}).await;
+    let over = raw.listen(Duration::from_millis(random.range(0..=30))).await;
     sent && !over
 }

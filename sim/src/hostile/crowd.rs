@@ -66,7 +66,7 @@ async fn publish(world: &Rc<World>, node: usize, random: &mut Random, count: u64
         bytes.extend(raw.frame(&Payload::Publish(publish), WIDE));
     }
     raw.send(&bytes).await;
-    raw.listen(Duration::from_millis(if count > 2 { 1_500 } else { 50 }), |_| {}).await;
+    raw.listen(Duration::from_millis(if count > 2 { 1_500 } else { 50 })).await;
 }
 
 /// Claims to be the next incarnation of another node.

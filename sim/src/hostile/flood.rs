@@ -21,7 +21,7 @@ pub(super) async fn frames(raw: &mut Raw, random: &mut Random) {
     // With an even id the client gets compact headers: two bytes a frame.
     let hello = raw.hello(2 * random.range(1..=1_000_000), WIDE);
     raw.send(&hello).await;
-    if raw.listen(Duration::from_millis(300), |_| {}).await {
+    if raw.listen(Duration::from_millis(300)).await {
         return;
     }
     let count = random.range(1_000..=4_000);
@@ -30,7 +30,7 @@ pub(super) async fn frames(raw: &mut Raw, random: &mut Random) {
         if random.chance(50) { (Payload::Heartbeat, count) } else { (Payload::Ping, count / 8) };
     let bytes: Vec<u8> = (0..count).flat_map(|_| raw.frame(&payload, WIDE)).collect();
     raw.send(&bytes).await;
-    raw.listen(PATIENCE, |_| {}).await;
+    raw.listen(PATIENCE).await;
 }
 
 /// Subscribes to many filters, and publishes messages that all of them match.
@@ -46,5 +46,5 @@ pub(super) async fn filters(raw: &mut Raw, random: &mut Random) {
         bytes.extend(raw.frame(&Payload::Publish(Publish::new(number, "flood.a.b", b"x")), WIDE));
     }
     raw.send(&bytes).await;
-    raw.listen(PATIENCE, |_| {}).await;
+    raw.listen(PATIENCE).await;
 }

@@ -1,6 +1,6 @@
 //! Behaviour of each kind of hostile client.
 
-use super::raw::{Raw, Received};
+use super::raw::Raw;
 use super::{churn, flood, silent, window};
 use crate::plan::HostileKind;
 use crate::random::Random;
@@ -49,7 +49,7 @@ pub(super) async fn act(raw: &mut Raw, kind: HostileKind, random: &mut Random) {
 async fn garbage(raw: &mut Raw, bytes: &[u8]) {
     raw.sent_invalid = true;
     raw.send(bytes).await;
-    raw.listen(END_MAX, |_| {}).await;
+    raw.listen(END_MAX).await;
 }
 
 /// Sends the start of a connection with TLS or WebSocket, cut short or followed by garbage. The answer is not made of
@@ -126,8 +126,8 @@ async fn half_close(raw: &mut Raw, random: &mut Random) {
     bytes.extend(publish(raw, random, b"from one who leaves"));
     let sent = raw.send(&bytes).await;
     raw.shutdown().await;
-    let mut refused = false;
-    raw.listen(END_MAX, |got| refused |= *got == Received::Refused(Seq(1))).await;
+    raw.listen(END_MAX).await;
+    let refused = raw.refused.contains(&Seq(1));
     raw.end.unanswered = sent && !refused && raw.client.acked != raw.client.sent && raw.end.byes.is_empty();
 }
 
@@ -153,5 +153,5 @@ async fn never_reads(raw: &mut Raw, random: &mut Random) {
         raw.send(&[0; 3_000]).await;
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    raw.listen(END_MAX, |_| {}).await;
+    raw.listen(END_MAX).await;
 }

@@ -21,20 +21,13 @@ const WRITE_MAX: Duration = Duration::from_secs(3);
 
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 
-/// Summary of a received frame.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Received {
-    Delivery { seq: Seq, payload_bytes: u32 },
-    Other,
-    Refused(Seq),
-    Bye,
-}
-
 pub(super) struct Raw {
     pub(super) world: Rc<World>,
     stream: TransportStream<TcpStream>,
     connection: MonitoredConnection,
     pub(super) client: RawClient,
+    /// Requests that got an ERROR.
+    pub(super) refused: Vec<Seq>,
     /// Topics by subscription, for messages whose body is their topic.
     pub(super) topics: BTreeMap<SubscriptionId, &'static str>,
     /// Channels announced by the node.
@@ -65,6 +58,7 @@ impl Raw {
             connection: world.monitor.open(format!("hostile {label}"), None),
             client: RawClient::new(0),
             channels: BTreeMap::new(),
+            refused: Vec::new(),
             topics: BTreeMap::new(),
             sent_invalid: false,
             end: HostileEnd { label, ..HostileEnd::default() },
@@ -117,8 +111,8 @@ impl Raw {
         let _ = self.stream.shutdown().await;
     }
 
-    /// Reads for `span` and calls `on` for each frame. Returns whether the connection has ended.
-    pub(super) async fn listen(&mut self, span: Duration, mut on: impl FnMut(&Received)) -> bool {
+    /// Reads for `span`. Returns whether the connection has ended.
+    pub(super) async fn listen(&mut self, span: Duration) -> bool {
         let deadline = Instant::now() + span;
         let mut buffer = [0; 512];
         while !self.end.closed {
@@ -134,14 +128,14 @@ impl Raw {
                     if !self.sent_invalid {
                         self.connection.client_received(&buffer[..count]);
                     }
-                    self.take(&buffer[..count], &mut on);
+                    self.take(&buffer[..count]);
                 }
             }
         }
         true
     }
 
-    fn take(&mut self, bytes: &[u8], on: &mut impl FnMut(&Received)) {
+    fn take(&mut self, bytes: &[u8]) {
         if !self.end.byes.is_empty() {
             self.broken("bytes after BYE".to_owned());
         }
@@ -155,7 +149,7 @@ impl Raw {
                 Err(error) => return self.broken(error),
             };
             self.end.frames += 1;
-            let (ack_seq, summary) = (frame.header.ack_seq, reduce(&frame));
+            let ack_seq = frame.header.ack_seq;
             if !self.sent_invalid && ack_seq.distance(sent) < 0 {
                 return self.broken(format!("{ack_seq:?} acknowledged, {sent:?} sent"));
             }
@@ -166,41 +160,16 @@ impl Raw {
                 self.end.byes.push(code);
             } else if let Payload::Subscribed(told) = frame.payload {
                 self.channels.extend(told.parts.iter().map(|part| (part.channel, told.subscription)));
+            } else if let Payload::Error(refusal) = frame.payload {
+                self.refused.push(refusal.ref_seq);
             } else if matches!(frame.payload, Payload::Delivery(_)) {
                 self.world.hostile_deliveries.update(|count| count + 1);
             }
-            on(&summary);
         }
     }
 
     fn broken(&mut self, what: String) {
         self.end.broken.get_or_insert(what);
-    }
-}
-
-fn reduce(frame: &Frame<'_>) -> Received {
-    match frame.payload {
-        Payload::Delivery(_) => {
-            Received::Delivery { seq: frame.header.seq, payload_bytes: u32::from(frame.header.len) }
-        }
-        Payload::Error(refusal) => Received::Refused(refusal.ref_seq),
-        Payload::Bye(_) | Payload::Reject(_) => Received::Bye,
-        Payload::Welcome(_)
-        | Payload::Subscribed(_)
-        | Payload::Gap(_)
-        | Payload::Heartbeat
-        | Payload::Ack
-        | Payload::WindowUpdate
-        | Payload::Publish(_)
-        | Payload::Hello(_)
-        | Payload::Subscribe(_)
-        | Payload::GoAway(_)
-        | Payload::Results(_)
-        | Payload::Receipts(_)
-        | Payload::Ping
-        | Payload::Token(_)
-        | Payload::Authorized(_)
-        | Payload::Unsubscribe(_) => Received::Other,
     }
 }
 

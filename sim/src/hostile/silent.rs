@@ -16,7 +16,7 @@ pub(super) async fn mute(raw: &mut Raw, random: &mut Random) {
     let mut bytes = raw.hello(random.number(), WIDE);
     bytes.extend(raw.subscribe(random.length(0..=9), WIDE));
     raw.send(&bytes).await;
-    raw.listen(PATIENCE, |_| {}).await;
+    raw.listen(PATIENCE).await;
 }
 
 /// Sends heartbeats and never acknowledges.
@@ -27,7 +27,7 @@ pub(super) async fn never_acks(raw: &mut Raw, random: &mut Random) {
     bytes.extend(raw.subscribe(random.length(0..=9), WIDE));
     raw.send(&bytes).await;
     for _ in 0..80 {
-        if raw.listen(Duration::from_millis(100), |_| {}).await {
+        if raw.listen(Duration::from_millis(100)).await {
             return;
         }
         let beat = raw.frame(&Payload::Heartbeat, WIDE);

@@ -3,7 +3,7 @@
 //! The client sends one request after the other, and an answer shows that the node still serves it. So a fault can only
 //! delay a verdict.
 
-use super::raw::{Raw, Received};
+use super::raw::Raw;
 use crate::plan::tokens::{PRIVATE, token, wall_ms};
 use crate::random::Random;
 use multibeam_token::Revocation;
@@ -85,10 +85,11 @@ pub(super) async fn act(raw: &mut Raw, node: usize, random: &mut Random) {
 /// Sends a request, and returns whether it was refused; `None` without an answer.
 async fn ask(raw: &mut Raw, request: &Payload<'_>) -> Option<bool> {
     let bytes = raw.frame(request, WINDOW);
-    let (seq, mut is_refused) = (raw.client.sent, false);
+    let seq = raw.client.sent;
     raw.send(&bytes).await;
     for _ in 0..ANSWER_STEPS {
-        let has_ended = raw.listen(STEP, |received| is_refused |= *received == Received::Refused(seq)).await;
+        let has_ended = raw.listen(STEP).await;
+        let is_refused = raw.refused.contains(&seq);
         if has_ended || !raw.end.byes.is_empty() {
             return None;
         }

@@ -14,7 +14,7 @@ pub(super) async fn tiny(raw: &mut Raw, random: &mut Random) {
     raw.send(&bytes).await;
     let mut window = 0;
     for round in 0..random.range(8..=20) {
-        if raw.listen(Duration::from_millis(100), |_| {}).await {
+        if raw.listen(Duration::from_millis(100)).await {
             return;
         }
         if round >= 3 {
@@ -33,7 +33,7 @@ pub(super) async fn zero(raw: &mut Raw, random: &mut Random) {
     bytes.extend(raw.subscribe(random.length(0..=9), 0));
     raw.send(&bytes).await;
     for _ in 0..random.range(10..=60) {
-        if raw.listen(Duration::from_millis(100), |_| {}).await {
+        if raw.listen(Duration::from_millis(100)).await {
             return;
         }
         let beat = raw.frame(&Payload::Heartbeat, 0);
@@ -45,5 +45,5 @@ pub(super) async fn zero(raw: &mut Raw, random: &mut Random) {
 async fn leave(raw: &mut Raw, window: u16) {
     let bye = raw.frame(&Payload::bye(CloseCode::Normal), window);
     raw.send(&bye).await;
-    raw.listen(Duration::from_secs(2), |_| {}).await;
+    raw.listen(Duration::from_secs(2)).await;
 }

@@ -67,11 +67,6 @@ impl NodeKnobs {
     }
 
     #[must_use]
-    pub fn keeps_messages(&self) -> bool {
-        self.classes.iter().all(|class| class.messages == ALL_MESSAGES)
-    }
-
-    #[must_use]
     pub fn config(&self) -> NodeConfig {
         let mut config = NodeConfig::with_data_dir(PathBuf::from("simulated"));
         config.listen = at_port(CLIENT_PORT);

@@ -24,25 +24,7 @@ pub(crate) const MS: u64 = 1000;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(77);
 
-macro_rules! reached {
-    ($($name:ident,)*) => {
-        /// Counts of events and rare states.
-        #[derive(Clone, Copy, Debug, Default)]
-        pub(crate) struct Reached { $(pub $name: u64,)* }
-
-        impl Reached {
-            pub(crate) fn add(&mut self, other: &Self) {
-                $(self.$name += other.$name;)*
-            }
-
-            pub(crate) fn all(&self) -> Vec<(&'static str, u64)> {
-                vec![$((stringify!($name), self.$name),)*]
-            }
-        }
-    };
-}
-
-reached! {
+crate::support::reached! {
     events,
     epochs,
     taken_over,

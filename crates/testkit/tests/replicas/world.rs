@@ -18,25 +18,7 @@ use std::time::Duration;
 
 const PARTITION: PartitionId = PartitionId { class: ClassId(0), index: 0 };
 
-macro_rules! reached {
-    ($($name:ident,)*) => {
-        /// Counts of events and rare states.
-        #[derive(Clone, Copy, Debug, Default)]
-        pub(crate) struct Reached { $(pub $name: u64,)* }
-
-        impl Reached {
-            pub(crate) fn add(&mut self, other: &Self) {
-                $(self.$name += other.$name;)*
-            }
-
-            pub(crate) fn all(&self) -> Vec<(&'static str, u64)> {
-                vec![$((stringify!($name), self.$name),)*]
-            }
-        }
-    };
-}
-
-reached! {
+crate::support::reached! {
     events,
     committed,
     acked,

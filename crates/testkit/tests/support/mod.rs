@@ -252,3 +252,23 @@ impl Peer {
 pub(crate) fn hello() -> Payload<'static> {
     Payload::Hello(raw_client::hello(9))
 }
+
+/// Defines the struct `Reached` with a counter for each name.
+macro_rules! reached {
+    ($($name:ident,)*) => {
+        /// Counts of events and rare states.
+        #[derive(Clone, Copy, Debug, Default)]
+        pub(crate) struct Reached { $(pub $name: u64,)* }
+
+        impl Reached {
+            pub(crate) fn add(&mut self, other: &Self) {
+                $(self.$name += other.$name;)*
+            }
+
+            pub(crate) fn all(&self) -> Vec<(&'static str, u64)> {
+                vec![$((stringify!($name), self.$name),)*]
+            }
+        }
+    };
+}
+pub(crate) use reached;
