@@ -288,8 +288,6 @@ mutations! {
     HeldInputDropped "held-input-dropped",
     /// A close frame or close_notify closes the session while frames before it wait.
     CloseOvertakesFrames "close-overtakes-frames",
-    /// New connections are read in the order in which they came, whatever their addresses are.
-    HandshakesNotShared "handshakes-not-shared",
     /// A session continues after its token has expired.
     ExpiryIgnored "expiry-ignored",
     /// A renewed token is confirmed, and the session keeps the old one.

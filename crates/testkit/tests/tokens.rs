@@ -2,7 +2,6 @@
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::{Mutation, activate};
 use multibeam_proto::{Access, Command, Replica, Routes, ShardConfig, Stat, Time};
 use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
@@ -207,8 +206,6 @@ fn waits_during_storm(node: &mut Node) -> (u64, Vec<Peer>) {
 #[test]
 fn storm_of_one_address_does_not_delay_new_clients_of_others() {
     assert!(waits_during_storm(&mut node()).0 < 50);
-    activate(Some(Mutation::HandshakesNotShared));
-    assert_eq!(waits_during_storm(&mut node()).0, 1001, "the mutation has no effect");
 }
 
 #[test]

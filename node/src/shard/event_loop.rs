@@ -101,7 +101,7 @@ pub struct Loop<K: Kernel> {
     /// Slots queued for reading.
     readers: VecDeque<u32>,
     /// Slots queued for reading whose handshake is still pending. They are not in `readers`.
-    handshakes: RoundRobin<u32, Option<ClientAddress>>,
+    handshakes: RoundRobin<u32, ClientAddress>,
     /// Slots queued for sending.
     writers: VecDeque<u32>,
     /// The listener may have pending connections. Cleared only by `Again`.

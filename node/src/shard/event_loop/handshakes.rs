@@ -7,7 +7,6 @@ use super::Loop;
 use super::connections::Flags;
 use crate::shard::kernel::Kernel;
 use multibeam_proto::Time;
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_wire::CloseCode;
 
 impl<K: Kernel> Loop<K> {
@@ -17,8 +16,7 @@ impl<K: Kernel> Loop<K> {
     }
 
     pub(super) fn queue_handshake(&mut self, slot: u32) {
-        let is_shared = !mutations::on(Mutation::HandshakesNotShared);
-        self.handshakes.push(is_shared.then(|| self.client_address(slot)), slot);
+        self.handshakes.push(self.client_address(slot), slot);
     }
 
     /// Reads at most `count` pending handshakes while the turn is not full.
