@@ -278,9 +278,7 @@ fn help_examples_parse() {
         let help = help_of(subcommand);
         let (_, examples) = help.split_once("Examples:").unwrap();
         // Text after two spaces is an explanation, not part of the command.
-        let lines = examples
-            .lines()
-            .map(|line| line.trim().split("   ").next().unwrap().split("  the").next().unwrap());
+        let lines = examples.lines().map(|line| line.trim().split("  ").next().unwrap());
         assert_eq!(parsed(&lines.collect::<Vec<_>>().join("\n")), [first_word(subcommand)].into());
     }
 }
