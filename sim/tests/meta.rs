@@ -37,7 +37,7 @@ fn invalid_arguments_are_rejected_with_message() {
     };
     refused(&["sweep", "--seeds", "7"]);
     refused(&["run"]);
-    refused(&["cases", "nothing"]);
+    refused(&["cases", "no-such-case"]);
     refused(&["mutations", "--only", "close-leaks"]);
     refused(&["run", "--seed", "1", "--mutation", "nothing"]);
     refused(&["run", "--plan", "/no/such/plan.json"]);
