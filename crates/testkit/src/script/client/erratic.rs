@@ -19,9 +19,11 @@ const KEYS: [&str; 3] = ["1", "2", "3"];
 
 impl Client {
     pub(in crate::script) fn send_erratic(&mut self, script: &mut Bytes) {
+        // The window for publishes is unknown before WELCOME.
+        let is_welcomed = self.connection.as_ref().is_some_and(|connection| connection.generation.is_some());
         match script.pick(8) {
-            0..=3 => (0..=script.pick(4)).for_each(|_| self.publish_erratic(script)),
-            4..=6 => self.subscribe_erratic(script),
+            0..=3 if is_welcomed => (0..=script.pick(4)).for_each(|_| self.publish_erratic(script)),
+            0..=6 => self.subscribe_erratic(script),
             _ => self.send(&Payload::Unsubscribe(SubscriptionId(script.of(&[0, 1, 2, u32::MAX])))),
         }
     }
