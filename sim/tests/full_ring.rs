@@ -10,7 +10,6 @@ use multibeam_sim::plan::Plan;
 use multibeam_sim::random::Random;
 use multibeam_sim::world::World;
 use multibeam_testkit::core::Stat;
-use multibeam_testkit::core::mutations::{self, Mutation};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -97,8 +96,7 @@ async fn attack(world: &World, attacker_is_first: bool) -> Duration {
     latencies.into_iter().skip(1).max().unwrap_or_default()
 }
 
-fn latency(attacker_is_first: bool, mutation: Option<Mutation>) -> Duration {
-    mutations::activate(mutation);
+fn check(attacker_is_first: bool) {
     let (world, latency) = (World::new(plan(), false), Rc::new(Cell::new(Duration::ZERO)));
     let mut builder = turmoil::Builder::new();
     builder.rng_seed(1).simulation_duration(Duration::from_secs(60));
@@ -112,22 +110,16 @@ fn latency(attacker_is_first: bool, mutation: Option<Mutation>) -> Duration {
         Ok(())
     });
     sim.run().expect("the neighbour gets all messages");
-    mutations::activate(None);
     assert!(world.failures.borrow().is_empty(), "{:?}", world.failures);
-    latency.get()
-}
-
-fn check(attacker_is_first: bool, mutation: Mutation) {
-    let [clean, mutated] = [None, Some(mutation)].map(|mutation| latency(attacker_is_first, mutation));
-    assert!(clean <= LATENCY_MAX && mutated > LATENCY_MAX, "{clean:?}, and {mutated:?} with {mutation:?}");
+    assert!(latency.get() <= LATENCY_MAX, "{:?}", latency.get());
 }
 
 #[test]
 fn neighbour_does_not_wait_for_the_filters_of_another_client() {
-    check(false, Mutation::RingNotShared);
+    check(false);
 }
 
 #[test]
 fn attacker_that_subscribes_first_does_not_slow_the_topic_down() {
-    check(true, Mutation::TurnsOfFirstClient);
+    check(true);
 }

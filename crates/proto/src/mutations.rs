@@ -78,16 +78,6 @@ mutations! {
     FilterCursorAhead "filter-cursor-ahead",
     /// An acknowledgement of some deliveries releases the bytes of all of them.
     AckReleasesRun "ack-releases-run",
-    /// Memory for messages is taken from the class that uses least.
-    ClassShareIgnored "class-share-ignored",
-    /// Within a class the smallest topic gives memory back, not the largest.
-    FloodEvictsOthers "flood-evicts-others",
-    /// The search for the history of a new filter looks at all topics at once.
-    SearchNotSliced "search-not-sliced",
-    /// Topic logs get places in a full ring in the order of arrival, however many of them one client has.
-    RingNotShared "ring-not-shared",
-    /// A topic log keeps the turns of its first subscriber in a full ring, however many subscriptions that one has.
-    TurnsOfFirstClient "turns-of-first-client",
     /// A relayed message is stored for each filter that matches it.
     CopyForEachFilter "copy-for-each-filter",
     /// Input is handled in one turn, whatever work it causes.
@@ -96,18 +86,10 @@ mutations! {
     FilterMissesMessage "filter-misses-message",
     /// A receipt names the offset after the message's.
     ReceiptOffByOne "receipt-off-by-one",
-    /// The subscription to system topics does not resume after a reconnect.
-    SystemNotResumed "system-not-resumed",
     /// A silent client is never disconnected.
     HalfOpenNeverClosed "half-open-never-closed",
-    /// A client that acknowledges nothing is never disconnected.
-    AckTimeoutNever "ack-timeout-never",
     /// A client is disconnected after one missed heartbeat.
     HeartbeatHasty "heartbeat-hasty",
-    /// A PING is handled like a plain heartbeat.
-    PingUnanswered "ping-unanswered",
-    /// A node that does not read from a client sends it no additional heartbeats.
-    StallLooksSilent "stall-looks-silent",
     /// A lease counts from when the answer arrived, not from when it was requested.
     LeaseFromAnswer "lease-from-answer",
     /// A grant counts before its holder has the voter's epoch.
@@ -184,8 +166,6 @@ mutations! {
     TailClearedFirst "tail-cleared-first",
     /// A replica commits up to an offset that the leader has sent before its tail.
     CommitBeforeOpen "commit-before-open",
-    /// A leader adds no replica before all in-sync ones have acknowledged its tail.
-    AddedOnlyWhenReady "added-only-when-ready",
     /// Removing a member removes its replicas from the in-sync sets.
     RemovedLeavesInSync "removed-leaves-in-sync",
     /// A takeover removes absent replicas from the in-sync set.
@@ -248,34 +228,10 @@ mutations! {
     ReplayOmitted "replay-omitted",
     /// A proxy does not request its topic logs from the next node that it follows.
     InterestNotRepeated "interest-not-repeated",
-    /// Readers of a node that gets or loses a replica keep their topic log.
-    ReadersLeftBehind "readers-left-behind",
     /// Readers that change to another topic log begin at its start.
     ReadersMovedToStart "readers-moved-to-start",
-    /// Shards are not told that a partition can be reached again.
-    ReachableNotTold "reachable-not-told",
     /// Topic logs that a node follows get a message together although it is not the next one of each.
     OtherMessageShared "other-message-shared",
-    /// A subscription waits for partitions that cannot be reached.
-    OutOfReachAwaited "out-of-reach-awaited",
-    /// A node that is full refuses topic logs that the other node has followed elsewhere.
-    ContinuationRefused "continuation-refused",
-    /// Readers are not told that the followed node has refused their topic log.
-    RefusalNotPassedOn "refusal-not-passed-on",
-    /// Commits do not wait for a replica that has almost caught up.
-    JoinNotAwaited "join-not-awaited",
-    /// A replica that keeps delaying commits stays in the in-sync set.
-    SlowReplicaKept "slow-replica-kept",
-    /// The time in which a node stood still counts as silence or delay of its peers.
-    StandstillBlamedOnPeers "standstill-blamed-on-peers",
-    /// Replicas that catch up get their state as fast as it can be read.
-    CatchUpUnlimited "catch-up-unlimited",
-    /// Publishes that wait for a leader keep the reply slots between two shards.
-    ReplySlotsHeld "reply-slots-held",
-    /// A replica too many is never dropped.
-    SurplusKept "surplus-kept",
-    /// A leader never gives its partition to the replica that should lead.
-    LeadershipKept "leadership-kept",
     /// The feature level is raised although a node that is away does not support it.
     LevelIgnored "level-ignored",
     /// An excluded node joins again although it still does not reach all members (R12).
@@ -290,8 +246,6 @@ mutations! {
     CloseOvertakesFrames "close-overtakes-frames",
     /// A session continues after its token has expired.
     ExpiryIgnored "expiry-ignored",
-    /// A renewed token is confirmed, and the session keeps the old one.
-    RenewalIgnored "renewal-ignored",
     /// A revocation refuses new connections, and leaves open ones alone.
     RevokedSessionsKept "revoked-sessions-kept",
     /// A client may publish and subscribe to all topics.
@@ -300,44 +254,26 @@ mutations! {
     RemovedNodeBelieved "removed-node-believed",
     /// Each HELLO is admitted at once.
     BucketIgnored "bucket-ignored",
-    /// All clients that are refused get the same slot.
-    SameSlotForAll "same-slot-for-all",
-    /// A client that returns at its slot queues with the new ones.
-    SlotNotKept "slot-not-kept",
-    /// An address that is refused again and again postpones the slots of all others.
-    SlotsNotShared "slots-not-shared",
-    /// A shard at which returning clients pile up borrows no tokens from the others.
-    AdmissionsNotBorrowed "admissions-not-borrowed",
     /// All clients that are refused are sent to a node that has room for some.
     RoomUnlimited "room-unlimited",
     /// The progress of a group includes what a member was sent before it left.
     ProgressOfSent "progress-of-sent",
-    /// A member that gets a partition begins with its oldest message.
-    ProgressNotRead "progress-not-read",
     /// A partition goes to the next member before the last one has acknowledged its messages.
     AcksNotAwaited "acks-not-awaited",
     /// A member gets a partition that another shard still claims.
     ClaimsIgnored "claims-ignored",
     /// A member still gets the messages of a partition that it has lost.
     RevokedPartKept "revoked-part-kept",
-    /// The members of a group at a node that is gone keep their partitions.
-    DeadMembersKept "dead-members-kept",
     /// The stream of presence lacks those that leave.
     LeaveOmitted "leave-omitted",
     /// A leave that follows its join within one message is dropped, and the join is not.
     LeaveNotMerged "leave-not-merged",
     /// Changes of presence replace earlier ones that are not stored yet.
     UnstoredChangesReplaced "unstored-changes-replaced",
-    /// The stream of presence does not say that a node is gone.
-    GoneNodeOmitted "gone-node-omitted",
     /// The probe of readiness uses no partition of another node.
     ProbeStaysLocal "probe-stays-local",
-    /// `why` calls a message acknowledged that was only sent.
-    SentCalledAcknowledged "sent-called-acknowledged",
     /// Shards keep their settings after a reload.
     ReloadIgnored "reload-ignored",
-    /// The latency of a publish is not recorded.
-    PublishNotTimed "publish-not-timed",
     /// A message counts as sent to the subscribers of other topics of its partition.
     OtherTopicsCounted "other-topics-counted",
     /// The descriptor of a closed connection stays open.

@@ -47,15 +47,13 @@ fn clients_pass_the_bucket_then_wait_then_get_slots() {
 
 #[test]
 fn flood_of_one_address_takes_neither_the_places_nor_the_slots_of_others() {
-    detects(Mutation::SlotsNotShared, || {
-        let mut node = with_rate(4);
-        for _ in 0..100 {
-            arrive(&mut node, 1);
-        }
-        let mut others: Vec<Peer> = (2..8).map(|host| arrive(&mut node, host)).collect();
-        let slots: Vec<u32> = others.iter_mut().filter_map(|peer| Some(peer.reject(&mut node)?.1)).collect();
-        assert!(slots.len() == 3 && slots.iter().all(|slot_ms| *slot_ms < 3000), "{slots:?}");
-    });
+    let mut node = with_rate(4);
+    for _ in 0..100 {
+        arrive(&mut node, 1);
+    }
+    let mut others: Vec<Peer> = (2..8).map(|host| arrive(&mut node, host)).collect();
+    let slots: Vec<u32> = others.iter_mut().filter_map(|peer| Some(peer.reject(&mut node)?.1)).collect();
+    assert!(slots.len() == 3 && slots.iter().all(|slot_ms| *slot_ms < 3000), "{slots:?}");
 }
 
 /// The shards of one node without event loops, so that the test chooses the shard of each client.
@@ -121,24 +119,22 @@ fn hello_bytes(is_returning: bool) -> Vec<u8> {
 #[test]
 fn returning_clients_are_admitted_although_all_reach_the_same_shard() {
     const RATE: u64 = 20;
-    detects(Mutation::AdmissionsNotBorrowed, || {
-        for count in [2, 3, 8] {
-            let (mut node, mut returned) = (Shards::new(count, RATE as u32), 0);
-            for ms in (0..20_000).step_by(10) {
-                let now = Time(1_000_000 + ms * 1000);
-                if returned < ms * RATE * 7 / 8 / 1000 {
-                    returned += 1;
-                    node.arrive(0, true, now);
-                }
-                if ms % 50 == 0 {
-                    node.arrive((ms / 50 % u64::from(count)) as usize, false, now);
-                }
-                node.turn(now);
-                assert!(node.admitted <= RATE + RATE * ms / 1000, "{} admitted in {ms} ms", node.admitted);
+    for count in [2, 3, 8] {
+        let (mut node, mut returned) = (Shards::new(count, RATE as u32), 0);
+        for ms in (0..20_000).step_by(10) {
+            let now = Time(1_000_000 + ms * 1000);
+            if returned < ms * RATE * 7 / 8 / 1000 {
+                returned += 1;
+                node.arrive(0, true, now);
             }
-            assert!(node.admitted >= RATE * 19, "only {} are admitted", node.admitted);
+            if ms % 50 == 0 {
+                node.arrive((ms / 50 % u64::from(count)) as usize, false, now);
+            }
+            node.turn(now);
+            assert!(node.admitted <= RATE + RATE * ms / 1000, "{} admitted in {ms} ms", node.admitted);
         }
-    });
+        assert!(node.admitted >= RATE * 19, "only {} are admitted", node.admitted);
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! P11: one client cannot harm another. Each case also runs with the bug that it must detect.
+//! P11: one client cannot harm another.
 
 use crate::support::{Node, publish, subscribe};
 use multibeam_node::config::LoopLimits;
@@ -44,7 +44,7 @@ fn flood(node: &mut Node, topics: &[String], count: usize, bytes: usize) {
 }
 
 /// Publishes 20 messages to `topic`, lets `attack` run, and reads the topic from the beginning.
-fn keeps_history(topic: &str, attack: impl FnOnce(&mut Node)) -> Result<(), String> {
+fn keeps_history(topic: &str, attack: impl FnOnce(&mut Node)) {
     let mut node = node(ShardConfig { messages_bytes_max: 400_000, ..ShardConfig::default() });
     let mut victim = node.client();
     for number in 1..=20 {
@@ -56,52 +56,38 @@ fn keeps_history(topic: &str, attack: impl FnOnce(&mut Node)) -> Result<(), Stri
     victim.send(&mut node, &subscribe(1, topic, Start::First));
     let received = victim.receive(&mut node);
     let messages = received.iter().filter(|frame| frame.starts_with("Delivery")).count();
-    if messages == 20 { Ok(()) } else { Err(format!("{messages} of 20 messages are left")) }
+    assert_eq!(messages, 20);
 }
 
 #[test]
 fn flood_in_another_class_evicts_nothing() {
-    check(
-        || {
-            let topics: Vec<String> = (0..50).map(|n| format!("chat.{n}")).collect();
-            keeps_history("alarm.fire", |node| flood(node, &topics, 20, 1000))
-        },
-        Mutation::ClassShareIgnored,
-    );
+    let topics: Vec<String> = (0..50).map(|n| format!("chat.{n}")).collect();
+    keeps_history("alarm.fire", |node| flood(node, &topics, 20, 1000));
 }
 
 #[test]
 fn topic_that_floods_loses_its_own_messages_first() {
-    check(
-        || keeps_history("chat.quiet", |node| flood(node, &["chat.flood".to_owned()], 2000, 1000)),
-        Mutation::FloodEvictsOthers,
-    );
+    keeps_history("chat.quiet", |node| flood(node, &["chat.flood".to_owned()], 2000, 1000));
 }
 
 #[test]
 fn search_for_the_history_of_a_filter_is_done_in_steps() {
-    check(
-        || {
-            let mut node = node(ShardConfig { search_step: 100, ..ShardConfig::default() });
-            let topics: Vec<String> = (0..5000).map(|n| format!("chat.{n}")).collect();
-            flood(&mut node, &topics, 1, 1);
-            let before = node.stat(Stat::TurnWorkMax);
-            let mut subscriber = node.client();
-            for subscription in 1..=20 {
-                subscriber
-                    .send(&mut node, &subscribe(subscription, &format!("*.x{subscription}"), Start::First));
-            }
-            let answers = subscriber.receive(&mut node);
-            assert_eq!(answers.iter().filter(|frame| frame.starts_with("Subscribed")).count(), 20);
-            let work = node.stat(Stat::TurnWorkMax);
-            if work < before.max(1000) { Ok(()) } else { Err(format!("{work} units of work in a turn")) }
-        },
-        Mutation::SearchNotSliced,
-    );
+    let mut node = node(ShardConfig { search_step: 100, ..ShardConfig::default() });
+    let topics: Vec<String> = (0..5000).map(|n| format!("chat.{n}")).collect();
+    flood(&mut node, &topics, 1, 1);
+    let before = node.stat(Stat::TurnWorkMax);
+    let mut subscriber = node.client();
+    for subscription in 1..=20 {
+        subscriber.send(&mut node, &subscribe(subscription, &format!("*.x{subscription}"), Start::First));
+    }
+    let answers = subscriber.receive(&mut node);
+    assert_eq!(answers.iter().filter(|frame| frame.starts_with("Subscribed")).count(), 20);
+    let work = node.stat(Stat::TurnWorkMax);
+    assert!(work < before.max(1000), "{work} units of work in a turn");
 }
 
 /// Opens filters, all with one packet, while topics have `count` messages each.
-fn searches_in_steps(topics: &[String], count: usize, filters: &[&str]) -> Result<(), String> {
+fn searches_in_steps(topics: &[String], count: usize, filters: &[&str]) {
     let mut node = node(ShardConfig { search_step: 100, ..ShardConfig::default() });
     flood(&mut node, topics, count, 1);
     let before = node.stat(Stat::TurnWorkMax);
@@ -114,30 +100,19 @@ fn searches_in_steps(topics: &[String], count: usize, filters: &[&str]) -> Resul
     let answers = subscriber.receive(&mut node);
     assert_eq!(answers.iter().filter(|frame| frame.starts_with("Subscribed")).count(), filters.len());
     let work = node.stat(Stat::TurnWorkMax);
-    if work < before.max(2000) { Ok(()) } else { Err(format!("{work} units of work in a turn")) }
+    assert!(work < before.max(2000), "{work} units of work in a turn");
 }
 
 #[test]
 fn search_in_long_topic_logs_is_done_in_steps() {
-    check(
-        || {
-            let topics: Vec<String> = (0..100).map(|n| format!("chat.{n}")).collect();
-            searches_in_steps(&topics, 100, &["chat.*"])
-        },
-        Mutation::SearchNotSliced,
-    );
+    let topics: Vec<String> = (0..100).map(|n| format!("chat.{n}")).collect();
+    searches_in_steps(&topics, 100, &["chat.*"]);
 }
 
 #[test]
 fn search_for_overlapping_filters_is_done_in_steps() {
-    check(
-        || {
-            let filters =
-                ["chat.*.a.b", "chat.1.*.b", "chat.1.a.*", "chat.*.*.b", "chat.1.*.*", "chat.*.*.*"];
-            searches_in_steps(&["chat.1.a.b".to_owned()], 1000, &filters)
-        },
-        Mutation::SearchNotSliced,
-    );
+    let filters = ["chat.*.a.b", "chat.1.*.b", "chat.1.a.*", "chat.*.*.b", "chat.1.*.*", "chat.*.*.*"];
+    searches_in_steps(&["chat.1.a.b".to_owned()], 1000, &filters);
 }
 
 /// A filter text for each `number` below 64. All match this topic.

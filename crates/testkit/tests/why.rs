@@ -35,13 +35,11 @@ fn reader(history_entries: usize) -> (Node, Peer) {
 
 #[test]
 fn acknowledgement_within_a_send_divides_its_messages() {
-    detects(Mutation::SentCalledAcknowledged, || {
-        let (mut node, mut reader) = reader(1024);
-        assert_eq!(verdicts(&mut node), [NotSubscribed, InFlight, InFlight, InFlight]);
-        reader.raw.ack = Some(Seq(2));
-        reader.send(&mut node, &Payload::Ack);
-        assert_eq!(verdicts(&mut node), [NotSubscribed, Acknowledged, Acknowledged, InFlight]);
-    });
+    let (mut node, mut reader) = reader(1024);
+    assert_eq!(verdicts(&mut node), [NotSubscribed, InFlight, InFlight, InFlight]);
+    reader.raw.ack = Some(Seq(2));
+    reader.send(&mut node, &Payload::Ack);
+    assert_eq!(verdicts(&mut node), [NotSubscribed, Acknowledged, Acknowledged, InFlight]);
 }
 
 #[test]

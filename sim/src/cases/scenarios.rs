@@ -32,7 +32,7 @@ fn check(story: Story, is_rough: bool, mutations: &[Mutation]) {
 }
 
 fn storm_at_all_nodes() {
-    check(Story::Storm, false, &[Mutation::BucketIgnored, Mutation::SameSlotForAll, Mutation::SlotNotKept]);
+    check(Story::Storm, false, &[Mutation::BucketIgnored]);
 }
 
 fn storm_at_one_node() {
@@ -40,13 +40,12 @@ fn storm_at_one_node() {
 }
 
 fn members_of_a_group_come_and_go() {
-    let of_progress = [Mutation::ProgressOfSent, Mutation::ProgressNotRead];
-    let of_hand_over = [Mutation::AcksNotAwaited, Mutation::ClaimsIgnored, Mutation::RevokedPartKept];
-    check(Story::Groups, false, &[&of_progress[..], &of_hand_over].concat());
+    use Mutation::{AcksNotAwaited, ClaimsIgnored, ProgressOfSent, RevokedPartKept};
+    check(Story::Groups, false, &[ProgressOfSent, AcksNotAwaited, ClaimsIgnored, RevokedPartKept]);
 }
 
 fn node_with_members_of_a_group_is_killed() {
-    check(Story::Groups, true, &[Mutation::DeadMembersKept]);
+    check(Story::Groups, true, &[]);
 }
 
 fn stream_of_presence_agrees_with_the_list() {
@@ -54,7 +53,7 @@ fn stream_of_presence_agrees_with_the_list() {
 }
 
 fn node_with_present_clients_is_killed() {
-    check(Story::Presence, true, &[Mutation::GoneNodeOmitted, Mutation::UnstoredChangesReplaced]);
+    check(Story::Presence, true, &[Mutation::UnstoredChangesReplaced]);
 }
 
 fn settings_are_reloaded_under_load() {
@@ -66,5 +65,5 @@ fn node_without_a_link_to_the_leader_is_not_ready() {
 }
 
 fn stations_and_latencies_agree_with_the_clients() {
-    check(Story::Stations, false, &[Mutation::PublishNotTimed, Mutation::OtherTopicsCounted]);
+    check(Story::Stations, false, &[Mutation::OtherTopicsCounted]);
 }

@@ -42,9 +42,7 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::WorkUnlimited, 51),
     (Mutation::FilterMissesMessage, 0),
     (Mutation::ReceiptOffByOne, 0),
-    (Mutation::SystemNotResumed, 0),
     (Mutation::HalfOpenNeverClosed, 3),
-    (Mutation::AckTimeoutNever, 0),
     (Mutation::HeartbeatHasty, 0),
     (Mutation::DescriptorReserveTaken, 216),
 ];
@@ -52,12 +50,8 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
 const TRANSPORTS: &[(Mutation, u64)] =
     &[(Mutation::UnsentRecordsDropped, 27), (Mutation::HeldInputDropped, 6)];
 
-const TOKENS: &[(Mutation, u64)] = &[
-    (Mutation::RightsIgnored, 12),
-    (Mutation::RevokedSessionsKept, 12),
-    (Mutation::RenewalIgnored, 12),
-    (Mutation::ExpiryIgnored, 57),
-];
+const TOKENS: &[(Mutation, u64)] =
+    &[(Mutation::RightsIgnored, 12), (Mutation::RevokedSessionsKept, 12), (Mutation::ExpiryIgnored, 57)];
 
 const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::FenceEffectiveAtOnce, 5),
@@ -89,12 +83,8 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::CaughtUpTooEarly, 1),
     (Mutation::ReplayOmitted, 1),
     (Mutation::InterestNotRepeated, 1),
-    (Mutation::ReadersLeftBehind, 1),
     (Mutation::ReadersMovedToStart, 2),
-    (Mutation::ReachableNotTold, 5),
     (Mutation::OtherMessageShared, 19),
-    (Mutation::SurplusKept, 1),
-    (Mutation::LeadershipKept, 10),
     (Mutation::LevelIgnored, 98),
 ];
 

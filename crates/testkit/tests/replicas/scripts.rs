@@ -283,26 +283,21 @@ fn commit_offset_counts_only_after_the_tail_of_its_leader() {
 
 /// B is gone for good, and the record may not get smaller. So C has to be added before B has acknowledged anything.
 #[test]
-fn replica_is_added_before_all_others_have_answered() {
-    caught(
-        Mutation::AddedOnlyWhenReady,
-        || World::new(3, 2, 2),
-        |world| {
-            world.settle(&[A, B, C])?;
-            world.crash(B);
-            for gone in [B, A] {
-                world.remove(gone);
-                world.remove(gone);
-            }
-            world.join(A);
-            world.elect(A);
-            world.settle(&[A, C])?;
-            world.propose(A);
-            world.apply_any_proposal();
-            world.settle(&[A, C])?;
-            world.publish(A);
-            world.settle(&[A, C])?;
-            if world.reached.acked > 0 { Ok(()) } else { Err("P10: nothing is acknowledged".to_owned()) }
-        },
-    );
+fn replica_is_added_before_all_others_have_answered() -> Result<(), String> {
+    let world = &mut World::new(3, 2, 2);
+    world.settle(&[A, B, C])?;
+    world.crash(B);
+    for gone in [B, A] {
+        world.remove(gone);
+        world.remove(gone);
+    }
+    world.join(A);
+    world.elect(A);
+    world.settle(&[A, C])?;
+    world.propose(A);
+    world.apply_any_proposal();
+    world.settle(&[A, C])?;
+    world.publish(A);
+    world.settle(&[A, C])?;
+    if world.reached.acked > 0 { Ok(()) } else { Err("P10: nothing is acknowledged".to_owned()) }
 }

@@ -127,9 +127,7 @@ impl Clients<'_> {
             ));
         };
         let has_changed = present.rights.subscribe != renewed.rights.subscribe;
-        if !mutations::on(Mutation::RenewalIgnored) {
-            *present = renewed;
-        }
+        *present = renewed;
         client.requests.answer_token();
         self.state.touch(id.slot);
         Ok(has_changed)

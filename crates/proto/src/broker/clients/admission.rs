@@ -141,8 +141,7 @@ impl Admission {
     fn pop(&mut self, interval_ns: u64, now: Time) -> Option<ConnectionId> {
         // Returning clients come as fast as their share serves them, so chance alone would fill their queue.
         let is_lagging = self.is_lagging(interval_ns) || self.has_borrowed(now);
-        let is_for_new =
-            (self.admitted.is_multiple_of(NEW_EACH) && !is_lagging) || mutations::on(Mutation::SlotNotKept);
+        let is_for_new = self.admitted.is_multiple_of(NEW_EACH) && !is_lagging;
         if self.returning.is_empty() || (is_for_new && !self.new.is_empty()) {
             self.new.pop()
         } else {
@@ -283,7 +282,7 @@ impl Clients<'_> {
         let (interval_ns, address, admission) =
             (self.interval_ns(), self.state[id.slot].address, &mut self.state.admission);
         // A queue holds the clients of one second. That of returning clients holds two, because chance decides their shards.
-        let (queue, seconds, borrowed) = if is_returning && !mutations::on(Mutation::SlotNotKept) {
+        let (queue, seconds, borrowed) = if is_returning {
             (&mut admission.returning, 2, admission.borrowed.len())
         } else {
             (&mut admission.new, 1, 0)
@@ -292,7 +291,7 @@ impl Clients<'_> {
         if queue.len() as u64 > (seconds * SECOND_NS / interval_ns).max(1) + borrowed as u64 {
             let is_of_crowd = queue.lead_of_last() > queue.len() as u64 / 2;
             if let Some(last) = queue.pop_last() {
-                self.refuse_in_surge(last, is_of_crowd && !mutations::on(Mutation::SlotsNotShared), now);
+                self.refuse_in_surge(last, is_of_crowd, now);
             }
         }
         if is_returning && self.state.admission.is_lagging(interval_ns) {
@@ -308,10 +307,7 @@ impl Clients<'_> {
         self.state.admission.borrow_requests += 1;
         let to = ShardId(((u64::from(self.turn.setup.id.0) + 1 + step) % shards) as u16);
         let quotas = self.outbox.quotas_mut();
-        if !mutations::on(Mutation::AdmissionsNotBorrowed)
-            && quotas.requests(to) > 0
-            && quotas.take_request(to)
-        {
+        if quotas.requests(to) > 0 && quotas.take_request(to) {
             self.outbox.send(to, Command::BorrowAdmission);
         }
     }
@@ -362,7 +358,7 @@ impl Clients<'_> {
         let mut retry_after = Duration::from_nanos(retry_ns - now_ns);
         if retry_after > RETRY_AFTER_MAX {
             retry_after = Duration::from_secs(1 + self.turn.random.below(RETRY_AFTER_MAX.as_secs()));
-        } else if addresses.is_empty() && !mutations::on(Mutation::SameSlotForAll) {
+        } else if addresses.is_empty() {
             *next_ns = retry_ns + interval_ns * NEW_EACH / (NEW_EACH - 1);
         }
         self.refuse(id, CloseCode::Surge, retry_after, addresses);

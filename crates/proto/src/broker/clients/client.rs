@@ -196,8 +196,7 @@ impl Client {
     /// When the client is closed unless it acknowledges a delivery.
     #[inline]
     pub(crate) fn ack_deadline(&self, config: &ShardConfig) -> Option<Time> {
-        let factor = if mutations::on(Mutation::AckTimeoutNever) { 1000 } else { 1 };
-        self.window.waits_since().map(|since| since + config.ack_timeout * factor)
+        self.window.waits_since().map(|since| since + config.ack_timeout)
     }
 
     /// When its token expires.

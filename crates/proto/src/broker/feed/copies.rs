@@ -172,7 +172,7 @@ impl Feeds<'_> {
     /// for such a log.
     pub(crate) fn is_out_of_reach(&self, slot: LogSlot) -> bool {
         let log = &self.logs[slot];
-        if log.has_state() || mutations::on(Mutation::OutOfReachAwaited) {
+        if log.has_state() {
             false
         } else if log.home == self.turn.setup.id {
             log.is_proxied() && self.state.upstream_node(log.partition).is_none()

@@ -45,7 +45,7 @@ impl LaggingQueue {
     pub(super) fn push(&mut self, logs: &Logs, slot: LogSlot, cursor: &ReaderCursor) {
         let lagging =
             Lagging { log: logs.id(slot), reader: cursor.reader, copy: cursor.topic_log, waits_for: None };
-        if (self.head.len() < HEAD_MAX && self.rest.is_empty()) || mutations::on(Mutation::RingNotShared) {
+        if self.head.len() < HEAD_MAX && self.rest.is_empty() {
             self.head.push_back(lagging);
         } else {
             self.rest.push(cursor.client, Lagging { waits_for: Some(cursor.client), ..lagging });

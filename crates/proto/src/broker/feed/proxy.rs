@@ -107,10 +107,7 @@ impl Feeds<'_> {
         for (partition, shard) in std::mem::take(&mut self.state.awaiting_reach) {
             let is_reachable =
                 !self.partitions.is_proxy(partition) || self.state.upstream_node(partition).is_some();
-            if is_reachable
-                && !mutations::on(Mutation::ReachableNotTold)
-                && self.outbox.quotas_mut().take(shard)
-            {
+            if is_reachable && self.outbox.quotas_mut().take(shard) {
                 self.outbox.send(shard, Command::Reachable { partition });
             } else {
                 self.state.awaiting_reach.insert((partition, shard));
@@ -120,9 +117,6 @@ impl Feeds<'_> {
 
     /// Passes a refusal of the upstream node on to the shards that wait for a proxied log. That may remove the log.
     pub(crate) fn refuse_readers(&mut self, slot: LogSlot, code: ErrorCode) {
-        if mutations::on(Mutation::RefusalNotPassedOn) {
-            return;
-        }
         let name = self.logs[slot].name();
         for follow in std::mem::take(&mut self.state.unanswered) {
             if follow.name == name && matches!(follow.reader, Reader::Shard(_)) {
@@ -226,9 +220,6 @@ impl Feeds<'_> {
     /// Continues the switch to the logs that have to be used since a replica came or went, as far as the turn allows. Returns the
     /// next name whose new log is open, so that its subscribers can move.
     pub(crate) fn poll_switch(&mut self) -> Option<TopicLogName> {
-        if mutations::on(Mutation::ReadersLeftBehind) {
-            self.state.switching.clear();
-        }
         while !self.turn.is_work_done() {
             let (partition, next) = self.state.switching.pop_front()?;
             let Some(slot) =

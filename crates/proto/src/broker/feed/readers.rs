@@ -74,8 +74,7 @@ impl Feeds<'_> {
             return self.answer(&follow, Err(ErrorCode::Offline));
         }
         // A node that has followed the log elsewhere may continue here, also beyond the limit.
-        let continues =
-            follow.after.generation > Generation(0) && !mutations::on(Mutation::ContinuationRefused);
+        let continues = follow.after.generation > Generation(0);
         let topics_max = if continues { usize::MAX } else { self.turn.config.topics_max };
         let result = match self.open_on_home_shard(name, topics_max) {
             Err(Full) => Err(ErrorCode::TopicsMax),

@@ -61,25 +61,14 @@ impl Pools {
     pub(crate) fn largest(&self) -> Option<LogSlot> {
         let pools = self.pools.values().filter(|pool| !pool.by_size.is_empty());
         // All shares are equal, so the largest pool exceeds its share most.
-        let pool = if mutations::on(Mutation::ClassShareIgnored) {
-            pools.min_by_key(|pool| pool.bytes)
-        } else {
-            pools.max_by_key(|pool| pool.bytes)
-        }?;
-        let log = if mutations::on(Mutation::FloodEvictsOthers) {
-            pool.by_size.first()
-        } else {
-            pool.by_size.last()
-        };
+        let pool = pools.max_by_key(|pool| pool.bytes)?;
+        let log = pool.by_size.last();
         log.map(|(_, slot)| *slot)
     }
 
     /// Whether a log of this pool with `memory` bytes is about as large as the logs that have to free memory first. This includes
     /// a log that has just freed half of its memory, so that it does not grow again at once.
     pub(crate) fn is_largest(&self, pool: PoolId, memory: usize) -> bool {
-        if mutations::on(Mutation::ClassShareIgnored) || mutations::on(Mutation::FloodEvictsOthers) {
-            return false;
-        }
         let Some(pool) = self.pools.get(&pool) else { return false };
         self.pools.values().all(|other| other.bytes <= pool.bytes)
             && pool.by_size.last().is_some_and(|(largest, _)| *largest <= size_class(memory) + 1)

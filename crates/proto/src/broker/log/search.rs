@@ -176,7 +176,7 @@ impl Logs {
         if self.search.pass.is_empty() {
             return 0;
         }
-        let step = if mutations::on(Mutation::SearchNotSliced) { u64::MAX } else { step.into() };
+        let step = u64::from(step);
         let (end, mut looked) = (self.table.end(), 0);
         while looked < step
             && !self.search.pass.is_empty()

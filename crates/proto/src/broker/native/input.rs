@@ -99,7 +99,7 @@ impl Native<'_> {
                 self.broker.turn().stats.add(Stat::Pings, 1);
                 self.answer_heartbeat(id, now);
                 // This is a flag and not a queue, so the next frame answers any number of them.
-                self.state.sessions[id.slot].is_heartbeat_owed |= !mutations::on(Mutation::PingUnanswered);
+                self.state.sessions[id.slot].is_heartbeat_owed = true;
             }
             Payload::Bye(_) => self.broker.close(id, CloseCode::Normal),
             Payload::Hello(_) => self.broker.close(id, CloseCode::HelloTwice),

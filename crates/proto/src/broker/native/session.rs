@@ -96,7 +96,6 @@ impl Session {
     pub(super) fn hasten_heartbeat(&mut self, client: &Client, now: Time) {
         if matches!(client.stalled(), Some(Stall::Requests | Stall::RingFull(_)))
             && client.phase() == Phase::Open
-            && !mutations::on(Mutation::StallLooksSilent)
         {
             self.heartbeat_at = self.heartbeat_at.min(now + STALLED_HEARTBEAT);
         }

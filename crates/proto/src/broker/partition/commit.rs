@@ -86,7 +86,7 @@ impl Partitions<'_> {
 
     /// The waiting publishes make no progress in this turn. Without a leader, they give up their reply slots.
     pub(crate) fn wait(&mut self, partition: PartitionId) {
-        if !self.has_leader(partition) && !mutations::on(Mutation::ReplySlotsHeld) {
+        if !self.has_leader(partition) {
             for slot in self.state.known(partition).newly_waiting_requests() {
                 self.free_reply_slot(slot);
             }
@@ -261,7 +261,7 @@ impl Partitions<'_> {
         let Stored { partition, position, .. } = stored;
         if self.trace.includes(&entry.topic) {
             let accepted = (!matches!(origin, Origin::Peer { .. })).then_some(accepted_at);
-            if let Some(accepted) = accepted.filter(|_| !mutations::on(Mutation::PublishNotTimed)) {
+            if let Some(accepted) = accepted {
                 let (stage, us) = (Stage::Stored, now.0.saturating_sub(accepted.0));
                 self.trace.latencies().record((partition.class, stage), us, now, || {
                     let (topic, client) = (entry.topic.clone(), entry.producer.into());

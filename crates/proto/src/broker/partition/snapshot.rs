@@ -94,7 +94,7 @@ impl Partitions<'_> {
         let is_urgent = self.state.known(partition).replication.awaits_join();
         let catch_up = &mut self.state.catch_up;
         let is_delayed = if is_urgent { catch_up.is_chunk_made } else { now < catch_up.next_at };
-        if is_delayed && !mutations::on(Mutation::CatchUpUnlimited) {
+        if is_delayed {
             if is_urgent { &mut catch_up.urgent } else { &mut catch_up.waiting }.insert(partition);
             return None;
         }

@@ -158,7 +158,7 @@ impl Queries<'_> {
                 lacks_right: false,
                 refusal: None,
                 is_blocked: false,
-                is_all_acked: sent == acked || mutations::on(Mutation::SentCalledAcknowledged),
+                is_all_acked: sent == acked,
                 reach_ms: (
                     self.shard.trace.history().events.reach_ms(now),
                     self.shard.trace.history().sends.reach_ms(now),

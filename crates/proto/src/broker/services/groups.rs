@@ -400,9 +400,7 @@ impl Services<'_> {
 impl Group {
     /// The records of other shards whose nodes are members of the cluster.
     fn live_records<'a>(&'a self, routes: &'a Routes) -> impl Iterator<Item = &'a Record> {
-        self.records
-            .values()
-            .filter(|record| routes.is_member(record.node) || mutations::on(Mutation::DeadMembersKept))
+        self.records.values().filter(|record| routes.is_member(record.node))
     }
 
     fn handle_record(&mut self, record: Record) {

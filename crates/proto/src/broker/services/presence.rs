@@ -113,7 +113,7 @@ impl ServicesState {
         self.reassign_groups(now);
         let is_reporter =
             turn.setup.id.0 == 0 && routes.members.iter().take(REPORTERS).any(|member| *member == routes.own);
-        if is_reporter && !turn.config.presence.is_empty() && !mutations::on(Mutation::GoneNodeOmitted) {
+        if is_reporter && !turn.config.presence.is_empty() {
             for gone in turn.routes().members.iter().filter(|member| !routes.is_member(**member)) {
                 self.presence.gone.insert(*gone);
                 self.presence.due_at = Some(now);

@@ -131,7 +131,6 @@ impl Subscriptions<'_> {
         if let Some(client) =
             clients.min_by_key(|client| (self.clients[*client].cursors.end(), *client != current))
             && client != current
-            && !mutations::on(Mutation::TurnsOfFirstClient)
         {
             self.feeds().use_share_of(slot, client);
         }

@@ -120,9 +120,7 @@ impl Subscriptions<'_> {
         let cursor = match start {
             SystemStart::None => return,
             SystemStart::New => None,
-            SystemStart::After(position) => {
-                Some(position).filter(|_| !mutations::on(Mutation::SystemNotResumed))
-            }
+            SystemStart::After(position) => Some(position),
         };
         let text = SmolStr::new(self.turn.config.classes.class(class).pattern.as_filter());
         let name = TopicLogName { text, partition: PartitionId { class, index: 0 }, filter: true };

@@ -236,7 +236,6 @@ impl Leader {
             && !self.is_left_out(replica, now)
             && self.proposed_at.is_none()
             && now >= self.next_join
-            && !mutations::on(Mutation::JoinNotAwaited)
         {
             let until = now + self.join_wait;
             (self.joining, self.next_join) = (Some((replica, until)), until + JOIN_WAIT_INTERVAL);
@@ -465,8 +464,7 @@ impl Leader {
     /// Whether a replica is no longer needed: it is not in the placement, and all that are in it are in sync or left out.
     fn is_surplus(&self, replica: Replica, now: Time) -> bool {
         let PartitionInfo { placed, in_sync, .. } = &self.info;
-        !mutations::on(Mutation::SurplusKept)
-            && !placed.is_empty()
+        !placed.is_empty()
             && !placed.contains(&replica)
             && placed.iter().all(|other| in_sync.contains(other) || self.is_left_out(*other, now))
     }
@@ -476,10 +474,8 @@ impl Leader {
         let has_all = |known: &Follower| {
             known.acked.is_some_and(|acked| acked >= applied) || mutations::on(Mutation::AddedBelowCommit)
         };
-        let is_ready = || self.commit_offset(applied).is_some();
         !self.info.in_sync.contains(&replica)
             && !self.is_left_out(replica, now)
-            && (!mutations::on(Mutation::AddedOnlyWhenReady) || is_ready())
             && self
                 .known(replica)
                 .is_some_and(|known| matches!(known.phase, Phase::Open { .. }) && has_all(known))
@@ -513,7 +509,7 @@ impl Leader {
     /// The preferred leader among the in-sync replicas, if it is not this node. A slow replica is chosen only if this node has to
     /// give up the partition and all others are slow too.
     fn preferred(&self, now: Time) -> Option<NodeId> {
-        let is_other = |first: &&Replica| **first != self.own && !mutations::on(Mutation::LeadershipKept);
+        let is_other = |first: &&Replica| **first != self.own;
         let (placed, is_quick) = (&self.info.placed, |replica: &&Replica| !self.is_slow(**replica));
         let first = if placed.contains(&self.own) {
             placed.first().filter(is_quick)

@@ -64,8 +64,7 @@ impl Probe {
 
     pub(super) fn check(&mut self, now: Time) {
         let elapsed = now.since(std::mem::replace(&mut self.checked_at, now));
-        self.waited +=
-            if mutations::on(Mutation::StandstillBlamedOnPeers) { elapsed } else { elapsed.min(STEP) };
+        self.waited += elapsed.min(STEP);
     }
 
     /// When [`Probe::check`] is due.
@@ -152,7 +151,7 @@ impl Pace {
         }
         self.delays = if since_last <= DELAYS_APART_MAX { self.delays.saturating_add(1) } else { 1 };
         (self.delayed_at, self.has_recovered) = (Some(now), false);
-        if self.delays < DELAYS_MIN || mutations::on(Mutation::SlowReplicaKept) {
+        if self.delays < DELAYS_MIN {
             return false;
         }
         self.probation = match self.slow_until {

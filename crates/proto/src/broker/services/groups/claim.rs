@@ -90,8 +90,7 @@ impl Claim {
             Watched::Skipped => return false,
             Watched::Lost => self.stored = None,
             Watched::Message(body) => {
-                let read =
-                    postcard::from_bytes(body).ok().filter(|_| !mutations::on(Mutation::ProgressNotRead));
+                let read = postcard::from_bytes(body).ok();
                 let is_news = read > self.progress;
                 (self.progress, self.stored) = (self.progress.max(read), self.stored.max(read));
                 return is_news;

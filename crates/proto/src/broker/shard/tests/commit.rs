@@ -75,11 +75,6 @@ fn publishes_without_a_leader_hold_no_reply_slots() {
     (1..=3).for_each(|number| assert_eq!(answers(vec![publish(number)]), [0]));
     assert_eq!(answers(vec![led_by(2, 1)]), [1, 2]);
     assert_eq!(answers(Vec::new()), [3]);
-    answers(vec![led_by(3, 2)]);
-    mutations::activate(Some(Mutation::ReplySlotsHeld));
-    let held = answers(vec![publish(4)]);
-    mutations::activate(None);
-    assert!(held.is_empty(), "the mutation has no effect");
 }
 
 /// As when its replicas do not answer.

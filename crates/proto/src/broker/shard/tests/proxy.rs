@@ -183,74 +183,61 @@ fn partition_out_of_reach_holds_no_reply_slots() {
 
 #[test]
 fn refusal_of_the_upstream_reaches_the_readers() {
-    let history = || {
-        let mut nodes = Nodes::new(2);
-        nodes.set_replicas(1, 1, &[1]);
-        nodes.shard(1).turn.config.topics_max = 0;
-        nodes.follow(2, 0, "a.*");
-        let is_refused = |command: &Command| {
-            matches!(command, Command::Followed { result: Err(ErrorCode::TopicsMax), .. })
-        };
-        (nodes.read.values().flatten().any(is_refused), nodes.shards[&2].topics())
-    };
-    check(history, &(true, 0), Mutation::RefusalNotPassedOn);
+    let mut nodes = Nodes::new(2);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.shard(1).turn.config.topics_max = 0;
+    nodes.follow(2, 0, "a.*");
+    let is_refused =
+        |command: &Command| matches!(command, Command::Followed { result: Err(ErrorCode::TopicsMax), .. });
+    assert_eq!((nodes.read.values().flatten().any(is_refused), nodes.shards[&2].topics()), (true, 0));
 }
 
 /// A client that fills the topics of one node does not end the subscriptions of another.
 #[test]
 fn readers_continue_at_a_node_that_is_full() {
-    let history = || {
-        let mut nodes = Nodes::new(2);
-        nodes.set_replicas(1, 1, &[1, 2]);
-        let topic = topic();
-        nodes.follow(2, 0, &topic);
-        nodes.follow(2, 1, "a.*");
-        nodes.shard(1).turn.config.topics_max = 0;
-        nodes.set_replicas(2, 1, &[1]);
-        nodes.publish(1, 1);
-        [0, 1].map(|slot| nodes.positions(2, slot))
-    };
-    check(history, &[vec![(1, 1)], vec![(1, 1)]], Mutation::ContinuationRefused);
+    let mut nodes = Nodes::new(2);
+    nodes.set_replicas(1, 1, &[1, 2]);
+    let topic = topic();
+    nodes.follow(2, 0, &topic);
+    nodes.follow(2, 1, "a.*");
+    nodes.shard(1).turn.config.topics_max = 0;
+    nodes.set_replicas(2, 1, &[1]);
+    nodes.publish(1, 1);
+    assert_eq!([0, 1].map(|slot| nodes.positions(2, slot)), [vec![(1, 1)], vec![(1, 1)]]);
 }
 
 /// A message comes in each turn, and the leader commits it at once.
 #[test]
 fn replica_joins_while_messages_come_without_a_pause() {
-    let history = || {
-        let mut nodes = Nodes::new(2);
-        nodes.set_link(1, 2, None);
-        nodes.set_in_sync(1, 1, &[1], &[1, 2]);
-        nodes.publish(1, 1);
-        nodes.set_link(1, 2, Some(2));
-        for number in 2..100 {
-            nodes.store(1, entry(&topic(), number));
-            nodes.turn();
-        }
-        nodes.proposed.contains(&vec![replica(1), replica(2)])
-    };
-    check(history, &true, Mutation::JoinNotAwaited);
+    let mut nodes = Nodes::new(2);
+    nodes.set_link(1, 2, None);
+    nodes.set_in_sync(1, 1, &[1], &[1, 2]);
+    nodes.publish(1, 1);
+    nodes.set_link(1, 2, Some(2));
+    for number in 2..100 {
+        nodes.store(1, entry(&topic(), number));
+        nodes.turn();
+    }
+    assert!(nodes.proposed.contains(&vec![replica(1), replica(2)]));
 }
 
 #[test]
 fn replica_catches_up_at_a_limited_rate() {
-    let history = || {
-        let mut nodes = Nodes::new(2);
-        nodes.set_in_sync(1, 1, &[1], &[1]);
-        for (number, topic) in (1..=2_000).zip(partition().1) {
-            nodes.store(1, Entry { body: vec![7; 400], ..entry(&topic, number) });
-        }
-        nodes.run();
-        let before = nodes.now;
-        nodes.set_in_sync(2, 1, &[1], &[1, 2]);
-        let is_chunk = |(_, message): &&(u64, PeerMessage)| {
-            matches!(message, PeerMessage::Replica(ReplicaMessage::Snapshot { .. }))
-        };
-        let chunks = nodes.sent.iter().filter(is_chunk).count() as u32;
-        assert!(chunks > 3, "{chunks} chunks");
-        // The last ones are not delayed, since commits wait for them.
-        nodes.now.since(before) >= Duration::from_millis(1) * chunks / 3
+    let mut nodes = Nodes::new(2);
+    nodes.set_in_sync(1, 1, &[1], &[1]);
+    for (number, topic) in (1..=2_000).zip(partition().1) {
+        nodes.store(1, Entry { body: vec![7; 400], ..entry(&topic, number) });
+    }
+    nodes.run();
+    let before = nodes.now;
+    nodes.set_in_sync(2, 1, &[1], &[1, 2]);
+    let is_chunk = |(_, message): &&(u64, PeerMessage)| {
+        matches!(message, PeerMessage::Replica(ReplicaMessage::Snapshot { .. }))
     };
-    check(history, &true, Mutation::CatchUpUnlimited);
+    let chunks = nodes.sent.iter().filter(is_chunk).count() as u32;
+    assert!(chunks > 3, "{chunks} chunks");
+    // The last ones are not delayed, since commits wait for them.
+    assert!(nodes.now.since(before) >= Duration::from_millis(1) * chunks / 3);
 }
 
 /// Its first message has the offset of an earlier one.

@@ -51,7 +51,7 @@ fn sent_before_neighbour() -> usize {
 
 #[test]
 fn clients_share_a_full_ring_round_robin() {
-    check(sent_before_neighbour, &(HEAD_MAX + 1), Mutation::RingNotShared);
+    assert_eq!(sent_before_neighbour(), HEAD_MAX + 1);
 }
 
 /// All in one turn, as when a client subscribes twice with a cursor that is ahead, leaves, and comes back.

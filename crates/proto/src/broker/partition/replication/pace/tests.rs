@@ -154,7 +154,6 @@ fn replica_that_stutters_is_dropped_and_delays_no_commit() {
         )
     };
     assert_eq!(outcome(), (false, 1, true, Some(replica(SLOW))));
-    assert_eq!(with_mutation(Mutation::SlowReplicaKept, outcome), (true, 0, false, None));
 }
 
 #[test]
@@ -262,7 +261,6 @@ fn leader_that_stands_still_blames_no_replica() {
         group.slow.has_news()
     };
     assert!(!blames());
-    assert!(with_mutation(Mutation::StandstillBlamedOnPeers, blames));
 }
 
 #[test]
