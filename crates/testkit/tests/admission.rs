@@ -2,9 +2,7 @@
 
 use crate::support::{Node, Peer, hello};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Time};
-use multibeam_testkit::detects;
 use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Seq};

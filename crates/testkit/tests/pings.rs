@@ -2,9 +2,7 @@
 
 use crate::support::{Node, publish};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ShardConfig, Stat, Time};
-use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Payload, Seq};
 use std::time::Duration;

@@ -3,10 +3,8 @@
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::why::Verdict::{self, Acknowledged, InFlight, NotSubscribed, Unknown};
 use multibeam_proto::{ClientName, Command, Query, QueryResult, ShardConfig};
-use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Payload, Seq, Start};
 use std::net::IpAddr;

@@ -11,7 +11,6 @@ use crate::broker::base::{ClientSlot, LogSlot};
 use crate::broker::log::Logs;
 use crate::broker::log::topic_log::{Reader, ReaderCursor};
 use crate::ids::TopicLogId;
-use crate::mutations::{self, Mutation};
 use std::collections::VecDeque;
 
 /// Length of the head, which needs no allocations. A ring of the default size takes this many commands at once.

@@ -6,7 +6,6 @@
 
 use crate::broker::base::LogSlot;
 use crate::class::ClassId;
-use crate::mutations::{self, Mutation};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The pool of a class, or that of the logs of filters.

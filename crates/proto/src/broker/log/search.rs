@@ -13,7 +13,6 @@ use crate::broker::base::round_robin::RoundRobin;
 use crate::broker::base::{ClientSlot, LogSlot};
 use crate::broker::log::topic_log::{MATCH_BYTES, Match, Source, TopicLog};
 use crate::ids::TopicLogId;
-use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use std::collections::{BTreeMap, VecDeque};
 

@@ -10,7 +10,6 @@ use crate::broker::trace::history::{Event, Recorded};
 use crate::broker::trace::why::{Ending, MESSAGES_MAX, Report, SESSIONS_MAX, SessionReport, Span};
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, TopicFilter};
 use smol_str::SmolStr;

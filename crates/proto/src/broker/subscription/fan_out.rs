@@ -10,7 +10,6 @@ use crate::broker::partition::replication::{Retained, SnapshotChunk};
 use crate::broker::trace::latency::{Sample, Stage, Timed, Tracing};
 use crate::class::PartitionId;
 use crate::ids::TopicLogId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Generation, Offset, Position};
 use std::sync::Arc;

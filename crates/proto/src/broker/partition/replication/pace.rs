@@ -8,7 +8,6 @@
 //! their samples and the verdict. The verdict only affects which in-sync set a leader proposes; no safety rule depends on it.
 
 use crate::ids::Replica;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::Offset;
 use std::collections::BTreeMap;

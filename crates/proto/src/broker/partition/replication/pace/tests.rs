@@ -133,13 +133,6 @@ impl Group {
 
 const LOCAL: [u64; 3] = [0, 2, 2];
 
-fn with_mutation<T>(mutation: Mutation, run: impl FnOnce() -> T) -> T {
-    mutations::activate(Some(mutation));
-    let result = run();
-    mutations::activate(None);
-    result
-}
-
 #[test]
 fn replica_that_stutters_is_dropped_and_delays_no_commit() {
     let outcome = || {
