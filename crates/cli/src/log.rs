@@ -72,7 +72,7 @@ mod tests {
         assert!(default.would_enable("multibeam_node::control", &Level::INFO));
         assert!(!default.would_enable("multibeam_node::control", &Level::DEBUG));
         assert!(!default.would_enable("hyper::client", &Level::ERROR));
-        let variable = targets(None, Some("warn,multibeam_node::control=debug")).unwrap();
+        let variable = targets(None, Some("warn,multibeam_node::peer=debug")).unwrap();
         assert!(variable.would_enable("multibeam_node::peer::links", &Level::DEBUG));
         assert!(!variable.would_enable("multibeam_node::run", &Level::INFO));
         let both = targets(Some(Level::DEBUG), Some("off")).unwrap();

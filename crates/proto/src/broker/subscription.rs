@@ -156,11 +156,12 @@ impl Subscriptions<'_> {
         if self.clients[id.slot].tracing != Tracing::None {
             self.trace.latencies().cancel(id, None);
         }
+        // Removing the client empties its window.
+        let acked = self.clients[id.slot].window.acked();
         if let Some(client) =
             (Clients { state: self.clients, turn: self.turn, outbox: self.outbox }).remove(id)
         {
-            let (ending, sent, acked) =
-                (client.ending().unwrap_or(Ending::Broken), client.window.sent(), client.window.acked());
+            let (ending, sent) = (client.ending().unwrap_or(Ending::Broken), client.window.sent());
             self.trace.record_event(
                 id,
                 self.turn.now,

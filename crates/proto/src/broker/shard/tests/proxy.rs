@@ -86,23 +86,24 @@ fn replica_that_is_not_in_sync_is_not_read() {
     assert_eq!([0, 1].map(|slot| nodes.positions(3, slot)), [(); 2].map(|()| vec![(1, 1), (1, 2)]));
 }
 
-/// The answer of the node that was followed before comes after that of the next one, and does not count as an
-/// answer to later requests.
+/// A message of the node that was followed before arrives late. The next node sends it again.
 #[test]
 fn former_upstream_is_not_read() {
     let history = || {
         let mut nodes = Nodes::new(3);
         nodes.set_replicas(1, 1, &[1, 3]);
-        nodes.held = Some((1, 2));
         nodes.follow(2, 0, "a.*");
+        nodes.held = Some((1, 2));
+        nodes.publish(1, 1);
+        nodes.set_link(2, 3, None);
         nodes.set_replicas(2, 1, &[3]);
-        nodes.publish(3, 1);
         nodes.release();
+        let from_former = nodes.positions(2, 0);
+        nodes.set_link(2, 3, Some(2));
         nodes.publish(3, 2);
-        nodes.follow(2, 1, "a.>");
-        [0, 1].map(|slot| nodes.positions(2, slot))
+        (from_former, nodes.positions(2, 0))
     };
-    check(history, &[(); 2].map(|()| vec![(1, 1), (1, 2)]), Mutation::FormerUpstreamRead);
+    check(history, &(vec![], vec![(1, 1), (1, 2)]), Mutation::FormerUpstreamRead);
 }
 
 /// Node 3 has the second message of node 1. Node 2, which it follows next, commits it later.

@@ -3,7 +3,6 @@
 use super::SlowReplicas;
 use crate::broker::partition::replication::{PartitionInfo, ReplicaMessage, Replication, SnapshotChunk};
 use crate::ids::Replica;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::{Incarnation, NodeId};
 use std::collections::VecDeque;
