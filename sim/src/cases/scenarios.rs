@@ -40,8 +40,13 @@ fn storm_at_one_node() {
 }
 
 fn members_of_a_group_come_and_go() {
-    use Mutation::{AcksNotAwaited, ClaimsIgnored, ProgressOfSent, RevokedPartKept};
-    check(Story::Groups, false, &[ProgressOfSent, AcksNotAwaited, ClaimsIgnored, RevokedPartKept]);
+    let mutations = [
+        Mutation::ProgressOfSent,
+        Mutation::AcksNotAwaited,
+        Mutation::ClaimsIgnored,
+        Mutation::RevokedPartKept,
+    ];
+    check(Story::Groups, false, &mutations);
 }
 
 fn node_with_members_of_a_group_is_killed() {

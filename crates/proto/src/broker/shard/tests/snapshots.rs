@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 #[test]
 fn replica_that_gets_a_snapshot_in_chunks_equals_the_leader() {
-    catch_up(Offset(0));
+    check(|| catch_up(Offset(0)), &(), Mutation::NumbersNotSent);
 }
 
 #[test]
