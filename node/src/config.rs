@@ -22,7 +22,7 @@ mod transports;
 
 pub use auth::Auth;
 pub use cgroup::{Cgroup, installed_bytes};
-pub use classes::{class_settings, overflow_word, route_word};
+pub use classes::{class_settings, overflow_word};
 pub use cluster::{ClusterSettings, LinkTlsFiles, SEEDS_MAX, can_vote, cluster_settings};
 pub use current::{Current, CurrentPublisher, CurrentReader, CurrentReaders};
 pub use keys::{Key, keys};

@@ -4,7 +4,7 @@
 //! allocations of the loops.
 
 use crate::wires::{Client, Node};
-use multibeam_proto::{Class, ClassSet, Overflow, Pattern, Retention, Route, ShardConfig, ShardId, Stat};
+use multibeam_proto::{Class, ClassSet, Overflow, Pattern, Retention, ShardConfig, ShardId, Stat};
 use multibeam_wire::Features;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +69,6 @@ fn config(case: &Case) -> ShardConfig {
     let class = Class {
         pattern: Pattern::new("test.>").unwrap(),
         partitions: 16,
-        route: Route::Broadcast,
         overflow: case.overflow,
         retain: case.retain,
         on_connect: false,

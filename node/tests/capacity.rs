@@ -56,7 +56,11 @@ fn others() -> Vec<Term> {
     let (shard, event_loop) = (footprint(), event_loop::footprint());
     vec![
         ("message: entry in its topic log", shard.entry, "retention of its class"),
-        ("message that a filter matches: reference", shard.matched, "retention of its class"),
+        (
+            "message: entry in the index of its partition",
+            shard.block_entry,
+            "one for a topic in 64 offsets, and as many outdated ones",
+        ),
         ("message: frame without the body", frame_overhead(), "retention, `messages_bytes_max`"),
         ("topic or filter name of more than 23 bytes: header", shard.name_head, "`topics_max`"),
         ("topic with messages: frame store", rounded(shard.log), "`topics_max`"),

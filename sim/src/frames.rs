@@ -17,6 +17,7 @@ pub mod kind {
     pub const RECEIPTS: u8 = 15;
     pub const AUTHORIZED: u8 = 17;
     pub const PING: u8 = 18;
+    pub const PARTS: u8 = 21;
 }
 
 const MAGIC: [u8; 2] = [0x4d, 0x42];
@@ -82,10 +83,10 @@ pub struct FrameReader {
 
 impl FrameReader {
     /// Whether the stream is at the end of a frame that may stand alone. A GAP is sent together with the next
-    /// message.
+    /// message, and PARTS with its SUBSCRIBED.
     #[must_use]
     pub const fn is_between_frames(&self) -> bool {
-        self.bytes.is_empty() && self.last.kind != kind::GAP
+        self.bytes.is_empty() && !matches!(self.last.kind, kind::GAP | kind::PARTS)
     }
 
     /// Adds bytes and calls `on` for each frame that they complete.
@@ -120,7 +121,7 @@ impl FrameReader {
 fn next(bytes: &[u8], last: &Frame) -> Option<Result<(Frame, usize), ()>> {
     let (mut frame, start, len) =
         if *bytes.first()? == MAGIC[0] { fixed(bytes)? } else { compact(bytes, last)? };
-    if frame.kind > kind::PING {
+    if frame.kind > kind::PARTS {
         return Some(Err(()));
     }
     let end = start + usize::try_from(len).ok().filter(|len| *len <= usize::from(u16::MAX))?;

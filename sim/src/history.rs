@@ -6,7 +6,7 @@
 //! The `Debug` form of each entry goes into the trace hash: renaming a variant or field changes the hash of
 //! every run.
 
-use crate::plan::Target;
+use crate::plan::{StartPlan, Target};
 use multibeam_wire::{GapReason, Position};
 use std::collections::BTreeMap;
 
@@ -57,14 +57,22 @@ pub enum What {
         target: Target,
         /// Positions to resume after; `None` for a new subscription.
         after: Option<Places>,
-        /// A new subscription begins with the oldest message.
-        first: bool,
+        /// Where a new subscription begins.
+        start: StartPlan,
     },
     /// The node accepted the subscription.
     Subscribed {
         subscription: usize,
         /// Messages begin after these positions.
         from: Places,
+        /// The messages up to here were stored before the subscription began.
+        head: Places,
+    },
+    /// A filter has no further message up to a position.
+    Progress {
+        subscription: usize,
+        partition: u32,
+        to: Position,
     },
     /// The application received a message.
     Delivered {

@@ -41,7 +41,6 @@ mod fixture {
         plan.node.classes = vec![ClassPlan {
             pattern: ">".to_owned(),
             partitions: 1,
-            broadcast: true,
             overflow: OverflowPlan::Gap,
             messages: 1,
             bytes: 1 << 20,
@@ -66,8 +65,17 @@ mod fixture {
 
     pub(crate) fn subscribe(subscription: usize) -> [What; 2] {
         [
-            What::Subscribe { subscription, target: Target::Topic(0), after: None, first: false },
-            What::Subscribed { subscription, from: Places::from([(PARTITION, at(0))]) },
+            What::Subscribe {
+                subscription,
+                target: Target::Topic(0),
+                after: None,
+                start: crate::plan::StartPlan::New,
+            },
+            What::Subscribed {
+                subscription,
+                from: Places::from([(PARTITION, at(0))]),
+                head: Places::from([(PARTITION, at(0))]),
+            },
         ]
     }
 

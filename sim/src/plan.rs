@@ -223,9 +223,7 @@ impl Plan {
     pub fn wants(&self, target: &Target, topic: usize) -> bool {
         match target {
             Target::Topic(own) => *own == topic,
-            Target::Filter(filter) => {
-                self.class(topic).broadcast && matches(filter, &self.workload.topics[topic])
-            }
+            Target::Filter(filter) => matches(filter, &self.workload.topics[topic]),
             Target::System => self.class(topic).on_connect,
         }
     }

@@ -109,7 +109,6 @@ impl Scenario {
         let class = |pattern: &str, partitions, messages| ClassPlan {
             pattern: pattern.to_owned(),
             partitions,
-            broadcast: false,
             overflow: OverflowPlan::Gap,
             messages,
             bytes: 1 << 20,

@@ -220,7 +220,7 @@ impl World {
                 self.open.borrow_mut().remove(publish);
                 self.set_last_position(*publish, receipts);
             }
-            What::Subscribed { subscription, from } => {
+            What::Subscribed { subscription, from, .. } => {
                 let seen = &mut self.subscriptions.borrow_mut()[*subscription].seen;
                 for (partition, position) in from {
                     seen.entry(*partition).or_insert(*position);
@@ -233,7 +233,8 @@ impl World {
                     self.got(*subscription, *topic, *publish);
                 }
             }
-            What::Gap { subscription, partition, to, .. } => self.advance(*subscription, *partition, *to),
+            What::Gap { subscription, partition, to, .. }
+            | What::Progress { subscription, partition, to } => self.advance(*subscription, *partition, *to),
             What::Subscribe { subscription, after, .. } => {
                 self.subscriptions.borrow_mut()[*subscription].seen = after.clone().unwrap_or_default();
             }

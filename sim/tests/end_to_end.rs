@@ -117,7 +117,6 @@ fn plan() -> Plan {
     plan.node.classes = vec![ClassPlan {
         pattern: "faults.*".to_owned(),
         partitions: 4,
-        broadcast: true,
         overflow: OverflowPlan::Gap,
         messages: 65_536,
         bytes: 64 << 20,

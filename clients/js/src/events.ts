@@ -48,9 +48,9 @@ export interface SubscribedEvent {
     from: Position;
     /** Messages up to here are replayed, later ones are live. */
     head: Position;
-    /** Number of messages to replay. Some may be reported as a gap instead. */
+    /** Number of messages to replay. Some may be reported as a gap instead. It is 0 for a filter. */
     replayCount: number;
-    /** Whether a gap follows, because the cluster no longer has all messages after the cursor. */
+    /** Whether a gap follows, because the cluster no longer has all messages after the cursor. A filter may get one without this notice. */
     gap: boolean;
   }[];
 }

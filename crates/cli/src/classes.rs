@@ -6,7 +6,7 @@ use super::Failure;
 use super::table::table;
 use super::values::topic;
 use clap::{Args, Subcommand};
-use multibeam_node::config::{NodeConfig, Overrides, overflow_word, route_word};
+use multibeam_node::config::{NodeConfig, Overrides, overflow_word};
 use multibeam_proto::{Class, ClassSet, built_in};
 use serde::Serialize;
 use std::io::Write;
@@ -67,7 +67,6 @@ fn class_table(classes: &ClassSet) -> String {
     let head = [
         "class",
         "partitions",
-        "route",
         "overflow",
         "messages",
         "bytes",
@@ -83,7 +82,6 @@ fn class_table(classes: &ClassSet) -> String {
         rows.push([
             class.pattern.to_string(),
             class.partitions.to_string(),
-            route_word(class.route).to_owned(),
             overflow_word(class.overflow).to_owned(),
             class.retain.messages.to_string(),
             class.retain.bytes.to_string(),
@@ -103,7 +101,6 @@ fn class_table(classes: &ClassSet) -> String {
 struct ClassLine<'a> {
     pattern: &'a str,
     partitions: u16,
-    route: &'static str,
     overflow: &'static str,
     retain_messages: u32,
     retain_bytes: u32,
@@ -119,7 +116,6 @@ impl<'a> From<&'a Class> for ClassLine<'a> {
         Self {
             pattern: class.pattern.as_str(),
             partitions: class.partitions,
-            route: route_word(class.route),
             overflow: overflow_word(class.overflow),
             retain_messages: class.retain.messages,
             retain_bytes: class.retain.bytes,

@@ -37,7 +37,8 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
         let subscription = client
             .subscribe(&args.topic, Start::First)
             .map_err(|error| Failure::Failed(error.to_string()))?;
-        let mut followed = [Followed { name: args.topic.clone(), stream: Stream::Plain(subscription) }];
+        let mut followed =
+            [Followed { name: args.topic.clone(), stream: Stream::Plain(subscription.with_progress()) }];
         let read = async {
             connected(&client).await?;
             read(args, &client, &mut followed).await
@@ -78,12 +79,13 @@ async fn read(args: &HistoryArgs, client: &Client, followed: &mut [Followed]) ->
                 }
             }
             Some(Event::Gap { partition, from, to, reason }) => {
-                if history.gap(partition, to) {
+                if history.advance(partition, to) {
                     let line =
                         Gap::reported(&args.topic, (partition, from, to), reason).line(args.client.json);
                     page.put(Line::Gap(line))?;
                 }
             }
+            Some(Event::Progress { partition, to }) => _ = history.advance(partition, to),
             Some(Event::Ended(refusal)) => {
                 return Err(Failure::Failed(format!("can't read {}: {refusal}", args.topic)));
             }
@@ -211,8 +213,8 @@ impl<'a> History<'a> {
         lines
     }
 
-    /// Records a gap. Returns false if it is newer than the history.
-    fn gap(&mut self, partition: PartitionId, to: Position) -> bool {
+    /// Records a gap or progress. Returns false if it is newer than the history.
+    fn advance(&mut self, partition: PartitionId, to: Position) -> bool {
         let Some(replay) = self.parts.as_mut().and_then(|parts| parts.get_mut(&partition)) else {
             return false;
         };
@@ -321,7 +323,7 @@ mod tests {
         assert_eq!(lines(&mut fresh, 5, 4), ["gap", "message"]);
         assert_eq!(lines(&mut fresh, 6, 5), ["message"]);
         let mut told = history(0, 6, true);
-        assert!(told.gap(PARTITION, Position::new(1, 4)));
+        assert!(told.advance(PARTITION, Position::new(1, 4)));
         assert_eq!(lines(&mut told, 5, 4), ["message"]);
     }
 
@@ -330,10 +332,10 @@ mod tests {
         let mut history = history(5, 5, true);
         assert!(!history.is_complete());
         assert!(history.unfinished().contains("a.*, which goes up to 1:5"));
-        assert!(history.gap(PARTITION, Position::new(1, 5)));
+        assert!(history.advance(PARTITION, Position::new(1, 5)));
         assert!(history.is_complete());
         // A later gap is not part of the history.
-        assert!(!history.gap(PARTITION, Position::new(1, 8)));
+        assert!(!history.advance(PARTITION, Position::new(1, 8)));
     }
 
     #[test]

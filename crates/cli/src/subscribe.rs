@@ -194,7 +194,7 @@ impl Reader<'_> {
                 follow::print(&Gap::reported(name, (partition, from, to), reason).line(json))
             }
             Event::Ended(refusal) => Err(Failure::Failed(format!("can't subscribe to {name}: {refusal}"))),
-            _ => Ok(true),
+            Event::Progress { .. } | _ => Ok(true),
         }
     }
 

@@ -47,7 +47,7 @@ fn classes_of_example_file_are_valid() {
     let found = json_lines(&classes(&["--config", example, "--json"]));
     let alarm = found.iter().find(|class| class["pattern"] == "alarm.*").unwrap();
     assert_eq!((&alarm["retain_messages"], &alarm["retain_seconds"]), (&json!(4096), &json!(3600)));
-    assert_eq!((&alarm["partitions"], &alarm["route"]), (&json!(1), &json!("broadcast")));
+    assert_eq!((&alarm["partitions"], &alarm["overflow"]), (&json!(1), &json!("gap")));
     let price = found.iter().find(|class| class["pattern"] == "price.*").unwrap();
     assert_eq!((&price["overflow"], &price["retain_seconds"]), (&json!("conflate"), &Value::Null));
     assert_eq!(found.last().unwrap()["pattern"], ">");

@@ -45,7 +45,7 @@ async fn print_events(client: &Client, start: Start) -> Result<Option<Cursor>, B
             }
             Event::Unreachable { partitions } => println!("  {} partitions out of reach", partitions.len()),
             Event::Ended(refusal) => return Err(refusal.into()),
-            _ => {}
+            Event::Progress { .. } | _ => {}
         }
     }
     Ok(events.cursor())

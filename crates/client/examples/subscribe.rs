@@ -32,7 +32,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             }
             Event::Unreachable { .. } => println!("no node with {topic} can be reached; waiting"),
             Event::Ended(refusal) => println!("refused: {refusal}"),
-            _ => {}
+            Event::Progress { .. } | _ => {}
         }
     }
     Ok(())

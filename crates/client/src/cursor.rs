@@ -6,18 +6,19 @@
 //! ```
 
 use crate::ids::PartitionId;
-use multibeam_wire::limits::PARTS_MAX;
+use multibeam_wire::limits::{PARTITIONS_MAX, PARTS_MAX};
 use multibeam_wire::{self as wire, Offset, Position};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 /// Where a subscription begins.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Start {
     /// With the first message stored from now on.
+    #[default]
     New,
-    /// With the newest stored message, if there is one.
+    /// With the newest stored message, if there is one. A filter begins with the newest message of each topic that it matches.
     Last,
     /// With the oldest message that the cluster still has.
     First,
@@ -38,9 +39,13 @@ impl From<Position> for Start {
 }
 
 impl Start {
-    /// Converts to the form in SUBSCRIBE, which borrows from `parts`.
-    pub(crate) fn on_wire<'a>(&self, parts: &'a mut Vec<wire::Cursor>) -> wire::Start<'a> {
-        match self {
+    /// Converts to the form in SUBSCRIBE, which borrows from `parts`. Also returns the cursors that have to be sent before it, because
+    /// they do not fit into one frame.
+    pub(crate) fn on_wire<'a>(
+        &self,
+        parts: &'a mut Vec<wire::Cursor>,
+    ) -> (&'a [wire::Cursor], wire::Start<'a>) {
+        let start = match self {
             Self::New => wire::Start::New,
             Self::Last => wire::Start::Last,
             Self::First => wire::Start::First,
@@ -51,15 +56,17 @@ impl Start {
                     position: *position,
                 };
                 parts.extend(positions.iter().map(part));
-                wire::Start::AfterEach(wire::Cursors::new(parts))
+                let (earlier, last) = parts.split_at(parts.len().saturating_sub(PARTS_MAX));
+                return (earlier, wire::Start::AfterEach(wire::Cursors::new(last)));
             }
-        }
+        };
+        (&[], start)
     }
 }
 
 /// Position of a subscription: one position for a topic, one for each partition of a filter.
 ///
-/// The text form (`Display` and `FromStr`) has no white space and at most 16 KiB. It contains everything
+/// The text form (`Display` and `FromStr`) has no white space, and at most 54 bytes for each partition. It contains everything
 /// needed to resume, so an application can store it with its own data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor(Positions);
@@ -67,7 +74,7 @@ pub struct Cursor(Positions);
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Positions {
     Topic(Position),
-    /// 1 to [`PARTS_MAX`] entries.
+    /// 1 to [`PARTITIONS_MAX`] entries.
     Filter(BTreeMap<PartitionId, Position>),
 }
 
@@ -81,7 +88,7 @@ pub enum CursorError {
     #[error("the cursor of a filter needs at least one partition")]
     Empty,
     /// The cursor of a filter has more partitions than a filter can cover.
-    #[error("the cursor of a filter has at most {PARTS_MAX} partitions")]
+    #[error("the cursor of a filter has at most {PARTITIONS_MAX} partitions")]
     TooManyPartitions,
     /// A partition is listed more than once.
     #[error("duplicate partition {0} in the cursor")]
@@ -105,7 +112,7 @@ impl Cursor {
             if positions.insert(partition, position).is_some() {
                 return Err(CursorError::DuplicatePartition(partition));
             }
-            if positions.len() > PARTS_MAX {
+            if positions.len() > PARTITIONS_MAX {
                 return Err(CursorError::TooManyPartitions);
             }
         }

@@ -59,8 +59,6 @@ impl RefusalError {
                 | ErrorCode::SubscriptionUnknown
                 | ErrorCode::CursorAhead
                 | ErrorCode::FilterInvalid
-                | ErrorCode::FilterMatchesNothing
-                | ErrorCode::FilterTooWide
                 | ErrorCode::KeysInvalid
                 | ErrorCode::GroupInvalid
                 | ErrorCode::CursorMismatch

@@ -29,8 +29,8 @@ pub enum Event {
     },
     /// A message.
     Message(Message),
-    /// Messages after `from`, up to and including `to`, will not be delivered. For a filter this concerns the
-    /// messages that it matches.
+    /// Messages after `from`, up to and including `to`, will not be delivered. For a filter, messages that it
+    /// matches may have been in this range, and none of them is retained.
     Gap {
         /// The partition with the gap.
         partition: PartitionId,
@@ -40,6 +40,15 @@ pub enum Event {
         to: Position,
         /// Why the messages are missing.
         reason: GapReason,
+    },
+    /// A filter has no further message up to a position, and has lost none there. Only a subscription
+    /// [with progress](crate::Subscription::with_progress) gets this event. The replay of a partition is complete once a message, a
+    /// gap or progress has reached its [`Part::head`].
+    Progress {
+        /// The partition.
+        partition: PartitionId,
+        /// The position that the subscription has reached.
+        to: Position,
     },
     /// The node refused the subscription. This is the last event.
     Ended(RefusalError),
@@ -55,9 +64,11 @@ pub struct Part {
     /// Position of the newest message when the subscription began. Messages up to here are replayed, later
     /// ones are live.
     pub head: Position,
-    /// Number of messages to replay. An estimate: some may be reported as a gap instead.
+    /// Number of messages to replay. An estimate: some may be reported as a gap instead. It is 0 for a filter, which finds its
+    /// messages only as it reads them.
     pub replay_count: u64,
-    /// Whether the cluster no longer has all messages after the requested cursor. An [`Event::Gap`] follows.
+    /// Whether the cluster no longer has all messages after the requested cursor. An [`Event::Gap`] follows. A filter
+    /// may get a gap without this notice.
     pub gap: bool,
 }
 
@@ -83,7 +94,7 @@ pub struct Message {
     pub position: Position,
     /// Offset of the previous message of this topic or filter.
     pub prev: Offset,
-    /// Whether this message replaces older ones of its topic (conflation). If any of those were new to the
+    /// Whether this message replaces older ones of its topic, or of the topics of its filter (conflation). If any of those were new to the
     /// subscription, an [`Event::Gap`] came before this message.
     pub skipped: bool,
     /// How often this message was delivered, this time included. Above 1 only after it was dropped without an

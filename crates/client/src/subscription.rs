@@ -41,6 +41,14 @@ impl Subscription {
         self
     }
 
+    /// Also returns [`Event::Progress`], by which an application can tell when a filter has replayed its history. The cursors move
+    /// with that progress either way.
+    #[must_use]
+    pub fn with_progress(self) -> Self {
+        self.shared.with(|locked, _| locked.session.report_progress(self.id));
+        self
+    }
+
     /// Waits for the next event. Returns `None` after [`Event::Ended`], or when no events are queued and the
     /// client is closed or the [token](crate::Client::token_subscriptions) no longer lists the topic. Cancel-safe.
     pub async fn next(&mut self) -> Option<Event> {

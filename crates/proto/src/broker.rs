@@ -50,7 +50,7 @@ pub use base::routes::Routes;
 pub use base::stats::{Stat, StatKind, Stats};
 pub use clients::{CONSOLE_PREFIX, Denial, Stall};
 pub use footprint::{Footprint, footprint};
-pub use log::{TopicLogName, TopicLogState};
+pub use log::{Page, PageRequest, TopicLogName, TopicLogState};
 pub use mail::command::{
     Command, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PublishRefusal, PublishRequest,
     Redirect, SpareCapacity, Stored,

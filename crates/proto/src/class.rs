@@ -1,4 +1,4 @@
-//! Topic classes: policies for partitioning, routing and retention.
+//! Topic classes: policies for partitioning, replication and retention.
 //!
 //! A [`ClassSet`] is an ordered list of classes with a pattern each. A topic belongs to the first class whose
 //! pattern matches; the last pattern matches everything. The class and a stable hash of the key determine the
@@ -15,6 +15,7 @@ pub use pattern::{Pattern, PatternError};
 
 use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
+use std::ops::Range;
 use std::time::Duration;
 
 /// Number of a class, which no later class of the cluster has.
@@ -52,15 +53,6 @@ impl PartitionId {
     }
 }
 
-/// How clients can subscribe to the topics of a class.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-pub enum Route {
-    /// By topic or by filter.
-    Broadcast,
-    /// By topic only; for topics of one user or device.
-    Unicast,
-}
-
 /// How a class handles subscribers that are slower than a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum Overflow {
@@ -89,7 +81,6 @@ pub struct Class {
     pub pattern: Pattern,
     /// Number of partitions, at most [`PARTITIONS_MAX`].
     pub partitions: u16,
-    pub route: Route,
     pub overflow: Overflow,
     pub retain: Retention,
     /// Subscribes each session to the whole class when it connects, if the client asks for it. At most one
@@ -108,7 +99,7 @@ pub const PARTITIONS_MAX: u16 = 1024;
 
 /// Most partitions of all classes together. Each has a record in the metadata, which is sent as a whole to nodes
 /// without a vote (about 35 KB for 4,096).
-const ALL_PARTITIONS_MAX: usize = 16_384;
+const ALL_PARTITIONS_MAX: usize = multibeam_wire::limits::PARTITIONS_MAX;
 
 /// Most replicas of a partition: each publish waits for all that are in sync.
 pub const REPLICAS_MAX: u8 = 7;
@@ -123,18 +114,22 @@ pub const RETAIN_MESSAGES_MAX: u32 = 65_536;
 /// MiB.
 pub const RETAIN_BYTES_MAX: u32 = 64 << 20;
 
-/// Minimum number of messages that the log of a filter retains in a unicast class. A topic of such a class may retain a
-/// single message, while the filter covers many topics.
-pub(crate) const UNICAST_FILTER_MESSAGES: u32 = 4096;
+/// Minimum number of messages in the log of a filter. A topic may retain a single message, while the filter covers many topics, and
+/// its subscribers should not need a page for each burst.
+const FILTER_MESSAGES_MIN: u32 = 256;
 
 /// Pattern of the class for the topics through which nodes run groups and probes.
 pub const OWN_PATTERN: &str = "$.{key}.>";
 
 impl Class {
+    /// The index of the partition for the topics with this key.
+    fn index_of(&self, key: &str) -> u16 {
+        (stable_hash(key.as_bytes()) % u64::from(self.partitions)) as u16
+    }
+
     /// The limits of the log of a filter.
     pub(crate) fn retain_of_filter(&self) -> Retention {
-        let least = if self.route == Route::Unicast { UNICAST_FILTER_MESSAGES } else { 0 };
-        Retention { messages: self.retain.messages.max(least), ..self.retain }
+        Retention { messages: self.retain.messages.max(FILTER_MESSAGES_MIN), ..self.retain }
     }
 }
 
@@ -155,7 +150,7 @@ pub enum ClassError {
         range: String,
     },
     #[error(
-        "class {0}: on_connect needs a broadcast class with one partition, and only one class can have it"
+        "class {0}: on_connect needs a class with one partition whose pattern does not begin with $, and only one class can have it"
     )]
     OnConnect(String),
     #[error("no class matches all topics; the last pattern must be >")]
@@ -270,12 +265,12 @@ impl ClassSet {
             range("min_in_sync", class.min_in_sync.into(), class.replicas.into())?;
             if class.on_connect {
                 on_connect += 1;
-                if on_connect > 1 || class.partitions != 1 || class.route != Route::Broadcast {
+                if on_connect > 1 || class.partitions != 1 || class.pattern.as_str().starts_with('$') {
                     return Err(ClassError::OnConnect(class.pattern.to_string()));
                 }
             }
         }
-        let partitions = self.classes.iter().map(|class| usize::from(class.partitions)).sum();
+        let partitions = self.partition_count();
         if partitions > ALL_PARTITIONS_MAX {
             return Err(ClassError::TooManyPartitions(partitions));
         }
@@ -327,46 +322,47 @@ impl ClassSet {
     #[must_use]
     pub fn partition_of(&self, topic: &str) -> PartitionId {
         let (class, key) = self.class_of(topic);
-        let partitions = u64::from(self.class(class).partitions);
-        PartitionId { class, index: (stable_hash(key.as_bytes()) % partitions) as u16 }
+        PartitionId { class, index: self.class(class).index_of(key) }
     }
 
-    /// Partitions that can contain topics matching `filter`, a valid filter. Only broadcast classes count.
+    /// Number of partitions of all classes.
+    #[must_use]
+    pub fn partition_count(&self) -> usize {
+        self.classes.iter().map(|class| usize::from(class.partitions)).sum()
+    }
+
+    /// The partitions that can have topics that match `filter`, which must be valid. There is at least one.
     pub fn partitions_of_filter(&self, filter: &str) -> impl Iterator<Item = PartitionId> {
-        let covering = self.classes.iter().position(|class| class.pattern.covers(filter));
+        self.ranges_of_filter(filter)
+            .flat_map(|(class, indexes)| indexes.map(move |index| PartitionId { class, index }))
+    }
+
+    /// Whether a partition is among [`ClassSet::partitions_of_filter`].
+    #[must_use]
+    pub fn filter_covers(&self, filter: &str, partition: PartitionId) -> bool {
+        self.ranges_of_filter(filter)
+            .any(|(class, indexes)| class == partition.class && indexes.contains(&partition.index))
+    }
+
+    fn ranges_of_filter(&self, filter: &str) -> impl Iterator<Item = (ClassId, Range<u16>)> {
         // Later classes have no topics of the filter if one class covers it.
-        self.iter()
-            .take(covering.map_or(self.classes.len(), |at| at + 1))
-            .filter(move |(_, class)| class.route == Route::Broadcast && class.pattern.overlaps(filter))
-            .flat_map(|(id, class)| (0..class.partitions).map(move |index| PartitionId { class: id, index }))
-    }
-
-    /// The same for a group or a node, whose filter may also lie within a unicast class.
-    pub fn partitions_with_unicast(&self, filter: &str) -> impl Iterator<Item = PartitionId> {
         let covering = self.classes.iter().position(|class| class.pattern.covers(filter));
-        let is_unicast = covering.is_some_and(|at| self.classes[at].route == Route::Unicast);
-        let of_class = move |(id, class): (ClassId, &Class)| {
-            let key = class
-                .pattern
-                .key(filter)
-                .filter(|key| class.route == Route::Unicast && !key.contains(['*', '>']));
-            let only = key.map(|key| (stable_hash(key.as_bytes()) % u64::from(class.partitions)) as u16);
-            only.map_or(0..class.partitions, |only| only..only + 1)
-                .map(move |index| PartitionId { class: id, index })
-        };
-        self.iter()
-            .take(covering.map_or(self.classes.len(), |at| at + 1))
-            .filter(move |(_, class)| {
-                (is_unicast || class.route == Route::Broadcast) && class.pattern.overlaps(filter)
-            })
-            .flat_map(of_class)
+        let is_hidden =
+            |class: &Class| filter.starts_with(['*', '>']) && class.pattern.as_str().starts_with('$');
+        let classes = self.iter().take(covering.map_or(self.classes.len(), |at| at + 1));
+        classes.filter(move |(_, class)| class.pattern.overlaps(filter) && !is_hidden(class)).map(
+            |(id, class)| {
+                let only = class.pattern.key_of_filter(filter).map(|key| class.index_of(key));
+                (id, only.map_or(0..class.partitions, |only| only..only + 1))
+            },
+        )
     }
 
-    /// Whether all topics of [`OWN_PATTERN`] are in a unicast class with that pattern.
+    /// Whether all topics of [`OWN_PATTERN`] are in a class with that pattern.
     #[must_use]
     pub fn has_internal_class(&self) -> bool {
         let first = self.classes.iter().find(|class| class.pattern.overlaps(OWN_FILTER));
-        first.is_some_and(|class| class.pattern.as_str() == OWN_PATTERN && class.route == Route::Unicast)
+        first.is_some_and(|class| class.pattern.as_str() == OWN_PATTERN)
     }
 
     /// The class with [`Class::on_connect`].
@@ -401,10 +397,9 @@ fn insert_own(classes: &mut Vec<Class>, own: Class) {
 #[must_use]
 pub fn built_in() -> Vec<Class> {
     const MINUTE: Duration = Duration::from_secs(60);
-    let class = |pattern, partitions, route, overflow, messages, age: Option<Duration>| Class {
+    let class = |pattern, partitions, overflow, messages, age: Option<Duration>| Class {
         pattern: Pattern::new(pattern).unwrap_or_else(|error| unreachable!("{pattern}: {error}")),
         partitions,
-        route,
         overflow,
         retain: Retention { messages, bytes: 4 << 20, age },
         on_connect: false,
@@ -412,19 +407,18 @@ pub fn built_in() -> Vec<Class> {
         replicas: 3,
         min_in_sync: 2,
     };
-    let (broadcast, unicast) = (Route::Broadcast, Route::Unicast);
     vec![
-        class("alarm.*", 1, broadcast, Overflow::Gap, 1024, Some(10 * MINUTE)),
-        class("user.{id}.msg", 128, unicast, Overflow::Gap, 256, Some(24 * 60 * MINUTE)),
-        class("device.{sn}.telem", 64, unicast, Overflow::Conflate, 1, None),
+        class("alarm.*", 1, Overflow::Gap, 1024, Some(10 * MINUTE)),
+        class("user.{id}.msg", 128, Overflow::Gap, 256, Some(24 * 60 * MINUTE)),
+        class("device.{sn}.telem", 64, Overflow::Conflate, 1, None),
         Class {
             on_connect: true,
             // Every client gets these messages.
             clients_publish: false,
-            ..class("sys.>", 1, broadcast, Overflow::Gap, 64, None)
+            ..class("sys.>", 1, Overflow::Gap, 64, None)
         },
-        Class { clients_publish: false, ..class(OWN_PATTERN, 8, unicast, Overflow::Gap, 1, None) },
-        class(">", 16, broadcast, Overflow::Gap, 256, Some(10 * MINUTE)),
+        Class { clients_publish: false, ..class(OWN_PATTERN, 8, Overflow::Gap, 1, None) },
+        class(">", 16, Overflow::Gap, 256, Some(10 * MINUTE)),
     ]
 }
 
@@ -518,23 +512,31 @@ mod tests {
         let retain = Retention { bytes: RETAIN_BYTES_MAX + 1, ..alarm.retain };
         assert!(range("retain_bytes")(refused(Class { retain, ..alarm.clone() })));
         let spread = Class { on_connect: true, partitions: 2, ..alarm.clone() };
+        let internal =
+            Class { on_connect: true, pattern: Pattern::new(OWN_PATTERN).unwrap(), ..alarm.clone() };
+        assert!(matches!(refused(internal), ClassError::OnConnect(_)));
         assert!(matches!(refused(spread), ClassError::OnConnect(_)));
         assert!(matches!(ClassSet::new(vec![alarm.clone(), alarm]), Err(ClassError::Twice(_))));
     }
 
     #[test]
-    fn filter_covers_partitions_of_matching_broadcast_classes() {
+    fn filter_covers_the_partitions_that_can_have_its_topics() {
         let classes = ClassSet::default();
-        let count = |filter: &str| classes.partitions_of_filter(filter).count();
-        assert_eq!(count("alarm.*"), 1);
-        assert_eq!(count("sys.a"), 1);
-        assert_eq!(count("user.*.msg"), 0);
-        // `alarm.a.b` belongs to the catch-all class, not to alarm.*.
-        assert_eq!(count("alarm.>"), 1 + 16);
-        assert_eq!(count(">"), 1 + 1 + 16);
-        let filters = ["device.*.telem", "$.a.shard.*", "$.*.>", ">", "device.*.*"];
-        assert_eq!(filters.map(|filter| classes.partitions_with_unicast(filter).count()), [64, 1, 8, 18, 16]);
-        assert!(classes.partitions_with_unicast("$.a.shard.*").eq([classes.partition_of("$.a.cursor.1")]));
+        for (filter, count) in [
+            ("alarm.*", 1),
+            ("user.*.msg", 128),
+            // `alarm.a.b` belongs to the catch-all class, and so does `user.42.typing`.
+            ("alarm.>", 1 + 16),
+            ("user.42.>", 1 + 16),
+            ("*.42.msg", 1 + 1 + 16),
+            ("user.>", 128 + 16),
+            (">", 1 + 128 + 64 + 1 + 16),
+            ("$.a.shard.*", 1),
+        ] {
+            assert_eq!(classes.partitions_of_filter(filter).count(), count, "{filter}");
+        }
+        assert!(classes.filter_covers("user.42.>", classes.partition_of("user.42.msg")));
+        assert!(!classes.filter_covers("user.42.>", classes.partition_of("user.43.msg")));
     }
 
     #[test]

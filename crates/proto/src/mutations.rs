@@ -78,8 +78,8 @@ mutations! {
     FilterCursorAhead "filter-cursor-ahead",
     /// An acknowledgement of some deliveries releases the bytes of all of them.
     AckReleasesRun "ack-releases-run",
-    /// A relayed message is stored for each filter that matches it.
-    CopyForEachFilter "copy-for-each-filter",
+    /// A filter only has its own log, so its subscribers miss what the topics still retain.
+    FilterNotPaged "filter-not-paged",
     /// Input is handled in one turn, whatever work it causes.
     WorkUnlimited "work-unlimited",
     /// A filter does not get every eighth message.
@@ -220,8 +220,8 @@ mutations! {
     ProxyChainIgnored "proxy-chain-ignored",
     /// A proxy passes on messages that it had before, or that are of an earlier generation.
     OldMessagePassedOn "old-message-passed-on",
-    /// In the log of a filter, each message names the one before it in its topic.
-    ChainOfTopics "chain-of-topics",
+    /// A page does not say that matching messages were evicted.
+    PageLossesHidden "page-losses-hidden",
     /// A node counts as up to date with the first message that it gets.
     CaughtUpTooEarly "caught-up-too-early",
     /// A proxy gets no messages from before its request.

@@ -79,7 +79,7 @@ pub struct Mailboxes {
     replies_max: usize,
     /// Publishes answered by their home shard: shard, connection and frame of the publisher.
     answered: BTreeSet<(usize, ConnectionId, u32)>,
-    /// By thread: requests without a reply. A home shard may keep one while it searches.
+    /// By thread: requests without a reply. A home shard may keep one while it waits for another node.
     unanswered: Vec<usize>,
     counts: Counts,
 }

@@ -252,20 +252,6 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
         peer.send(node, &subscribe(1, "a", Start::After(Position::new(4, 1))));
     }),
     (ErrorCode::FilterInvalid, |node, peer| peer.send(node, &subscribe(1, "a*", Start::New))),
-    (ErrorCode::FilterMatchesNothing, |node, peer| peer.send(node, &subscribe(1, "user.*.msg", Start::New))),
-    (ErrorCode::FilterTooWide, |node, peer| {
-        let mut classes = built_in();
-        classes.iter_mut().for_each(|class| {
-            if class.pattern.is_everything() {
-                class.partitions = 1000;
-            }
-        });
-        let classes = Arc::new(ClassSet::new(classes).unwrap());
-        let config = ShardConfig { classes, ..ShardConfig::default() };
-        *node = Node::new(config, LoopLimits::default(), Caps::default());
-        *peer = node.client();
-        peer.send(node, &subscribe(1, "*.b", Start::New));
-    }),
     (ErrorCode::KeysInvalid, |node, peer| {
         let keys = Keys::new(&["7"]);
         peer.send(node, &Payload::Publish(Publish { keys, ..Publish::new(1, "user.7.msg", b"") }));

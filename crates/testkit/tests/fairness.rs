@@ -70,49 +70,33 @@ fn topic_that_floods_loses_its_own_messages_first() {
     keeps_history("chat.quiet", |node| flood(node, &["chat.flood".to_owned()], 2000, 1000));
 }
 
-#[test]
-fn search_for_the_history_of_a_filter_is_done_in_steps() {
-    let mut node = node(ShardConfig { search_step: 100, ..ShardConfig::default() });
-    let topics: Vec<String> = (0..5000).map(|n| format!("chat.{n}")).collect();
-    flood(&mut node, &topics, 1, 1);
-    let before = node.stat(Stat::TurnWorkMax);
-    let mut subscriber = node.client();
-    for subscription in 1..=20 {
-        subscriber.send(&mut node, &subscribe(subscription, &format!("*.x{subscription}"), Start::First));
-    }
-    let answers = subscriber.receive(&mut node);
-    assert_eq!(answers.iter().filter(|frame| frame.starts_with("Subscribed")).count(), 20);
-    let work = node.stat(Stat::TurnWorkMax);
-    assert!(work < before.max(1000), "{work} units of work in a turn");
-}
-
-/// Opens filters, all with one packet, while topics have `count` messages each.
-fn searches_in_steps(topics: &[String], count: usize, filters: &[&str]) {
-    let mut node = node(ShardConfig { search_step: 100, ..ShardConfig::default() });
+/// Replays filters, all with one packet, while topics have `count` messages each.
+fn replays_in_steps(topics: &[String], count: usize, filters: &[&str]) {
+    let mut node = node(ShardConfig { scan_step: 100, connection_work_max: 500, ..ShardConfig::default() });
     flood(&mut node, topics, count, 1);
     let before = node.stat(Stat::TurnWorkMax);
     let mut subscriber = node.client();
     let mut bytes = Vec::new();
     for (subscription, filter) in (1..).zip(filters) {
-        bytes.extend(subscriber.raw.encode(&subscribe(subscription, filter, Start::New)));
+        bytes.extend(subscriber.raw.encode(&subscribe(subscription, filter, Start::First)));
     }
     subscriber.send_raw(&mut node, &bytes);
     let answers = subscriber.receive(&mut node);
     assert_eq!(answers.iter().filter(|frame| frame.starts_with("Subscribed")).count(), filters.len());
     let work = node.stat(Stat::TurnWorkMax);
-    assert!(work < before.max(2000), "{work} units of work in a turn");
+    assert!(node.stat(Stat::Pages) > 10 && work < before.max(2000), "{work} units of work in a turn");
 }
 
 #[test]
-fn search_in_long_topic_logs_is_done_in_steps() {
-    let topics: Vec<String> = (0..100).map(|n| format!("chat.{n}")).collect();
-    searches_in_steps(&topics, 100, &["chat.*"]);
+fn filters_that_match_few_of_many_topics_are_replayed_in_steps() {
+    let topics: Vec<String> = (0..20_000).map(|n| format!("alarm.{n}")).collect();
+    replays_in_steps(&topics, 1, &["*.x", "*.y"]);
 }
 
 #[test]
-fn search_for_overlapping_filters_is_done_in_steps() {
+fn overlapping_filters_are_replayed_in_steps() {
     let filters = ["chat.*.a.b", "chat.1.*.b", "chat.1.a.*", "chat.*.*.b", "chat.1.*.*", "chat.*.*.*"];
-    searches_in_steps(&["chat.1.a.b".to_owned()], 1000, &filters);
+    replays_in_steps(&["chat.1.a.b".to_owned()], 1000, &filters);
 }
 
 /// A filter text for each `number` below 64. All match this topic.
@@ -123,48 +107,29 @@ fn overlapping(number: u32) -> String {
     format!("chat.{}", (0..6).map(segment).collect::<Vec<_>>().join("."))
 }
 
-/// Lets clients open 60 filters that match `messages` each, and another client one after them. Returns how many of the 60
-/// are answered before that one.
-fn answered_before(clients: u32, messages: usize) -> usize {
-    let mut node = node(ShardConfig { search_step: 100, ..ShardConfig::default() });
-    flood(&mut node, &[OVERLAPPED.to_owned()], messages, 1);
+#[test]
+fn replays_of_other_clients_do_not_delay_a_short_one() {
+    let mut node = node(ShardConfig { scan_step: 100, ..ShardConfig::default() });
+    flood(&mut node, &[OVERLAPPED.to_owned()], 1000, 1);
     flood(&mut node, &["alarm.1".to_owned()], 1, 1);
     let mut neighbour = node.client();
-    let mut attackers: Vec<_> = (0..clients).map(|_| node.client()).collect();
-    for (client, attacker) in (0..).zip(&mut attackers) {
-        let mut requests = Vec::new();
-        for filter in 1..=60 / clients {
-            let text = overlapping(client * 60 / clients + filter);
-            requests.extend(attacker.raw.encode(&subscribe(filter, &text, Start::First)));
-        }
+    for mut attacker in (0..6).map(|_| node.client()).collect::<Vec<_>>() {
+        let requests = (1..60)
+            .flat_map(|filter| attacker.raw.encode(&subscribe(filter, &overlapping(filter), Start::First)));
+        let requests: Vec<u8> = requests.collect();
         attacker.push(&node, &requests);
     }
-    let request = neighbour.raw.encode(&subscribe(1, "alarm.*", Start::First));
+    (0..8).for_each(|_| node.turn());
+    let (request, before) =
+        (neighbour.raw.encode(&subscribe(1, "alarm.*", Start::First)), node.stat(Stat::Pages));
     neighbour.push(&node, &request);
-    while !neighbour.take_sent(&node, &mut Vec::new()) {
+    let mut received = Vec::new();
+    while !received.iter().any(|frame: &String| frame.starts_with("Delivery")) {
         node.turn();
+        neighbour.take_sent(&node, &mut received);
     }
-    let mut answers = Vec::new();
-    for attacker in &mut attackers {
-        attacker.take_sent(&node, &mut answers);
-    }
-    answers.iter().filter(|frame| frame.starts_with("Subscribed")).count()
-}
-
-#[test]
-fn filters_of_one_client_do_not_delay_those_of_another() {
-    check(
-        || match answered_before(1, 1000) {
-            ..=32 => Ok(()),
-            before => Err(format!("{before} others were answered first")),
-        },
-        Mutation::WorkUnlimited,
-    );
-}
-
-#[test]
-fn filters_that_match_many_messages_do_not_delay_others() {
-    assert_eq!(answered_before(4, 2000), 0);
+    // The others need 20,000 pages.
+    assert!(node.stat(Stat::Pages) - before <= 100, "{} pages came first", node.stat(Stat::Pages) - before);
 }
 
 /// As when a client with many filters leaves.
@@ -173,13 +138,14 @@ fn memory_of_removed_logs_is_freed_in_steps() {
     check(
         || {
             let mut node = node(ShardConfig { turn_work_max: 500, ..ShardConfig::default() });
-            flood(&mut node, &[OVERLAPPED.to_owned()], 4000, 1);
             let mut subscriber = node.client();
             for filter in 1..64 {
                 subscriber.send(&mut node, &subscribe(filter, &overlapping(filter), Start::New));
             }
             let answers = subscriber.receive(&mut node);
             assert_eq!(answers.iter().filter(|frame| frame.starts_with("Subscribed")).count(), 63);
+            flood(&mut node, &[OVERLAPPED.to_owned()], 4000, 1);
+            subscriber.receive(&mut node);
             let before = node.stat(Stat::TurnWorkMax);
             subscriber.send(&mut node, &Payload::bye(CloseCode::Normal));
             subscriber.receive(&mut node);
@@ -216,25 +182,6 @@ fn input_that_causes_much_work_waits_for_later_turns() {
         },
         Mutation::WorkUnlimited,
     );
-}
-
-/// Otherwise each filter would take the length of the body again.
-#[test]
-fn message_is_stored_once_for_all_filters() {
-    let mut node = node(ShardConfig::default());
-    let mut subscriber = node.client();
-    // Filters of three segments with wildcards in different places, and their combinations with `>`.
-    let filters =
-        ["chat.>", "*.room.>", "chat.*.x", "*.*.x", "chat.room.*", "*.room.*", "*.*.*", "*.*.>", ">"];
-    for (subscription, filter) in (1..).zip(filters) {
-        subscriber.send(&mut node, &subscribe(subscription, filter, Start::New));
-    }
-    subscriber.receive(&mut node);
-    let mut publisher = node.client();
-    publisher.send(&mut node, &publish(1, "chat.room.x", &[7; 6_000]));
-    let received = subscriber.receive(&mut node);
-    assert_eq!(received.iter().filter(|frame| frame.starts_with("Delivery")).count(), filters.len());
-    assert!(node.stat(Stat::MessageBytes) < 16_000, "{} bytes", node.stat(Stat::MessageBytes));
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn answer(node: &mut Node, home: usize, newest: u64) -> Option<TopicLogName> {
             newest: Some(Position::new(1, newest)),
             ..TopicLogState::default()
         };
-        home.push(from, Command::Followed { topic_log, filter: name.filter, result: Ok(state) });
+        home.push(from, Command::Followed { topic_log, result: Ok(state) });
         break name;
     };
     home.flush();

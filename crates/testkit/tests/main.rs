@@ -10,6 +10,7 @@ mod connection_limits;
 mod crowd;
 mod delivery;
 mod fairness;
+mod filters;
 mod handshake;
 mod late_answers;
 mod lease;

@@ -108,12 +108,15 @@ fn travels(frame_type: FrameType, direction: Direction) -> Result<(), Rejection>
         | FrameType::Bye => true,
         FrameType::Hello
         | FrameType::Subscribe
+        | FrameType::Cursors
         | FrameType::Unsubscribe
         | FrameType::Token
         | FrameType::Ping => direction == Direction::ToNode,
         FrameType::Welcome
         | FrameType::Subscribed
         | FrameType::Gap
+        | FrameType::Progress
+        | FrameType::Parts
         | FrameType::Error
         | FrameType::GoAway
         | FrameType::Reject

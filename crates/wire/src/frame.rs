@@ -16,7 +16,9 @@ pub use authorization::{Authorized, Topics};
 pub use disconnect::{Addresses, Bye, GoAway, GoAwayReason, Reject};
 pub use handshake::{Hello, SystemStart, Welcome};
 pub use message::{Delivery, Keys, Publish};
-pub use subscription::{Cursor, Cursors, Gap, GapReason, Part, Parts, Start, Subscribe, Subscribed};
+pub use subscription::{
+    Cursor, Cursors, Gap, GapReason, Part, Parts, Progress, Start, Subscribe, Subscribed,
+};
 
 use crate::close::CloseCode;
 use crate::codec::{Reader, Sink, Unreadable};
@@ -66,6 +68,9 @@ pub enum Payload<'a> {
     Token(&'a str),
     Authorized(Authorized<'a>),
     Ping,
+    Progress(Progress),
+    Cursors(Cursors<'a>),
+    Parts(Parts<'a>),
 }
 
 impl<'a> Payload<'a> {
@@ -97,6 +102,9 @@ impl<'a> Payload<'a> {
             Self::Token(_) => FrameType::Token,
             Self::Authorized(_) => FrameType::Authorized,
             Self::Ping => FrameType::Ping,
+            Self::Progress(_) => FrameType::Progress,
+            Self::Cursors(_) => FrameType::Cursors,
+            Self::Parts(_) => FrameType::Parts,
         }
     }
 
@@ -121,6 +129,9 @@ impl<'a> Payload<'a> {
             Self::Receipts(receipts) => receipts.put(sink),
             Self::Token(token) => sink.str(token, TOKEN_BYTES_MAX),
             Self::Authorized(authorized) => authorized.put(sink),
+            Self::Progress(progress) => progress.put(sink),
+            Self::Cursors(cursors) => cursors.put(sink),
+            Self::Parts(parts) => parts.put(sink),
         }
     }
 
@@ -147,7 +158,10 @@ impl<'a> Payload<'a> {
             | Self::Receipts(_)
             | Self::Token(_)
             | Self::Authorized(_)
-            | Self::Ping => &[],
+            | Self::Ping
+            | Self::Progress(_)
+            | Self::Cursors(_)
+            | Self::Parts(_) => &[],
         }
     }
 
@@ -193,6 +207,9 @@ impl<'a> Payload<'a> {
             FrameType::Token => Self::Token(reader.str("token", TOKEN_BYTES_MAX)?),
             FrameType::Authorized => Self::Authorized(Authorized::decode(reader)?),
             FrameType::Ping => Self::Ping,
+            FrameType::Progress => Self::Progress(Progress::decode(reader)?),
+            FrameType::Cursors => Self::Cursors(Cursors::decode(reader)?),
+            FrameType::Parts => Self::Parts(Parts::decode(reader)?),
         })
     }
 }

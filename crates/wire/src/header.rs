@@ -38,8 +38,8 @@ macro_rules! frame_types {
                 match self { $(Self::$name => $sequenced,)* }
             }
 
-            /// Whether frames of this type may have a compact header. Frames of the handshake, those about tokens,
-            /// PING and BYE always have a fixed one.
+            /// Whether frames of this type may have a compact header. Frames of the handshake, BYE and the types from 16 on
+            /// always have a fixed one.
             #[must_use]
             pub const fn has_compact_form(self) -> bool {
                 match self { $(Self::$name => $compact,)* }
@@ -96,6 +96,12 @@ frame_types! {
     Authorized = 17 "AUTHORIZED" false false,
     /// A heartbeat of a client that asks for an answer: any frame, at once.
     Ping = 18 "PING" false false,
+    /// Reports that a filter has no further message up to a position.
+    Progress = 19 "PROGRESS" true false,
+    /// Cursors that do not fit into the SUBSCRIBE that follows.
+    Cursors = 20 "CURSORS" false false,
+    /// Parts that do not fit into the SUBSCRIBED that follows.
+    Parts = 21 "PARTS" false false,
 }
 
 /// A set of frame types: [`FrameType`], or that of the links between nodes.

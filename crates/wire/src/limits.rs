@@ -22,7 +22,10 @@ pub const KEY_BYTES_MAX: usize = LISTED_TEXT_BYTES_MAX;
 /// Bytes of the name of a consumer group.
 pub const GROUP_BYTES_MAX: usize = 64;
 
-/// Partitions of one filter. Each takes a subscription of the session and a position in the cursor.
+/// Partitions of a cluster, and so of one filter. Each has a part in the subscription, and a position in its cursor.
+pub const PARTITIONS_MAX: usize = 16_384;
+
+/// Parts or cursors in one frame. A filter with more partitions takes several frames.
 pub const PARTS_MAX: usize = 256;
 
 /// Name of the client in HELLO, in bytes; only used for logs.

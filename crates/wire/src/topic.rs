@@ -133,6 +133,13 @@ impl TopicFilter {
         text.contains(['*', '>'])
     }
 
+    /// Whether a subscription to `filter` gets the messages of `topic`. This is [`TopicFilter::matches`], except that a wildcard in the
+    /// first segment does not select the topics that begin with `$`, such as those for presence.
+    #[must_use]
+    pub fn selects(filter: &str, topic: &str) -> bool {
+        Self::matches(filter, topic) && !(topic.starts_with('$') && filter.starts_with(['*', '>']))
+    }
+
     /// Whether `filter` matches `topic`; both must be valid.
     #[must_use]
     pub fn matches(filter: &str, topic: &str) -> bool {

@@ -69,6 +69,9 @@ fn touch(payload: &Payload<'_>) -> u64 {
         | Payload::Gap(_)
         | Payload::Error(_)
         | Payload::Bye(_)
+        | Payload::Progress(_)
+        | Payload::Cursors(_)
+        | Payload::Parts(_)
         | Payload::Ping
         | Payload::Token(_) => 0,
         Payload::Authorized(authorized) => authorized.topics.iter().map(|topic| topic.len() as u64).sum(),

@@ -7,8 +7,8 @@ use multibeam_wire::limits::{
 use multibeam_wire::{
     Addresses, Authorized, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap,
     GapReason, Generation, GoAway, Header, Hello, KeyResult, Keys, Offset, Outcome, Part, Parts, Payload,
-    Position, ProducerId, Publish, Receipt, Receipts, Refusal, Reject, Results, Seq, Start, Subscribe,
-    Subscribed, SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
+    Position, ProducerId, Progress, Publish, Receipt, Receipts, Refusal, Reject, Results, Seq, Start,
+    Subscribe, Subscribed, SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
 };
 use std::iter;
 
@@ -112,7 +112,18 @@ impl<'a> Bytes<'a> {
                     if names_nodes { self.list(|bytes| bytes.text(ADDRESS_BYTES_MAX)) } else { Vec::new() };
                 return each(&Payload::Welcome(Welcome { addresses: Addresses::new(&addresses), ..welcome }));
             }
-            FrameType::Subscribed if !to_node => return self.subscribed(each),
+            FrameType::Cursors if to_node => return each(&Payload::Cursors(Cursors::new(&self.cursors()))),
+            FrameType::Subscribed if !to_node => {
+                let subscription = SubscriptionId(self.number_u32());
+                return each(&Payload::Subscribed(Subscribed {
+                    subscription,
+                    parts: Parts::new(&self.parts()),
+                }));
+            }
+            FrameType::Parts if !to_node => return each(&Payload::Parts(Parts::new(&self.parts()))),
+            FrameType::Progress if !to_node => {
+                Payload::Progress(Progress { channel: ChannelId(self.number_u32()), to: self.position() })
+            }
             FrameType::Gap if !to_node => Payload::Gap(self.gap()),
             FrameType::Error if !to_node => Payload::Error(self.refusal()),
             FrameType::GoAway if !to_node => {
@@ -160,6 +171,9 @@ impl<'a> Bytes<'a> {
             | FrameType::Receipts
             | FrameType::Token
             | FrameType::Ping
+            | FrameType::Progress
+            | FrameType::Cursors
+            | FrameType::Parts
             | FrameType::Authorized => return,
         };
         each(&payload);
@@ -267,16 +281,14 @@ impl<'a> Bytes<'a> {
         cursors.into_iter().flatten().collect()
     }
 
-    fn subscribed(&mut self, each: impl FnOnce(&Payload<'_>)) {
-        let subscription = SubscriptionId(self.number_u32());
+    fn parts(&mut self) -> Vec<Part> {
         let mut last = None;
         let parts = self.list(|bytes| {
             let partition = bytes.next_partition(last)?;
             last = Some(partition);
             Some(bytes.part(partition))
         });
-        let parts: Vec<_> = parts.into_iter().flatten().collect();
-        each(&Payload::Subscribed(Subscribed { subscription, parts: Parts::new(&parts) }));
+        parts.into_iter().flatten().collect()
     }
 
     fn part(&mut self, partition: u32) -> Part {

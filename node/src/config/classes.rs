@@ -10,7 +10,7 @@ use super::limits::Setting;
 use super::{ConfigError, KeyHelp};
 use multibeam_proto::{
     Class, ClassError, ClassSet, Overflow, PARTITIONS_MAX, Pattern, REPLICAS_MAX, RETAIN_BYTES_MAX,
-    RETAIN_MESSAGES_MAX, Retention, Route, built_in,
+    RETAIN_MESSAGES_MAX, Retention, built_in,
 };
 use serde::Deserialize;
 use std::ops::RangeInclusive;
@@ -26,7 +26,6 @@ const RETAIN_SECONDS: RangeInclusive<u64> = 1..=365 * 24 * 60 * 60;
 pub(super) struct ClassTable {
     pattern: Spanned<String>,
     partitions: Option<Spanned<u64>>,
-    route: Option<RouteWord>,
     overflow: Option<OverflowWord>,
     retain_messages: Option<Spanned<u64>>,
     retain_bytes: Option<Spanned<u64>>,
@@ -35,22 +34,6 @@ pub(super) struct ClassTable {
     clients_publish: Option<bool>,
     replicas: Option<Spanned<u64>>,
     min_in_sync: Option<Spanned<u64>>,
-}
-
-#[derive(Clone, Copy, Debug, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum RouteWord {
-    Broadcast,
-    Unicast,
-}
-
-impl From<RouteWord> for Route {
-    fn from(word: RouteWord) -> Self {
-        match word {
-            RouteWord::Broadcast => Self::Broadcast,
-            RouteWord::Unicast => Self::Unicast,
-        }
-    }
 }
 
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -68,15 +51,6 @@ impl From<OverflowWord> for Overflow {
             OverflowWord::Conflate => Self::Conflate,
             OverflowWord::Disconnect => Self::Disconnect,
         }
-    }
-}
-
-/// Name of a route in the file and in output.
-#[must_use]
-pub const fn route_word(route: Route) -> &'static str {
-    match route {
-        Route::Broadcast => "broadcast",
-        Route::Unicast => "unicast",
     }
 }
 
@@ -144,7 +118,6 @@ impl ClassTable {
         Ok(Class {
             pattern: base.pattern,
             partitions: number(self.partitions.as_ref(), base.partitions),
-            route: self.route.map_or(base.route, Route::from),
             overflow: self.overflow.map_or(base.overflow, Overflow::from),
             retain: Retention {
                 messages: number(self.retain_messages.as_ref(), base.retain.messages),
@@ -210,9 +183,7 @@ fn locate(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> Conf
         | ClassError::TooManyPartitions(_)
         | ClassError::NotEverything
         | ClassError::IdsUsedUp => "",
-        ClassError::OnConnect(_) => {
-            "; give it partitions = 1 and route = \"broadcast\", or set on_connect = false"
-        }
+        ClassError::OnConnect(_) => "; give it partitions = 1, or set on_connect = false",
     };
     let table = tables.iter().rfind(|table| table.pattern.get_ref() == pattern).or(tables.last());
     source.error(table.map_or(0, |table| table.key_at(key)), format!("{error}{advice}"))
@@ -234,12 +205,6 @@ pub fn class_settings() -> Vec<KeyHelp> {
             range(PARTITIONS_MAX.into()),
             "Ordered logs over which topics are spread by key. Changing the number moves topics to other \
              logs, without their messages.",
-        ),
-        setting(
-            "route",
-            route_word(everything.route),
-            "`broadcast`, `unicast`".to_owned(),
-            "How clients subscribe: by topic or filter (`broadcast`), or by topic only (`unicast`).",
         ),
         setting(
             "overflow",

@@ -116,8 +116,8 @@ limits! {
     publish_window_bytes: 1_024 to 16_777_216 => shard.publish_window_bytes;
     /// Unanswered publishes and subscribes per client.
     requests_in_flight_max: 1 to 256 => shard.requests_in_flight_max;
-    /// Subscriptions per client. A filter counts once for each partition, and the class with
-    /// `on_connect` counts as one.
+    /// Subscriptions per client. Counted in partitions, a client may have this number plus the number of partitions in the cluster,
+    /// so that the widest filter always fits.
     subscriptions_max: 2 to 1_048_576 => shard.subscriptions_max;
     /// Topics per shard. At the limit, idle topics are evicted.
     topics_per_shard_max: 16 to 16_777_216 => shard.topics_max;

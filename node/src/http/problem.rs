@@ -48,8 +48,6 @@ impl Problem {
         let status = match code {
             ErrorCode::TopicInvalid
             | ErrorCode::FilterInvalid
-            | ErrorCode::FilterMatchesNothing
-            | ErrorCode::FilterTooWide
             | ErrorCode::KeysInvalid
             | ErrorCode::GroupInvalid
             | ErrorCode::CursorMismatch

@@ -56,6 +56,7 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
             | What::Delivered { .. }
             | What::Gap { .. }
             | What::Over { .. }
+            | What::Progress { .. }
             | What::Sent { .. }
             | What::Refused { .. }
             | What::Blamed { .. }

@@ -66,7 +66,7 @@ impl<'a> Checker<'a> {
                 self.target_of.insert(*subscription, target.clone());
                 self.last.insert(*subscription, after.clone().unwrap_or_default());
             }
-            What::Subscribed { subscription, from } => {
+            What::Subscribed { subscription, from, .. } => {
                 let last = self.last.entry(*subscription).or_default();
                 for (partition, position) in from {
                     last.entry(*partition).or_insert(*position);
@@ -74,6 +74,9 @@ impl<'a> Checker<'a> {
             }
             What::Gap { subscription, partition, to, .. } => {
                 self.advance(*subscription, *partition, *to, "a gap up to")?;
+            }
+            What::Progress { subscription, partition, to } => {
+                self.advance(*subscription, *partition, *to, "progress up to")?
             }
             What::Delivered { subscription, topic, partition, position, publish } => {
                 self.advance(*subscription, *partition, *position, "a message at")?;
@@ -241,8 +244,8 @@ mod tests {
     fn unpublished_or_unsubscribed_message_fails() {
         assert!(fails([delivered(0, 1, 77)]));
         let [subscribe, subscribed] = subscribe(2);
-        let What::Subscribe { subscription, after, first, .. } = subscribe else { unreachable!() };
-        let other = What::Subscribe { subscription, target: Target::Topic(1), after, first };
+        let What::Subscribe { subscription, after, start, .. } = subscribe else { unreachable!() };
+        let other = What::Subscribe { subscription, target: Target::Topic(1), after, start };
         assert!(fails([other, subscribed, delivered(2, 1, 1)]));
     }
 

@@ -1,14 +1,18 @@
 //! P3, no silent gap: a subscription receives each message or a gap at its place, with a true reason.
 //!
+//! R14, a filter is the union of its topics: the same rules hold for each topic that it matches. `retention` has the model of what a
+//! topic retains, and knows nothing of filters.
+//!
 //! Known messages are those that any subscription received and those with a receipt. What the node says about
 //! predecessors is not used.
 
 mod expiry;
 mod known;
 mod reasons;
+mod retention;
 
 use crate::history::{Entry, Failure, Places, What};
-use crate::plan::{Plan, Target};
+use crate::plan::{Plan, StartPlan, Target};
 use known::{Known, MessageId};
 use multibeam_wire::{GapReason, Position};
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,9 +61,15 @@ enum Step {
     /// The node accepted the subscription.
     Begin {
         from: Places,
-        first: bool,
+        head: Places,
+        start: StartPlan,
+    },
+    Progress {
+        partition: u32,
+        to: Position,
     },
     Message {
+        topic: Option<usize>,
         partition: u32,
         position: Position,
     },
@@ -71,12 +81,38 @@ enum Step {
     },
 }
 
+/// What a filter has to deliver of the messages that were stored before it began.
+#[derive(Default)]
+struct Replays {
+    /// For each partition, the last of those messages and the start of the subscription.
+    of_partition: BTreeMap<u32, (Position, StartPlan)>,
+    /// Topics of which the present process has received a message.
+    begun: BTreeSet<usize>,
+    now_us: u64,
+}
+
+impl Replays {
+    /// Whether a subscription to the topic of a message could have started after it.
+    fn may_omit(&self, known: &Known<'_>, partition: u32, position: Position, message: MessageId) -> bool {
+        match self.of_partition.get(&partition).filter(|(head, _)| position <= *head) {
+            None | Some((_, StartPlan::New)) => false,
+            Some((_, StartPlan::First)) => {
+                !self.begun.contains(&message.1) && !known.is_retained_for_filter(message, self.now_us)
+            }
+            Some((_, StartPlan::Last)) => {
+                known.may_be_replaced(message, self.now_us)
+                    || !known.is_retained_for_filter(message, self.now_us)
+            }
+        }
+    }
+}
+
 fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
     let mut subscription_logs: BTreeMap<usize, SubscriptionLog> = BTreeMap::new();
-    let mut first_of = BTreeMap::new();
+    let mut start_of = BTreeMap::new();
     for (at, entry) in history.iter().enumerate() {
         let (subscription, step) = match &entry.what {
-            What::Subscribe { subscription, target, after, first } => {
+            What::Subscribe { subscription, target, after, start } => {
                 subscription_logs.entry(*subscription).or_insert_with(|| SubscriptionLog {
                     target: target.clone(),
                     served: None,
@@ -84,12 +120,15 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
                     steps: Vec::new(),
                     got: BTreeSet::new(),
                 });
-                first_of.insert(*subscription, *first && after.is_none());
+                start_of.insert(*subscription, if after.is_none() { *start } else { StartPlan::New });
                 (subscription, Step::Resume(after.clone()))
             }
-            What::Subscribed { subscription, from } => {
-                let first = first_of.get(subscription).copied().unwrap_or_default();
-                (subscription, Step::Begin { from: from.clone(), first })
+            What::Subscribed { subscription, from, head } => {
+                let start = start_of.get(subscription).copied().unwrap_or(StartPlan::New);
+                (subscription, Step::Begin { from: from.clone(), head: head.clone(), start })
+            }
+            What::Progress { subscription, partition, to } => {
+                (subscription, Step::Progress { partition: *partition, to: *to })
             }
             What::Delivered { subscription, topic, partition, position, publish } => {
                 if let (Some(log), Some(publish), Some(topic)) =
@@ -97,7 +136,7 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
                 {
                     log.got.insert((*publish, *topic));
                 }
-                (subscription, Step::Message { partition: *partition, position: *position })
+                (subscription, Step::Message { topic: *topic, partition: *partition, position: *position })
             }
             What::Gap { subscription, partition, from, to, reason } => {
                 let (partition, from, to, reason) = (*partition, *from, *to, *reason);
@@ -125,7 +164,7 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
             Step::Begin { .. } => {
                 log.served.get_or_insert(at);
             }
-            Step::Resume(Some(_)) | Step::Message { .. } | Step::Gap { .. } => {}
+            Step::Resume(Some(_)) | Step::Progress { .. } | Step::Message { .. } | Step::Gap { .. } => {}
         }
         log.steps.push(Received { at, time_us: entry.time_us, step });
     }
@@ -138,24 +177,40 @@ impl SubscriptionLog {
         let mut last = Places::new();
         // Positions after which a gap has reported all that is missing, as their topic went to another partition.
         let mut moved_from = BTreeSet::new();
+        let mut replays = Replays::default();
         for Received { time_us, step, .. } in &self.steps {
+            replays.now_us = *time_us;
             match step {
-                Step::Resume(None) => last.clear(),
+                Step::Resume(None) => (last, replays) = Default::default(),
                 Step::Resume(Some(after)) => {
                     for (partition, position) in after {
                         if let Some(last) = last.get(partition).filter(|last| *last < position) {
-                            self.nothing_between(known, *partition, *last, *position)?;
+                            self.nothing_between(known, &replays, *partition, *last, *position)?;
                         }
                     }
                     last = after.clone();
+                    replays.begun.clear();
                 }
-                Step::Begin { from, first } => {
+                Step::Begin { from, head, start } => {
                     for (partition, from) in from {
-                        if *first && !last.contains_key(partition) {
-                            self.begins_first(known, *partition, *from, *time_us)?;
+                        if last.contains_key(partition) {
+                            continue;
                         }
-                        last.entry(*partition).or_insert(*from);
+                        self.begins(known, (*partition, *from), *start, *time_us)?;
+                        if !matches!(self.target, Target::Topic(_)) {
+                            replays.of_partition.insert(*partition, (head[partition], *start));
+                        }
+                        last.insert(*partition, *from);
                     }
+                }
+                Step::Progress { partition, to } => {
+                    let before = last.insert(*partition, *to).unwrap_or(*to);
+                    if before.generation != to.generation {
+                        return Err(format!(
+                            "went from {before} to {to} without a gap for the new generation"
+                        ));
+                    }
+                    self.nothing_between(known, &replays, *partition, before, *to)?;
                 }
                 Step::Gap { partition, from, to, reason } => {
                     let before = *last.entry(*partition).or_insert(*from);
@@ -164,15 +219,16 @@ impl SubscriptionLog {
                     }
                     // After a restore from a backup, a later class may get the number of that partition again.
                     if before < *from && !moved_from.contains(&before) {
-                        self.nothing_between(known, *partition, before, *from)?;
+                        self.nothing_between(known, &replays, *partition, before, *from)?;
                     }
-                    self.gap(known, *partition, before.max(*from), *to, *reason, *time_us)?;
+                    self.gap(known, &replays, *partition, before.max(*from), *to, *reason)?;
                     last.insert(*partition, *to);
                 }
-                Step::Message { partition, position } => {
+                Step::Message { topic, partition, position } => {
                     if let Some(last) = last.get(partition) {
-                        self.step(known, *partition, *last, *position)?;
+                        self.step(known, &replays, *partition, *last, *position)?;
                     }
+                    replays.begun.extend(*topic);
                     last.insert(*partition, *position);
                 }
             }
@@ -180,7 +236,14 @@ impl SubscriptionLog {
         Ok(last)
     }
 
-    fn step(&self, known: &Known<'_>, partition: u32, last: Position, next: Position) -> Result<(), String> {
+    fn step(
+        &self,
+        known: &Known<'_>,
+        replays: &Replays,
+        partition: u32,
+        last: Position,
+        next: Position,
+    ) -> Result<(), String> {
         if last.generation != next.generation {
             return Err(format!("went from {last} to {next} without a gap for the new generation"));
         }
@@ -189,18 +252,22 @@ impl SubscriptionLog {
             return Ok(());
         }
         let before = Position::new(next.generation.0, next.offset.0 - 1);
-        if last < before { self.nothing_between(known, partition, last, before) } else { Ok(()) }
+        if last < before { self.nothing_between(known, replays, partition, last, before) } else { Ok(()) }
     }
 
     /// Checks that no matching message is known after `last` up to `to`.
     fn nothing_between(
         &self,
         known: &Known<'_>,
+        replays: &Replays,
         partition: u32,
         last: Position,
         to: Position,
     ) -> Result<(), String> {
-        match self.between(known, partition, last, to).next() {
+        match self
+            .between(known, partition, last, to)
+            .find(|(position, message)| !replays.may_omit(known, partition, *position, *message))
+        {
             Some((position, message)) => {
                 Err(format!("went from {last} past {to} without a gap for {message:?} at {position}"))
             }
@@ -229,7 +296,7 @@ impl SubscriptionLog {
                 let is_of_it = *of == partition || from.generation < to.generation;
                 is_of_it && *from < position && position <= *to
             }
-            Step::Resume(_) | Step::Begin { .. } | Step::Message { .. } => false,
+            Step::Resume(_) | Step::Begin { .. } | Step::Progress { .. } | Step::Message { .. } => false,
         })
     }
 

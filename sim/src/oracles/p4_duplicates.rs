@@ -70,6 +70,7 @@ impl Checker {
             | What::Subscribed { .. }
             | What::Gap { .. }
             | What::Over { .. }
+            | What::Progress { .. }
             | What::Sent { .. }
             | What::Refused { .. }
             | What::Blamed { .. }
@@ -119,7 +120,7 @@ mod tests {
             subscription: 0,
             target: Target::Topic(0),
             after: Some(Places::from([(fixture::PARTITION, at(offset))])),
-            first: false,
+            start: crate::plan::StartPlan::New,
         };
         assert!(!fails([delivered(0, 1, 1), resume(0), delivered(0, 1, 1)]));
         assert!(fails([delivered(0, 1, 1), resume(1), delivered(0, 1, 1)]));

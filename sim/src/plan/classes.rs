@@ -1,6 +1,6 @@
 //! Topic classes of a plan, with a matcher of their own: oracles must not use the code that they check.
 
-use multibeam_testkit::core::{Class, ClassSet, Overflow, Pattern, Retention, Route};
+use multibeam_testkit::core::{Class, ClassSet, Overflow, Pattern, Retention};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +10,6 @@ use std::time::Duration;
 pub struct ClassPlan {
     pub pattern: String,
     pub partitions: u16,
-    /// Filters match its topics.
-    pub broadcast: bool,
     pub overflow: OverflowPlan,
     /// Retained messages per topic.
     pub messages: u32,
@@ -33,11 +31,10 @@ pub enum OverflowPlan {
 
 impl ClassPlan {
     fn class(&self) -> Class {
-        let Self { pattern, partitions, broadcast, overflow, messages, bytes, age_ms, on_connect } = self;
+        let Self { pattern, partitions, overflow, messages, bytes, age_ms, on_connect } = self;
         Class {
             pattern: Pattern::new(pattern).unwrap_or_else(|error| unreachable!("{pattern}: {error}")),
             partitions: *partitions,
-            route: if *broadcast { Route::Broadcast } else { Route::Unicast },
             overflow: match overflow {
                 OverflowPlan::Gap => Overflow::Gap,
                 OverflowPlan::Conflate => Overflow::Conflate,

@@ -199,7 +199,7 @@ fn node(random: &mut Random, clients: usize, slow: bool) -> NodeKnobs {
         publish_window_bytes: random.pick(&[1024, 4096, 65_536]),
         requests_in_flight_max: random.pick(&[1, 2, 4, 16, 256]),
         dedup_bytes_max: random.pick(&[3_000, 20_000, 1 << 26]),
-        search_step: random.pick(&[1, 2, 4096]),
+        scan_step: random.pick(&[16, 64, 4096]),
         connection_work_max: random.pick(&[20, 100, 16_384]),
         turn_work_max: random.pick(&[50, 500, 98_304]),
         topics_max: random.pick(&[96, 1 << 20]),

@@ -90,7 +90,6 @@ impl Plan {
         let class = ClassPlan {
             pattern: PROBE_PATTERN.to_owned(),
             partitions: PROBE_PARTITIONS,
-            broadcast: false,
             overflow: OverflowPlan::Gap,
             on_connect: false,
             age_ms: None,

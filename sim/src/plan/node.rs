@@ -29,7 +29,7 @@ pub struct NodeKnobs {
     pub publish_window_bytes: u32,
     pub requests_in_flight_max: usize,
     pub dedup_bytes_max: usize,
-    pub search_step: u32,
+    pub scan_step: u32,
     pub connection_work_max: u64,
     pub turn_work_max: u64,
     pub topics_max: usize,
@@ -88,7 +88,7 @@ impl NodeKnobs {
         shard.publish_window_bytes = self.publish_window_bytes;
         shard.requests_in_flight_max = self.requests_in_flight_max;
         shard.dedup_bytes_max = self.dedup_bytes_max;
-        shard.search_step = self.search_step;
+        shard.scan_step = self.scan_step;
         shard.connection_work_max = self.connection_work_max;
         shard.turn_work_max = self.turn_work_max;
         shard.topics_max = self.topics_max;

@@ -2,7 +2,6 @@
 //! sleep, it checks the sleep invariant.
 
 use super::SimPlatform;
-use crate::oracles::p11_fairness::{COPIES_EACH_TURNS, check_copies};
 use crate::random::Random;
 use crate::world::Phase;
 use multibeam_node::platform::Platform;
@@ -33,7 +32,7 @@ pub(super) struct Driver {
 impl Driver {
     pub(super) async fn drive(mut self, mut shard: Loop<ModelKernel>) {
         let (mut busy_turns, mut bytes) = (0, 0);
-        for turn in 1.. {
+        loop {
             // A process may also be suspended between turn and release.
             if self.random.chance(50) {
                 self.platform.incarnation.pause.resumed().await;
@@ -43,9 +42,6 @@ impl Driver {
             let next = shard.release(self.platform.now());
             self.record(&mut shard, next);
             self.platform.world.observe_replicas(self.platform.node, shard.shard());
-            if turn % COPIES_EACH_TURNS == 0 {
-                check_copies(&self.platform.world, self.platform.node(), shard.shard());
-            }
             match next {
                 Next::Done => return,
                 Next::Again => {

@@ -23,8 +23,8 @@ const HOLD_MAX: Duration = Duration::from_millis(50);
 /// Until a subscription is requested again that the node refused because it holds too many topics.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 
-/// Prefixes of topics that only hostile clients publish to.
-const FOREIGN: &[&str] = &["hostile.", "churn.", "flood."];
+/// Prefixes of topics that only hostile clients and the probes for availability publish to.
+const FOREIGN: &[&str] = &["hostile.", "churn.", "flood.", "probe."];
 
 /// Deliveries of a message after which it is always acknowledged.
 const ATTEMPTS_MAX: u32 = 3;
@@ -129,9 +129,9 @@ impl Subscriber {
         } else {
             self.world.subscriptions.borrow()[self.subscription].cursor.clone()
         };
-        let first = self.plan.start == StartPlan::First && self.plan.target != Target::System;
+        let start = if self.plan.target == Target::System { StartPlan::New } else { self.plan.start };
         let (subscription, target) = (self.subscription, self.plan.target.clone());
-        self.world.record(What::Subscribe { subscription, target, after: after.clone(), first });
+        self.world.record(What::Subscribe { subscription, target, after: after.clone(), start });
         let start =
             after.as_ref().and_then(|after| self.start_after(after)).unwrap_or(match self.plan.start {
                 StartPlan::New => Start::New,
@@ -144,12 +144,12 @@ impl Subscriber {
             Target::System => String::new(),
         };
         let opened = if self.plan.target == Target::System {
-            self.client.subscribe_system().map(Stream::Plain)
+            self.client.subscribe_system().map(Subscription::with_progress).map(Stream::Plain)
         } else if self.stored {
             let store = self.world.store.clone();
             self.client.subscribe_stored(&name, &text, start, store).await.map(Stream::Stored)
         } else {
-            self.client.subscribe(&text, start).map(Stream::Plain)
+            self.client.subscribe(&text, start).map(Subscription::with_progress).map(Stream::Plain)
         };
         match opened {
             Ok(stream) if self.plan.manual_acks => Some(stream.with_manual_acks()),
@@ -212,8 +212,10 @@ impl Subscriber {
         let what = match event {
             Event::Subscribed { parts } => {
                 let from = parts.iter().map(|part| (part.partition.0, part.from)).collect();
-                What::Subscribed { subscription, from }
+                let head = parts.iter().map(|part| (part.partition.0, part.head)).collect();
+                What::Subscribed { subscription, from, head }
             }
+            Event::Progress { partition, to } => What::Progress { subscription, partition: partition.0, to },
             Event::Message(message) => {
                 let (place, again) = ((message.partition, message.position), message.attempt > 1);
                 let topics = &self.world.plan.workload.topics;

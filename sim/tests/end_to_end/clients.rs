@@ -5,7 +5,7 @@ use multibeam::local_cluster::Layout;
 use multibeam_client::{Client, Config, Cursor, Event, GapReason, PartitionId, Start, TcpConnector};
 use multibeam_random::Random;
 use multibeam_sim::history::{End, Entry, History, Places, PublishId, What};
-use multibeam_sim::plan::{Plan, Target};
+use multibeam_sim::plan::{Plan, StartPlan, Target};
 use multibeam_sim::workload::{body, publish_of};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -197,7 +197,12 @@ impl Shared {
                     _ => Start::After(Cursor::of_filter(parts).unwrap()),
                 }
             });
-            self.record(What::Subscribe { subscription, target: target.clone(), after, first: false });
+            self.record(What::Subscribe {
+                subscription,
+                target: target.clone(),
+                after,
+                start: StartPlan::New,
+            });
             let client = self.connect(PUBLISHERS + subscription, random.next_u64() >> 20);
             let mut stream = client.subscribe(text, start).unwrap();
             let (session, time) =
@@ -221,7 +226,8 @@ impl Shared {
                 for (partition, position) in &from {
                     places.entry(*partition).or_insert(*position);
                 }
-                What::Subscribed { subscription, from }
+                let head = parts.iter().map(|part| (part.partition.0, part.head)).collect();
+                What::Subscribed { subscription, from, head }
             }
             Event::Message(message) => {
                 let (partition, position) = (message.partition.0, message.position);
@@ -244,7 +250,9 @@ impl Shared {
             }
             Event::Unreachable { .. } => return,
             Event::Ended(error) => return self.fail(format!("subscription {subscription} ended: {error}")),
-            other => return self.fail(format!("subscription {subscription} received {other:?}")),
+            other @ (Event::Progress { .. } | _) => {
+                return self.fail(format!("subscription {subscription} received {other:?}"));
+            }
         };
         self.record(what);
     }

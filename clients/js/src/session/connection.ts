@@ -9,7 +9,7 @@ import { concat, truncate } from "../wire/bytes.js";
 import { type ClientFrame, encodePayload } from "../wire/client-frames.js";
 import { CloseCode, Feature, GoAwayReason, isTokenRefusal, Violation } from "../wire/codes.js";
 import { creditOf, Decoder, encodeFrame, FrameType, type Header, nextSeq } from "../wire/framing.js";
-import { DETAIL_BYTES_MAX, EARLY_CREDIT_BYTES, REQUESTS_IN_FLIGHT_MAX } from "../wire/limits.js";
+import { DETAIL_BYTES_MAX, EARLY_CREDIT_BYTES, PARTS_MAX, REQUESTS_IN_FLIGHT_MAX } from "../wire/limits.js";
 import type { GoAway, NodeFrame, ReceiptRange, Reject, Welcome } from "../wire/node-frames.js";
 import { decodePayload } from "../wire/node-frames.js";
 import { Position } from "../wire/position.js";
@@ -283,9 +283,11 @@ export class Connection {
     const { unitLog2, generation } = this.welcome!;
     this.#requests.windowBytes = header.window << unitLog2;
 
-    if (frame.type === FrameType.DATA || frame.type === FrameType.GAP) {
+    if (frame.type === FrameType.DATA || frame.type === FrameType.GAP || frame.type === FrameType.PROGRESS) {
       const credit = frame.type === FrameType.DATA ? creditOf(payload) : 0;
       this.#session.subscriptions.handleFrame(frame, (group) => this.#deliveries.receive(credit, group));
+    } else if (frame.type === FrameType.PARTS) {
+      this.#session.subscriptions.handleParts(frame.parts);
     } else if (frame.type === FrameType.SUBSCRIBED) {
       this.#session.subscriptions.handleSubscribed(frame, generation);
     } else if (frame.type === FrameType.AUTHORIZED) {
@@ -375,6 +377,11 @@ export class Connection {
 
   #putSubscriptions(nowMs: number): void {
     for (let frame; this.#requests.hasCapacity && (frame = this.#session.subscriptions.front());) {
+      // Cursors that do not fit into the SUBSCRIBE go ahead of it.
+      while ("start" in frame && Array.isArray(frame.start) && frame.start.length > PARTS_MAX) {
+        if (!this.welcome) return;
+        this.#put({ type: FrameType.CURSORS, cursors: frame.start.splice(0, PARTS_MAX) }, nowMs);
+      }
       const payload = encodePayload(frame);
       if (!this.welcome) {
         if (this.#earlyBytes > 0 && this.#earlyBytes + creditOf(payload) > EARLY_CREDIT_BYTES) return;

@@ -4,7 +4,7 @@
 //   0/3=1:42,0/4=1:7     filter: the same for each partition, as class/index=generation:offset
 
 import type { Start } from "../wire/client-frames.js";
-import { PARTS_MAX } from "../wire/limits.js";
+import { PARTITIONS_MAX } from "../wire/limits.js";
 import { Position } from "../wire/position.js";
 
 /** Key of the only position of a topic. It stays valid when the topic moves to another partition. */
@@ -36,7 +36,9 @@ export class Cursor {
       if (+topicClass > 0xffff || +index > 0xffff) return;
       positions.set(+topicClass * 0x1_0000 + +index, position);
     }
-    return positions.size === items.length && items.length <= PARTS_MAX ? new Cursor(positions) : undefined;
+    return positions.size === items.length && items.length <= PARTITIONS_MAX
+      ? new Cursor(positions)
+      : undefined;
   }
 
   /** The position of a topic; `undefined` for the cursor of a filter. */

@@ -69,8 +69,11 @@ export class Deliveries {
   /** Counts a DATA frame, or with a credit of 0 a GAP. */
   receive(credit: number, group?: string): Release {
     const inFlight = this.#inFlight;
+    // A filter may get a GAP before each message, and a message takes at least 16 bytes.
     if (
-      credit ? !fitsWindow(this.#grantedBytes, inFlight.bytes, credit) : inFlight.gaps >= GAPS_UNACKED_MAX
+      credit
+        ? !fitsWindow(this.#grantedBytes, inFlight.bytes, credit)
+        : inFlight.gaps >= GAPS_UNACKED_MAX + inFlight.bytes / 16
     ) {
       throw new Violation(CloseCode.WINDOW_EXCEEDED, "more frames in flight than the window allows");
     }

@@ -24,6 +24,8 @@ export interface Entry {
   readonly event: QueuedEvent;
   /** How the event moves a cursor: to another cursor, or forward in one partition. */
   update?: Cursor | [partition: number, to: Position];
+  /** Positions without a message that follow the event. The cursors move there together with it. */
+  progress?: Map<number, Position>;
   readonly release?: Release;
   /** Unset while the entry is queued. `automatic`: acknowledged when the application asks for the next. */
   state?: State;
@@ -52,6 +54,14 @@ export class Inbox {
 
   push(entry: Entry): void {
     this.#queued.push(entry);
+  }
+
+  /** Moves each cursor forward in a partition, as soon as it has passed all earlier events. */
+  pushProgress(partition: number, to: Position): void {
+    const last = this.#queued.at(this.#queued.length - 1) ?? this.#unacked.at(this.#unacked.length - 1);
+    if (this.#queued.length === 0) this.returned?.advance(partition, to);
+    if (last) (last.progress ??= new Map()).set(partition, to);
+    else this.acked?.advance(partition, to);
   }
 
   /** Acknowledges the last event, unless it needs a manual ack, and returns the next one. */
@@ -117,9 +127,10 @@ export class Inbox {
   }
 }
 
-function moved(cursor: Cursor | undefined, { update }: Entry): Cursor | undefined {
-  if (update instanceof Cursor) return update.clone();
-  if (update) cursor?.advance(...update);
+function moved(cursor: Cursor | undefined, { update, progress }: Entry): Cursor | undefined {
+  if (update instanceof Cursor) cursor = update.clone();
+  else if (update) cursor?.advance(...update);
+  progress?.forEach((to, partition) => cursor?.advance(partition, to));
   return cursor;
 }
 
@@ -129,5 +140,8 @@ function retain(cursor: Cursor | undefined, following: Queue<Entry>, keep: Keep)
   for (const entry of following.toArray()) {
     if (entry.update instanceof Cursor) hasKept = entry.update.retain(keep);
     else if (entry.update && hasKept && !keep(entry.update[0])) entry.update = undefined;
+    entry.progress?.forEach(
+      (_, partition) => hasKept && !keep(partition) && entry.progress?.delete(partition),
+    );
   }
 }

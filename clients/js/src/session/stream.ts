@@ -5,7 +5,7 @@
 import type { SubscribeError } from "../errors.js";
 import type { GapEvent } from "../events.js";
 import type { Start } from "../wire/client-frames.js";
-import { PARTS_MAX } from "../wire/limits.js";
+import { PARTITIONS_MAX } from "../wire/limits.js";
 import type { Delivery, Gap, Part } from "../wire/node-frames.js";
 import { ORIGIN, Position } from "../wire/position.js";
 import { hasWildcard, matches, topicFault } from "../wire/topic.js";
@@ -127,6 +127,14 @@ export class Stream {
     this.#pushGap(partition, from, to, reason, release);
   }
 
+  /** Moves the cursors past positions without a matching message. The application gets no event. */
+  handleProgress(partition: number, to: Position): void {
+    const cursor = this.received?.positionIn(partition);
+    if (cursor && !to.isAfter(cursor)) return;
+    this.received?.advance(partition, to);
+    if (!this.group) this.inbox?.pushProgress(partition, to);
+  }
+
   /** Tells the driver that the application has something to read. */
   notify(): void {
     this.#context.outputs.push({ kind: OutputKind.READABLE, subscription: this.id });
@@ -156,7 +164,7 @@ export class Stream {
     for (const [partition, position] of this.received.parts()) {
       if (!keep(partition)) this.#former.set(partition, position);
     }
-    while (this.#former.size > PARTS_MAX) this.#former.delete(Math.min(...this.#former.keys()));
+    while (this.#former.size > PARTITIONS_MAX) this.#former.delete(Math.min(...this.#former.keys()));
     for (const partition of this.#tooOld.keys()) {
       if (!keep(partition) && !this.#former.has(partition)) this.#tooOld.delete(partition);
     }

@@ -4,8 +4,8 @@ import { refused, SubscribeError } from "../errors.js";
 import type { ClientFrame } from "../wire/client-frames.js";
 import { CloseCode, Violation } from "../wire/codes.js";
 import { FrameType } from "../wire/framing.js";
-import { GROUP_BYTES_MAX } from "../wire/limits.js";
-import type { Delivery, Gap, Refusal, Subscribed } from "../wire/node-frames.js";
+import { GROUP_BYTES_MAX, PARTITIONS_MAX } from "../wire/limits.js";
+import type { Delivery, Gap, Part, Progress, Refusal, Subscribed } from "../wire/node-frames.js";
 import { hasWildcard, isGroupName, topicFault } from "../wire/topic.js";
 import type { Context } from "./context.js";
 import { Cursor } from "./cursor.js";
@@ -31,6 +31,8 @@ export class Subscriptions {
   #lastId = 0;
   readonly #streams = new Map<number, Stream>();
   readonly #channels = new Map<number, { stream: Stream; partition: number }>();
+  /** The parts that PARTS frames have brought for the next SUBSCRIBED. */
+  readonly #earlierParts: Part[] = [];
   readonly #toSubscribe = new Set<Stream>();
   readonly #toUnsubscribe = new Set<number>();
   /** Newest generation in a WELCOME: the epoch of the metadata of its node. */
@@ -110,6 +112,7 @@ export class Subscriptions {
     this.#toUnsubscribe.clear();
     this.#toSubscribe.clear();
     this.#channels.clear();
+    this.#earlierParts.length = 0;
     for (const stream of this.#streams.values()) {
       stream.requestSeq = undefined;
       stream.channels.clear();
@@ -141,8 +144,16 @@ export class Subscriptions {
     this.#toSubscribe.delete(stream);
   }
 
+  /** Keeps parts for the next SUBSCRIBED. */
+  handleParts(parts: Part[]): void {
+    if (this.#earlierParts.push(...parts) > PARTITIONS_MAX)
+      throw new Violation(CloseCode.BAD_PAYLOAD, "too many parts");
+  }
+
   /** The channels replace earlier ones of the subscription. `epoch` is the generation in WELCOME. */
   handleSubscribed({ subscription, parts }: Subscribed, epoch: bigint): void {
+    this.handleParts(parts);
+    parts = this.#earlierParts.splice(0);
     // A node that is cut off may not know all partitions.
     const isComplete = epoch >= this.#newestEpoch;
     if (isComplete) this.#newestEpoch = epoch;
@@ -164,13 +175,17 @@ export class Subscriptions {
   }
 
   /** `receive` counts the frame. It is not called for an invalid one, whose credit would never be released. */
-  handleFrame(frame: Delivery | Gap, receive: (group?: string) => Release): void {
+  handleFrame(frame: Delivery | Gap | Progress, receive: (group?: string) => Release): void {
     const target = this.#channels.get(frame.channel);
     if (!target) return receive()(true);
     const { stream, partition } = target;
     if (!stream.received) throw new Violation(CloseCode.BAD_PAYLOAD, "frame before its part began");
     if (frame.type === FrameType.GAP) {
       stream.handleGap(frame, partition, receive(stream.group));
+    } else if (frame.type === FrameType.PROGRESS) {
+      // It is acknowledged at once, because the application may never read a subscription that has no messages.
+      receive(stream.group)();
+      stream.handleProgress(partition, frame.to);
     } else {
       const topic = stream.topicOf(frame);
       if (!topic) throw new Violation(CloseCode.BAD_PAYLOAD, "DATA has a topic of another subscription");

@@ -45,6 +45,7 @@ export type ClientFrame =
   | PublishFrame
   | { type: FrameType.SUBSCRIBE; subscription: number; topic: string; start: Start }
   | { type: FrameType.UNSUBSCRIBE; subscription: number }
+  | { type: FrameType.CURSORS; cursors: [partition: number, position: Position][] }
   | { type: FrameType.TOKEN; token: string }
   | { type: FrameType.BYE; code: number; detail: string }
   | { type: FrameType.HEARTBEAT | FrameType.ACK | FrameType.WINDOW_UPDATE | FrameType.PING };
@@ -74,6 +75,8 @@ function fieldsOf(frame: ClientFrame): Field[] {
     }
     case FrameType.UNSUBSCRIBE:
       return [frame.subscription];
+    case FrameType.CURSORS:
+      return [frame.cursors];
     case FrameType.TOKEN:
       return [frame.token];
     case FrameType.BYE:

@@ -12,8 +12,6 @@ export const ErrorCode = {
   CURSOR_AHEAD: 8,
   DEADLINE: 9,
   FILTER_INVALID: 10,
-  FILTER_MATCHES_NOTHING: 11,
-  FILTER_TOO_WIDE: 12,
   KEYS_INVALID: 13,
   CURSOR_MISMATCH: 14,
   NUMBER_REUSED: 15,
@@ -62,9 +60,9 @@ export const GOAWAY_REASONS = ["drain", "isolated", "balance", "withdrawn"];
 
 export const Feature = { receipts: 1n, compact: 2n, nodes: 4n, token: 8n, returning: 16n } as const;
 
-/** The name of an error code, or its number if this client is older than it. The codes are consecutive. */
+/** The name of an error code, or its number if this client is older than it. */
 export function label(code: number): string {
-  return Object.keys(ErrorCode)[code - 1] ?? `code ${code}`;
+  return Object.entries(ErrorCode).find(([, number]) => number === code)?.[0] ?? `code ${code}`;
 }
 
 /** The node broke a rule of the protocol. The connection catches this and sends BYE with `closeCode`. */

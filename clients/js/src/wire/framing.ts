@@ -25,9 +25,18 @@ export enum FrameType {
   TOKEN,
   AUTHORIZED,
   PING,
+  PROGRESS,
+  CURSORS,
+  PARTS,
 }
 
-const SEQUENCED: FrameType[] = [FrameType.DATA, FrameType.SUBSCRIBE, FrameType.UNSUBSCRIBE, FrameType.GAP];
+const SEQUENCED: FrameType[] = [
+  FrameType.DATA,
+  FrameType.SUBSCRIBE,
+  FrameType.UNSUBSCRIBE,
+  FrameType.GAP,
+  FrameType.PROGRESS,
+];
 export const FIXED_ONLY: FrameType[] = [
   FrameType.HELLO,
   FrameType.WELCOME,
@@ -36,6 +45,9 @@ export const FIXED_ONLY: FrameType[] = [
   FrameType.TOKEN,
   FrameType.AUTHORIZED,
   FrameType.PING,
+  FrameType.PROGRESS,
+  FrameType.CURSORS,
+  FrameType.PARTS,
 ];
 const CLIENT_ONLY: FrameType[] = [
   FrameType.HELLO,
@@ -43,6 +55,7 @@ const CLIENT_ONLY: FrameType[] = [
   FrameType.UNSUBSCRIBE,
   FrameType.TOKEN,
   FrameType.PING,
+  FrameType.CURSORS,
 ];
 
 const HEADER_BYTES = 16;
@@ -154,7 +167,7 @@ export class Decoder {
   }
 
   #type(type: number): FrameType {
-    if (type > FrameType.PING) throw new Violation(CloseCode.UNKNOWN_TYPE, `frame type ${type} is unknown`);
+    if (type > FrameType.PARTS) throw new Violation(CloseCode.UNKNOWN_TYPE, `frame type ${type} is unknown`);
     if (this.forbidden.includes(type)) {
       throw new Violation(CloseCode.WRONG_DIRECTION, `frame type ${type} is not allowed in this direction`);
     }

@@ -7,6 +7,7 @@ export const TOPIC_SEGMENTS_MAX = 16;
 export const KEY_BYTES_MAX = 128;
 export const KEYS_MAX = 64;
 export const GROUP_BYTES_MAX = 64;
+export const PARTITIONS_MAX = 16_384;
 export const PARTS_MAX = 256;
 export const AGENT_BYTES_MAX = 64;
 export const DETAIL_BYTES_MAX = 200;

@@ -75,6 +75,13 @@ export interface Gap {
   reason: (typeof GAP_REASONS)[number];
 }
 
+/** A filter has no further message up to a position. */
+export interface Progress {
+  type: FrameType.PROGRESS;
+  channel: number;
+  to: Position;
+}
+
 export interface GoAway {
   type: FrameType.GOAWAY;
   reason: number;
@@ -102,6 +109,8 @@ export type NodeFrame =
   | Delivery
   | Subscribed
   | Gap
+  | Progress
+  | { type: FrameType.PARTS; parts: Part[] }
   | GoAway
   | Reject
   | ({ type: FrameType.ERROR; refSeq: number } & Refusal)
@@ -135,6 +144,10 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
       reader.check(to.isAfter(from), "empty range");
       return { type, channel, from, to, reason: GAP_REASONS[reader.number(GAP_REASONS.length, 1) - 1]! };
     }
+    case FrameType.PROGRESS:
+      return { type, channel: reader.number(), to: reader.position() };
+    case FrameType.PARTS:
+      return { type, parts: readParts(reader) };
     case FrameType.ERROR: {
       const refused = { type, refSeq: reader.number(), code: code() };
       return { ...refused, outcome: reader.number(1) ? "unknown" : "not_stored", detail: detail() };

@@ -75,6 +75,10 @@ export function parseNodeFrame(line: Line): NodeFrame {
     }
     case FrameType.SUBSCRIBED:
       return { type, subscription: number("subscription"), parts: line.groups("channel").map(parsePart) };
+    case FrameType.PARTS:
+      return { type, parts: line.groups("channel").map(parsePart) };
+    case FrameType.PROGRESS:
+      return { type, channel: number("channel"), to: line.position("to")! };
     case FrameType.GAP: {
       const reason = GAP_REASONS.find((name) => name === line.field("reason"))!;
       return {
@@ -155,9 +159,12 @@ function fieldsOf(frame: NodeFrame): Field[] {
       const { channel, skipped, position, prev, topic, body } = frame;
       return [channel, bits(skipped, topic !== undefined), position, position.offset - prev, topic, body];
     }
+    case FrameType.PROGRESS:
+      return [frame.channel, frame.to];
+    case FrameType.PARTS:
     case FrameType.SUBSCRIBED:
       return [
-        frame.subscription,
+        "subscription" in frame ? frame.subscription : undefined,
         frame.parts.map((it) => [
           it.channel,
           it.partition,
@@ -230,6 +237,8 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
     }
     case FrameType.SUBSCRIBE:
       return { type, subscription: reader.number(), topic: string(), start: readStart(reader) };
+    case FrameType.CURSORS:
+      return { type, cursors: readCursors(reader) };
     case FrameType.UNSUBSCRIBE:
       return { type, subscription: reader.number() };
     case FrameType.BYE:
@@ -239,10 +248,18 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
   }
 }
 
+function readCursors(reader: Reader): [number, Position][] {
+  return reader.list(256, 0, () => [reader.number(), reader.position()]);
+}
+
+function describeCursor([partition, position]: [number, Position]): string {
+  return `partition ${partition} at ${position}`;
+}
+
 function readStart(reader: Reader): Start {
   const kind = reader.number(5);
   if (kind === 5) return { group: reader.string(64) };
-  if (kind === 4) return reader.list(256, 0, () => [reader.number(), reader.position()]);
+  if (kind === 4) return readCursors(reader);
   return (["new", "last", undefined, "first"] as const)[kind] ?? reader.position();
 }
 
@@ -273,9 +290,10 @@ export function describe({ type, seq, ack, window }: Header, frame: ClientFrame)
       if (typeof start === "object" && "group" in start)
         return line({ subscription, topic, start: "group", ...start });
       if (!Array.isArray(start)) return line({ subscription, topic, start: after(start) });
-      const cursor = start.map(([partition, position]) => `partition ${partition} at ${position}`);
-      return line({ subscription, topic, start: "after each", cursor });
+      return line({ subscription, topic, start: "after each", cursor: start.map(describeCursor) });
     }
+    case FrameType.CURSORS:
+      return line({ cursor: frame.cursors.map(describeCursor) });
     case FrameType.UNSUBSCRIBE:
       return line({ subscription: frame.subscription });
     case FrameType.BYE:

@@ -86,6 +86,9 @@ impl Handshake {
                 | Payload::Bye(_)
                 | Payload::Results(_)
                 | Payload::Receipts(_)
+                | Payload::Progress(_)
+                | Payload::Cursors(_)
+                | Payload::Parts(_)
                 | Payload::Ping
                 | Payload::Token(_)
                 | Payload::Authorized(_) => {

@@ -425,7 +425,12 @@ impl Client {
                 Err(format!("the server rejected the connection: {}: {}", reject.code, reject.detail))
             }
             Payload::Error(error) => Err(format!("the server refused a request: {}", error.detail)),
-            Payload::Authorized(_) => Ok(()),
+            // Only the system subscription is a filter here.
+            Payload::Progress(_) => {
+                self.schedule_ack(context);
+                Ok(())
+            }
+            Payload::Authorized(_) | Payload::Parts(_) => Ok(()),
             Payload::Results(_) | Payload::Receipts(_) => {
                 Err("the server sent results of publishes that do not ask for results".to_owned())
             }
@@ -433,6 +438,7 @@ impl Client {
             | Payload::Hello(_)
             | Payload::Subscribe(_)
             | Payload::Unsubscribe(_)
+            | Payload::Cursors(_)
             | Payload::Ping
             | Payload::Token(_) => Err("the server sent a frame that only clients send".to_owned()),
         }

@@ -81,6 +81,11 @@ impl Session {
         self.state.subscriptions.set_manual_acks(id);
     }
 
+    /// Lets a subscription return [`crate::Event::Progress`].
+    pub fn report_progress(&mut self, id: SubscriptionId) {
+        self.state.subscriptions.report_progress(id);
+    }
+
     /// Removes a subscription with its queued and unacknowledged events.
     pub fn unsubscribe(&mut self, id: SubscriptionId, now_ms: u64) {
         self.state.subscriptions.remove(id);

@@ -21,7 +21,7 @@ const GROUP_ACK_DELAY_MS_MAX: u64 = 20;
 const GROUP_ACK_FRAMES_MAX: usize = 32;
 
 /// Maximum number of unacknowledged GAP frames. They don't count against the window, so this limit bounds the
-/// queues. A correct node sends one GAP for each range of evicted messages.
+/// queues. A filter may also get one GAP before each message, so each unacknowledged message allows another.
 const GAPS_UNACKED_MAX: usize = 65_536;
 
 #[derive(Clone, Copy, Debug)]
@@ -114,7 +114,7 @@ impl Deliveries {
         flow::within_window(self.granted_bytes, in_flight_bytes, credit.into()).map(|()| self.last)
     }
 
-    /// Counts a GAP frame whose number was checked.
+    /// Counts a GAP or PROGRESS frame whose number was checked.
     ///
     /// # Errors
     /// [`CloseCode::WindowExceeded`] above [`GAPS_UNACKED_MAX`].
@@ -123,7 +123,11 @@ impl Deliveries {
         self.unacked.push_back(Frame { kind: Kind::Gap, of_group, acked: false });
         self.in_flight_gaps += 1;
         self.invariants();
-        if self.in_flight_gaps > GAPS_UNACKED_MAX { Err(CloseCode::WindowExceeded) } else { Ok(self.last) }
+        if self.in_flight_gaps > GAPS_UNACKED_MAX + self.in_flight_data {
+            Err(CloseCode::WindowExceeded)
+        } else {
+            Ok(self.last)
+        }
     }
 
     /// The application has acked the frame `seq`. Frames can be acked in any order; repeated calls have no

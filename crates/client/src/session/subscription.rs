@@ -16,8 +16,8 @@ use crate::cursor::{Cursor, Start};
 use crate::event::{Event, GapReason, Message, Part};
 use crate::ids::{AckId, PartitionId};
 use crate::status::ClientStats;
-use multibeam_wire::limits::PARTS_MAX;
-use multibeam_wire::{self as wire, ChannelId, Delivery, Gap, Parts, Position, Seq, TopicName};
+use multibeam_wire::limits::{PARTITIONS_MAX, PARTS_MAX};
+use multibeam_wire::{self as wire, ChannelId, Delivery, Gap, Position, Seq, TopicName};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -35,6 +35,8 @@ pub(super) struct Subscription {
     former: BTreeMap<PartitionId, Position>,
     /// Drop events instead of queueing them: nothing is subscribed to the system messages.
     pub(super) is_muted: bool,
+    /// The application wants [`Event::Progress`]. Otherwise these events only move its cursors.
+    pub(super) reports_progress: bool,
     /// Number of the SUBSCRIBE frame on the current connection.
     pub(super) requested: Option<Seq>,
     /// Channels on the current connection, one for each partition.
@@ -68,6 +70,7 @@ impl Subscription {
             received,
             former: BTreeMap::new(),
             is_muted: false,
+            reports_progress: false,
             requested: None,
             channels: BTreeSet::new(),
             subscribed_queued: false,
@@ -81,9 +84,12 @@ impl Subscription {
 
     /// Where to begin on a new connection: after everything received, or at the original start if nothing
     /// was.
-    pub(super) fn resume_start<'a>(&'a self, parts: &'a mut Vec<wire::Cursor>) -> wire::Start<'a> {
+    pub(super) fn resume_start<'a>(
+        &'a self,
+        parts: &'a mut Vec<wire::Cursor>,
+    ) -> (&'a [wire::Cursor], wire::Start<'a>) {
         match &self.group {
-            Some(name) => wire::Start::Group(name),
+            Some(name) => (&[], wire::Start::Group(name)),
             None => self.received.clone().map_or_else(|| self.start.clone(), Start::After).on_wire(parts),
         }
     }
@@ -94,13 +100,13 @@ impl Subscription {
 
     /// Processes SUBSCRIBED. Returns whether an event was queued. With `is_complete`, other partitions do not belong to
     /// the subscription any more.
-    pub(super) fn handle_subscribed(&mut self, parts: &Parts<'_>, is_complete: bool) -> bool {
+    pub(super) fn handle_subscribed(&mut self, parts: &[wire::Part], is_complete: bool) -> bool {
         if self.group.is_some() {
             self.handle_assignment(parts);
             return true;
         }
         let waiting =
-            parts.iter().filter(|part| part.waits).map(|part| PartitionId(part.partition)).collect();
+            parts.iter().copied().filter(|part| part.waits).map(|part| PartitionId(part.partition)).collect();
         let before = std::mem::replace(&mut self.unreachable, waiting);
         let still_not_begun = match self.received {
             None => self.unreachable.clone(),
@@ -113,10 +119,10 @@ impl Subscription {
                 && part.from == Position::default()
                 && not_begun.contains(&PartitionId(part.partition))
         };
-        let late = parts.iter().filter(|part| !part.waits && is_late(part));
+        let late = parts.iter().copied().filter(|part| !part.waits && is_late(part));
         self.too_old.extend(late.map(|part| (PartitionId(part.partition), part.head)));
         let begun = || {
-            parts.iter().filter(|part| !part.waits).map(|part| {
+            parts.iter().copied().filter(|part| !part.waits).map(|part| {
                 if is_late(&part) {
                     wire::Part { from: part.head, count: 0, gap: false, ..part }
                 } else {
@@ -143,12 +149,13 @@ impl Subscription {
                         received.advance(partition, former.unwrap_or(from));
                     }
                 }
-                let listed: BTreeSet<_> = parts.iter().map(|part| PartitionId(part.partition)).collect();
+                let listed: BTreeSet<_> =
+                    parts.iter().copied().map(|part| PartitionId(part.partition)).collect();
                 // The cursor of a topic has no partition, and counts in an earlier one too.
                 let keeps_all = self.selector.has_one_partition() || !is_complete;
                 let keep = |partition| keeps_all || listed.contains(&partition);
                 self.former.extend(received.parts().filter(|(partition, _)| !keep(*partition)));
-                while self.former.len() > PARTS_MAX {
+                while self.former.len() > PARTITIONS_MAX {
                     self.former.pop_first();
                 }
                 received.retain(keep);
@@ -172,7 +179,7 @@ impl Subscription {
     }
 
     /// Processes the SUBSCRIBED of a group, which lists all partitions that the member has now.
-    fn handle_assignment(&mut self, parts: &Parts<'_>) {
+    fn handle_assignment(&mut self, parts: &[wire::Part]) {
         // To bound the queue, replace an unread assignment if no message follows it.
         let is_assignment = |queued: &QueuedEvent| {
             matches!(queued.event, Event::Subscribed { .. } | Event::Unreachable { .. })
@@ -181,11 +188,11 @@ impl Subscription {
             self.queue.pop_back();
         }
         let partitions: Vec<_> =
-            parts.iter().filter(|part| part.waits).map(|part| PartitionId(part.partition)).collect();
+            parts.iter().copied().filter(|part| part.waits).map(|part| PartitionId(part.partition)).collect();
         if !partitions.is_empty() {
             self.push(Event::Unreachable { partitions }, ReceivedFrame::NONE, CursorUpdate::Keep);
         }
-        let parts: Vec<_> = parts.iter().filter(|part| !part.waits).map(Part::from).collect();
+        let parts: Vec<_> = parts.iter().copied().filter(|part| !part.waits).map(Part::from).collect();
         self.received = Cursor::of_filter(parts.iter().map(|part| (part.partition, part.from))).ok();
         self.push(Event::Subscribed { parts }, ReceivedFrame::NONE, CursorUpdate::Keep);
     }
@@ -262,6 +269,22 @@ impl Subscription {
         let reason = if is_rest { multibeam_wire::GapReason::Uncertain } else { gap.reason };
         let event = Event::Gap { partition, from, to: gap.to, reason: GapReason::Reported(reason) };
         self.receive(event, frame, partition, gap.to)
+    }
+
+    /// Moves the cursor past positions without a matching message. Returns whether an event was queued. Its frame is acked at once,
+    /// because the application may never ask for an event of a subscription that has no messages.
+    pub(super) fn handle_progress(&mut self, partition: PartitionId, to: Position) -> bool {
+        if self.received_in(partition) >= Some(to) {
+            return false;
+        }
+        // To bound the queue, replace unread progress of the partition if only other progress follows it.
+        let trailing =
+            self.queue.iter().rev().take_while(|queued| matches!(queued.event, Event::Progress { .. }));
+        let is_same = |queued: &QueuedEvent| matches!(queued.event, Event::Progress { partition: of, .. } if of == partition);
+        if let Some(back) = trailing.take(PARTS_MAX).position(is_same) {
+            self.queue.remove(self.queue.len() - 1 - back);
+        }
+        self.receive(Event::Progress { partition, to }, ReceivedFrame::NONE, partition, to)
     }
 
     /// Queues the last event.

@@ -10,8 +10,10 @@ use crate::event::Event;
 use crate::group::check_group_name;
 use crate::ids::{AckId, PartitionId};
 use crate::status::ClientStats;
+use multibeam_wire::limits::PARTITIONS_MAX;
 use multibeam_wire::{
-    ChannelId, CloseCode, Delivery, Gap, Generation, Position, Seq, Subscribed, SubscriptionId,
+    ChannelId, CloseCode, Delivery, Gap, Generation, Part, Parts, Position, Progress, Seq, Subscribed,
+    SubscriptionId,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -24,6 +26,8 @@ pub(super) struct Subscriptions {
     subscriptions: BTreeMap<SubscriptionId, Subscription>,
     /// Channels of the current connection.
     channels: BTreeMap<ChannelId, (SubscriptionId, PartitionId)>,
+    /// The parts that PARTS frames have brought for the next SUBSCRIBED.
+    earlier_parts: Vec<Part>,
     to_subscribe: BTreeSet<SubscriptionId>,
     to_unsubscribe: BTreeSet<SubscriptionId>,
     /// Number of the current or last connection.
@@ -46,6 +50,7 @@ impl Subscriptions {
             last_id: 0,
             subscriptions: BTreeMap::from([(SubscriptionId::SYSTEM, system)]),
             channels: BTreeMap::new(),
+            earlier_parts: Vec::new(),
             to_subscribe: BTreeSet::new(),
             to_unsubscribe: BTreeSet::new(),
             connection: 0,
@@ -180,6 +185,7 @@ impl Subscriptions {
         self.connection = connection;
         self.to_unsubscribe.clear();
         self.channels.clear();
+        self.earlier_parts.clear();
         self.subscriptions.retain(|_, subscription| !subscription.is_leaving);
         self.drop_group_events();
         self.carried_bytes = self.held_bytes();
@@ -233,6 +239,15 @@ impl Subscriptions {
         subscriptions.find(|(_, subscription)| subscription.requested == Some(seq)).map(|(&id, _)| id)
     }
 
+    /// Keeps parts for the next SUBSCRIBED.
+    ///
+    /// # Errors
+    /// [`CloseCode::BadPayload`] if there are more than a cluster can have.
+    pub(super) fn handle_parts(&mut self, parts: &Parts<'_>) -> Result<(), CloseCode> {
+        self.earlier_parts.extend(parts.iter());
+        if self.earlier_parts.len() > PARTITIONS_MAX { Err(CloseCode::BadPayload) } else { Ok(()) }
+    }
+
     /// Processes SUBSCRIBED: its channels replace earlier ones of the subscription. `epoch` is that of the node.
     ///
     /// # Errors
@@ -247,7 +262,9 @@ impl Subscriptions {
         // A node that is cut off may not know all partitions.
         let is_complete = epoch >= self.newest_epoch;
         self.newest_epoch = self.newest_epoch.max(epoch);
-        let parts = || subscribed.parts.iter();
+        self.handle_parts(&subscribed.parts)?;
+        let all = std::mem::take(&mut self.earlier_parts);
+        let parts = || all.iter();
         let channels: BTreeSet<_> = parts().map(|part| part.channel).collect();
         let partitions: BTreeSet<_> = parts().map(|part| part.partition).collect();
         let count = parts().count();
@@ -272,7 +289,7 @@ impl Subscriptions {
             self.channels.remove(&old);
         }
         self.channels.extend(parts().map(|part| (part.channel, (id, PartitionId(part.partition)))));
-        if subscription.handle_subscribed(&subscribed.parts, is_complete) {
+        if subscription.handle_subscribed(&all, is_complete) {
             notices.push_back(Notice::Readable(id));
         }
         self.invariants();
@@ -322,6 +339,23 @@ impl Subscriptions {
         Ok(queued)
     }
 
+    /// Processes PROGRESS.
+    ///
+    /// # Errors
+    /// [`CloseCode::BadPayload`] if the subscription has not begun in any partition.
+    pub(super) fn handle_progress(
+        &mut self,
+        progress: &Progress,
+        notices: &mut VecDeque<Notice>,
+    ) -> Result<(), CloseCode> {
+        let Some((id, partition, subscription)) = self.on_channel(progress.channel) else { return Ok(()) };
+        subscription.received().ok_or(CloseCode::BadPayload)?;
+        if subscription.handle_progress(partition, progress.to) {
+            notices.push_back(Notice::Readable(id));
+        }
+        Ok(())
+    }
+
     /// The node refused the subscription. The error is its last event.
     pub(super) fn handle_refusal(
         &mut self,
@@ -345,10 +379,15 @@ impl Subscriptions {
             stats.redeliveries += 1;
             return NextEvent::Event(Event::Message(message), Some(ack_id));
         }
-        match subscription.next() {
-            Some((event, ack_id)) => NextEvent::Event(event, ack_id),
-            None if subscription.ended || closed => NextEvent::End,
-            None => NextEvent::Wait,
+        loop {
+            match subscription.next() {
+                Some((Event::Progress { .. }, _)) if !subscription.reports_progress => {
+                    subscription.unacked.auto_ack(&mut self.acked_frames)
+                }
+                Some((event, ack_id)) => return NextEvent::Event(event, ack_id),
+                None if subscription.ended || closed => return NextEvent::End,
+                None => return NextEvent::Wait,
+            }
         }
     }
 
@@ -362,6 +401,12 @@ impl Subscriptions {
     pub(super) fn set_manual_acks(&mut self, id: SubscriptionId) {
         if let Some(subscription) = self.subscriptions.get_mut(&id) {
             subscription.unacked.set_manual_acks(true);
+        }
+    }
+
+    pub(super) fn report_progress(&mut self, id: SubscriptionId) {
+        if let Some(subscription) = self.subscriptions.get_mut(&id) {
+            subscription.reports_progress = true;
         }
     }
 

@@ -90,6 +90,7 @@ impl Unacked {
             | Event::Subscribed { .. }
             | Event::Unreachable { .. }
             | Event::Gap { .. }
+            | Event::Progress { .. }
             | Event::Ended(_) => State::AutoAck,
         };
         let id = self.next_id;

@@ -3,9 +3,9 @@
 use super::line::Line;
 use multibeam_wire::{
     Addresses, Authorized, Bye, ChannelId, Delivery, Direction, Encoder, Features, Frame, Gap, GapReason,
-    Generation, GoAway, Inbound, KeyResult, Offset, Outcome, Part, Parts, Payload, Position, Receipt,
-    Receipts, Refusal, Reject, Results, Seq, Start, Subscribed, SubscriptionId, SystemStart, Topics, Welcome,
-    WindowUnit,
+    Generation, GoAway, Inbound, KeyResult, Offset, Outcome, Part, Parts, Payload, Position, Progress,
+    Receipt, Receipts, Refusal, Reject, Results, Seq, Start, Subscribed, SubscriptionId, SystemStart, Topics,
+    Welcome, WindowUnit,
 };
 
 pub(super) struct NodeEnd {
@@ -101,6 +101,11 @@ fn payload<'a>(line: &'a Line, lists: &'a Lists<'a>) -> Payload<'a> {
             to: line.position("to").unwrap(),
             reason: *GapReason::ALL.iter().find(|it| Some(it.label()) == line.field("reason")).unwrap(),
         }),
+        "PROGRESS" => Payload::Progress(Progress {
+            channel: ChannelId(line.number("channel")),
+            to: line.position("to").unwrap(),
+        }),
+        "PARTS" => Payload::Parts(Parts::new(&lists.parts)),
         "ERROR" => Payload::Error(Refusal {
             ref_seq: Seq(line.number("ref_seq")),
             code: line.number("code"),

@@ -254,6 +254,9 @@ fn owned(payload: &Payload<'_>) -> ClientFrame {
         | Payload::Reject(_)
         | Payload::Results(_)
         | Payload::Heartbeat
+        | Payload::Progress(_)
+        | Payload::Parts(_)
+        | Payload::Cursors(_)
         | Payload::Receipts(_) => panic!("{payload:?} from a client"),
     }
 }

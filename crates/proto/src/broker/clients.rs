@@ -138,6 +138,11 @@ impl ClientsState {
         self.rows.at(subscriber.client)?.cursors.at(subscriber.sub)
     }
 
+    /// The internal client, while it is connected.
+    pub(crate) fn internal(&self) -> Option<&Client> {
+        self.rows.at(crate::broker::base::columns::EXTRA_SLOT)
+    }
+
     /// All slots in use are below this.
     pub(crate) fn slots(&self) -> u32 {
         self.rows.slots()

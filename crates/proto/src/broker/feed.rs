@@ -14,6 +14,7 @@
 //! | `copies` | follows the logs of other shards, and applies what arrives for a copy |
 //! | `readers` | answers requests to follow, and sends messages to readers on other shards |
 //! | `nodes` | sends messages to readers on other nodes |
+//! | `pages` | passes requests for pages on to a replica, and answers them there |
 //! | `proxy` | follows the logs of another node, and switches logs when a replica comes or goes |
 //!
 //! This module knows no clients. Its functions return the slots of logs that have changed, and `subscription/` tells the
@@ -22,38 +23,41 @@
 mod copies;
 pub(crate) mod lagging;
 mod nodes;
+pub(crate) mod pages;
 mod proxy;
 mod readers;
 pub(crate) mod shared_entries;
 mod upstream;
 
-use crate::broker::base::{ClientSlot, LogSlot, Turn};
+use crate::broker::base::{LogSlot, Turn};
 use crate::broker::log::topic_log::Source;
 use crate::broker::log::{Full, Logs, TopicLogName};
 use crate::broker::mail::Outbox;
 use crate::broker::partition::PartitionsState;
 use crate::class::PartitionId;
 use crate::ids::{ShardId, TopicLogId};
-use copies::HomeRequests;
+use copies::Request;
 use lagging::LaggingQueue;
+use multibeam_wire::link::NodeId;
 use nodes::NodeReaders;
+use pages::PageRequests;
 use readers::Follow;
 use shared_entries::SharedEntries;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use upstream::Upstream;
 
 /// The state that [`Feeds`] works on.
 #[derive(Debug, Default)]
 pub(crate) struct FeedsState {
-    /// For each thread, the requests to follow its logs.
-    requests: Vec<HomeRequests>,
+    /// For each thread, the requests that wait for a free slot in its ring.
+    requests: Vec<VecDeque<Request>>,
     /// Copies that can't follow their logs until the home shard reaches a node with the partition.
     unreachable: BTreeSet<(PartitionId, TopicLogId)>,
     /// Requests of readers. They are answered with the commits of the turn, because only then is it known whether this node has
     /// a lease. Requests for partitions without a record stay here.
     unanswered: Vec<Follow>,
-    /// Requests of readers for filters whose history is being searched.
-    awaiting_search: Vec<Follow>,
+    pages: PageRequests,
     /// Shards that have to be told when a partition can be reached again.
     awaiting_reach: BTreeSet<(PartitionId, ShardId)>,
     /// For each thread, the logs with messages that it has not got yet.
@@ -76,27 +80,13 @@ pub(crate) struct Feeds<'a> {
 
 impl FeedsState {
     pub(crate) fn new(threads: usize) -> Self {
-        let requests = (0..threads).map(|_| HomeRequests::default()).collect();
+        let requests = (0..threads).map(|_| VecDeque::new()).collect();
         Self { requests, lagging: (0..threads).map(|_| LaggingQueue::default()).collect(), ..Self::default() }
-    }
-
-    /// A client has left, and another one may get its slot.
-    pub(crate) fn remove_client(&mut self, client: ClientSlot) {
-        self.requests.iter_mut().for_each(|requests| requests.remove_client(client));
-    }
-
-    /// Drops what is known of the partitions of classes that do not exist any more.
-    pub(crate) fn remove_unknown(&mut self, turn: &Turn) {
-        self.upstreams.retain(|id, _| turn.config.classes.contains(*id));
-    }
-
-    pub(crate) fn awaits_search(&self) -> bool {
-        !self.awaiting_search.is_empty()
     }
 
     /// Whether work was left for the next turn.
     pub(crate) fn has_backlog(&self) -> bool {
-        self.awaits_search() || !self.switching.is_empty() || self.nodes.has_backlog()
+        self.pages.has_backlog() || !self.switching.is_empty() || self.nodes.has_backlog()
     }
 
     /// Whether a copy waits for another node.
@@ -104,7 +94,7 @@ impl FeedsState {
         let waits = |(id, upstream): (&PartitionId, &Upstream)| {
             upstream.is_waiting() && logs.of_partition(*id, true, 0).next().is_some()
         };
-        !self.unreachable.is_empty() || self.upstreams.iter().any(waits)
+        !self.unreachable.is_empty() || self.pages.awaits_peers() || self.upstreams.iter().any(waits)
     }
 
     pub(crate) fn invariants(&self, logs: &Logs, turn: &Turn) {
@@ -165,6 +155,20 @@ impl Feeds<'_> {
             // Subscribers of filters stay in the partition, and miss the messages.
             self.logs.evict_topic(slot);
         }
+    }
+
+    /// Drops what is known of the partitions of classes that do not exist any more.
+    pub(crate) fn remove_unknown(&mut self) {
+        let classes = Arc::clone(&self.turn.config.classes);
+        self.state.upstreams.retain(|id, _| classes.contains(*id));
+        // The other node ignores requests for such a partition.
+        self.fail_forwarded(|_, partition| !classes.contains(partition));
+    }
+
+    /// The link to a node has ended, or was replaced by another one.
+    pub(crate) fn end_link(&mut self, node: NodeId) {
+        self.state.end_node_reader(node);
+        self.end_page_requests_of(node);
     }
 
     /// Notes that a partition has changed, so that it may have messages for other nodes.

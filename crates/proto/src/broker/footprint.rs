@@ -5,8 +5,9 @@ use crate::broker::clients::Client;
 use crate::broker::clients::cursors::Sub;
 use crate::broker::clients::requests::{REQUEST_BYTES, Receipt, TABLES_BYTES};
 use crate::broker::clients::window::{RUN_BYTES, RUNS_MAX};
+use crate::broker::log::blocks;
 use crate::broker::log::frames::{ENTRY_BYTES, Frames};
-use crate::broker::log::topic_log::{MATCH_BYTES, SubscriberRef, TopicLog};
+use crate::broker::log::topic_log::{SubscriberRef, TopicLog};
 use crate::broker::mail::command::PublishRequest;
 use crate::broker::native::session::Session;
 use crate::broker::partition::dedup;
@@ -32,8 +33,8 @@ pub struct Footprint {
     pub log: usize,
     /// Index entry of a message in its topic log.
     pub entry: usize,
-    /// Reference to a message in the log of a filter.
-    pub matched: usize,
+    /// An entry in the index of a partition by offset.
+    pub block_entry: usize,
     /// A run of consecutive frames of equal size in flight to a client.
     pub run: usize,
     /// Maximum number of runs per client.
@@ -66,7 +67,7 @@ pub const fn footprint() -> Footprint {
         name_head: 2 * size_of::<usize>(),
         log: size_of::<Frames>(),
         entry: ENTRY_BYTES,
-        matched: MATCH_BYTES,
+        block_entry: blocks::ENTRY_BYTES,
         run: RUN_BYTES,
         runs_max: RUNS_MAX as usize,
         producer: dedup::PRODUCER_BYTES,

@@ -29,13 +29,14 @@ use crate::broker::subscription::delivery::Outgoing;
 use crate::broker::trace::history::Event;
 use crate::broker::trace::latency::Tracing;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_token::TokenError;
 use multibeam_wire::{
-    CloseCode, ErrorCode, Outcome, ProducerId, Start, Subscribe, SubscriptionId, SystemStart,
+    CloseCode, Cursor, ErrorCode, Outcome, ProducerId, Start, Subscribe, SubscriptionId, SystemStart,
+    TopicFilter,
 };
 use smol_str::SmolStr;
+use std::collections::BTreeSet;
 
 /// Bytes in flight to a member of a group. The shard remembers each of these deliveries, and the next member of a partition waits for
 /// them.
@@ -118,19 +119,9 @@ impl<'a> Broker<'a> {
     /// Called before a publish, subscribe or unsubscribe. Stalls the client if it has too many unanswered requests, and closes it if
     /// its token has expired.
     #[inline]
-    pub(crate) fn check_request(
-        &mut self,
-        id: ConnectionId,
-        subscribes_to_filter: bool,
-        now: Time,
-    ) -> Result<(), Halted> {
+    pub(crate) fn check_request(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
         let (client, config) = (&self.0.clients[id.slot], &self.0.turn.config);
-        // One client may only have half of the searches that a shard requests from another at once, so that it does not delay the
-        // filters of other clients.
-        let awaits_search = subscribes_to_filter
-            && client.cursors.unanswered() >= config.searches_max().div_ceil(2)
-            && !mutations::on(Mutation::WorkUnlimited);
-        if awaits_search || client.requests.are_full(config) {
+        if client.requests.are_full(config) {
             return Err(self.stall(id, Stall::Requests));
         }
         // Its timer may be late, as after the process was stopped.
@@ -158,22 +149,26 @@ impl<'a> Broker<'a> {
     }
 
     /// Takes the next request of a client, which is answered with [`Answer::Subscribed`] or [`Answer::Refused`].
-    pub(crate) fn subscribe(&mut self, id: ConnectionId, subscribe: &Subscribe<'_>) -> RequestNumber {
+    /// `cursors` are further cursors of a filter, in addition to those in `subscribe`.
+    pub(crate) fn subscribe(
+        &mut self,
+        id: ConnectionId,
+        subscribe: &Subscribe<'_>,
+        cursors: &[Cursor],
+    ) -> RequestNumber {
         let Subscribe { subscription, topic, start } = *subscribe;
         let request = self.0.clients[id.slot].requests.open(0, None);
         let result = if subscription == SubscriptionId::SYSTEM || self.has_subscription(id, subscription) {
             Err(ErrorCode::SubscriptionTaken)
+        } else if topic.starts_with("$.") && TopicFilter::has_wildcard(topic) && !id.is_internal() {
+            // It would match the records of groups, and the secret topic of the console.
+            Err(ErrorCode::TopicReserved)
         } else if let Start::Group(name) = start {
             self.0.join_group((id, subscription, request), name, topic)
         } else {
-            self.0.subscriptions().parts(subscribe, id.is_internal()).and_then(|parts| {
+            self.0.subscriptions().parts(subscribe, cursors).and_then(|parts| {
                 self.0.clients().check_subscribe(id, topic)?;
-                let count = self.0.clients[id.slot]
-                    .cursors
-                    .iter()
-                    .filter(|(_, sub)| sub.id != SubscriptionId::SYSTEM)
-                    .count();
-                if count + parts.len() > self.0.turn.config.subscriptions_max && !id.is_internal() {
+                if !id.is_internal() && !self.may_add(id, parts.len()) {
                     return Err(ErrorCode::SubscriptionsMax);
                 }
                 self.0.subscriptions().add(id, subscription, Some(request), parts)
@@ -202,6 +197,22 @@ impl<'a> Broker<'a> {
             .chain([request])
             .for_each(|request| self.0.clients[id.slot].requests.finish(request));
         self.touch(id);
+    }
+
+    /// Whether a client may have another subscription with this many partitions.
+    fn may_add(&self, id: ConnectionId, parts: usize) -> bool {
+        let config = &self.0.turn.config;
+        let subs = || {
+            self.0.clients[id.slot]
+                .cursors
+                .iter()
+                .map(|(_, sub)| sub.id)
+                .filter(|id| *id != SubscriptionId::SYSTEM)
+        };
+        let count = subs().count();
+        count + parts <= config.subscriptions_max
+            || (count + parts <= config.subscriptions_max + config.classes.partition_count()
+                && subs().collect::<BTreeSet<_>>().len() < config.subscriptions_max)
     }
 
     fn has_subscription(&self, id: ConnectionId, subscription: SubscriptionId) -> bool {

@@ -144,8 +144,13 @@ impl Internal<'_> {
         let Some(sub) = out.client.cursors.first_pending() else { return false };
         let (subscription, mut ahead) =
             (out.client.cursors[sub].id, out.lookahead(sub).expect("a pending subscription has started"));
+        let mut progress = None;
         let (gaps, message) = match ahead.next() {
             None => ([None, None], None),
+            Some(Next::Progress(to)) => {
+                out.progress_sent(sub, *progress.insert(to));
+                ([None, None], None)
+            }
             Some(Next::Deliver { gaps, message, is_conflated }) => {
                 (gaps, message.map(|_| (ahead.body().to_vec(), ahead.take(1, is_conflated))))
             }
@@ -176,6 +181,7 @@ impl Internal<'_> {
         if let Some((body, batch)) = message {
             self.services.notify_watch(subscription, Some(Watched::Message(&body)), Some(batch.to), now);
         }
+        self.services.notify_watch(subscription, None, progress, now);
         true
     }
 
@@ -208,7 +214,7 @@ impl Internal<'_> {
 
     fn send_task(&mut self, id: ConnectionId, task: Task, now: Time) -> Result<(), Halted> {
         self.broker().check_share(id, true)?;
-        self.broker().check_request(id, false, now)?;
+        self.broker().check_request(id, now)?;
         self.services.turn.work += work::FRAME;
         match task {
             Task::Publish(topic) => {
@@ -224,9 +230,11 @@ impl Internal<'_> {
             }
             Task::Subscribe(subscription) => {
                 if let Some(topic) = self.services.state.topics().watched_text(subscription) {
-                    let request = self
-                        .broker()
-                        .subscribe(id, &Subscribe { subscription, topic: &topic, start: Start::First });
+                    let request = self.broker().subscribe(
+                        id,
+                        &Subscribe { subscription, topic: &topic, start: Start::First },
+                        &[],
+                    );
                     self.state.subscriptions.insert(subscription, request);
                 }
             }

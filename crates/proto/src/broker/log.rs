@@ -1,16 +1,17 @@
-//! [`Logs`]: the topic logs of a shard, with the index of filters, retention, and the memory budget.
+//! [`Logs`]: the topic logs of a shard, with the indexes for filters, retention, and the memory budget.
 //!
 //! A log is found by its name or its slot. This module knows nothing about replication, so callers pass in a partition's end.
 
+pub(crate) mod blocks;
 mod filters;
 pub(crate) mod frames;
+pub(crate) mod losses;
 mod memory;
-pub(crate) mod reading;
-mod relay;
+pub(crate) mod pages;
 mod retention;
-mod search;
 pub(crate) mod topic_log;
 
+pub use pages::{Page, PageRequest};
 pub use topic_log::{TopicLogName, TopicLogState};
 
 use crate::broker::base::LogSlot;
@@ -20,17 +21,17 @@ use crate::class::{ClassSet, PartitionId};
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use filters::FilterIndex;
+use losses::LossTracker;
 use memory::Pools;
 use multibeam_random::mix;
 use multibeam_wire::{ChannelId, Generation, Offset, Position};
-use relay::Relay;
-use search::Search;
+use pages::TopicIndex;
 use smol_str::SmolStr;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
-use topic_log::{Match, Source, TopicLog};
+use topic_log::{Source, TopicLog};
 
 /// See the module's documentation. Indexing panics if the slot has no log.
 #[derive(Debug)]
@@ -46,9 +47,10 @@ pub(crate) struct Logs {
     classes: Arc<ClassSet>,
     /// The filters in partitions whose home is this shard.
     filters: FilterIndex,
-    search: Search,
-    /// Messages that other shards relay for filters of this one.
-    relays: BTreeMap<PartitionId, Relay>,
+    /// The losses of the filters that have needed it for their pages, by the slots of their logs.
+    trackers: BTreeMap<LogSlot, LossTracker>,
+    /// Buffer for the filters that match a topic.
+    matching: Vec<LogSlot>,
     pools: Pools,
     /// Memory budget for messages and their indexes.
     bytes_max: usize,
@@ -73,6 +75,7 @@ struct PartitionLogs {
     proxied: BTreeSet<LogSlot>,
     /// Highest head of all evicted topics. Up to here, the history of a topic without a log is uncertain.
     evicted_to: Position,
+    topics: TopicIndex,
 }
 
 /// Messages evicted by age and by the memory budget. Evictions by the limits of a topic are not counted.
@@ -120,9 +123,9 @@ impl Logs {
             secret,
             table: Table::default(),
             partitions: BTreeMap::new(),
-            filters: FilterIndex::default(),
-            search: Search::default(),
-            relays: BTreeMap::new(),
+            filters: FilterIndex::new(secret),
+            trackers: BTreeMap::new(),
+            matching: Vec::new(),
             pools: Pools::default(),
             bytes_max,
             expiry: BTreeSet::new(),
@@ -156,7 +159,7 @@ impl Logs {
         if same(&self.recent.get()) {
             return Some(self.recent.get());
         }
-        let found = self.names.find(hash(self.secret, text, filter, is_proxied), same);
+        let found = self.names.find(name_hash(self.secret, text, filter, is_proxied), same);
         self.recent.set(found.unwrap_or_default());
         found
     }
@@ -167,7 +170,7 @@ impl Logs {
     }
 
     /// Hints that the next lookup is probably for the log in `slot`.
-    pub(crate) fn expect(&self, slot: LogSlot) {
+    pub(crate) fn hint_next(&self, slot: LogSlot) {
         self.recent.set(slot);
     }
 
@@ -210,7 +213,7 @@ impl Logs {
 
     /// Prefetches the log that most likely belongs to `topic`.
     pub(crate) fn prefetch_topic(&self, topic: &str) {
-        if let Some(slot) = self.names.find(hash(self.secret, topic, None, false), |_| true) {
+        if let Some(slot) = self.names.find(name_hash(self.secret, topic, None, false), |_| true) {
             self.prefetch(slot);
         }
     }
@@ -263,12 +266,9 @@ impl Logs {
         let is_moved = |filter: &str| {
             let is_system = before.on_connect() != self.classes.on_connect()
                 && before.on_connect().is_some_and(|id| before.class(id).pattern.as_filter() == filter);
-            is_system
-                || !before.partitions_with_unicast(filter).eq(self.classes.partitions_with_unicast(filter))
+            is_system || !before.partitions_of_filter(filter).eq(self.classes.partitions_of_filter(filter))
         };
         let mut is_affected = |topic_log: &TopicLog| match (&*topic_log.text, topic_log.filter) {
-            // A relay log, which has the messages that another shard sends for filters.
-            ("", _) => false,
             (filter, true) => *filters.entry(topic_log.text.clone()).or_insert_with(|| is_moved(filter)),
             (topic, false) => self.classes.partition_of(topic) != topic_log.partition,
         };
@@ -281,8 +281,7 @@ impl Logs {
         self.partitions.retain(|id, _| self.classes.contains(*id));
     }
 
-    /// Opens a topic log on its home shard. The history of a new filter is searched before its subscriptions start, see
-    /// [`Logs::search`]. `end` is the last message of the partition that was applied to the logs.
+    /// Opens a topic log on its home shard. `end` is the last message of the partition that was applied to the logs.
     pub(crate) fn open_home(
         &mut self,
         name: &TopicLogName,
@@ -322,7 +321,7 @@ impl Logs {
     fn insert_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
         let Position { generation, offset: last } = end;
         let evicted_to = self.evicted_to(name.partition, generation);
-        // Later messages are added to the log of a filter when they are committed.
+        // The log of a filter begins here. Earlier messages are read by pages.
         let start = if name.filter { last } else { evicted_to };
         let state = TopicLogState {
             generation,
@@ -336,9 +335,6 @@ impl Logs {
         self.partitions.entry(name.partition).or_default().stored.insert(slot);
         if name.filter {
             self.filters.insert(&name.text, name.partition, slot);
-            if last > Offset(0) {
-                self.search_for(slot, last);
-            }
         }
         // Not queued as idle: the next publish or unsubscribe does that.
         slot
@@ -361,16 +357,6 @@ impl Logs {
         if is_proxied {
             self.partitions.entry(name.partition).or_default().proxied.insert(slot);
         }
-        if name.filter {
-            match self.relays.get_mut(&name.partition) {
-                Some(relay) => relay.filters += 1,
-                None => {
-                    let relayed = TopicLogName { text: SmolStr::default(), ..name.clone() };
-                    let slot = self.insert(&relayed, home, source, state);
-                    self.relays.insert(name.partition, Relay::new(slot));
-                }
-            }
-        }
         Ok(slot)
     }
 
@@ -384,8 +370,12 @@ impl Logs {
         let channel = ChannelId(self.table.vacancy().0);
         let topic_log = TopicLog::new(name, channel, home, source, state);
         let (slot, _) = self.table.insert(topic_log);
-        let own =
-            hash(self.secret, &name.text, name.filter.then_some(name.partition), source == Source::Upstream);
+        let own = name_hash(
+            self.secret,
+            &name.text,
+            name.filter.then_some(name.partition),
+            source == Source::Upstream,
+        );
         self.names.insert(own, slot, rehash(self.secret, &self.table));
         slot
     }
@@ -394,18 +384,22 @@ impl Logs {
     pub(crate) fn remove(&mut self, slot: LogSlot) {
         let topic_log = &self[slot];
         let (memory, pool) = (topic_log.memory(), Self::pool(topic_log));
-        let own = hash(self.secret, &topic_log.text, key(topic_log), topic_log.is_proxied());
+        let own = name_hash(self.secret, &topic_log.text, key(topic_log), topic_log.is_proxied());
         self.names.remove(own, slot, rehash(self.secret, &self.table));
         let topic_log = self.table.remove(slot).expect("the slot has a topic log");
         self.pools.resized(pool, slot, memory, 0);
         self.expiry.remove(&(topic_log.expires, slot));
-        self.messages -= topic_log.frames().map_or(0, |frames| frames.len());
+        self.messages -= topic_log.len();
         if let Some(partition) = self.partitions.get_mut(&topic_log.partition) {
             partition.stored.remove(&slot);
             partition.proxied.remove(&slot);
+            if topic_log.is_indexed {
+                partition.topics.names.remove(&topic_log.text);
+            }
         }
-        if topic_log.filter {
-            self.filter_removed(slot, &topic_log);
+        if topic_log.filter && topic_log.source == Source::Replica {
+            self.filters.remove(&topic_log.text, topic_log.partition);
+            self.trackers.remove(&slot);
         }
         if self.table.is_empty() {
             self.idle = VecDeque::new();
@@ -416,8 +410,8 @@ impl Logs {
         }
     }
 
-    /// Frees one removed topic log, and returns its size. This is deferred because returning much memory to the system is slow:
-    /// 20 ms for the logs of 250 filters that match 65,536 messages each.
+    /// Frees one removed topic log, and returns its size. This is deferred because returning much memory to the system is slow, and
+    /// a client with many filters removes all their logs at once.
     pub(crate) fn free_removed(&mut self) -> Option<usize> {
         self.removed.pop().map(|topic_log| topic_log.memory())
     }
@@ -426,42 +420,32 @@ impl Logs {
         !self.removed.is_empty()
     }
 
-    fn filter_removed(&mut self, slot: LogSlot, filter: &TopicLog) {
-        if filter.source == Source::Replica {
-            self.filters.remove(&filter.text, filter.partition);
-            if filter.is_searched {
-                self.stop_search(slot);
-            }
-            return;
-        }
-        let Some(relay) = self.relays.get_mut(&filter.partition).filter(|relay| relay.slot != slot) else {
-            return;
-        };
-        relay.filters -= 1;
-        if relay.filters == 0 {
-            let slot = relay.slot;
-            self.relays.remove(&filter.partition);
-            self.remove(slot);
-        }
-    }
-
     /// Begins a new generation of a topic log, without messages.
     pub(crate) fn restart(&mut self, slot: LogSlot, generation: Generation) {
         self.clear(slot, |topic_log| topic_log.restart(generation));
     }
 
+    /// Empties the indexes of a partition that begins a new generation. All its logs have to be restarted or removed next.
+    pub(crate) fn clear_indexes(&mut self, id: PartitionId) {
+        let Some(partition) = self.partitions.get_mut(&id) else { return };
+        partition.topics = TopicIndex::default();
+        for slot in &partition.stored {
+            self.table.at_mut(*slot).expect("the slot has a topic log").is_indexed = false;
+            self.trackers.remove(slot);
+        }
+    }
+
     /// Discards the messages of a topic log, because later ones, up to `lost`, may be missing.
     pub(crate) fn lose(&mut self, slot: LogSlot, lost: Offset) {
+        if self[slot].is_original_topic() {
+            self.index_name(slot);
+        }
         self.clear(slot, |topic_log| topic_log.lose(lost));
     }
 
     fn clear(&mut self, slot: LogSlot, clear: impl FnOnce(&mut TopicLog)) {
-        if self.at(slot).is_some_and(|topic_log| topic_log.is_searched) {
-            self.stop_search(slot);
-        }
         self.change(slot, 0, |topic_log, _| {
             let messages = topic_log.len();
-            topic_log.is_searched = false;
             clear(topic_log);
             messages
         });
@@ -470,27 +454,6 @@ impl Logs {
     /// Appends the logs of all filters that match a topic to `found`. Returns the work it took.
     pub(crate) fn find_filters(&self, topic: &str, partition: PartitionId, found: &mut Vec<LogSlot>) -> u64 {
         self.filters.find(topic, partition, found).into()
-    }
-
-    /// Adds the message at `offset` to the log of a filter. `topic` is the log and index where the message is stored; without it,
-    /// a gap is added. Returns false if the filter is already past the offset.
-    pub(crate) fn add_to_filter(
-        &mut self,
-        filter: LogSlot,
-        offset: Offset,
-        topic: Option<(TopicLogId, u64)>,
-    ) -> bool {
-        let mut prev = self[filter].last().offset;
-        if offset <= prev || (mutations::on(Mutation::FilterMissesMessage) && offset.0.is_multiple_of(8)) {
-            return false;
-        }
-        if let Some((log, index)) = topic.filter(|_| mutations::on(Mutation::ChainOfTopics)) {
-            prev = self[log.slot].prev(index).unwrap_or(prev);
-        }
-        let matched =
-            topic.map_or(Match::missing(offset, prev), |(log, index)| Match { offset, prev, log, index });
-        self.append_match(filter, matched);
-        true
     }
 
     /// Marks a topic log of this home shard as used, so that it is evicted last.
@@ -523,7 +486,7 @@ impl Logs {
     }
 
     /// Releases a topic log of this home shard that has no subscribers and no readers. It is removed if it belongs to a filter,
-    /// whose log only has references, or if it never had a message.
+    /// whose messages its topics have too, or if it never had a message.
     pub(crate) fn release(&mut self, slot: LogSlot) {
         let topic_log = &self[slot];
         let evicted_to = self.evicted_to(topic_log.partition, topic_log.generation());
@@ -547,6 +510,9 @@ impl Logs {
     /// Evicts a topic log with its messages. Its partition remembers the head, so that later subscriptions can report a gap.
     pub(crate) fn evict_topic(&mut self, slot: LogSlot) {
         self.note_evicted(self[slot].partition, self[slot].head());
+        if self[slot].is_indexed && !self.trackers.is_empty() {
+            self.lose(slot, self[slot].head().offset);
+        }
         self.remove(slot);
     }
 
@@ -584,6 +550,8 @@ impl Logs {
             self.message_bytes()
         );
         for (id, partition) in &self.partitions {
+            let indexed = partition.stored.iter().filter(|slot| self[**slot].is_indexed);
+            assert_eq!(indexed.count(), partition.topics.names.len(), "the names of {id:?} are miscounted");
             for (slots, is_proxied) in [(&partition.stored, false), (&partition.proxied, true)] {
                 assert!(
                     slots
@@ -592,8 +560,7 @@ impl Logs {
                 );
             }
         }
-        let stored = |topic_log: &TopicLog| topic_log.frames().map_or(0, |frames| frames.len());
-        assert_eq!(self.messages, logs().map(|(_, topic_log)| stored(topic_log)).sum::<usize>());
+        assert_eq!(self.messages, logs().map(|(_, topic_log)| topic_log.len()).sum::<usize>());
         for (slot, topic_log) in logs().filter(|(_, topic_log)| topic_log.expires > 0) {
             assert!(self.expiry.contains(&(topic_log.expires, slot)), "{} never expires", topic_log.text);
         }
@@ -607,13 +574,20 @@ fn key(topic_log: &TopicLog) -> Option<PartitionId> {
 /// Order of the field in which names are hashed, a Mersenne prime.
 const FIELD: u64 = (1 << 61) - 1;
 
-/// Hash of a topic log's name: the value of a polynomial at a secret point, with the words of the name as coefficients.
+fn name_hash(secret: u64, text: &str, filter: Option<PartitionId>, is_proxied: bool) -> u64 {
+    hash(
+        secret,
+        text,
+        filter.map_or(0, |partition| 1 + u64::from(partition.number())) << 1 | u64::from(is_proxied),
+    )
+}
+
+/// Hash of a text and a number of up to 40 bits: the value of a polynomial at a secret point, with their words as coefficients.
 ///
 /// Two polynomials of degree n agree at n points at most, so clients can't find names that collide, and it takes a
 /// fraction of the time of SipHash.
-fn hash(secret: u64, text: &str, filter: Option<PartitionId>, is_proxied: bool) -> u64 {
+fn hash(secret: u64, text: &str, kind: u64) -> u64 {
     let point = mix(secret) >> 3;
-    let kind = filter.map_or(0, |partition| 1 + u64::from(partition.number())) << 1 | u64::from(is_proxied);
     // The length distinguishes names that differ only in the zero padding of their last word.
     let mut sum = kind << 16 | text.len() as u64;
     let mut rest = text.as_bytes();
@@ -636,7 +610,7 @@ const fn times(a: u64, b: u64) -> u64 {
 /// Returns a function that hashes the name of the log in a slot.
 fn rehash(secret: u64, table: &Table<TopicLog>) -> impl Fn(&LogSlot) -> u64 + '_ {
     move |slot| {
-        let hash = |log: &TopicLog| hash(secret, &log.text, key(log), log.is_proxied());
+        let hash = |log: &TopicLog| name_hash(secret, &log.text, key(log), log.is_proxied());
         table.at(*slot).map_or(0, hash)
     }
 }
@@ -656,7 +630,7 @@ mod tests {
         let mut seen = HashSet::new();
         for topic in topics {
             for (filter, is_proxied) in &kinds {
-                assert!(seen.insert(hash(1, &topic, *filter, *is_proxied)), "{topic} {filter:?}");
+                assert!(seen.insert(name_hash(1, &topic, *filter, *is_proxied)), "{topic} {filter:?}");
             }
         }
     }

@@ -21,11 +21,11 @@ use crate::broker::base::columns::Column;
 use crate::broker::base::{ClientSlot, work};
 use crate::broker::clients::{Client, Phase};
 use crate::broker::interface::Broker;
-use crate::broker::log::reading::FilterFrames;
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use multibeam_wire::{Part, Receipt};
+use multibeam_wire::{Cursor, Part, Receipt};
 use session::Session;
+use std::collections::BTreeMap;
 use std::ops::Index;
 use std::time::Duration;
 
@@ -34,12 +34,13 @@ use std::time::Duration;
 pub(crate) struct NativeState {
     sessions: Column<Session>,
     buffers: Buffers,
+    /// The cursors that sessions have sent in CURSORS frames for their next SUBSCRIBE.
+    cursors: BTreeMap<ClientSlot, Vec<Cursor>>,
 }
 
 /// Memory that is reused for the output of all sessions.
 #[derive(Debug, Default)]
 struct Buffers {
-    filter_frames: FilterFrames,
     parts: Vec<Part>,
     receipts: Vec<Receipt>,
 }
@@ -67,6 +68,7 @@ impl NativeState {
 
     pub(crate) fn remove(&mut self, id: ConnectionId) {
         self.sessions.take(id.slot);
+        self.cursors.remove(&id.slot);
     }
 
     pub(crate) fn release_memory(&mut self) {

@@ -161,7 +161,7 @@ impl PartitionsState {
     }
 
     /// The last message of a partition that the topic logs have got.
-    fn end_of_logs(&mut self, id: PartitionId, turn: &Turn) -> Position {
+    pub(crate) fn end_of_logs(&mut self, id: PartitionId, turn: &Turn) -> Position {
         let partition = self.open(id, turn, Time(0));
         Position { generation: partition.generation(), offset: partition.replication.polled() }
     }

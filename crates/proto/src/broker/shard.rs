@@ -98,7 +98,7 @@ impl Shard {
     #[must_use]
     pub fn new(config: ShardConfig, setup: ShardSetup) -> Self {
         assert!(setup.id.0 < setup.shards, "shard {:?} of {}", setup.id, setup.shards);
-        assert!(config.requests_in_flight_max > 0 && config.search_step > 0);
+        assert!(config.requests_in_flight_max > 0 && config.scan_step > 0);
         let turn = Turn::new(config, setup);
         let (config, threads) = (&turn.config, turn.setup.threads());
         Self {
@@ -265,13 +265,13 @@ impl Shard {
         self.turn.work += u64::from(pieces) * work::PIECE + u64::from(handshake) * work::HANDSHAKE;
     }
 
-    /// Whether work was left for the next turn, such as input or the search for the history of new filters.
+    /// Whether work was left for the next turn, such as input or pages for filters.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         self.are_commits_cut
             || self.are_deliveries_cut
             || self.inbox.is_cut()
-            || self.logs.is_searching()
+            || self.subscriptions.has_backlog(&self.turn)
             || self.logs.has_removed()
             || self.partitions.has_backlog()
             || self.feeds.has_backlog()
@@ -293,6 +293,7 @@ impl Shard {
         let ticks = [
             self.partitions.next_tick(),
             self.logs.next_expiry(),
+            self.subscriptions.next_tick(),
             self.next_admission(),
             self.internal.next_tick(&self.clients),
             self.services.next_tick(),
@@ -375,12 +376,6 @@ impl Shard {
     #[must_use]
     pub fn committed_after(&self, partition: PartitionId, after: Offset) -> Vec<(ProducerId, u64, Offset)> {
         self.partitions.committed_after(partition, after)
-    }
-
-    /// A recent message of which filters have more than one copy. For checks.
-    #[must_use]
-    pub fn stored_twice(&self) -> Option<(PartitionId, Offset)> {
-        self.logs.stored_twice()
     }
 
     /// Number of topic logs.

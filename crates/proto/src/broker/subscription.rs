@@ -4,9 +4,11 @@
 //! | --- | --- |
 //! | `start` | lets a subscription wait until the state of its topic logs is known, and then places its cursors |
 //! | `fan_out` | adds messages to topic logs, and wakes their subscribers |
+//! | `catch_up` | reads pages for the subscriptions that are before the log of their filter |
 //! | `delivery` | decides between message, gap, conflation and disconnect, and moves the cursor once that was sent |
 //! | `prefetch` | loads what the next messages need into the processor's cache |
 
+mod catch_up;
 pub(crate) mod delivery;
 mod fan_out;
 pub(crate) mod prefetch;
@@ -15,8 +17,8 @@ mod start;
 pub(crate) use start::partitions_of;
 
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{ClientSlot, LogSlot, SubIndex, Turn, work};
-use crate::broker::clients::cursors::SubState;
+use crate::broker::base::{LogSlot, SubIndex, Turn, work};
+use crate::broker::clients::cursors::{Sub, SubState};
 use crate::broker::clients::{Client, Clients, ClientsState};
 use crate::broker::feed::{Feeds, FeedsState};
 use crate::broker::log::Logs;
@@ -29,8 +31,10 @@ use crate::broker::trace::latency::Tracing;
 use crate::broker::trace::why::Ending;
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::ConnectionId;
+use crate::time::Time;
+use catch_up::CatchUps;
 use multibeam_wire::{CloseCode, SubscriptionId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 /// The state that [`Subscriptions`] works on. The cursors themselves are in the rows of their clients.
 #[derive(Debug, Default)]
@@ -45,6 +49,9 @@ pub(crate) struct SubscriptionsState {
     unwoken: Option<LogSlot>,
     /// Buffer for the filters that match a message.
     matching: Vec<LogSlot>,
+    catch_ups: CatchUps,
+    /// Subscriptions to filters that have sent all that they can read, and may need a page.
+    exhausted: VecDeque<SubscriberRef>,
     /// The deliveries to a member of a group that its socket has just accepted.
     sent_to_member: Vec<Send>,
 }
@@ -88,12 +95,24 @@ impl SubscriptionsState {
         std::mem::take(&mut self.sent_to_member)
     }
 
+    /// Whether subscriptions can go on to their next page.
+    pub(crate) fn has_backlog(&self, turn: &Turn) -> bool {
+        !self.exhausted.is_empty() || self.catch_ups.has_backlog(turn.config.page_requests_max())
+    }
+
+    /// When a request for a page has to be repeated.
+    pub(crate) fn next_tick(&self) -> Option<Time> {
+        self.catch_ups.next_tick()
+    }
+
     pub(crate) fn invariants(&self, clients: &ClientsState, logs: &Logs, turn: &Turn) {
-        let mut count = 0;
+        let internal = clients.internal().into_iter().flat_map(|client| client.cursors.iter());
+        let (mut count, mut reading_pages) = (0, internal.filter(|(_, sub)| sub.reads_pages()).count());
         for id in clients.ids() {
             let client = &clients[id.slot];
             for (index, sub) in client.cursors.iter() {
                 count += 1;
+                reading_pages += usize::from(sub.reads_pages());
                 let (log, subscriber) = (&logs[sub.log], SubscriberRef { client: id.slot, sub: index });
                 assert_eq!(
                     log.subscribers.get(sub.subscriber as usize),
@@ -106,14 +125,16 @@ impl SubscriptionsState {
                 if let SubState::Active { next_index, .. } = sub.state {
                     // A copy can get messages that are before the cursor.
                     let has_all = next_index >= log.next_index() || sub.cursor >= log.last();
+                    let catches_up = sub.reads_pages() || self.exhausted.contains(&subscriber);
                     assert!(
-                        has_all || sub.is_pending() || client.is_blocked,
+                        has_all || catches_up || sub.is_pending() || client.is_blocked,
                         "{:?} has messages but is not pending",
                         sub.id
                     );
                 }
             }
         }
+        self.catch_ups.invariants(reading_pages);
         assert_eq!(count, turn.stats.load(Stat::Subscriptions), "subscriptions are miscounted");
     }
 }
@@ -151,8 +172,6 @@ impl Subscriptions<'_> {
     /// Removes a client whose connection is gone.
     pub(crate) fn remove_client(&mut self, id: ConnectionId) {
         self.end_all(id);
-        self.feeds.remove_client(id.slot);
-        self.logs.remove_client(id.slot);
         if self.clients[id.slot].tracing != Tracing::None {
             self.trace.latencies().cancel(id, None);
         }
@@ -186,7 +205,9 @@ impl Subscriptions<'_> {
     pub(crate) fn end(&mut self, id: ConnectionId, subscription: SubscriptionId) {
         self.end_membership(id, Some(subscription));
         self.clients[id.slot].requests.withdraw(Some(subscription));
-        while let Some(index) = self.find(id.slot, subscription, |_| true) {
+        for index in
+            self.clients[id.slot].cursors.with_id(subscription).map(|(index, _)| index).collect::<Vec<_>>()
+        {
             self.leave(id, index, false);
         }
     }
@@ -198,7 +219,10 @@ impl Subscriptions<'_> {
         subscription: SubscriptionId,
         partition: PartitionId,
     ) {
-        if let Some(index) = self.find(id.slot, subscription, |log| log.partition == partition) {
+        let is_there = |(_, sub): &(SubIndex, &Sub)| self.logs[sub.log].partition == partition;
+        if let Some(index) =
+            { self.clients[id.slot].cursors.with_id(subscription).find(is_there).map(|(index, _)| index) }
+        {
             self.clients[id.slot].requests.answer_again(subscription);
             self.leave(id, index, false);
             self.clients.touch(id.slot);
@@ -212,24 +236,14 @@ impl Subscriptions<'_> {
         }
     }
 
-    fn find(
-        &self,
-        client: ClientSlot,
-        subscription: SubscriptionId,
-        matches: impl Fn(&TopicLog) -> bool,
-    ) -> Option<SubIndex> {
-        self.clients[client]
-            .cursors
-            .with_id(subscription)
-            .find(|(_, sub)| matches(&self.logs[sub.log]))
-            .map(|(index, _)| index)
-    }
-
     /// Removes a cursor from its topic log.
     fn leave(&mut self, id: ConnectionId, index: SubIndex, is_by_close: bool) {
         let (client, subscriber) =
             (&mut self.clients[id.slot], SubscriberRef { client: id.slot, sub: index });
         let sub = client.cursors.remove(index);
+        if sub.reads_pages() {
+            self.state.catch_ups.remove(subscriber);
+        }
         let log = &mut self.logs[sub.log];
         self.observer.handle_presence(self.turn, log, (id, client), sub.id, false);
         if client.tracing == Tracing::Send && self.trace.latencies().cancel(id, Some(index)) {

@@ -84,6 +84,14 @@ impl Pattern {
         }
     }
 
+    /// The key of all topics that match both this pattern and `filter`, if the filter has no wildcard in its place.
+    #[must_use]
+    pub fn key_of_filter<'f>(&self, filter: &'f str) -> Option<&'f str> {
+        self.key
+            .map_or(Some(filter), |at| filter.split('.').nth(at))
+            .filter(|key| !TopicFilter::has_wildcard(key))
+    }
+
     /// Whether every topic that matches `filter`, a valid filter, matches this pattern.
     #[must_use]
     pub fn covers(&self, filter: &str) -> bool {

@@ -322,6 +322,9 @@ impl Client {
             | Payload::Bye(_)
             | Payload::Results(_)
             | Payload::Ping
+            | Payload::Cursors(_)
+            | Payload::Parts(_)
+            | Payload::Progress(_)
             | Payload::Token(_)
             | Payload::Authorized(_) => return Err(format!("{:?} from a node", frame.header.frame_type)),
         }

@@ -68,7 +68,7 @@ impl World {
             classes: classes_keeping([64, 1, 2][pick(3)]),
             messages_bytes_max: [1 << 20, 40_000][pick(2)],
             dedup_bytes_max: 20_000,
-            search_step: [4096, 1][pick(2)],
+            scan_step: [4096, 1][pick(2)],
             connection_work_max: [10_000, 1, 40][pick(3)],
             turn_work_max: [100_000, 1, 100][pick(3)],
             ring_replies: [64, 1, 2][pick(3)],

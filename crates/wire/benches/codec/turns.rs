@@ -127,6 +127,9 @@ fn checksum(payload: &Payload<'_>) -> u64 {
         | Payload::Reject(_)
         | Payload::Bye(_)
         | Payload::Results(_)
+        | Payload::Progress(_)
+        | Payload::Cursors(_)
+        | Payload::Parts(_)
         | Payload::Ping
         | Payload::Token(_)
         | Payload::Authorized(_) => 0,

@@ -1,4 +1,4 @@
-//! SUBSCRIBE, SUBSCRIBED and GAP: subscriptions, and messages missing from them.
+//! SUBSCRIBE, CURSORS, SUBSCRIBED, PARTS, GAP and PROGRESS: subscriptions, and the positions in them that have no message.
 
 use super::{position, put_position, subscription_id};
 use crate::codec::{Reader, Sink, Unreadable};
@@ -23,7 +23,7 @@ const NOT_IN_ORDER: Fault = Fault::Rule("must be sorted by partition, each parti
 pub enum Start<'a> {
     /// With the next message stored.
     New,
-    /// With the last stored message, if there is one.
+    /// With the last stored message, if there is one. A filter starts with the last message of each topic.
     Last,
     /// With the oldest retained message.
     First,
@@ -56,7 +56,7 @@ impl Item<'_> for Cursor {
     }
 }
 
-/// Cursor of a filter: one position per partition, ordered by partition number, at most [`PARTS_MAX`].
+/// Cursor of a filter: one position per partition, ordered by partition number, at most [`PARTS_MAX`] in one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cursors<'a>(List<'a, Cursor>);
 
@@ -70,12 +70,12 @@ impl<'a> Cursors<'a> {
         self.0.iter()
     }
 
-    fn put<S: Sink>(&self, sink: &mut S) {
+    pub(super) fn put<S: Sink>(&self, sink: &mut S) {
         assert!(self.are_in_order(), "cursors out of order: {self:?}");
         self.0.put(sink, PARTS_MAX);
     }
 
-    fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
+    pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
         let at = reader.offset();
         let cursors = Self(List::read(reader, "cursors", PARTS_MAX)?);
         if cursors.are_in_order() { Ok(cursors) } else { Err(reader.reject("cursors", at, NOT_IN_ORDER)) }
@@ -166,9 +166,10 @@ pub struct Part {
     pub from: Position,
     /// Last message when the frame was sent: up to here messages are replayed, later ones are live.
     pub head: Position,
-    /// Number of messages to replay. Some may be evicted before they are sent; a GAP reports them.
+    /// Number of messages to replay. Some may be evicted before they are sent; a GAP reports them. It is 0 for a filter, which
+    /// finds its messages only as it reads them.
     pub count: u64,
-    /// Whether a GAP follows, because messages after the requested cursor are gone.
+    /// Whether a GAP follows, because messages after the requested cursor are gone. A filter may get one without this flag.
     pub gap: bool,
     /// The node cannot reach the partition. Its deliveries begin after another SUBSCRIBED with their positions; those
     /// here are 0.
@@ -196,7 +197,7 @@ impl Item<'_> for Part {
     }
 }
 
-/// Parts of a SUBSCRIBED, ordered by partition number, at most [`PARTS_MAX`].
+/// Parts of a SUBSCRIBED, ordered by partition number, at most [`PARTS_MAX`] in one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parts<'a>(List<'a, Part>);
 
@@ -210,12 +211,12 @@ impl<'a> Parts<'a> {
         self.0.iter()
     }
 
-    fn put<S: Sink>(&self, sink: &mut S) {
+    pub(super) fn put<S: Sink>(&self, sink: &mut S) {
         assert!(self.are_in_order(), "parts out of order: {self:?}");
         self.0.put(sink, PARTS_MAX);
     }
 
-    fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
+    pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
         let at = reader.offset();
         let parts = Self(List::read(reader, "parts", PARTS_MAX)?);
         if parts.are_in_order() { Ok(parts) } else { Err(reader.reject("parts", at, NOT_IN_ORDER)) }
@@ -302,5 +303,24 @@ impl Gap {
             return Err(reader.reject("to", at, Fault::Rule("must be greater than from")));
         }
         Ok(Self { channel, from, to, reason: reader.choice("reason", GapReason::from_number)? })
+    }
+}
+
+/// PROGRESS: a filter has no further message up to and including `to`, and nothing is lost there. It moves the cursor of a subscription
+/// that catches up past the messages of other topics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Progress {
+    pub channel: ChannelId,
+    pub to: Position,
+}
+
+impl Progress {
+    pub(super) fn put<S: Sink>(&self, sink: &mut S) {
+        sink.varint(u64::from(self.channel.0));
+        put_position(sink, self.to);
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Unreadable> {
+        Ok(Self { channel: ChannelId(reader.varint_u32("channel")?), to: position(reader, "to")? })
     }
 }

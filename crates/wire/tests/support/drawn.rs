@@ -9,8 +9,8 @@ use multibeam_wire::limits::{
 use multibeam_wire::{
     Addresses, Authorized, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap,
     GapReason, Generation, GoAway, Hello, KeyResult, Keys, Offset, Outcome, Part, Parts, Payload, Position,
-    ProducerId, Publish, Receipt, Receipts, Refusal, Reject, Results, Seq, Start, Subscribe, Subscribed,
-    SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
+    ProducerId, Progress, Publish, Receipt, Receipts, Refusal, Reject, Results, Seq, Start, Subscribe,
+    Subscribed, SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -29,6 +29,7 @@ pub(crate) const TO_NODE: &[FrameType] = &[
     FrameType::Bye,
     FrameType::Token,
     FrameType::Ping,
+    FrameType::Cursors,
 ];
 
 /// Frame types that a node sends.
@@ -47,6 +48,8 @@ pub(crate) const TO_CLIENT: &[FrameType] = &[
     FrameType::Results,
     FrameType::Receipts,
     FrameType::Authorized,
+    FrameType::Progress,
+    FrameType::Parts,
 ];
 
 /// Frame types of a direction.
@@ -102,6 +105,8 @@ impl Drawn {
             Payload::Subscribed(subscribed) => {
                 Payload::Subscribed(Subscribed { parts: Parts::new(&self.parts), ..subscribed })
             }
+            Payload::Cursors(_) => Payload::Cursors(Cursors::new(&self.cursors)),
+            Payload::Parts(_) => Payload::Parts(Parts::new(&self.parts)),
             Payload::Error(refusal) => Payload::Error(Refusal { detail: text, ..refusal }),
             Payload::Welcome(welcome) => {
                 Payload::Welcome(Welcome { addresses: Addresses::new(&texts), ..welcome })
@@ -120,6 +125,7 @@ impl Drawn {
             | Payload::WindowUpdate
             | Payload::Ping
             | Payload::Unsubscribe(_)
+            | Payload::Progress(_)
             | Payload::Gap(_)) => bare,
         })
     }
@@ -194,6 +200,15 @@ pub(crate) fn payload_of(frame_type: FrameType, direction: Direction) -> BoxedSt
             number_u32().prop_map(|id| Payload::Unsubscribe(SubscriptionId(id)).into()).boxed()
         }
         FrameType::Gap => gap(),
+        FrameType::Progress => (number_u32(), position())
+            .prop_map(|(channel, to)| Payload::Progress(Progress { channel: ChannelId(channel), to }).into())
+            .boxed(),
+        FrameType::Cursors => cursors()
+            .prop_map(|cursors| Drawn { cursors, ..Payload::Cursors(Cursors::new(&[])).into() })
+            .boxed(),
+        FrameType::Parts => {
+            subscribed().prop_map(|drawn| Drawn { bare: Payload::Parts(Parts::new(&[])), ..drawn }).boxed()
+        }
         FrameType::Error => error(),
         FrameType::GoAway => go_away(),
         FrameType::Reject => (number_u16(), number_u32(), addresses(), text(DETAIL_BYTES_MAX))

@@ -94,9 +94,7 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
                 }
                 Start::AfterEach(cursors) => {
                     line.plain("start", "after each");
-                    for Cursor { partition, position } in cursors.iter() {
-                        line.plain("cursor", format_args!("partition {partition} at {position}"));
-                    }
+                    cursors.iter().for_each(|cursor| line.cursor(cursor));
                 }
             }
         }
@@ -107,6 +105,12 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
             }
         }
         Payload::Unsubscribe(subscription) => line.plain("subscription", subscription.0),
+        Payload::Cursors(cursors) => cursors.iter().for_each(|cursor| line.cursor(cursor)),
+        Payload::Parts(parts) => parts.iter().for_each(|part| line.start_of(&part)),
+        Payload::Progress(progress) => {
+            line.plain("channel", progress.channel.0);
+            line.plain("to", progress.to);
+        }
         Payload::Gap(gap) => {
             line.plain("channel", gap.channel.0);
             line.plain("from", gap.from);
@@ -258,6 +262,10 @@ impl Line {
             Ok(text) if !text.chars().any(char::is_control) => self.text(name, text),
             Ok(_) | Err(_) => self.plain(name, crate::notation::hex(value)),
         }
+    }
+
+    fn cursor(&mut self, Cursor { partition, position }: Cursor) {
+        self.plain("cursor", format_args!("partition {partition} at {position}"));
     }
 
     fn start_of(&mut self, part: &wire::Part) {

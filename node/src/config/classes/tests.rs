@@ -13,18 +13,17 @@ fn file_without_classes_has_the_built_in_ones() {
 
 #[test]
 fn all_keys_of_a_class_are_applied() {
-    let text = "[[class]]\npattern = 'chat.{room}.>'\npartitions = 3\nroute = 'unicast'\noverflow = 'disconnect'\n\
+    let text = "[[class]]\npattern = 'chat.{room}.>'\npartitions = 3\noverflow = 'disconnect'\n\
                 retain_messages = 4\nretain_bytes = 5\nretain_seconds = 6\non_connect = false\nclients_publish = false\n\
                 replicas = 5\nmin_in_sync = 4\n\
                 [[class]]\npattern = 'sys.>'\non_connect = false\n\
-                [[class]]\npattern = 'news'\npartitions = 1\noverflow = 'conflate'\nroute = 'broadcast'\n\
+                [[class]]\npattern = 'news'\npartitions = 1\noverflow = 'conflate'\n\
                 on_connect = true\n";
     let found = classes(text);
     let retain = Retention { messages: 4, bytes: 5, age: Some(Duration::from_secs(6)) };
     let chat = Class {
         pattern: Pattern::new("chat.{room}.>").unwrap(),
         partitions: 3,
-        route: Route::Unicast,
         overflow: Overflow::Disconnect,
         retain,
         on_connect: false,
@@ -34,7 +33,7 @@ fn all_keys_of_a_class_are_applied() {
     };
     assert_eq!(found[0], chat);
     assert_eq!((found[1].on_connect, found[2].on_connect), (false, true));
-    assert_eq!((found[2].overflow, found[2].route), (Overflow::Conflate, Route::Broadcast));
+    assert_eq!(found[2].overflow, Overflow::Conflate);
 }
 
 #[test]
@@ -78,9 +77,8 @@ fn errors_in_a_class_name_line_key_and_remedy() {
         (one("retain_messages = 65537"), &["line 4", "a.*: retain_messages must be from 1 to 65536"]),
         (one("retain_bytes = 99999999999"), &["line 4", "a.*: retain_bytes must be", "67108864"]),
         (one("retain_seconds = 0"), &["line 4", "a.*: retain_seconds", "1 to 31536000", "remove it"]),
-        (one("route = 'any'"), &["line 4", "route: ", "`any`", "`broadcast`", "`unicast`"]),
         (one("overflow = 'drop'"), &["line 4", "`drop`", "`gap`", "`conflate`", "`disconnect`"]),
-        (one("on_connect = true"), &["line 4", "a.*", "partitions = 1", "route = \"broadcast\""]),
+        (one("on_connect = true"), &["line 4", "a.*", "partitions = 1"]),
         (one(&format!("partitions = 1\n{on_connect}")), &["line 7", "sys.>", "on_connect = false"]),
         (one("retain = 5"), &["line 4", "`retain`", "`retain_messages`"]),
         ("[[class]]\npartitions = 5".to_owned(), &["line 1", "`pattern`"]),

@@ -40,7 +40,7 @@ pub(super) async fn history(
     let limit = limit.ok_or_else(|| Problem::malformed(format!("limit must be 1 to {}", EVENTS.end())))?;
     let start = after.as_deref().map(events::cursor).transpose()?.map_or(Start::First, Start::After);
     let client = admin.api.client(&caller, None);
-    let mut subscription = client.subscribe(&topic, start)?;
+    let mut subscription = client.subscribe(&topic, start)?.with_progress();
     let page = tokio::select! {
         biased;
         problem = events::ended(&client) => return Err(problem),
@@ -72,12 +72,12 @@ async fn read(subscription: &mut Subscription, limit: usize) -> Result<Value, Pr
                 bytes += message.body.len();
                 Some((message.partition, message.position))
             }
-            Event::Gap { partition, to, .. } => Some((*partition, *to)),
+            Event::Gap { partition, to, .. } | Event::Progress { partition, to } => Some((*partition, *to)),
             Event::Ended(_) | _ => None,
         };
         let json = events::to_json(subscription.topic(), &event)?;
         if let Some((partition, position)) = reached {
-            events.push(json);
+            events.extend((!matches!(event, Event::Progress { .. })).then_some(json));
             open.retain(|other, head| *other != partition || position < *head);
         }
         if open.is_empty() || events.len() == limit || bytes >= PAGE_BYTES {

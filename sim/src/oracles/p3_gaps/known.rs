@@ -72,6 +72,7 @@ impl<'a> Known<'a> {
                 | What::Subscribe { .. }
                 | What::Subscribed { .. }
                 | What::Gap { .. }
+                | What::Progress { .. }
                 | What::Over { .. }
                 | What::Sent { .. }
                 | What::Refused { .. }

@@ -85,7 +85,7 @@ fn resume_past_undelivered_message_fails() {
         subscription: 1,
         target: Target::Topic(0),
         after: Some(Places::from([(PARTITION, at(offset))])),
-        first: false,
+        start: StartPlan::New,
     };
     assert!(!fails(all(0).into_iter().chain([
         delivered(1, 1, 1),
@@ -107,7 +107,7 @@ fn gap_counts_after_topic_has_moved_and_client_has_resumed() {
         let target = Target::Topic(0);
         [
             What::Gap { subscription, partition: moved, from: at(3), to: fresh, reason },
-            What::Subscribe { subscription, target, after: Some(after), first: false },
+            What::Subscribe { subscription, target, after: Some(after), start: StartPlan::New },
         ]
     };
     let resumed = |own: Vec<What>| {

@@ -26,33 +26,41 @@ const TOPICS: &[&str] = &[
 ];
 
 /// Filters. A plan uses those that match some of its topics.
-const FILTERS: &[&str] =
-    &["alarm.*", "alarm.>", ">", "*.*", "chat.>", "*.room.*", "prices.>", "prices.*", "sys.*", "*"];
-
-/// Prefixes of unicast topics, which filters do not match.
-const UNICAST: &[&str] = &["user.", "device."];
+const FILTERS: &[&str] = &[
+    "alarm.*",
+    "alarm.>",
+    ">",
+    "*.*",
+    "chat.>",
+    "*.room.*",
+    "prices.>",
+    "prices.*",
+    "sys.*",
+    "*",
+    "user.*.msg",
+    "user.42.>",
+    "device.>",
+];
 
 /// One class for each built-in pattern of the node, and one more.
 pub(super) fn classes(random: &mut Random, retain: &[u32]) -> Vec<ClassPlan> {
     use OverflowPlan::{Conflate, Disconnect, Gap};
-    let mut class =
-        |pattern: &str, broadcast: bool, partitions: &[u16], overflow: &[OverflowPlan]| ClassPlan {
-            pattern: pattern.to_owned(),
-            partitions: random.pick(partitions),
-            broadcast,
-            overflow: random.pick(overflow),
-            messages: random.pick(retain),
-            bytes: random.pick(&[200, 1000, 4096, 1 << 20, 1 << 20]),
-            age_ms: random.pick(&[None, None, None, Some(400), Some(1_000), Some(4_000)]),
-            on_connect: pattern == "sys.>",
-        };
+    let mut class = |pattern: &str, partitions: &[u16], overflow: &[OverflowPlan]| ClassPlan {
+        pattern: pattern.to_owned(),
+        partitions: random.pick(partitions),
+        overflow: random.pick(overflow),
+        messages: random.pick(retain),
+        bytes: random.pick(&[200, 1000, 4096, 1 << 20, 1 << 20]),
+        age_ms: random.pick(&[None, None, None, Some(400), Some(1_000), Some(4_000)]),
+        on_connect: pattern == "sys.>",
+    };
     vec![
-        class("prices.>", true, &[1, 2], &[Conflate, Conflate, Disconnect]),
-        class("alarm.*", true, &[1, 1, 2, 4], &[Gap]),
-        class("user.{id}.msg", false, &[1, 2, 4], &[Gap, Gap, Gap, Disconnect]),
-        class("device.{sn}.telem", false, &[1, 4], &[Conflate, Conflate, Gap]),
-        class("sys.>", true, &[1], &[Gap, Gap, Conflate]),
-        class(">", true, &[1, 2, 4], &[Gap, Gap, Gap, Conflate]),
+        class("prices.>", &[1, 2], &[Conflate, Conflate, Disconnect]),
+        class("alarm.*", &[1, 1, 2, 4], &[Gap]),
+        class("user.{id}.msg", &[1, 2, 4], &[Gap, Gap, Gap, Disconnect]),
+        class("device.{sn}.telem", &[1, 4], &[Conflate, Conflate, Gap]),
+        class("sys.>", &[1], &[Gap, Gap, Conflate]),
+        class(">", &[1, 2, 4], &[Gap, Gap, Gap, Conflate]),
     ]
 }
 
@@ -128,10 +136,8 @@ fn some(random: &mut Random, count: usize) -> Vec<usize> {
 fn follows(random: &mut Random, index: usize, topics: &[String]) -> Vec<SubscriptionPlan> {
     let own = if index < 2 { (0..topics.len()).collect() } else { some(random, topics.len()) };
     let mut targets: Vec<Target> = own.into_iter().map(Target::Topic).collect();
-    let broadcast = |topic: &String| !UNICAST.iter().any(|prefix| topic.starts_with(prefix));
     for filter in FILTERS {
-        let reaches = |topic: &&String| broadcast(topic) && crate::plan::matches(filter, topic);
-        if index >= 2 && random.chance(20) && topics.iter().any(|topic| reaches(&topic)) {
+        if index >= 2 && random.chance(20) && topics.iter().any(|topic| crate::plan::matches(filter, topic)) {
             targets.push(Target::Filter((*filter).to_owned()));
         }
     }

@@ -13,9 +13,10 @@ use crate::session::requests::{Request, Requests};
 use crate::session::state::SessionState;
 use crate::session::subscriptions::Subscriptions;
 use multibeam_random::Random;
+use multibeam_wire::limits::PARTS_MAX;
 use multibeam_wire::limits::{EARLY_CREDIT_BYTES, REQUESTS_IN_FLIGHT_MAX};
 use multibeam_wire::{
-    self as wire, Authorized, Bye, CloseCode, Encoder, Features, Frame, GoAwayReason, Header, Hello,
+    self as wire, Authorized, Bye, CloseCode, Cursors, Encoder, Features, Frame, GoAwayReason, Header, Hello,
     KeyResult, Offset, Payload, Position, ProducerId, Receipts, Refusal, Reject, Rejection, Results, Seq,
     Subscribe, SystemStart, Welcome, flow,
 };
@@ -201,6 +202,15 @@ impl Exchange {
                 let queued = subscriptions.handle_gap(gap, self.frame(seq, 0), stats, notices);
                 (seq, queued.map_err(|code| self.violation(code))?)
             }
+            Payload::Progress(progress) => {
+                let of_group = subscriptions.is_group_channel(progress.channel);
+                let seq = self.deliveries.receive_gap(of_group).map_err(|code| self.violation(code))?;
+                subscriptions.handle_progress(progress, notices).map_err(|code| self.violation(code))?;
+                (seq, false)
+            }
+            Payload::Parts(parts) => {
+                return subscriptions.handle_parts(parts).map_err(|code| self.violation(code));
+            }
             Payload::Subscribed(subscribed) => {
                 let epoch = self.established.map(|established| established.generation).unwrap_or_default();
                 return subscriptions
@@ -229,6 +239,7 @@ impl Exchange {
             Payload::Publish(_)
             | Payload::Hello(_)
             | Payload::Subscribe(_)
+            | Payload::Cursors(_)
             | Payload::Unsubscribe(_)
             | Payload::Ping
             | Payload::Token(_) => {
@@ -427,9 +438,16 @@ impl Exchange {
             }
             let Some((id, subscription)) = subscriptions.next_subscribe() else { return };
             let mut parts = Vec::new();
-            let (topic, start) = (subscription.selector.as_str(), subscription.resume_start(&mut parts));
+            let (topic, (earlier, start)) =
+                (subscription.selector.as_str(), subscription.resume_start(&mut parts));
             let payload = Payload::Subscribe(Subscribe { subscription: id, topic, start });
             let (is_early, used) = (self.established.is_none(), self.early_bytes);
+            if is_early && !earlier.is_empty() {
+                return;
+            }
+            for cursors in earlier.chunks(PARTS_MAX) {
+                self.put(&Payload::Cursors(Cursors::new(cursors)), now_ms, out, random);
+            }
             let fits = |_: &Requests, bytes: u32| {
                 !is_early || used == 0 || used + bytes as usize <= EARLY_CREDIT_BYTES
             };

@@ -36,7 +36,8 @@ pub struct ShardConfig {
     /// Unanswered requests per session; see
     /// [`multibeam_wire::limits::REQUESTS_IN_FLIGHT_MAX`].
     pub requests_in_flight_max: usize,
-    /// Subscriptions per session.
+    /// Subscriptions per session. The partitions that they cover may exceed this limit by the number of
+    /// all partitions, so that the widest filter always fits.
     pub subscriptions_max: usize,
     /// Maximum number of topic logs on this shard, including copies. At the limit, idle ones are evicted.
     pub topics_max: usize,
@@ -48,8 +49,9 @@ pub struct ShardConfig {
     pub connection_work_max: u64,
     /// Work that the input of all connections may cause per iteration.
     pub turn_work_max: u64,
-    /// Number of topic logs and messages examined in one step of the search for the history of new filters.
-    pub search_step: u32,
+    /// Number of topics that are examined in one step of a long task, such as reading a page for a filter. A page has 16 bytes of
+    /// messages for each.
+    pub scan_step: u32,
     /// Unanswered requests to another shard: the reply slots of the ring quota.
     pub ring_replies: usize,
     /// Number of commands for one thread that are written to its ring as a batch.
@@ -69,9 +71,8 @@ pub struct ShardConfig {
 }
 
 impl ShardConfig {
-    /// Maximum number of unanswered requests to follow a filter, per other shard. Their replies wait for a search, so they get
-    /// only an eighth of the reply slots.
-    pub(crate) fn searches_max(&self) -> usize {
+    /// Maximum number of unanswered requests for pages. They may wait for another node, so they get only an eighth of the reply slots.
+    pub(crate) fn page_requests_max(&self) -> usize {
         (self.ring_replies / 8).max(1)
     }
 }
@@ -95,7 +96,7 @@ impl Default for ShardConfig {
             // These are 0.3 ms and 2 ms, so a client that causes expensive work delays others only briefly.
             connection_work_max: 16 * 1024,
             turn_work_max: 96 * 1024,
-            search_step: 4096,
+            scan_step: 4096,
             ring_replies: 256,
             command_batch: 16,
             // This rate takes half a core without TLS, and three cores with it.

@@ -163,6 +163,8 @@ stats! {
     Gaps "gaps" Rare,
     /// Subscriptions resumed from a cursor.
     Resumed "resumed" Rare,
+    /// Pages that subscriptions to filters have read to catch up.
+    Pages "pages" Rare,
 }
 
 /// Values of all statistics of one shard.

@@ -18,7 +18,7 @@ pub(crate) const MESSAGE: u64 = 32;
 /// Adding a subscription to one topic log, or removing it.
 pub(crate) const SUBSCRIPTION: u64 = 8;
 
-/// A message added to the log of a filter.
+/// A message added to the log of a filter, or a topic compared with a filter.
 pub(crate) const MATCH: u64 = 4;
 
 /// A message sent to a reader on another shard or node.

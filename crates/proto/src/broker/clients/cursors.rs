@@ -8,6 +8,7 @@ use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::{LogSlot, SubIndex};
 use multibeam_wire::{ChannelId, Position, SubscriptionId};
 use smallvec::SmallVec;
+use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
 /// In [`Sub::next`], the end of the queue. In [`Sub::log`], a free entry.
@@ -40,10 +41,22 @@ pub(crate) enum SubState {
     Active {
         /// Tells its deliveries from those of the client's other subscriptions.
         channel: ChannelId,
-        /// Index of the next message in the topic log.
+        /// Index of the next message in the topic log. It is not used while the subscription reads pages.
         next_index: u64,
         has_delivered: bool,
+        reads: Reads,
     },
+}
+
+/// Where a subscription gets its messages from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reads {
+    /// The log of its topic. Messages that are missing there are lost.
+    Topic,
+    /// The log of its filter. Messages that are missing there may still be retained by their topics.
+    Filter,
+    /// Pages from the topics that its filter matches, until it has caught up with the log of the filter.
+    Pages,
 }
 
 /// A subscription that waits for the state of its topic log.
@@ -54,6 +67,8 @@ pub(crate) struct Waiting {
     pub(crate) request: Option<RequestNumber>,
     /// The request was answered without this partition, which starts later.
     pub(crate) is_answered: bool,
+    /// A member of a group does not learn of this partition before it has started, unless it turns out to be out of reach.
+    pub(crate) is_hidden: bool,
     /// Replies of the home shard that have to arrive before the state is newer than the subscription.
     pub(crate) replies_needed: u8,
 }
@@ -97,6 +112,10 @@ impl Sub {
     /// The position at which a waiting subscription is to resume, if it was given one.
     pub(crate) fn resumes_at(&self) -> Option<Position> {
         (self.waiting()?.start == StartKind::After).then_some(self.cursor)
+    }
+
+    pub(crate) const fn reads_pages(&self) -> bool {
+        matches!(self.state, SubState::Active { reads: Reads::Pages, .. })
     }
 
     pub(crate) const fn is_pending(&self) -> bool {
@@ -151,20 +170,12 @@ impl Cursors {
         self.entries.len() as SubIndex
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (SubIndex, &Sub)> {
-        (0..).zip(&self.entries).filter(|(_, sub)| !sub.is_free())
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (SubIndex, &Sub)> {
+        (0..self.end()).zip(&self.entries).filter(|(_, sub)| !sub.is_free())
     }
 
-    pub(crate) fn with_id(&self, id: SubscriptionId) -> impl Iterator<Item = (SubIndex, &Sub)> {
+    pub(crate) fn with_id(&self, id: SubscriptionId) -> impl DoubleEndedIterator<Item = (SubIndex, &Sub)> {
         self.iter().filter(move |(_, sub)| sub.id == id)
-    }
-
-    /// Number of topic logs that unanswered requests of the client wait for.
-    pub(crate) fn unanswered(&self) -> usize {
-        self.iter()
-            .filter_map(|(_, sub)| sub.waiting())
-            .filter(|waiting| waiting.request.is_some() && !waiting.is_answered)
-            .count()
     }
 
     #[inline]
@@ -181,23 +192,39 @@ impl Cursors {
         }
     }
 
-    pub(crate) fn add(&mut self, sub: Sub) -> SubIndex {
-        let Some(at) = self.entries.iter().position(Sub::is_free) else {
+    /// Adds a subscription in the first free entry from the index `from` on.
+    pub(crate) fn add(&mut self, from: SubIndex, sub: Sub) -> SubIndex {
+        let Some(at) = (from..self.end()).find(|at| self.at(*at).is_none()) else {
             self.entries.push(sub);
             return self.end() - 1;
         };
-        self.entries[at] = sub;
-        at as SubIndex
+        self.entries[at as usize] = sub;
+        at
     }
 
-    /// Starts a waiting subscription after `cursor`. It gets the channel of its topic log, so that stored frames can be sent to it
-    /// unchanged, unless another subscription has that channel. It keeps its channel if it moves to another log.
-    pub(crate) fn start(&mut self, index: SubIndex, cursor: Position, next_index: u64) {
-        let shared = ChannelId(self[index].log);
-        let is_taken = self.iter().any(|(other, _)| self.channel(other) == shared);
-        let channel = if is_taken { self.channel(index) } else { shared };
+    /// The channels for waiting subscriptions to different topic logs. Each gets the channel of its log, so that stored frames can be
+    /// sent to it unchanged, unless another subscription has that channel.
+    pub(crate) fn free_channels(&self, waiting: &[SubIndex]) -> Vec<ChannelId> {
+        let shared = |index: SubIndex| ChannelId(self[index].log);
+        let mut free: BTreeSet<ChannelId> = waiting.iter().map(|index| shared(*index)).collect();
+        self.iter().for_each(|(other, _)| _ = free.remove(&self.channel(other)));
+        waiting
+            .iter()
+            .map(|index| free.take(&shared(*index)).unwrap_or_else(|| self.channel(*index)))
+            .collect()
+    }
+
+    /// Starts a waiting subscription after `cursor`. It keeps its channel if it moves to another log.
+    pub(crate) fn start(
+        &mut self,
+        index: SubIndex,
+        channel: ChannelId,
+        cursor: Position,
+        next_index: u64,
+        reads: Reads,
+    ) {
         (self[index].cursor, self[index].state) =
-            (cursor, SubState::Active { channel, next_index, has_delivered: false });
+            (cursor, SubState::Active { channel, next_index, has_delivered: false, reads });
     }
 
     pub(crate) fn remove(&mut self, index: SubIndex) -> Sub {
@@ -271,7 +298,7 @@ impl Cursors {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use std::collections::{BTreeSet, VecDeque};
+    use std::collections::VecDeque;
 
     proptest! {
         #[test]
@@ -282,10 +309,10 @@ mod tests {
             for (kind, index) in steps {
                 match kind {
                     0 if taken.len() < 8 => {
-                        let waiting = Waiting { start: StartKind::New, request: None, is_answered: false, replies_needed: 0 };
-                        let at = subs.add(Sub::new(SubscriptionId(1), (index, 0), Position::default(), waiting));
+                        let waiting = Waiting { start: StartKind::New, request: None, is_answered: false, is_hidden: false, replies_needed: 0 };
+                        let at = subs.add(0, Sub::new(SubscriptionId(1), (index, 0), Position::default(), waiting));
                         prop_assert_eq!(Some(at), (0..).find(|at| !taken.contains(at)));
-                        subs.start(at, Position::default(), 0);
+                        subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, Reads::Topic);
                         taken.insert(at);
                     }
                     _ if !taken.contains(&index) => prop_assert!(subs.at(index).is_none()),

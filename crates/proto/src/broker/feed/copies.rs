@@ -2,39 +2,25 @@
 //!
 //! Requests wait in a queue for each thread until the ring has a free slot, so that a subscribe never blocks its connection.
 
+use super::pages::Requester;
 use super::{Feeds, FeedsState};
 use crate::broker::base::entry::Entry;
-use crate::broker::base::round_robin::RoundRobin;
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{ClientSlot, LogSlot, work};
-use crate::broker::log::TopicLogName;
-use crate::broker::log::topic_log::{Arrival, Match, Source, TopicLog};
+use crate::broker::base::{ClientSlot, LogSlot, Turn, work};
+use crate::broker::log::topic_log::{Arrival, Source, TopicLog};
+use crate::broker::log::{Logs, PageRequest, TopicLogName};
 use crate::broker::mail::command::Command;
 use crate::class::PartitionId;
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{Offset, Position};
-use std::collections::VecDeque;
 
-/// The requests to one home shard.
-#[derive(Debug, Default)]
-pub(super) struct HomeRequests {
-    unsent: VecDeque<Request>,
-    /// Unsent requests to follow filters, round-robin by client.
-    unsent_filters: RoundRobin<(TopicLogId, TopicLogName)>,
-    unanswered_filters: usize,
-}
-
+/// A request to a home shard.
 #[derive(Debug)]
-enum Request {
+pub(super) enum Request {
     Follow(TopicLogId, TopicLogName),
     Unfollow(TopicLogId, TopicLogName),
-}
-
-impl HomeRequests {
-    pub(super) fn remove_client(&mut self, client: ClientSlot) {
-        self.unsent_filters.remove_client(client);
-    }
+    ReadPage(u64, Box<PageRequest>),
 }
 
 /// The client whose fair share of the ring a copy uses at first.
@@ -43,9 +29,17 @@ fn first_client(log: &TopicLog) -> ClientSlot {
 }
 
 impl FeedsState {
-    /// A home shard has answered a request to follow a filter.
-    pub(crate) fn count_filter_reply(&mut self, from: ShardId) {
-        self.requests[usize::from(from.0)].unanswered_filters -= 1;
+    /// Whether the state of a topic log is unknown because no node with its partition can be reached. Subscriptions do not wait
+    /// for such a log.
+    pub(crate) fn is_out_of_reach(&self, slot: LogSlot, logs: &Logs, turn: &Turn) -> bool {
+        let log = &logs[slot];
+        if log.has_state() {
+            false
+        } else if log.home == turn.setup.id {
+            log.is_proxied() && self.upstream_node(log.partition).is_none()
+        } else {
+            self.unreachable.contains(&(log.partition, logs.id(slot)))
+        }
     }
 }
 
@@ -76,14 +70,19 @@ impl Feeds<'_> {
         }
         let (id, log) = (self.logs.id(slot), &mut self.logs[slot]);
         log.pending_replies += 1;
-        let (home, requests) = (log.home, &mut self.state.requests[usize::from(log.home.0)]);
-        if log.filter {
-            requests.unsent_filters.push(first_client(log), (id, log.name()));
-            requests.unsent_filters.tidy(|(id, _)| self.logs.slot(*id).is_some());
+        let (home, request) = (log.home, Request::Follow(id, log.name()));
+        self.queue_request(home, request);
+    }
+
+    /// Asks the home shard of a partition for a page. The answer has the same `number`. It comes as a command, or from
+    /// [`FeedsState::poll_page`] if this is the home shard.
+    pub(crate) fn request_page(&mut self, number: u64, request: Box<PageRequest>) {
+        let home = request.name.partition.home(self.turn.setup.shards);
+        if home == self.turn.setup.id {
+            self.state.queue_page_request(Requester::Shard(home), number, request);
         } else {
-            requests.unsent.push_back(Request::Follow(id, log.name()));
+            self.queue_request(home, Request::ReadPage(number, request));
         }
-        self.send_requests(home);
     }
 
     /// Removes a copy of another shard's log, and tells that shard.
@@ -91,34 +90,26 @@ impl Feeds<'_> {
         let (id, home, name) = (self.logs.id(slot), self.logs[slot].home, self.logs[slot].name());
         self.state.unreachable.remove(&(name.partition, id));
         self.logs.remove(slot);
-        self.state.requests[usize::from(home.0)].unsent.push_back(Request::Unfollow(id, name));
-        self.send_requests(home);
+        self.queue_request(home, Request::Unfollow(id, name));
     }
 
-    /// Sends queued requests while the ring has free slots. Those for filters come last.
+    fn queue_request(&mut self, to: ShardId, request: Request) {
+        self.state.requests[usize::from(to.0)].push_back(request);
+        self.send_requests(to);
+    }
+
+    /// Sends queued requests while the ring has free slots.
     pub(crate) fn send_requests(&mut self, to: ShardId) {
-        let at = usize::from(to.0);
-        while let Some(request) = self.state.requests[at].unsent.pop_front() {
+        while let Some(request) = self.state.requests[usize::from(to.0)].pop_front() {
             if !self.send_request(to, &request) {
-                return self.state.requests[at].unsent.push_front(request);
+                return self.state.requests[usize::from(to.0)].push_front(request);
             }
         }
-        while self.may_search(to)
-            && let Some((id, name)) = self.state.requests[at].unsent_filters.first().cloned()
-            && self.send_request(to, &Request::Follow(id, name))
-        {
-            self.state.requests[at].unsent_filters.pop();
-        }
-    }
-
-    fn may_search(&self, to: ShardId) -> bool {
-        self.state.requests[usize::from(to.0)].unanswered_filters < self.turn.config.searches_max()
     }
 
     /// Whether requests wait for a free slot in the ring to `to`.
     pub(crate) fn has_requests(&self, to: ShardId) -> bool {
-        let requests = &self.state.requests[usize::from(to.0)];
-        !requests.unsent.is_empty() || (self.may_search(to) && !requests.unsent_filters.is_empty())
+        !self.state.requests[usize::from(to.0)].is_empty()
     }
 
     /// Returns false if the ring has no free slot.
@@ -126,18 +117,18 @@ impl Feeds<'_> {
         let command = match request {
             // Its last subscriber has left meanwhile.
             Request::Follow(id, _) if self.logs.slot(*id).is_none() => return true,
-            Request::Follow(id, name) if self.outbox.quotas_mut().take_request(to) => {
-                self.state.requests[usize::from(to.0)].unanswered_filters += usize::from(name.filter);
-                Command::Follow {
-                    topic_log: *id,
-                    name: name.clone(),
-                    client: first_client(&self.logs[id.slot]),
-                }
-            }
+            Request::Follow(id, name) if self.outbox.quotas_mut().take_request(to) => Command::Follow {
+                topic_log: *id,
+                name: name.clone(),
+                client: first_client(&self.logs[id.slot]),
+            },
             Request::Unfollow(id, name) if self.outbox.quotas_mut().take_first(to) => {
                 Command::Unfollow { topic_log: *id, name: name.clone() }
             }
-            Request::Follow(..) | Request::Unfollow(..) => return false,
+            Request::ReadPage(number, request) if self.outbox.quotas_mut().take_request(to) => {
+                Command::ReadPage(*number, request.clone())
+            }
+            Request::Follow(..) | Request::Unfollow(..) | Request::ReadPage(..) => return false,
         };
         self.outbox.send(to, command);
         true
@@ -168,19 +159,6 @@ impl Feeds<'_> {
         }
     }
 
-    /// Whether the state of a topic log is unknown because no node with its partition can be reached. Subscriptions do not wait
-    /// for such a log.
-    pub(crate) fn is_out_of_reach(&self, slot: LogSlot) -> bool {
-        let log = &self.logs[slot];
-        if log.has_state() {
-            false
-        } else if log.home == self.turn.setup.id {
-            log.is_proxied() && self.state.upstream_node(log.partition).is_none()
-        } else {
-            self.state.unreachable.contains(&(log.partition, self.logs.id(slot)))
-        }
-    }
-
     /// Appends the next message to a copy, with its position and the offset before it in the log. Returns false if the copy has that message already.
     pub(crate) fn append(
         &mut self,
@@ -189,7 +167,7 @@ impl Feeds<'_> {
         entry: &Entry,
     ) -> bool {
         let log = &self.logs[slot];
-        let (mut last, is_filter, is_proxied) = (log.last(), log.filter, log.is_proxied());
+        let (mut last, is_proxied) = (log.last(), log.is_proxied());
         if position <= last && !mutations::on(Mutation::OldMessagePassedOn) {
             // The new upstream node has committed it later than the former one, and sends it again.
             return false;
@@ -201,12 +179,7 @@ impl Feeds<'_> {
         }
         let is_ignored = is_proxied && mutations::on(Mutation::ProxyChainIgnored);
         let prev = if is_ignored { last.offset } else { prev.max(last.offset) };
-        let arrival = Arrival { position, prev, entry };
-        if is_filter {
-            self.logs.append_relayed(slot, &arrival);
-        } else {
-            self.logs.append(slot, &arrival);
-        }
+        self.logs.append(slot, &Arrival { position, prev, entry });
         self.turn.work += work::of_bytes(entry.body.len());
         true
     }
@@ -216,14 +189,7 @@ impl Feeds<'_> {
         if self.logs[slot].generation() < to.generation {
             self.logs.restart(slot, to.generation);
         }
-        let last = self.logs[slot].last();
-        if to.offset == Offset(0) || to <= last {
-            return;
-        }
-        if self.logs[slot].filter {
-            // Its subscriptions can still read the earlier messages.
-            self.logs.append_match(slot, Match::missing(to.offset, last.offset));
-        } else {
+        if to.offset > Offset(0) && to > self.logs[slot].last() {
             self.logs.lose(slot, to.offset);
         }
     }

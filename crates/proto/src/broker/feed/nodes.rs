@@ -73,7 +73,7 @@ impl NodeReader {
     ) -> Option<(TopicLogId, NextSent)> {
         let slot = logs.slot(id)?;
         let at = logs[slot].find_reader(Reader::Node(self.number))?;
-        let Some(next) = logs.next_sent(slot, at) else {
+        let Some(next) = logs[slot].next_sent(&logs[slot].readers()[at]) else {
             logs[slot].caught_up(at);
             return None;
         };
@@ -140,17 +140,12 @@ impl FeedsState {
     }
 
     /// The link to a node has ended. The node is removed from the logs that it followed over the next turns.
-    pub(crate) fn end_link(&mut self, node: NodeId) {
+    pub(super) fn end_node_reader(&mut self, node: NodeId) {
         if let Some(at) = self.nodes.find(node) {
             let number = self.nodes.linked.swap_remove(at).number;
-            self.drop_requests(|follow| follow.reader == Reader::Node(number));
+            self.unanswered.retain(|follow| follow.reader != Reader::Node(number));
             self.nodes.ended.push((number, 0));
         }
-    }
-
-    fn drop_requests(&mut self, is_dropped: impl Fn(&Follow) -> bool) {
-        self.unanswered.retain(|follow| !is_dropped(follow));
-        self.awaiting_search.retain(|follow| !is_dropped(follow));
     }
 }
 
@@ -169,7 +164,7 @@ impl Feeds<'_> {
                 Some((copy, NextSent::Message(index))) => (copy, index),
             };
             let log = &self.logs[id.slot];
-            let (stored, delivery) = self.logs.message(log, index).expect("evicted messages are passed over");
+            let (stored, delivery) = log.message(index).expect("the index is in the log");
             let (position, mut to) = (delivery.position, vec![(copy, delivery.prev)]);
             let entry = copy_entry(log, stored, &delivery, self.outbox.entries());
             self.turn.work += work::READER;
@@ -194,7 +189,7 @@ impl Feeds<'_> {
         }
         let reader = self.state.nodes.open(node);
         for FollowChange { topic_log: copy, text, filter, after } in changes {
-            // The logs that the shard keeps for itself have names that no client could use.
+            // Nothing that another node sends may make this one panic.
             if TopicFilter::check(&text).is_err() {
                 continue;
             }
@@ -210,7 +205,9 @@ impl Feeds<'_> {
     pub(crate) fn handle_unfollow_all(&mut self, node: NodeId, partition: PartitionId) {
         if let Some(at) = self.state.nodes.find(node) {
             let reader = Reader::Node(self.state.nodes.linked[at].number);
-            self.state.drop_requests(|follow| follow.reader == reader && follow.name.partition == partition);
+            self.state
+                .unanswered
+                .retain(|follow| (follow.reader, follow.name.partition) != (reader, partition));
             for slot in self.logs.of_partition(partition, false, 0).collect::<Vec<_>>() {
                 self.remove_reader(slot, reader);
             }
@@ -250,7 +247,7 @@ impl Feeds<'_> {
         {
             // The table may have shrunk since.
             let end = self.logs.end().max(next);
-            let until = end.min(next.saturating_add(self.turn.config.search_step));
+            let until = end.min(next.saturating_add(self.turn.config.scan_step));
             (next..until).for_each(|slot| self.remove_reader(slot, Reader::Node(number)));
             self.turn.work += u64::from(until - next);
             if until == end {

@@ -77,7 +77,13 @@ impl Feeds<'_> {
                 to.iter().all(|(id, prev)| is_proxied(id) && *prev < position.offset)
             }
             PeerMessage::Ended { topic_log } | PeerMessage::Lost { topic_log, .. } => is_proxied(topic_log),
-            PeerMessage::Replica(_)
+            PeerMessage::ReadPage(_, request) => {
+                let is_possible = request.replay.is_none_or(|replay| replay.to > request.after.offset);
+                return is_possible && request.name.partition == partition && request.name.filter;
+            }
+            // Any replica can answer, also one that is not the upstream node any more.
+            PeerMessage::Page(..)
+            | PeerMessage::Replica(_)
             | PeerMessage::Publish(_)
             | PeerMessage::Published { .. }
             | PeerMessage::Follow(_)
@@ -259,7 +265,7 @@ impl Feeds<'_> {
         let (stored, proxied) = (self.logs.find_name(name)?, self.logs.find_proxied(name)?);
         let (from, to) =
             if self.partitions.is_proxy(name.partition) { (stored, proxied) } else { (proxied, stored) };
-        if !self.logs[to].has_state() || self.logs[to].is_searched {
+        if !self.logs[to].has_state() {
             return None;
         }
         for cursor in self.logs[from].take_readers() {

@@ -51,11 +51,6 @@ impl Feeds<'_> {
         std::mem::take(&mut self.state.unanswered).into_iter().for_each(|follow| self.serve(follow));
     }
 
-    /// Answers the requests that have waited for a search which is over now.
-    pub(crate) fn answer_searched(&mut self) {
-        std::mem::take(&mut self.state.awaiting_search).into_iter().for_each(|follow| self.serve(follow));
-    }
-
     /// Adds a reader to a topic log and answers with the state of the log, or keeps the request until that is known.
     fn serve(&mut self, follow: Follow) {
         let name = &follow.name;
@@ -79,7 +74,6 @@ impl Feeds<'_> {
         let result = match self.open_on_home_shard(name, topics_max) {
             Err(Full) => Err(ErrorCode::TopicsMax),
             Ok(slot) if !self.logs[slot].has_state() => return self.state.unanswered.push(follow),
-            Ok(slot) if self.logs[slot].is_searched => return self.state.awaiting_search.push(follow),
             Ok(slot) => {
                 self.add_reader(slot, &follow);
                 Ok(TopicLogState {
@@ -95,9 +89,7 @@ impl Feeds<'_> {
     pub(super) fn answer(&mut self, follow: &Follow, result: Result<TopicLogState, ErrorCode>) {
         let Follow { reader, copy: topic_log, ref name, .. } = *follow;
         match reader {
-            Reader::Shard(to) => {
-                self.outbox.send(to, Command::Followed { topic_log, filter: name.filter, result })
-            }
+            Reader::Shard(to) => self.outbox.send(to, Command::Followed { topic_log, result }),
             Reader::Node(number) => {
                 let result = result.map_err(|code| code as u16);
                 self.answer_node(number, name.partition, PeerMessage::Followed { topic_log, result });
@@ -141,15 +133,9 @@ impl Feeds<'_> {
     /// A reader stops following a topic log.
     pub(crate) fn handle_unfollow(&mut self, reader: Reader, copy: TopicLogId, name: &TopicLogName) {
         // Requests that still wait have reserved reply slots, so they are answered. There are several if one was repeated.
-        let mut ended = Vec::new();
-        for waiting in [&mut self.state.awaiting_search, &mut self.state.unanswered] {
-            while let Some(at) =
-                waiting.iter().position(|follow| (follow.reader, follow.copy) == (reader, copy))
-            {
-                ended.push(waiting.swap_remove(at));
-            }
-        }
-        for follow in ended {
+        let ended =
+            self.state.unanswered.extract_if(.., |follow| (follow.reader, follow.copy) == (reader, copy));
+        for follow in ended.collect::<Vec<_>>() {
             self.answer(&follow, Err(ErrorCode::SubscriptionUnknown));
         }
         for slot in self.logs.find_both(name) {
@@ -233,7 +219,7 @@ impl Feeds<'_> {
             // The reader may have left since it was queued.
             let Some((slot, at)) = lagging.find(self.logs) else { continue };
             let cursor = self.logs[slot].readers()[at];
-            let Some(next) = self.logs.next_sent(slot, at) else {
+            let Some(next) = self.logs[slot].next_sent(&cursor) else {
                 self.logs[slot].caught_up(at);
                 continue;
             };
@@ -254,8 +240,7 @@ impl Feeds<'_> {
                         queue.push(self.logs, slot, &cursor);
                     }
                     let log = &self.logs[slot];
-                    let (stored, delivery) =
-                        self.logs.message(log, index).expect("evicted messages are passed over");
+                    let (stored, delivery) = log.message(index).expect("the index is in the log");
                     let entry = self.state.shared.entry(log, stored, &delivery, self.outbox.entries());
                     self.turn.work += work::READER;
                     let (position, prev, sent_at) = (delivery.position, delivery.prev, self.turn.now);

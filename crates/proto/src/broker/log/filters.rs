@@ -1,108 +1,130 @@
 //! Index of filters: finds all filters that match a topic without comparing it with each of them.
 //!
+//! It is a trie with one root for each partition. All nodes are in one table and are found by a hash of their parent and their
+//! segment, so a segment takes the same small amount of memory however the trie branches.
+//!
 //! ```text
-//!   alarm.*, alarm.>, *.fire        root ─ alarm ─┬─ *     [alarm.*]
-//!                                     │           └ rest   [alarm.>]
-//!                                     └─ * ── fire         [*.fire]
+//!   alarm.*, alarm.>, *.fire        root ─┬─ alarm ─┬─ *     [alarm.*]
+//!                                         │         └─ >     [alarm.>]
+//!                                         └─ * ── fire       [*.fire]
 //! ```
 
+use super::hash;
 use crate::broker::base::LogSlot;
+use crate::broker::base::columns::Table;
+use crate::broker::base::slot_index::SlotIndex;
 use crate::class::PartitionId;
 use smol_str::SmolStr;
-use std::collections::BTreeMap;
-use std::str::Split;
 
-/// Topic logs of filters by text and partition.
-#[derive(Debug, Default)]
+/// The topic logs of filters, by text and partition.
+#[derive(Debug)]
 pub(crate) struct FilterIndex {
-    root: Node,
+    /// Key of the hash, which is secret because clients choose the filters.
+    secret: u64,
+    nodes: Table<Node>,
+    children: SlotIndex,
 }
 
 /// A node of the trie, for all filters that begin with the same segments.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Node {
-    segments: BTreeMap<SmolStr, Node>,
-    /// Filters that continue with `*`.
-    any: Option<Box<Node>>,
-    /// Filters that end here, in order of their partitions: partition and slot of the topic log.
-    here: Vec<(PartitionId, LogSlot)>,
-    /// Filters that end with `>` after this segment.
-    rest: Vec<(PartitionId, LogSlot)>,
+    /// The slot of the parent. A root has the number of its partition here, and an empty segment.
+    parent: u32,
+    segment: SmolStr,
+    /// Number of filters that end here or below.
+    filters: u32,
+    /// The log of the filter that ends here.
+    log: Option<LogSlot>,
 }
 
 impl FilterIndex {
-    pub(crate) fn insert(&mut self, filter: &str, partition: PartitionId, slot: LogSlot) {
-        let mut node = &mut self.root;
-        for segment in filter.split('.') {
-            node = match segment {
-                ">" => return add(&mut node.rest, partition, slot),
-                "*" => node.any.get_or_insert_default(),
-                _ => node.segments.entry(SmolStr::new(segment)).or_default(),
-            };
+    pub(crate) fn new(secret: u64) -> Self {
+        Self { secret, nodes: Table::default(), children: SlotIndex::default() }
+    }
+
+    fn child(&self, parent: u32, segment: &str) -> Option<u32> {
+        let is_same = |slot: &u32| {
+            self.nodes.at(*slot).is_some_and(|node| node.parent == parent && node.segment == segment)
+        };
+        self.children.find(hash(self.secret, segment, parent.into()), is_same)
+    }
+
+    fn node(&mut self, slot: u32) -> &mut Node {
+        self.nodes.at_mut(slot).expect("the slot has a node")
+    }
+
+    pub(crate) fn insert(&mut self, filter: &str, partition: PartitionId, log: LogSlot) {
+        let mut parent = partition.number();
+        for segment in path(filter) {
+            parent = self.child(parent, segment).unwrap_or_else(|| {
+                let (slot, _) =
+                    self.nodes.insert(Node { parent, segment: segment.into(), filters: 0, log: None });
+                self.children.insert(
+                    hash(self.secret, segment, parent.into()),
+                    slot,
+                    rehash(self.secret, &self.nodes),
+                );
+                slot
+            });
+            self.node(parent).filters += 1;
         }
-        add(&mut node.here, partition, slot);
+        assert!(self.node(parent).log.replace(log).is_none(), "{filter} has two logs in {partition:?}");
     }
 
     pub(crate) fn remove(&mut self, filter: &str, partition: PartitionId) {
-        self.root.remove(filter.split('.'), partition);
-    }
-
-    /// Appends the topic logs of all filters that match `topic` in its partition. Returns the number of nodes
-    /// visited.
-    pub(crate) fn find(&self, topic: &str, partition: PartitionId, found: &mut Vec<LogSlot>) -> u32 {
-        if self.root.is_empty() { 0 } else { self.root.find(topic.split('.'), partition, found) }
-    }
-}
-
-fn add(logs: &mut Vec<(PartitionId, LogSlot)>, partition: PartitionId, slot: LogSlot) {
-    let at = logs.partition_point(|(other, _)| *other < partition);
-    debug_assert!(logs.get(at).is_none_or(|(other, _)| *other != partition), "{partition:?} has two logs");
-    logs.insert(at, (partition, slot));
-}
-
-fn find_in(logs: &[(PartitionId, LogSlot)], partition: PartitionId, found: &mut Vec<LogSlot>) {
-    if let Ok(at) = logs.binary_search_by_key(&partition, |(other, _)| *other) {
-        found.push(logs[at].1);
-    }
-}
-
-impl Node {
-    fn is_empty(&self) -> bool {
-        self.segments.is_empty() && self.any.is_none() && self.here.is_empty() && self.rest.is_empty()
-    }
-
-    fn find(&self, mut segments: Split<'_, char>, partition: PartitionId, found: &mut Vec<LogSlot>) -> u32 {
-        let Some(segment) = segments.next() else {
-            find_in(&self.here, partition, found);
-            return 1;
-        };
-        find_in(&self.rest, partition, found);
-        let exact =
-            self.segments.get(segment).map_or(0, |node| node.find(segments.clone(), partition, found));
-        let any = self.any.as_ref().map_or(0, |node| node.find(segments, partition, found));
-        1 + exact + any
-    }
-
-    fn remove(&mut self, mut segments: Split<'_, char>, partition: PartitionId) {
-        let is_other = |(other, _): &(PartitionId, LogSlot)| *other != partition;
-        match segments.next() {
-            None => self.here.retain(is_other),
-            Some(">") => self.rest.retain(is_other),
-            Some("*") => {
-                if let Some(node) = &mut self.any {
-                    node.remove(segments, partition);
-                }
-                self.any.take_if(|node| node.is_empty());
+        let mut parent = partition.number();
+        for segment in path(filter) {
+            let slot = self.child(parent, segment).expect("the filter is in the index");
+            self.node(slot).filters -= 1;
+            if self.node(slot).filters == 0 {
+                self.children.remove(
+                    hash(self.secret, segment, parent.into()),
+                    slot,
+                    rehash(self.secret, &self.nodes),
+                );
+                self.nodes.remove(slot);
             }
-            Some(segment) => {
-                let Some(node) = self.segments.get_mut(segment) else { return };
-                node.remove(segments, partition);
-                if node.is_empty() {
-                    self.segments.remove(segment);
-                }
-            }
+            parent = slot;
+        }
+        if let Some(node) = self.nodes.at_mut(parent) {
+            node.log = None;
         }
     }
+
+    /// Appends the logs of all filters that match `topic` in its partition. Returns the number of nodes that it has visited.
+    #[inline]
+    pub(crate) fn find(&self, topic: &str, partition: PartitionId, found: &mut Vec<LogSlot>) -> u32 {
+        if self.nodes.is_empty() {
+            return 0;
+        }
+        // A wildcard in the first segment does not match the topics that begin with `$`.
+        self.child(partition.number(), "")
+            .map_or(0, |root| self.find_below(root, topic, !topic.starts_with('$'), found))
+    }
+
+    fn find_below(&self, parent: u32, rest: &str, with_wildcards: bool, found: &mut Vec<LogSlot>) -> u32 {
+        let (segment, rest) =
+            rest.split_once('.').map_or((rest, None), |(segment, rest)| (segment, Some(rest)));
+        let mut visited = 1;
+        for wanted in [segment, "*", ">"].into_iter().take(if with_wildcards { 3 } else { 1 }) {
+            let Some(child) = self.child(parent, wanted) else { continue };
+            match rest.filter(|_| wanted != ">") {
+                Some(rest) => visited += self.find_below(child, rest, true, found),
+                None => found.extend(self.nodes.at(child).and_then(|node| node.log)),
+            }
+        }
+        visited
+    }
+}
+
+/// The segments of the nodes on the way to a filter, beginning with that of the root.
+fn path(filter: &str) -> impl Iterator<Item = &str> {
+    std::iter::once("").chain(filter.split('.'))
+}
+
+/// Returns a function that hashes the node in a slot.
+fn rehash(secret: u64, nodes: &Table<Node>) -> impl Fn(&u32) -> u64 + '_ {
+    move |slot| nodes.at(*slot).map_or(0, |node| hash(secret, &node.segment, node.parent.into()))
 }
 
 #[cfg(test)]
@@ -119,15 +141,15 @@ mod tests {
     proptest! {
         #[test]
         fn agrees_with_comparing_each_filter(
-            filters in proptest::collection::btree_set((texts("[ab*]"), any::<bool>(), 0u16..2), 0..40),
+            filters in proptest::collection::btree_set((texts("[ab$*]"), any::<bool>(), 0u16..2), 0..40),
             removed in proptest::collection::vec(any::<bool>(), 40),
-            topics in proptest::collection::vec(texts("[abc]"), 1..20),
+            topics in proptest::collection::vec(texts("[abc$]"), 1..20),
         ) {
             let partition = |index| PartitionId { class: ClassId(1), index };
             let text = |filter: &str, rest: bool| if rest { format!("{filter}.>") } else { filter.to_owned() };
             let filters: Vec<_> =
                 filters.into_iter().map(|(filter, rest, index)| (text(&filter, rest), partition(index))).collect();
-            let mut index = FilterIndex::default();
+            let mut index = FilterIndex::new(1);
             for (slot, (filter, partition)) in (0..).zip(&filters) {
                 index.insert(filter, *partition, slot);
             }
@@ -139,16 +161,16 @@ mod tests {
                 index.find(&topic, partition(1), &mut found);
                 found.sort_unstable();
                 let matches = |(at, (filter, in_partition)): (usize, &(String, PartitionId))| {
-                    let same = !removed[at] && *in_partition == partition(1) && TopicFilter::matches(filter, &topic);
+                    let same = !removed[at] && *in_partition == partition(1) && TopicFilter::selects(filter, &topic);
                     same.then_some(at as u32)
                 };
                 let expected: Vec<u32> = filters.iter().enumerate().filter_map(matches).collect();
                 prop_assert_eq!(found, expected);
             }
-            for (filter, partition) in &filters {
+            for ((filter, partition), _) in filters.iter().zip(&removed).filter(|(_, removed)| !**removed) {
                 index.remove(filter, *partition);
             }
-            prop_assert!(index.root.is_empty());
+            prop_assert!(index.nodes.is_empty());
         }
     }
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct IndexEntry {
     pub(crate) offset: Offset,
-    /// Offset of the previous message, or the log start offset. In a relay log, see [`IndexEntry::link`].
+    /// Offset of the previous message, or the log start offset.
     pub(crate) prev: Offset,
     /// Start of the event loop iteration that received it from the publisher.
     pub(crate) ingress: Time,
@@ -36,12 +36,6 @@ impl IndexEntry {
     /// Time to live after `ingress`; 0 for no limit.
     pub(crate) fn ttl_ms(&self) -> u32 {
         self.ttl_ms
-    }
-
-    /// In a relay log, the index of the next message in the hash chain. It is stored in `prev`, which a relay log does not need
-    /// because each filter has its own.
-    pub(crate) fn link(&self) -> u64 {
-        self.prev.0
     }
 
     pub(crate) fn expired(&self, now: Time) -> bool {
@@ -59,8 +53,6 @@ pub(crate) struct Frames {
     start: u32,
     /// Copy of the last entry, if there is one. Saves a cache miss for subscriptions that are up to date.
     last: IndexEntry,
-    /// Whether any message may have a time to live.
-    has_ttl: bool,
 }
 
 /// Size of an index entry.
@@ -73,10 +65,6 @@ impl Frames {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
-    }
-
-    pub(crate) fn has_ttl(&self) -> bool {
-        self.has_ttl
     }
 
     pub(crate) fn entry(&self, at: usize) -> Option<&IndexEntry> {
@@ -110,13 +98,6 @@ impl Frames {
     /// The part of [`Frames::memory`] that is in use.
     pub(crate) fn memory_used(&self) -> usize {
         self.frame_bytes() + self.entries.len() * ENTRY_BYTES
-    }
-
-    /// Removes all messages and keeps the memory.
-    pub(crate) fn clear(&mut self) {
-        self.entries.clear();
-        self.bytes.clear();
-        (self.base, self.start, self.has_ttl) = (0, 0, false);
     }
 
     fn byte_index(&self, at: u32) -> usize {
@@ -196,15 +177,6 @@ impl Frames {
         let entry = IndexEntry { offset, prev: delivery.prev, ingress, ttl_ms, at };
         self.last = entry;
         self.entries.push_back(entry);
-        self.has_ttl |= ttl_ms > 0;
-    }
-
-    /// Sets [`IndexEntry::link`] of the last message.
-    pub(crate) fn link_last(&mut self, link: u64) {
-        self.last.prev = Offset(link);
-        if let Some(last) = self.entries.back_mut() {
-            *last = self.last;
-        }
     }
 
     /// Removes the oldest message.
@@ -213,7 +185,6 @@ impl Frames {
         if self.entries.is_empty() {
             self.base = self.base.wrapping_add(self.bytes.len() as u32);
             self.bytes.clear();
-            self.has_ttl = false;
         }
         self.start = self.entries.front().map_or(self.base, |first| first.at);
         entry

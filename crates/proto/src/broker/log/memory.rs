@@ -2,7 +2,8 @@
 //!
 //! Each class has a pool, and there is one more for the logs of filters. All pools are guaranteed an equal share of the budget,
 //! and may use what the others do not. When the budget is used up, the largest log of the pool that most exceeds its share frees
-//! memory. So a flood of messages evicts the history of its own topic, not that of others.
+//! memory. So a flood of messages evicts the history of its own topic, not that of others. The logs of filters only repeat
+//! what the topics have, so they free their memory first, down to a small part of the budget.
 
 use crate::broker::base::LogSlot;
 use crate::class::ClassId;
@@ -10,6 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The pool of a class, or that of the logs of filters.
 pub(crate) type PoolId = Option<ClassId>;
+
+/// When the budget is used up, the logs of filters keep one part in this many of it.
+const FILTERS_SHARE: usize = 16;
 
 #[derive(Debug, Default)]
 struct Pool {
@@ -57,12 +61,12 @@ impl Pools {
 
     /// The log that has to give memory back first. Among logs of similar size it is the one with the highest
     /// slot, which tends to be the newest.
-    pub(crate) fn largest(&self) -> Option<LogSlot> {
+    pub(crate) fn largest(&self, budget: usize) -> Option<LogSlot> {
+        let of_filters = self.pools.get(&None).filter(|pool| pool.bytes > budget / FILTERS_SHARE);
         let pools = self.pools.values().filter(|pool| !pool.by_size.is_empty());
         // All shares are equal, so the largest pool exceeds its share most.
-        let pool = pools.max_by_key(|pool| pool.bytes)?;
-        let log = pool.by_size.last();
-        log.map(|(_, slot)| *slot)
+        let pool = of_filters.or_else(|| pools.max_by_key(|pool| pool.bytes))?;
+        pool.by_size.last().map(|(_, slot)| *slot)
     }
 
     /// Whether a log of this pool with `memory` bytes is about as large as the logs that have to free memory first. This includes

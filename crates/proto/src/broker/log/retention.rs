@@ -3,8 +3,8 @@
 use super::memory::PoolId;
 use super::{Evictions, Logs};
 use crate::broker::base::LogSlot;
-use crate::broker::log::topic_log::{Arrival, Match, TopicLog};
-use crate::class::{ClassId, Retention};
+use crate::broker::log::topic_log::{Arrival, TopicLog};
+use crate::class::Retention;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use std::time::Duration;
@@ -21,17 +21,18 @@ impl Logs {
         (!topic_log.filter).then_some(topic_log.partition.class)
     }
 
-    /// Appends a message to the log of its topic, and evicts older ones beyond the limits of the topic.
+    /// Appends a message to a log, and evicts older ones beyond the limits of its class.
     pub(crate) fn append(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
         self.ensure_capacity(slot, arrival);
-        self.change(slot, 1, |topic_log, retain| {
-            add(topic_log, retain, |topic_log| topic_log.append(arrival))
-        });
+        if self[slot].is_original_topic() {
+            self.index_message(slot, arrival.position.offset, arrival.prev);
+        }
+        self.change(slot, 1, |topic_log, retain| add(topic_log, retain, arrival));
     }
 
     /// When the memory budget is used up, a log that is among the largest evicts its own messages instead of growing. This keeps
     /// logs of similar size from constantly taking memory from each other.
-    pub(super) fn ensure_capacity(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
+    fn ensure_capacity(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
         let topic_log = &self[slot];
         let bytes = arrival.entry.body.len()
             + if topic_log.filter { arrival.entry.topic.len() } else { 0 }
@@ -55,13 +56,6 @@ impl Logs {
         self.evictions.by_budget += evicted as u64;
     }
 
-    /// Appends a match to the log of a filter.
-    pub(crate) fn append_match(&mut self, slot: LogSlot, matched: Match) {
-        self.change(slot, 1, |topic_log, retain| {
-            add(topic_log, retain, |topic_log| topic_log.append_match(matched))
-        });
-    }
-
     /// Applies `change` to a log, and updates the totals of memory and messages. `change` adds `added` messages, and returns the
     /// number that it evicted.
     pub(super) fn change(
@@ -73,13 +67,17 @@ impl Logs {
         let topic_log = self.table.at_mut(slot).expect("the slot has a topic log");
         let class = topic_log.partition.class;
         let pool = Self::pool(topic_log);
-        let (memory, stored) = (topic_log.memory(), stored(topic_log));
+        let (memory, stored) = (topic_log.memory(), topic_log.len());
+        let floor = (!self.trackers.is_empty() && topic_log.is_indexed).then(|| topic_log.first_prev());
         let class = self.classes.class(class);
         let evicted =
             change(topic_log, &if topic_log.filter { class.retain_of_filter() } else { class.retain });
-        debug_assert!(added > 0 || evicted > 0 || stored == self::stored(topic_log));
-        self.messages = self.messages + self::stored(topic_log) - stored;
+        debug_assert!(added > 0 || evicted > 0 || stored == topic_log.len());
+        self.messages = self.messages + topic_log.len() - stored;
         self.pools.resized(pool, slot, memory, topic_log.memory());
+        if floor.is_some_and(|floor| floor != topic_log.first_prev()) {
+            self.track_loss(slot);
+        }
         self.schedule_expiry(slot);
         evicted
     }
@@ -127,7 +125,7 @@ impl Logs {
     /// Evicts messages until their memory is within the budget, see [`super::memory`].
     pub(crate) fn keep_within_budget(&mut self) {
         while self.pools.bytes() > self.bytes_max {
-            let Some(slot) = self.pools.largest() else { break };
+            let Some(slot) = self.pools.largest(self.bytes_max) else { break };
             let evicted = self.change(slot, 0, |topic_log, _| topic_log.give_back());
             self.evictions.by_budget += evicted as u64;
         }
@@ -146,25 +144,16 @@ impl Logs {
     pub(crate) fn evictions(&self) -> Evictions {
         self.evictions
     }
-
-    /// How many messages the log of a filter refers to at most.
-    pub(super) fn matches_max(&self, class: ClassId) -> usize {
-        self.classes.class(class).retain_of_filter().messages as usize
-    }
-}
-
-fn stored(topic_log: &TopicLog) -> usize {
-    topic_log.frames().map_or(0, |frames| frames.len())
 }
 
 /// Adds a message, and evicts older ones that exceed the limits. Returns the number of evicted messages.
-pub(super) fn add(topic_log: &mut TopicLog, retain: &Retention, append: impl FnOnce(&mut TopicLog)) -> usize {
+fn add(topic_log: &mut TopicLog, retain: &Retention, arrival: &Arrival<'_>) -> usize {
     let mut evicted = 0;
     // Evict first, because one message above the limit would double the memory of the index.
     while topic_log.len() >= retain.messages as usize && topic_log.evict() {
         evicted += 1;
     }
-    append(topic_log);
+    topic_log.append(arrival);
     while topic_log.exceeds(retain.bytes) && topic_log.evict() {
         evicted += 1;
     }

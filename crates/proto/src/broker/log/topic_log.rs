@@ -11,8 +11,8 @@
 //!                         ▲cursor of a session
 //! ```
 //!
-//! The log of a topic stores the messages. The log of a filter only refers to messages in other logs, so that a message is stored
-//! once, however many filters match it.
+//! The log of a topic has its history. The log of a filter only has copies of the latest messages that it has matched, which all its
+//! subscribers share. They read earlier ones from the topics, see [`super::pages`].
 
 use crate::broker::base::entry::Entry;
 use crate::broker::base::{ClientSlot, SubIndex};
@@ -26,10 +26,9 @@ use multibeam_wire::{
 };
 use smallvec::SmallVec;
 use smol_str::SmolStr;
-use std::collections::VecDeque;
 
 /// Name of a topic log.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct TopicLogName {
     /// Topic name or filter.
     pub text: SmolStr,
@@ -44,7 +43,7 @@ impl TopicLogName {
     /// the answer is different.
     pub(crate) fn is_placed(&self, classes: &crate::class::ClassSet) -> bool {
         if self.filter {
-            classes.partitions_with_unicast(&self.text).any(|partition| partition == self.partition)
+            classes.filter_covers(&self.text, self.partition)
         } else {
             classes.partition_of(&self.text) == self.partition
         }
@@ -119,50 +118,8 @@ pub(crate) enum Source {
     Upstream,
 }
 
-/// A reference to a message that a filter matches. The message is in the log of its topic, or in its partition's relay log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Match {
-    pub(crate) offset: Offset,
-    /// Offset of the previous message that the filter matched, or a higher one if messages in between were lost.
-    pub(crate) prev: Offset,
-    /// The log that has the message, and its index there.
-    pub(crate) log: TopicLogId,
-    pub(crate) index: u64,
-}
-
-impl Match {
-    /// A match whose message is in no log, for example after an eviction.
-    pub(crate) fn missing(offset: Offset, prev: Offset) -> Self {
-        Self { offset, prev, log: TopicLogId::default(), index: 0 }
-    }
-}
-
 /// Logs with up to this much memory keep it when messages expire.
 const KEPT_BYTES: usize = 1024;
-
-/// Bytes of a match.
-pub(crate) const MATCH_BYTES: usize = size_of::<Match>();
-
-/// The messages of a log. An empty log allocates no memory.
-#[derive(Debug)]
-enum Messages {
-    None,
-    Stored(Box<Frames>),
-    /// For filters.
-    #[allow(clippy::box_collection, reason = "topic logs without filters don't pay for its size")]
-    Matched(Box<VecDeque<Match>>),
-}
-
-/// A message of a log as its subscriptions see it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Item {
-    pub(crate) offset: Offset,
-    pub(crate) prev: Offset,
-    /// Its time to live has passed.
-    pub(crate) is_expired: bool,
-    /// A filter matched it, and the log of its topic has evicted it.
-    pub(crate) is_evicted: bool,
-}
 
 /// One topic, or one filter in one partition, on this shard.
 #[derive(Debug)]
@@ -177,8 +134,8 @@ pub(crate) struct TopicLog {
     pub(crate) filter: bool,
     /// Whether it is in the queue of idle topic logs.
     pub(crate) idle_queued: bool,
-    /// The history of this filter is being searched, so its subscriptions can't start yet.
-    pub(crate) is_searched: bool,
+    /// Whether it is in its partition's index of topic names.
+    pub(super) is_indexed: bool,
     /// Unanswered requests for the state of the log that this copy follows.
     pub(crate) pending_replies: u16,
     pub(crate) subscribers: SmallVec<[SubscriberRef; 2]>,
@@ -195,7 +152,8 @@ pub(crate) struct TopicLog {
     head: Offset,
     head_prev: Offset,
     first_index: u64,
-    messages: Messages,
+    /// An empty log allocates no memory.
+    frames: Option<Box<Frames>>,
 }
 
 /// A message to be appended.
@@ -234,7 +192,7 @@ impl TopicLog {
             source,
             filter: name.filter,
             idle_queued: false,
-            is_searched: false,
+            is_indexed: false,
             pending_replies: 0,
             subscribers: SmallVec::new(),
             readers: None,
@@ -246,7 +204,7 @@ impl TopicLog {
             head: state.head,
             head_prev: state.head_prev,
             first_index: 0,
-            messages: Messages::None,
+            frames: None,
         }
     }
 
@@ -296,77 +254,19 @@ impl TopicLog {
 
     fn begin_after(&mut self, start: Offset) {
         self.first_index = self.next_index();
-        self.messages = Messages::None;
+        self.frames = None;
         (self.start, self.head, self.head_prev) = (start, start, start);
         self.invariants();
     }
 
     /// Adds the next message.
     pub(crate) fn append(&mut self, arrival: &Arrival<'_>) {
-        assert!(arrival.position.generation == self.generation, "{} in another generation", arrival.position);
-        self.advance(arrival.position.offset, arrival.prev);
-        self.store(arrival);
-        self.invariants();
-    }
-
-    /// Moves the head to a new message.
-    fn advance(&mut self, offset: Offset, prev: Offset) {
-        assert!(self.last_offset() <= prev && prev < offset, "{} out of order", self.text);
-        if offset > self.head {
-            self.head = offset;
-            self.head_prev = prev;
-        }
-    }
-
-    /// Adds a message that a filter matches.
-    pub(crate) fn append_match(&mut self, matched: Match) {
-        self.advance(matched.offset, matched.prev);
-        if let Messages::None = self.messages {
-            self.messages = Messages::Matched(Box::default());
-        }
-        let Messages::Matched(matches) = &mut self.messages else {
-            unreachable!("a filter has only matches")
-        };
-        matches.push_back(matched);
-        self.invariants();
-    }
-
-    /// Replaces the messages of a filter whose history was searched. `lost` is the highest offset up to which
-    /// messages may be missing.
-    pub(crate) fn set_matches(&mut self, mut matches: VecDeque<Match>, lost: Offset, uncertain_to: Offset) {
-        debug_assert!(self.is_searched, "subscriptions read {}", self.text);
-        if matches.back().is_some_and(|last| last.offset < lost) {
-            // Subscriptions detect a loss only from a later message, and there is none.
-            matches.clear();
-        }
-        let mut last = Offset(0);
-        for matched in &mut matches {
-            // Messages may have been lost between any two matches.
-            matched.prev = last.max(lost.min(Offset(matched.offset.0 - 1)));
-            last = matched.offset;
-        }
-        self.start = matches.front().map_or(lost, |first| first.prev);
-        // The head must not be the last message of the partition, or a subscription that waits for it would wait forever.
-        self.head = last.max(lost);
-        self.head_prev = matches.back().map_or(self.head, |last| last.prev);
-        self.uncertain_to = uncertain_to;
-        self.messages =
-            if matches.is_empty() { Messages::None } else { Messages::Matched(Box::new(matches)) };
-        (self.first_index, self.is_searched) = (0, false);
-        self.invariants();
-    }
-
-    /// Adds a message to a relay log, which is not ordered by offset, and sets its [`IndexEntry::link`].
-    pub(crate) fn store_relayed(&mut self, arrival: &Arrival<'_>, link: u64) {
-        self.store(arrival);
-        if let Messages::Stored(frames) = &mut self.messages {
-            frames.link_last(link);
-        }
-    }
-
-    fn store(&mut self, arrival: &Arrival<'_>) {
         let Arrival { position, prev, entry } = *arrival;
-        self.head = self.head.max(position.offset);
+        assert!(position.generation == self.generation, "{position} in another generation");
+        assert!(self.last_offset() <= prev && prev < position.offset, "{} out of order", self.text);
+        if position.offset > self.head {
+            (self.head, self.head_prev) = (position.offset, prev);
+        }
         let delivery = Delivery {
             channel: self.channel,
             position,
@@ -376,11 +276,8 @@ impl TopicLog {
             topic: self.filter.then_some(&entry.topic),
             body: &entry.body,
         };
-        if let Messages::None = self.messages {
-            self.messages = Messages::Stored(Box::default());
-        }
-        let Messages::Stored(frames) = &mut self.messages else { unreachable!("a topic has no matches") };
-        frames.push(&delivery, entry.ingress, entry.ttl_ms);
+        self.frames.get_or_insert_default().push(&delivery, entry.ingress, entry.ttl_ms);
+        self.invariants();
     }
 
     pub(crate) fn generation(&self) -> Generation {
@@ -388,12 +285,7 @@ impl TopicLog {
     }
 
     fn last_offset(&self) -> Offset {
-        let last = match &self.messages {
-            Messages::None => None,
-            Messages::Stored(frames) => frames.last(),
-            Messages::Matched(matches) => matches.back().map(|last| last.offset),
-        };
-        last.unwrap_or(self.start)
+        self.frames().and_then(Frames::last).unwrap_or(self.start)
     }
 
     /// The position of the last message in this log, or the log start offset if it is empty.
@@ -403,12 +295,10 @@ impl TopicLog {
 
     /// Evicts the oldest message. Returns false if there is none.
     pub(crate) fn evict(&mut self) -> bool {
-        let offset = match &mut self.messages {
-            Messages::None => None,
-            Messages::Stored(frames) => frames.pop_front().map(|entry| entry.offset),
-            Messages::Matched(matches) => matches.pop_front().map(|matched| matched.offset),
+        let Some(IndexEntry { offset, .. }) = self.frames.as_mut().and_then(|frames| frames.pop_front())
+        else {
+            return false;
         };
-        let Some(offset) = offset else { return false };
         self.first_index += 1;
         if !mutations::on(Mutation::FloorNotRaised) {
             self.start = offset;
@@ -417,8 +307,7 @@ impl TopicLog {
         true
     }
 
-    /// Whether the log has more than one message and more than `bytes` of frames. The messages of a filter count only for the
-    /// logs that store them.
+    /// Whether the log has more than one message and more than `bytes` of frames.
     pub(crate) fn exceeds(&self, bytes: u32) -> bool {
         self.frames().is_some_and(|frames| frames.len() > 1 && frames.frame_bytes() > bytes as usize)
     }
@@ -448,57 +337,39 @@ impl TopicLog {
 
     /// Frees unused memory.
     fn shrink(&mut self) {
-        match &mut self.messages {
-            Messages::None => return,
-            Messages::Stored(frames) => frames.shrink(),
-            Messages::Matched(matches) => matches.shrink_to_fit(),
-        }
-        if self.len() == 0 {
-            self.messages = Messages::None;
-        }
+        self.frames.take_if(|frames| frames.is_empty());
+        self.frames.iter_mut().for_each(|frames| frames.shrink());
     }
 
     /// Memory of its messages and their index in bytes.
     pub(crate) fn memory(&self) -> usize {
-        match &self.messages {
-            Messages::None => 0,
-            Messages::Stored(frames) => size_of::<Frames>() + frames.memory(),
-            Messages::Matched(matches) => size_of::<VecDeque<Match>>() + matches.capacity() * MATCH_BYTES,
-        }
+        self.frames().map_or(0, |frames| size_of::<Frames>() + frames.memory())
     }
 
     /// The part of [`TopicLog::memory`] that its messages use.
     fn memory_used(&self) -> usize {
-        match &self.messages {
-            Messages::None => 0,
-            Messages::Stored(frames) => frames.memory_used(),
-            Messages::Matched(matches) => matches.len() * MATCH_BYTES,
-        }
+        self.frames().map_or(0, Frames::memory_used)
     }
 
-    /// The stored messages; `None` if there are none, and for filters.
+    /// The stored messages. It may be `None` if there are none.
     pub(crate) fn frames(&self) -> Option<&Frames> {
-        if let Messages::Stored(frames) = &self.messages { Some(frames) } else { None }
+        self.frames.as_deref()
     }
 
-    /// The match at a relative index, see [`TopicLog::relative_index`].
-    pub(crate) fn matched(&self, relative: usize) -> Option<&Match> {
-        if let Messages::Matched(matches) = &self.messages { matches.get(relative) } else { None }
-    }
-
-    /// All matches, oldest first.
-    pub(crate) fn matches(&self) -> impl Iterator<Item = Match> + '_ {
-        let matches = if let Messages::Matched(matches) = &self.messages { Some(matches) } else { None };
-        matches.into_iter().flat_map(|matches| matches.iter().copied())
+    /// Length of the stored frame of the message at `index`.
+    #[inline]
+    pub(crate) fn frame_len(&self, index: u64) -> usize {
+        self.frames().map_or(0, |frames| frames.frame_len(self.relative_index(index)))
     }
 
     /// Number of messages.
     pub(crate) fn len(&self) -> usize {
-        match &self.messages {
-            Messages::None => 0,
-            Messages::Stored(frames) => frames.len(),
-            Messages::Matched(matches) => matches.len(),
-        }
+        self.frames().map_or(0, Frames::len)
+    }
+
+    /// False if the log certainly has no message up to an offset. It does not read the messages, which saves a cache miss.
+    pub(super) fn may_retain_up_to(&self, offset: Offset) -> bool {
+        self.start < offset.min(self.head)
     }
 
     pub(crate) fn head(&self) -> Position {
@@ -516,12 +387,7 @@ impl TopicLog {
 
     /// The position before the first message: everything up to here is evicted.
     pub(crate) fn first_prev(&self) -> Position {
-        let first = match &self.messages {
-            Messages::None => None,
-            Messages::Stored(frames) => frames.first().map(|first| first.prev),
-            Messages::Matched(matches) => matches.front().map(|first| first.prev),
-        };
-        self.position(first.unwrap_or(self.start))
+        self.position(self.frames().and_then(Frames::first).map_or(self.start, |first| first.prev))
     }
 
     /// Index of the first message after `cursor`, or of the next one to be appended.
@@ -529,12 +395,7 @@ impl TopicLog {
         if cursor.generation != self.generation {
             return self.first_index;
         }
-        let passed = match &self.messages {
-            Messages::None => 0,
-            Messages::Stored(frames) => frames.passed(cursor.offset),
-            Messages::Matched(matches) => matches.partition_point(|matched| matched.offset <= cursor.offset),
-        };
-        self.first_index + passed as u64
+        self.first_index + self.frames().map_or(0, |frames| frames.passed(cursor.offset)) as u64
     }
 
     /// Converts an index to one relative to the oldest retained message. The result is 0 for an evicted message.
@@ -544,30 +405,19 @@ impl TopicLog {
 
     /// The offset of the message at `index`.
     pub(crate) fn offset(&self, index: u64) -> Option<Offset> {
-        let at = index.checked_sub(self.first_index)? as usize;
-        match &self.messages {
-            Messages::None => None,
-            Messages::Stored(frames) => frames.entry(at).map(|entry| entry.offset),
-            Messages::Matched(matches) => matches.get(at).map(|matched| matched.offset),
-        }
+        self.entry(index).map(|entry| entry.offset)
     }
 
     /// The offset before the message at `index`.
     pub(crate) fn prev(&self, index: u64) -> Option<Offset> {
-        let at = index.checked_sub(self.first_index)? as usize;
-        match &self.messages {
-            Messages::None => None,
-            Messages::Stored(frames) => frames.entry(at).map(|entry| entry.prev),
-            Messages::Matched(matches) => matches.get(at).map(|matched| matched.prev),
-        }
+        self.entry(index).map(|entry| entry.prev)
     }
 
-    /// Index entry of the message at `index` of a log that stores messages.
     pub(crate) fn entry(&self, index: u64) -> Option<&IndexEntry> {
         self.frames()?.entry(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
-    /// The message at `index` of a log that stores messages.
+    /// The message at `index`, unless it was evicted.
     pub(crate) fn message(&self, index: u64) -> Option<(IndexEntry, Delivery<'_>)> {
         let entry = *self.entry(index)?;
         let relative = self.relative_index(index);
@@ -582,11 +432,6 @@ impl TopicLog {
     /// Index of the next message to be appended.
     pub(crate) fn next_index(&self) -> u64 {
         self.first_index + self.len() as u64
-    }
-
-    /// Index of the oldest message.
-    pub(crate) fn first_index(&self) -> u64 {
-        self.first_index
     }
 
     pub(crate) fn readers(&self) -> &[ReaderCursor] {
@@ -622,6 +467,11 @@ impl TopicLog {
 
     pub(crate) fn is_proxied(&self) -> bool {
         self.source == Source::Upstream
+    }
+
+    /// Whether this is the log of a topic in this node's replica, from which filters read their pages.
+    pub(super) fn is_original_topic(&self) -> bool {
+        self.source == Source::Replica && !self.filter
     }
 
     /// Whether the state of the log has arrived, from its partition or from the log that it follows.
@@ -667,11 +517,6 @@ impl TopicLog {
         has_more
     }
 
-    /// Makes the reader at `at` skip the message at `index`, which was evicted from the log of its topic.
-    pub(crate) fn passed_over(&mut self, at: usize, index: u64) {
-        self.readers_mut()[at].next_index = index + 1;
-    }
-
     /// Records that the reader at `at` has caught up.
     pub(crate) fn caught_up(&mut self, at: usize) {
         let next_index = self.next_index();
@@ -689,65 +534,34 @@ impl TopicLog {
         self.subscribers.is_empty() && self.readers().is_empty()
     }
 
-    /// The message at a relative index, in a log that stores messages.
-    pub(crate) fn item(&self, relative: usize, now: Time) -> Option<Item> {
-        let IndexEntry { offset, prev, .. } = *self.frames()?.entry(relative)?;
-        let is_expired = self.is_expired(relative, now);
-        Some(Item { offset, prev, is_expired, is_evicted: false })
-    }
-
-    fn is_expired(&self, relative: usize, now: Time) -> bool {
-        self.frames().is_some_and(|frames| {
-            frames.has_ttl() && frames.entry(relative).is_some_and(|entry| entry.expired(now))
-        })
-    }
-
-    /// Next output for a subscription at `cursor`, whose next message has `index`. `item` returns the message at a relative
-    /// index.
-    pub(crate) fn next_step(
-        &self,
-        cursor: Position,
-        index: u64,
-        item: impl Fn(usize) -> Option<Item>,
-    ) -> Option<NextStep> {
+    /// Next output for a subscription at `cursor`, whose next message has `index`.
+    #[inline]
+    pub(crate) fn next_step(&self, cursor: Position, index: u64, now: Time) -> Option<NextStep> {
+        let entry = |at| self.frames()?.entry(at);
         let mut at = self.relative_index(index);
         // A copy that is being filled from its home shard can receive messages that are before the cursor.
-        while let Some(passed) = item(at)
-            && self.position(passed.offset) <= cursor
-        {
+        while entry(at).is_some_and(|passed| self.position(passed.offset) <= cursor) {
             at += 1;
         }
         // The common case returns before the first entry is read, which saves a cache miss.
         if at >= self.len() && cursor >= self.last() {
             return None;
         }
-        let mut evicted = None;
-        while let Some(gone) = item(at)
-            && gone.is_evicted
-        {
-            evicted = Some(self.position(gone.offset));
-            at += 1;
-        }
-        let to = match item(at) {
-            Some(next) => self.position(next.prev),
-            None => evicted.unwrap_or_else(|| self.first_prev()),
-        };
+        let to = entry(at).map_or_else(|| self.first_prev(), |next| self.position(next.prev));
         let gap = (cursor < to).then(|| (to, self.gap_reason(cursor, to)));
         let mut expired = None;
-        while let Some(dead) = item(at)
-            && dead.is_expired
-            && !dead.is_evicted
+        while let Some(dead) = entry(at)
+            && dead.expired(now)
             && !mutations::on(Mutation::ExpiredDelivered)
             && expired.is_none_or(|before| before == self.position(dead.prev))
         {
             expired = Some(self.position(dead.offset));
             at += 1;
         }
-        let after = expired.unwrap_or(to);
-        let follows = |next: &Item| {
-            expired.is_none() || self.position(next.prev) == after && !next.is_expired && !next.is_evicted
+        let follows = |next: &&IndexEntry| {
+            expired.is_none_or(|after| self.position(next.prev) == after && !next.expired(now))
         };
-        let message = item(at).filter(follows).map(|_| self.first_index + at as u64);
+        let message = entry(at).filter(follows).map(|_| self.first_index + at as u64);
         let step = NextStep { gap, expired, message };
         if gap.is_none() && expired.is_none() && message.is_none() { None } else { Some(step) }
     }

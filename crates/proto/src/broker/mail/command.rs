@@ -2,7 +2,7 @@
 //!
 //! Each command belongs to one of three kinds of flow, so that threads cannot deadlock:
 //!
-//! * *request with a reserved reply slot*: [`Command::Publish`], [`Command::Follow`], [`Command::Probe`],
+//! * *request with a reserved reply slot*: [`Command::Publish`], [`Command::Follow`], [`Command::ReadPage`], [`Command::Probe`],
 //!   [`Command::SendToPeer`], [`Command::FromPeer`], [`Command::Routes`], [`Command::BorrowAdmission`].
 //!   The sender has reserved the slot for the reply.
 //! * *cursor with credit*: [`Command::Append`], [`Command::Lost`]. These are sent while the ring has capacity. Otherwise the
@@ -20,7 +20,7 @@ use crate::broker::base::entry::Entry;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::prefetch::CACHE_LINE_BYTES;
 use crate::broker::base::routes::{Proposal, Routes};
-use crate::broker::log::{TopicLogName, TopicLogState};
+use crate::broker::log::{Page, PageRequest, TopicLogName, TopicLogState};
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, Replica, TopicLogId};
 use crate::time::Time;
@@ -56,8 +56,6 @@ pub enum Command {
     Followed {
         /// The reader's copy of the topic log.
         topic_log: TopicLogId,
-        /// Whether the topic log belongs to a filter.
-        filter: bool,
         result: Result<TopicLogState, ErrorCode>,
     },
     /// Home shard → shard: the next message of a followed topic log. If several filters match a message, their commands are
@@ -93,6 +91,10 @@ pub enum Command {
         topic_log: TopicLogId,
         name: TopicLogName,
     },
+    /// Shard → home shard: read a page for a subscription that catches up. It has a number, and is answered by [`Command::Page`].
+    ReadPage(u64, Box<PageRequest>),
+    /// Home shard → shard: the page for the request with this number, or `None` if no replica can serve it at the moment.
+    Page(u64, Option<Box<Page>>),
     /// Home shard → shard: topic logs of the partition can be followed again. It comes after a [`Command::Followed`] with
     /// `OFFLINE`, which is sent when no replica can be reached, so that waiting requests do not hold reply slots.
     Reachable { partition: PartitionId },
@@ -198,6 +200,7 @@ impl Command {
             Self::Published(_)
             | Self::PublishWaits
             | Self::Followed { .. }
+            | Self::Page(..)
             | Self::LentAdmission(_)
             | Self::SentToPeer(_)
             | Self::HandledFromPeer(_)
@@ -206,6 +209,7 @@ impl Command {
             Self::Publish(_)
             | Self::PublishedLate(_)
             | Self::Follow { .. }
+            | Self::ReadPage(..)
             | Self::Append { .. }
             | Self::UseShareOf { .. }
             | Self::Unfollow { .. }
@@ -236,6 +240,7 @@ impl Command {
             self,
             Self::Publish(_)
                 | Self::Follow { .. }
+                | Self::ReadPage(..)
                 | Self::BorrowAdmission
                 | Self::SendToPeer(_)
                 | Self::FromPeer(_)

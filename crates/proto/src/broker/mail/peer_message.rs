@@ -9,7 +9,7 @@
 use super::command::PEER_PREFIX_BYTES;
 use super::replica_message::{ReceivedEntry, ReplicaMessage};
 use crate::broker::base::entry::{Entry, EntryPool};
-use crate::broker::log::TopicLogState;
+use crate::broker::log::{Page, PageRequest, TopicLogState};
 use crate::class::PartitionId;
 use crate::ids::TopicLogId;
 use crate::time::Time;
@@ -55,6 +55,10 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
         topic_log: TopicLogId,
         to: Position,
     },
+    /// As [`crate::broker::Command::ReadPage`], to the upstream node.
+    ReadPage(u64, Box<PageRequest>),
+    /// As [`crate::broker::Command::Page`].
+    Page(u64, Option<Box<Page<E>>>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,6 +153,10 @@ impl PeerMessage {
             }
             PeerMessage::Ended { topic_log } => Self::Ended { topic_log },
             PeerMessage::Lost { topic_log, to } => Self::Lost { topic_log, to },
+            PeerMessage::ReadPage(number, request) => Self::ReadPage(number, request),
+            PeerMessage::Page(number, page) => {
+                Self::Page(number, page.map(|page| Box::new(page.with_entries(entry))))
+            }
         })
     }
 }

@@ -7,11 +7,12 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
 use crate::broker::clients::{Client, Credentials, Phase};
 use crate::broker::interface::Halted;
+use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{
-    CloseCode, Features, Frame, Header, Hello, Incompatible, Payload, Rejection, Seq, Step, TopicFilter,
+    CloseCode, Cursors, Features, Frame, Header, Hello, Incompatible, Payload, Rejection, Seq, Step,
     WindowUnit, flow,
 };
 
@@ -80,8 +81,7 @@ impl Native<'_> {
             return self.handle_first_frame(id, frame, now);
         }
         if frame.header.frame_type.sequenced() {
-            let is_filter = matches!(&frame.payload, Payload::Subscribe(subscribe) if TopicFilter::has_wildcard(subscribe.topic));
-            self.broker.check_request(id, is_filter, now)?;
+            self.broker.check_request(id, now)?;
         }
         let acked = check_header(self.session(id).1, &frame.header)
             .map_err(|rejection| self.reject(id, &rejection))?;
@@ -90,7 +90,11 @@ impl Native<'_> {
             Payload::Publish(publish) => {
                 self.broker.publish(id, publish, flow::credit(frame.header.len.into()), now)?;
             }
-            Payload::Subscribe(subscribe) => _ = self.broker.subscribe(id, subscribe),
+            Payload::Subscribe(subscribe) => {
+                let cursors = self.state.cursors.remove(&id.slot).unwrap_or_default();
+                self.broker.subscribe(id, subscribe, &cursors);
+            }
+            Payload::Cursors(cursors) => self.handle_cursors(id, cursors),
             Payload::Unsubscribe(subscription) => self.broker.unsubscribe(id, *subscription),
             Payload::Token(token) => self.broker.renew(id, token, now),
             Payload::Ack | Payload::WindowUpdate => {}
@@ -107,7 +111,9 @@ impl Native<'_> {
             Payload::Delivery(_)
             | Payload::Welcome(_)
             | Payload::Subscribed(_)
+            | Payload::Parts(_)
             | Payload::Gap(_)
+            | Payload::Progress(_)
             | Payload::Error(_)
             | Payload::GoAway(_)
             | Payload::Reject(_)
@@ -116,6 +122,30 @@ impl Native<'_> {
             | Payload::Authorized(_) => self.broker.close(id, CloseCode::WrongDirection),
         }
         Ok(())
+    }
+
+    /// Keeps cursors for the next SUBSCRIBE. Those of partitions that do not exist are dropped, so that the list can't be longer than
+    /// the subscription that it is for.
+    fn handle_cursors(&mut self, id: ConnectionId, cursors: &Cursors<'_>) {
+        let (known, turn) = (self.state.cursors.entry(id.slot).or_default(), self.broker.turn());
+        if cursors
+            .iter()
+            .next()
+            .zip(known.last())
+            .is_some_and(|(first, last)| first.partition <= last.partition)
+        {
+            return self.broker.close_with(
+                id,
+                CloseCode::BadPayload,
+                "CURSORS must be sorted by partition, each partition once".to_owned(),
+            );
+        }
+        turn.work += cursors.iter().count() as u64;
+        known.extend(
+            cursors
+                .iter()
+                .filter(|cursor| turn.config.classes.contains(PartitionId::from_number(cursor.partition))),
+        );
     }
 
     #[inline]

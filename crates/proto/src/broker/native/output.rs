@@ -23,11 +23,12 @@ use crate::broker::base::{LogSlot, SubIndex, work};
 use crate::broker::clients::Phase;
 use crate::broker::log::Logs;
 use crate::broker::log::frames::StoredFrame;
+use crate::broker::log::topic_log::TopicLog;
 use crate::broker::subscription::delivery::{Lookahead, Next, Outgoing};
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{CloseCode, Gap, Payload, Seq, flow};
+use multibeam_wire::{CloseCode, Gap, Payload, Progress, Seq, flow};
 use staged::{Effect, Framing, OutputBuilder};
 
 /// Result of [`crate::Shard::stage`].
@@ -191,19 +192,22 @@ impl Sender<'_> {
 
     fn stage_subscription(&mut self, sub: SubIndex, output: &mut OutputBuilder<'_>, direct: bool) -> Stop {
         let mut ahead = self.out.lookahead(sub).expect("only subscriptions that have started are pending");
-        let (framing, mut stop) = (self.framing(sub), Stop::Empty);
+        let (framing, mut stop) = (self.framing(sub, ahead.log), Stop::Empty);
         while let Some(next) = ahead.next() {
             stop = Stop::Exhausted;
             let (gaps, message, is_conflated) = match next {
                 _ if output.full() => return Stop::Full,
                 Next::Pause => return Stop::Full,
                 Next::TooSlow => return Stop::TooSlow,
+                Next::Progress(to) => {
+                    let progress = Progress { channel: self.out.client.cursors.channel(sub), to };
+                    output.frame(&Payload::Progress(progress), Effect::Progress { sub, to });
+                    continue;
+                }
                 Next::Deliver { gaps, message, is_conflated } => (gaps, message, is_conflated),
             };
             if let Some(first) = message {
-                self.buffers.filter_frames.start(self.out.logs, ahead.log, first);
-                let (credit, _) =
-                    framing.sizes(self.buffers.filter_frames.frame_len(self.out.logs, ahead.log, first));
+                let (credit, _) = framing.sizes(ahead.log.frame_len(first));
                 if !fits_window(self.out.client.window.size(), output.in_flight, credit) {
                     return Stop::OutOfCredit;
                 }
@@ -235,13 +239,12 @@ impl Sender<'_> {
         direct: bool,
     ) {
         output.write_ack();
-        let (log, logs, now, window) =
-            (ahead.log, self.out.logs, self.out.now, self.out.client.window.size());
+        let (log, now, window) = (ahead.log, self.out.now, self.out.client.window.size());
         // The flag *skipped* makes the first frame differ from the stored one, so that frame is staged alone.
         let space = if is_conflated { 0 } else { output.bytes_max.saturating_sub(output.bytes()) };
         let (mut count, mut bytes, mut each, mut in_flight) = (0, 0, None, output.in_flight);
         // Returns whether there is space for another frame.
-        let mut add = |stored_bytes| {
+        let add = |stored_bytes| {
             let (credit, frame_bytes) = framing.sizes(stored_bytes);
             if count > 0 && !fits_window(window, in_flight, credit) {
                 return false;
@@ -250,15 +253,9 @@ impl Sender<'_> {
             (count, bytes, in_flight) = (count + 1, bytes + frame_bytes, in_flight + credit);
             bytes < space
         };
-        let filter_frames = &mut self.buffers.filter_frames;
-        match log.frames() {
-            Some(frames) => frames.chain(log.relative_index(first), now).all(add),
-            None => (first..).all(|index| {
-                add(filter_frames.frame_len(logs, log, index)) && logs.chained(log, index + 1, now)
-            }),
-        };
+        let (frames, at) = (log.frames().expect("the log has a message"), log.relative_index(first));
+        frames.chain(at, now).all(add);
         output.in_flight = in_flight;
-        let (frames, at) = filter_frames.frames(log, first);
         if !framing.is_stored() || is_conflated {
             let (channel, skipped) = (
                 self.out.client.cursors.channel(sub),
@@ -267,8 +264,8 @@ impl Sender<'_> {
             (at..at + count as usize)
                 .for_each(|at| output.copy(&StoredFrame::of(frames.slice(at..at + 1)), channel, skipped));
         } else {
-            // The frames of a filter may be replaced before they are sent.
-            if direct && !log.filter {
+            // A range can only refer to a topic log, and not to a page.
+            if direct && !self.out.client.cursors[sub].reads_pages() {
                 output.range =
                     Some(FrameRange { log: self.out.client.cursors[sub].log, first, count, bytes });
             } else {
@@ -281,10 +278,8 @@ impl Sender<'_> {
     }
 
     #[inline]
-    fn framing(&self, sub: SubIndex) -> Framing {
-        let cursors = &self.out.client.cursors;
-        // The channel in the stored frames of a topic log is its slot.
-        let (stored, own) = (multibeam_wire::ChannelId(cursors[sub].log), cursors.channel(sub));
+    fn framing(&self, sub: SubIndex, log: &TopicLog) -> Framing {
+        let (stored, own) = (log.channel, self.out.client.cursors.channel(sub));
         Framing {
             compact: self.session.decoder.is_compact(),
             channels: (stored != own).then_some((stored, own)),

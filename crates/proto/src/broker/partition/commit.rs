@@ -67,7 +67,7 @@ impl Partitions<'_> {
         let Some(publish) = known.next_waiting() else { return Advance::Idle };
         let (entry, retry_of, waited) =
             (Arc::clone(&publish.entry), publish.retry_of, now.since(publish.received_at));
-        self.logs.expect(publish.topic_log);
+        self.logs.hint_next(publish.topic_log);
         let leads = known.replication.leader_epoch().is_some();
         let is_late = known.is_offline || waited >= LEADER_WAIT_MAX;
         // Those for another node that leads are sent at the end of the turn.

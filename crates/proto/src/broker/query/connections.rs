@@ -45,7 +45,7 @@ impl Queries<'_> {
 
     fn meets(&self, client: &Client, filter: &ConnectionFilter) -> bool {
         let subscribes = |topic: &str| {
-            client.cursors.iter().any(|(_, sub)| TopicFilter::matches(&self.shard.logs[sub.log].text, topic))
+            client.cursors.iter().any(|(_, sub)| TopicFilter::selects(&self.shard.logs[sub.log].text, topic))
         };
         filter.client.as_ref().is_none_or(|name| name.matches(&client.info()))
             && filter.topic.as_deref().is_none_or(subscribes)

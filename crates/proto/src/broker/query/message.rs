@@ -88,7 +88,7 @@ impl Queries<'_> {
             };
             let text = left.map(|(_, text)| *text).or_else(open);
             if text.is_some_and(|text| {
-                TopicFilter::matches(text, topic) || mutations::on(Mutation::OtherTopicsCounted)
+                TopicFilter::selects(text, topic) || mutations::on(Mutation::OtherTopicsCounted)
             }) {
                 found.sent += 1;
                 found.add(TraceEvent::FirstSent, *at);

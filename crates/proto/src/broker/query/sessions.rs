@@ -102,7 +102,7 @@ impl Queries<'_> {
     ) -> Report {
         let partition = self.shard.turn.config.classes.partition_of(topic);
         let is_wanted = |text: &str, of: Option<PartitionId>| {
-            of.is_none_or(|of| of == partition) && TopicFilter::matches(text, topic)
+            of.is_none_or(|of| of == partition) && TopicFilter::selects(text, topic)
         };
         let mut drafts = self.drafts(client, topic, open, now);
         for Recorded { connection, what, .. } in self.shard.trace.history().events.iter() {
@@ -128,8 +128,8 @@ impl Queries<'_> {
         self.shard.turn.work += work::of_subscribers(self.shard.trace.history().events.len());
         let mut messages = BTreeMap::new();
         for log in self.logs_of(topic).map(|slot| &self.shard.logs[slot]) {
-            let retained = (log.first_index()..log.next_index()).rev().take(last.min(MESSAGES_MAX));
-            let entries = retained.filter_map(|index| log.entry(index));
+            let retained = (0..log.next_index()).rev().take(last.min(MESSAGES_MAX));
+            let entries = retained.map_while(|index| log.entry(index));
             messages.extend(entries.map(|entry| (log.position(entry.offset), now.ms_since(entry.ingress))));
         }
         let sessions = drafts.into_values().map(|draft| draft.report).collect();

@@ -35,7 +35,6 @@ use crate::ids::{ConnectionId, Replica, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use claim::Claim;
-use multibeam_wire::limits::PARTS_MAX;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{ErrorCode, SubscriptionId, TopicName};
 use serde::{Deserialize, Serialize};
@@ -46,18 +45,14 @@ use std::time::Duration;
 /// Maximum number of groups per client, so that one client cannot use up the shard's limit.
 const GROUPS_PER_CLIENT_MAX: usize = 16;
 
-/// Maximum number of members of a group on one shard. More would be idle, as a group has no more partitions than this.
-const MEMBERS_MAX: usize = PARTS_MAX;
+/// Maximum number of members of a group on one shard. They are all listed in the record of the shard.
+const MEMBERS_MAX: usize = 256;
 
 /// Interval at which progress is stored. If a node dies, messages acknowledged within the last interval are delivered again.
 const SAVE_EACH: Duration = Duration::from_millis(100);
 
 /// Interval at which a group is checked while a partition moves to another member.
 const HAND_OVER_EACH: Duration = Duration::from_millis(20);
-
-/// A shard republishes its record after this many records of other shards, so that the filter's log still has it when a new shard
-/// joins.
-const REPEAT_AFTER: u32 = crate::class::UNICAST_FILTER_MESSAGES / 4;
 
 /// The common prefix of a group's topics, built from its name and its topic or filter.
 pub(crate) type GroupKey = SmolStr;
@@ -85,8 +80,8 @@ struct Group {
     /// then on that the watch has received.
     first_version: u64,
     read_back: Option<u64>,
-    /// Number of records from other shards since this shard last published its own.
-    records_since: u32,
+    /// The record has to be published again even if it has not changed.
+    must_repeat: bool,
     /// `None` if it has to be computed again.
     assigned: Option<BTreeMap<PartitionId, u64>>,
     claims: BTreeMap<PartitionId, Claim>,
@@ -107,7 +102,20 @@ struct Record {
     shard: u16,
     version: u64,
     members: Vec<u64>,
-    claims: Vec<PartitionId>,
+    /// The partitions that it claims. This is a bit set, so that a record fits into a message however many there are.
+    claims: BTreeMap<u32, u64>,
+}
+
+/// The word and the bit of a partition in [`Record::claims`].
+const fn claim_bit(partition: PartitionId) -> (u32, u64) {
+    (partition.number() / u64::BITS, 1 << (partition.number() % u64::BITS))
+}
+
+impl Record {
+    fn has_claim(&self, partition: PartitionId) -> bool {
+        let (word, bit) = claim_bit(partition);
+        self.claims.get(&word).is_some_and(|bits| bits & bit != 0)
+    }
 }
 
 impl Groups {
@@ -238,14 +246,14 @@ impl Services<'_> {
         name: &str,
         text: &str,
     ) -> Result<(), ErrorCode> {
-        // A filter on internal topics would match the secret topic of the console.
+        // The records of a group on internal topics would be messages of that group.
         if text.starts_with("$.") {
             return Err(ErrorCode::TopicReserved);
         }
         if name.contains('.') || TopicName::check(name).is_err() {
             return Err(ErrorCode::GroupInvalid);
         }
-        partitions_of(&self.turn.config.classes, text, true)?;
+        partitions_of(&self.turn.config.classes, text)?;
         self.clients().check_subscribe(connection, text)?;
         self.clients().check_subscribe(connection, &right_of(name))?;
         if !self.turn.config.classes.has_internal_class() {
@@ -270,7 +278,7 @@ impl Services<'_> {
             // This is higher than any version from an earlier period in which this shard had members.
             first_version: now.0 + 1,
             read_back: None,
-            records_since: 0,
+            must_repeat: false,
             assigned: None,
             claims: BTreeMap::new(),
             due_at: None,
@@ -312,7 +320,7 @@ impl Services<'_> {
             // again.
             Watched::Current | Watched::Skipped | Watched::Lost => {
                 (group.first_version, group.read_back) = (group.own.version + 1, None);
-                group.records_since = REPEAT_AFTER;
+                group.must_repeat = true;
             }
             Watched::Message(body) => {
                 let Ok(record) = postcard::from_bytes::<Record>(body) else { return };
@@ -355,11 +363,16 @@ impl Services<'_> {
         let (node, shard) = (self.turn.routes().own, self.turn.setup.id.0);
         let topic = format_smolstr!("{key}.shard.{:x}-{shard}", node.node.0);
         let (group, topics) = (self.state.groups.known(key), &mut self.state.topics);
-        let (members, claims) =
-            (group.members.keys().copied().collect(), group.claims.keys().copied().collect());
+        let (members, mut claims) = (group.members.keys().copied().collect(), BTreeMap::new());
+        group
+            .claims
+            .keys()
+            .copied()
+            .map(claim_bit)
+            .for_each(|(word, bit)| *claims.entry(word).or_default() |= bit);
         let record = Record { node, shard, version: group.own.version, members, claims };
-        if record != group.own || group.records_since >= REPEAT_AFTER {
-            (group.own, group.records_since) = (Record { version: record.version + 1, ..record }, 0);
+        if record != group.own || group.must_repeat {
+            (group.own, group.must_repeat) = (Record { version: record.version + 1, ..record }, false);
             topics.put(&topic, postcard::to_extend(&group.own, Vec::new()).unwrap_or_default());
         }
         if !group.members.is_empty() || !group.claims.is_empty() {
@@ -380,7 +393,7 @@ impl Services<'_> {
         if group.assigned.is_some() || group.read_back.is_none() {
             return;
         }
-        let partitions = partitions_of(&self.turn.config.classes, &group.text, true).unwrap_or_default();
+        let partitions = partitions_of(&self.turn.config.classes, &group.text).unwrap_or_default();
         let others = group.live_records(self.turn.routes()).flat_map(|record| record.members.iter());
         let members: Vec<u64> = group.members.keys().chain(others).copied().collect();
         self.turn.work +=
@@ -405,7 +418,6 @@ impl Group {
 
     fn handle_record(&mut self, record: Record) {
         let shard = (record.node.node, record.shard);
-        self.records_since += 1;
         let before = if record.members.is_empty() && record.claims.is_empty() {
             self.records.remove(&shard)
         } else {

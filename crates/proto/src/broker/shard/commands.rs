@@ -4,6 +4,7 @@ use super::Shard;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::work;
+use crate::broker::feed::pages::Requester;
 use crate::broker::log::topic_log::Reader;
 use crate::broker::mail::PeerInput;
 use crate::broker::mail::command::{Command, Redirect};
@@ -23,9 +24,6 @@ impl Shard {
         self.turn.work += work::FRAME;
         if command.is_reply() {
             self.outbox.quotas_mut().replied(from);
-            if let Command::Followed { filter: true, .. } = command {
-                self.feeds.count_filter_reply(from);
-            }
             self.resume_requests(from);
         }
         match command {
@@ -42,7 +40,7 @@ impl Shard {
             Command::Follow { topic_log, name, client } => {
                 self.feeds().handle_follow(from, topic_log, name, client)
             }
-            Command::Followed { topic_log, result, .. } => {
+            Command::Followed { topic_log, result } => {
                 self.subscriptions().handle_followed(topic_log, result)
             }
             Command::Append { topic_log, position, prev, entry, sent_at, waited_for } => {
@@ -58,6 +56,10 @@ impl Shard {
                 self.feeds().handle_unfollow(Reader::Shard(from), topic_log, &name)
             }
             Command::Lost { topic_log, to } => self.subscriptions().handle_lost(topic_log, to),
+            Command::ReadPage(number, request) => {
+                self.feeds.queue_page_request(Requester::Shard(from), number, request)
+            }
+            Command::Page(number, page) => self.subscriptions().handle_page(number, page),
             Command::Reachable { partition } => self.feeds().handle_reachable(partition),
             Command::BorrowAdmission => self.clients().lend_admission(from, now),
             Command::LentAdmission(at) => self.clients.handle_lent_admission(at),
@@ -184,7 +186,7 @@ impl Shard {
         }
         self.logs.remove_partitions();
         self.partitions.remove_unknown(&self.turn);
-        self.feeds.remove_unknown(&self.turn);
+        self.feeds().remove_unknown();
         self.services.reassign_groups(now);
     }
 }

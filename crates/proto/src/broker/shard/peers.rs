@@ -5,6 +5,7 @@
 use super::Shard;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
+use crate::broker::feed::pages::Requester;
 use crate::broker::mail::command::{Command, PeerMessages};
 use crate::broker::mail::peer_message::{PeerMessage, split_first};
 use crate::broker::mail::{BUFFER_BYTES, Peer, PeerInput};
@@ -22,7 +23,7 @@ impl Shard {
     /// Handles a new link to a node, or the end of one.
     pub(super) fn handle_link(&mut self, peer: Replica, link: Option<u64>, now: Time) {
         let partitions = self.partitions.ids();
-        self.feeds.end_link(peer.node);
+        self.feeds().end_link(peer.node);
         self.outbox.set_link(peer, link, &partitions);
         self.partitions.set_link(peer, link.is_some());
         for partition in partitions {
@@ -123,6 +124,10 @@ impl Shard {
                 self.logs.slot(topic_log).into_iter().for_each(|slot| self.feeds().request_state(slot))
             }
             PeerMessage::Lost { topic_log, to } => self.subscriptions().handle_lost(topic_log, to),
+            PeerMessage::ReadPage(number, request) => {
+                self.feeds.queue_page_request(Requester::Node(node), number, request)
+            }
+            PeerMessage::Page(number, page) => self.feeds().handle_forwarded_page(node, number, page),
         }
     }
 

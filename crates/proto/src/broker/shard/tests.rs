@@ -9,7 +9,7 @@ mod snapshots;
 use super::*;
 use crate::broker::base::entry::{Entry, EntryPool};
 use crate::broker::base::routes::{PartitionInfo, Routes};
-use crate::broker::log::{TopicLogName, TopicLogState};
+use crate::broker::log::{PageRequest, TopicLogName, TopicLogState};
 use crate::broker::mail::command::{Command, PeerMessages};
 use crate::broker::mail::peer_message::{ForwardResult, PeerMessage, split_first};
 use crate::broker::mail::replica_message::ReplicaMessage;
@@ -105,6 +105,13 @@ fn decode(messages: &PeerMessages) -> impl Iterator<Item = PeerMessage> {
         bytes = rest;
         Some(PeerMessage::decode(message, NOW, &mut EntryPool::default()).unwrap())
     })
+}
+
+/// Reads all of the partition for a filter. Returns the offsets of the messages, and up to where others may be lost.
+fn read_page(shard: &mut Shard, filter: &str, end: u64) -> (Vec<u64>, u64) {
+    let request = PageRequest { name: name(filter, partition().0), after: Position::new(1, 0), replay: None };
+    let (page, _) = shard.logs.read_page(&request, Offset(end), 4096).unwrap();
+    (page.messages.iter().map(|(offset, _)| offset.0).collect(), page.losses.to.0)
 }
 
 /// Checks the result of a history, and that it shows an injected bug.

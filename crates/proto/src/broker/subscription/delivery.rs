@@ -5,13 +5,14 @@
 //! slow client has not taken can still be evicted or conflated.
 
 use super::Subscriptions;
+use super::catch_up::{CatchUps, HeldPage, is_before};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{SubIndex, Turn};
-use crate::broker::clients::cursors::SubState;
+use crate::broker::clients::cursors::{Reads, SubState};
 use crate::broker::clients::window::Runs;
 use crate::broker::clients::{Client, ClientOutput, CloseDetail, Redirects};
 use crate::broker::log::Logs;
-use crate::broker::log::topic_log::{NextStep, TopicLog};
+use crate::broker::log::topic_log::{NextStep, SubscriberRef, TopicLog};
 use crate::broker::trace::Trace;
 use crate::broker::trace::history::{Event, Send};
 use crate::broker::trace::latency::Tracing;
@@ -20,6 +21,7 @@ use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{GapReason, Offset, Position};
+use std::collections::VecDeque;
 
 /// The output of one client.
 pub(crate) struct Outgoing<'a> {
@@ -33,12 +35,16 @@ pub(crate) struct Outgoing<'a> {
     runs: &'a mut Runs,
     trace: &'a mut Trace,
     sent_to_member: &'a mut Vec<Send>,
+    catch_ups: &'a CatchUps,
+    exhausted: &'a mut VecDeque<SubscriberRef>,
 }
 
 /// A copy of a cursor, which runs ahead of what was sent.
 pub(crate) struct Lookahead<'a> {
+    /// The topic log of the subscription, or the log that holds its page.
     pub(crate) log: &'a TopicLog,
-    logs: &'a Logs,
+    reads: Reads,
+    page: Option<&'a HeldPage>,
     overflow: Overflow,
     has_delivered: bool,
     /// Where the subscription is.
@@ -53,6 +59,8 @@ pub(crate) enum Next {
     /// Up to two gaps, first for missing messages and then for expired ones, and then the message at an index of the log. If
     /// `is_conflated`, that message stands for earlier ones, and no gap is reported for them.
     Deliver { gaps: [Option<Gap>; 2], message: Option<u64>, is_conflated: bool },
+    /// A filter has no further message up to this position.
+    Progress(Position),
     /// Nothing until what was found so far has been sent.
     Pause,
     /// Messages were evicted before the client got them, and their class says to disconnect it.
@@ -87,7 +95,7 @@ pub(crate) struct Started {
     pub(crate) from: Position,
     /// The last message at present.
     pub(crate) head: Position,
-    /// Number of retained messages up to there.
+    /// Number of retained messages up to there. For a filter it is not known in advance, and 0.
     pub(crate) count: u64,
     /// Whether a gap comes first.
     pub(crate) has_gap: bool,
@@ -109,6 +117,8 @@ impl<'a> Subscriptions<'a> {
             runs,
             trace,
             sent_to_member: &mut state.sent_to_member,
+            catch_ups: &state.catch_ups,
+            exhausted: &mut state.exhausted,
         }
     }
 }
@@ -117,7 +127,13 @@ impl Lookahead<'_> {
     /// What comes next, or `None` at the end of the log. Moves past the gaps, but not past the message.
     #[inline]
     pub(crate) fn next(&mut self) -> Option<Next> {
-        let NextStep { gap, expired, message } = self.step()?;
+        let Some(NextStep { gap, expired, message }) = self.step() else {
+            self.cursor = self.end_of_page()?;
+            return Some(Next::Progress(self.cursor));
+        };
+        if expired.is_some() && self.page.is_some_and(|page| page.omits_messages) {
+            return Some(self.next_expired_alone());
+        }
         let is_overflow = matches!(gap, Some((_, GapReason::Overflow)));
         if is_overflow && self.overflow == Overflow::Disconnect {
             if self.cursor > self.sent {
@@ -127,8 +143,7 @@ impl Lookahead<'_> {
                 return Some(Next::TooSlow);
             }
         }
-        let is_conflated =
-            is_overflow && self.overflow == Overflow::Conflate && expired.is_none() && message.is_some();
+        let is_conflated = is_overflow && self.is_replaced() && expired.is_none() && message.is_some();
         let is_hidden = |reason| {
             is_conflated || (reason == GapReason::Generation && mutations::on(Mutation::GenerationWithoutGap))
         };
@@ -149,9 +164,27 @@ impl Lookahead<'_> {
         Some(Next::Deliver { gaps, message, is_conflated })
     }
 
+    /// Goes on to the next message, which has expired, and then reports a gap for it alone. A wider gap could cover retained messages.
+    #[cold]
+    fn next_expired_alone(&mut self) -> Next {
+        let offset =
+            self.log.offset(self.log.index_after(self.cursor)).expect("the log has an expired message");
+        let (from, to) = (self.log.position(Offset(offset.0 - 1)), self.log.position(offset));
+        if self.cursor < from {
+            self.cursor = from;
+            return Next::Progress(from);
+        }
+        self.cursor = to;
+        Next::Deliver {
+            gaps: [None, Some(Gap { from, to, reason: GapReason::Expired })],
+            message: None,
+            is_conflated: false,
+        }
+    }
+
     /// The body of the message that [`Lookahead::next`] has returned. The native protocol sends the stored frames of the log instead.
     pub(crate) fn body(&self) -> &[u8] {
-        self.logs.message(self.log, self.next_index).expect("the message is in the log").1.body
+        self.log.message(self.next_index).expect("the message is in the log").1.body
     }
 
     /// Moves past `count` messages without a gap between them, beginning with the one that [`Lookahead::next`] has returned.
@@ -166,30 +199,89 @@ impl Lookahead<'_> {
 
     #[inline]
     pub(crate) fn is_at_end(&self) -> bool {
-        self.step().is_none()
+        self.step().is_none() && self.end_of_page().is_none()
     }
 
     #[inline]
     fn step(&self) -> Option<NextStep> {
-        self.logs.next_step(self.log, self.cursor, self.next_index, self.now)
+        let step = self.log.next_step(self.cursor, self.next_index, self.now);
+        match self.reads {
+            Reads::Topic => step,
+            Reads::Filter if mutations::on(Mutation::FilterNotPaged) => step,
+            Reads::Filter => match step?.gap {
+                None => step,
+                Some((_, GapReason::Generation)) => {
+                    Some(gap_only(self.log.position(Offset(0)), GapReason::Generation))
+                }
+                // Only a page can say whether these messages are lost.
+                Some(_) => None,
+            },
+            Reads::Pages => self.page.and_then(|page| step.or_else(|| self.gap_at_end(page))),
+        }
+    }
+
+    /// The gap between the last message of a page and its end.
+    fn gap_at_end(&self, page: &HeldPage) -> Option<NextStep> {
+        let to = page.losses.to.min(page.to);
+        let reason = match to <= page.losses.uncertain_to {
+            true => GapReason::Uncertain,
+            false if self.is_replaced() => GapReason::Conflated,
+            false => GapReason::Overflow,
+        };
+        (self.cursor.offset < to).then(|| gap_only(self.log.position(to), reason))
+    }
+
+    /// Whether the messages that are missing after the cursor count as conflated, provided that later ones exist.
+    fn is_replaced(&self) -> bool {
+        self.overflow == Overflow::Conflate
+            && self.page.is_none_or(|page| page.losses.unreplaced_to <= self.cursor.offset)
+    }
+
+    /// The end of the page, unless the cursor has reached it.
+    fn end_of_page(&self) -> Option<Position> {
+        self.page.map(|page| self.log.position(page.to)).filter(|end| self.cursor < *end)
     }
 }
 
+const fn gap_only(to: Position, reason: GapReason) -> NextStep {
+    NextStep { gap: Some((to, reason)), expired: None, message: None }
+}
+
 impl<'a> Outgoing<'a> {
+    /// The log that a subscription reads at present: its topic log, or the one that holds its page.
+    #[inline]
+    pub(crate) fn log(&self, index: SubIndex) -> &'a TopicLog {
+        let sub = &self.client.cursors[index];
+        let page = sub.reads_pages().then(|| self.catch_ups.get(self.subscriber(index)).page());
+        page.flatten().map_or_else(|| &self.logs[sub.log], |page| &page.log)
+    }
+
+    const fn subscriber(&self, sub: SubIndex) -> SubscriberRef {
+        SubscriberRef { client: self.id.slot, sub }
+    }
+
     /// Looks ahead from the cursor of a subscription. `None` while that waits for its partition.
     #[inline]
     pub(crate) fn lookahead(&self, index: SubIndex) -> Option<Lookahead<'a>> {
         let sub = &self.client.cursors[index];
-        let SubState::Active { next_index, has_delivered, .. } = sub.state else { return None };
-        let (logs, log) = (self.logs, &self.logs[sub.log]);
+        let SubState::Active { mut next_index, mut has_delivered, reads, .. } = sub.state else {
+            return None;
+        };
+        let (log, mut page, cursor) = (self.log(index), None, sub.cursor);
+        if reads == Reads::Pages {
+            let catch_up = self.catch_ups.get(self.subscriber(index));
+            (page, next_index) = (catch_up.page(), log.index_after(cursor));
+            has_delivered &= cursor.offset >= catch_up.began_at;
+        }
         let overflow = self.turn.config.classes.class(log.partition.class).overflow;
         Some(Lookahead {
             log,
-            logs,
+            reads,
+            page,
             overflow,
             has_delivered,
-            sent: sub.cursor,
-            cursor: sub.cursor,
+            sent: cursor,
+            cursor,
             next_index,
             now: self.now,
         })
@@ -199,12 +291,9 @@ impl<'a> Outgoing<'a> {
     pub(crate) fn started(&self, index: SubIndex) -> Option<Started> {
         let ahead = self.lookahead(index)?;
         let (from, has_gap) = (ahead.cursor, ahead.step().is_some_and(|step| step.gap.is_some()));
-        Some(Started {
-            from,
-            head: ahead.log.head().max(from),
-            count: self.logs.count_after(ahead.log, from),
-            has_gap,
-        })
+        let log = &self.logs[self.client.cursors[index].log];
+        let count = if log.filter { 0 } else { log.next_index() - log.index_after(from) };
+        Some(Started { from, head: log.head().max(from), count, has_gap })
     }
 
     /// Counts an event, unless this is the internal client.
@@ -244,7 +333,7 @@ impl<'a> Outgoing<'a> {
     pub(crate) fn messages_sent(&mut self, sub: SubIndex, batch: &Batch) {
         let Batch { partition, first, from, count, to, is_conflated } = *batch;
         if is_conflated {
-            let log = &self.logs[self.client.cursors[sub].log];
+            let log = self.log(sub);
             self.record_gap(
                 sub,
                 log.position(log.prev(first).expect("the message is in the log")),
@@ -268,7 +357,19 @@ impl<'a> Outgoing<'a> {
         self.record_gap(sub, to, reason);
         self.count(Stat::Gaps, 1);
         self.charge_one(sub, to, 0);
-        self.move_cursor(sub, to, self.logs[self.client.cursors[sub].log].index_after(to));
+        self.move_cursor(sub, to, self.log(sub).index_after(to));
+        if let SubState::Active { has_delivered, reads: Reads::Filter, .. } =
+            &mut self.client.cursors[sub].state
+        {
+            // The subscription begins anew in another generation. What that has evicted so far does not show that the client is slow.
+            *has_delivered &= reason != GapReason::Generation;
+        }
+    }
+
+    /// Moves a cursor to the position of a [`Next::Progress`] that was sent. It counts as a delivery without credit.
+    pub(crate) fn progress_sent(&mut self, sub: SubIndex, to: Position) {
+        self.charge_one(sub, to, 0);
+        self.client.cursors[sub].cursor = to;
     }
 
     fn record_gap(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
@@ -298,6 +399,20 @@ impl<'a> Outgoing<'a> {
         self.client.cursors.remove_pending(sub);
         if has_more {
             self.client.cursors.push_pending(sub);
+        } else if self.may_need_page(sub) {
+            self.exhausted.push_back(self.subscriber(sub));
+        }
+    }
+
+    #[inline]
+    fn may_need_page(&self, index: SubIndex) -> bool {
+        let sub = &self.client.cursors[index];
+        match sub.state {
+            SubState::Waiting(_) | SubState::Active { reads: Reads::Topic, .. } => false,
+            SubState::Active { reads: Reads::Filter, next_index, .. } => {
+                is_before(&self.logs[sub.log], sub.cursor, next_index, self.now)
+            }
+            SubState::Active { reads: Reads::Pages, .. } => true,
         }
     }
 }

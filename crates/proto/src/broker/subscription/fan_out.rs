@@ -6,13 +6,19 @@
 use super::Subscriptions;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::{ClientSlot, LogSlot, work};
+use crate::broker::log::frames::ENTRY_BYTES;
+use crate::broker::log::topic_log::Arrival;
 use crate::broker::partition::replication::{Retained, SnapshotChunk};
 use crate::broker::trace::latency::{Sample, Stage, Timed, Tracing};
 use crate::class::PartitionId;
 use crate::ids::TopicLogId;
+use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Generation, Offset, Position};
 use std::sync::Arc;
+
+/// Bytes that are copied to the logs of filters for one message, so that many filters can't make a large message expensive (P11).
+const COPIED_BYTES_MAX: usize = 256 << 10;
 
 impl Subscriptions<'_> {
     /// Adds a committed message to the logs of its topic and of matching filters. `prev` is the message before it in its topic, if
@@ -26,39 +32,47 @@ impl Subscriptions<'_> {
     ) {
         let Some(slot) = self.partitions().log_for(partition, offset, entry) else {
             // Its topic has moved to another partition. Subscribers of filters get a gap instead.
-            return self.add_to_filters(partition, offset, entry, None);
+            return self.add_to_filters(partition, offset, entry, 0);
         };
         if self.partitions().append_to_log(slot, offset, prev, entry) {
             self.notify(slot, entry);
             self.begin_sample(slot, entry, self.turn.now);
-            self.add_to_filters(
-                partition,
-                offset,
-                entry,
-                Some((self.logs.id(slot), self.logs[slot].next_index() - 1)),
-            );
+            self.add_to_filters(partition, offset, entry, COPIED_BYTES_MAX);
             self.logs.keep_within_budget();
         }
     }
 
-    /// `stored` is the log that has the message, and its index there.
+    /// Copies a message to the logs of the filters that match it, up to `bytes_left` in all. The other logs begin anew after it, so that
+    /// their subscribers look for it in a page.
+    #[inline]
     fn add_to_filters(
         &mut self,
         partition: PartitionId,
         offset: Offset,
         entry: &Arc<Entry>,
-        stored: Option<(TopicLogId, u64)>,
+        mut bytes_left: usize,
     ) {
         let mut matching = std::mem::take(&mut self.state.matching);
         self.turn.work += self.logs.find_filters(&entry.topic, partition, &mut matching);
         for filter in matching.drain(..) {
-            if self.logs.add_to_filter(filter, offset, stored) {
-                self.notify(filter, entry);
-                if stored.is_some() {
-                    self.turn.work += work::MATCH;
-                    self.begin_sample(filter, entry, self.turn.now);
-                }
+            let last = self.logs[filter].last();
+            if offset <= last.offset
+                || (mutations::on(Mutation::FilterMissesMessage) && offset.0.is_multiple_of(8))
+            {
+                continue;
             }
+            let Some(rest) = bytes_left.checked_sub(ENTRY_BYTES + entry.topic.len() + entry.body.len())
+            else {
+                self.logs.lose(filter, offset);
+                self.notify_lost(filter);
+                continue;
+            };
+            bytes_left = rest;
+            self.turn.work += work::MATCH + work::of_bytes(entry.body.len());
+            self.logs
+                .append(filter, &Arrival { position: Position { offset, ..last }, prev: last.offset, entry });
+            self.notify(filter, entry);
+            self.begin_sample(filter, entry, self.turn.now);
         }
         self.state.matching = matching;
     }
@@ -77,6 +91,7 @@ impl Subscriptions<'_> {
 
     /// Begins a new generation of a partition. All its messages are lost, and its subscribers get a gap.
     pub(crate) fn begin_generation(&mut self, partition: PartitionId, generation: Generation) {
+        self.logs.clear_indexes(partition);
         for slot in self.logs.of_partition(partition, false, 0).collect::<Vec<_>>() {
             // A refused subscription to an earlier one of these logs may have removed it.
             let Some(log) = self.logs.at(slot) else { continue };
@@ -84,7 +99,7 @@ impl Subscriptions<'_> {
                 self.logs.remove(slot);
                 continue;
             }
-            let was_unknown = log.is_searched || !log.has_state();
+            let was_unknown = !log.has_state();
             self.logs.restart(slot, generation);
             if was_unknown {
                 self.start_waiting(slot, Ok(()));

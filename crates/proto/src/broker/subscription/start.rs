@@ -7,8 +7,9 @@ use super::Subscriptions;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, work};
-use crate::broker::clients::cursors::{StartKind, Sub, SubState, Waiting};
+use crate::broker::clients::cursors::{Reads, StartKind, Sub, SubState, Waiting};
 use crate::broker::clients::requests::Answer;
+use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
 use crate::broker::log::{TopicLogName, TopicLogState};
 use crate::broker::trace::history::Event;
@@ -16,10 +17,11 @@ use crate::class::{ClassSet, PartitionId};
 use crate::ids::{ConnectionId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{
-    ErrorCode, Offset, Outcome, Position, Start, Subscribe, SubscriptionId, SystemStart, TopicFilter,
-    TopicName, limits,
+    ChannelId, Cursor, Cursors, ErrorCode, Offset, Outcome, Position, Start, Subscribe, SubscriptionId,
+    SystemStart, TopicFilter, TopicName,
 };
 use smol_str::SmolStr;
+use std::collections::BTreeMap;
 
 /// One topic log of a subscription, and where the subscription starts in it.
 pub(crate) struct Part {
@@ -39,27 +41,14 @@ impl Part {
     }
 }
 
-/// The partitions of a topic or filter. Filters of ordinary clients leave out the unicast classes.
-pub(crate) fn partitions_of(
-    classes: &ClassSet,
-    text: &str,
-    with_unicast: bool,
-) -> Result<Vec<PartitionId>, ErrorCode> {
+/// The partitions of a topic or filter.
+pub(crate) fn partitions_of(classes: &ClassSet, text: &str) -> Result<Vec<PartitionId>, ErrorCode> {
     if !TopicFilter::has_wildcard(text) {
         TopicName::check(text).map_err(|_| ErrorCode::TopicInvalid)?;
         return Ok(vec![classes.partition_of(text)]);
     }
     TopicFilter::check(text).map_err(|_| ErrorCode::FilterInvalid)?;
-    let partitions: Vec<PartitionId> = if with_unicast {
-        classes.partitions_with_unicast(text).take(limits::PARTS_MAX + 1).collect()
-    } else {
-        classes.partitions_of_filter(text).take(limits::PARTS_MAX + 1).collect()
-    };
-    match partitions.len() {
-        0 => Err(ErrorCode::FilterMatchesNothing),
-        1..=limits::PARTS_MAX => Ok(partitions),
-        _ => Err(ErrorCode::FilterTooWide),
-    }
+    Ok(classes.partitions_of_filter(text).collect())
 }
 
 /// Whether a subscription resumes past the messages that a copy has, so that only a later reply can show whether they exist.
@@ -68,13 +57,17 @@ fn is_undecided(log: &TopicLog, sub: &Sub) -> bool {
 }
 
 impl Subscriptions<'_> {
-    /// The topic logs of a subscription without a group.
+    /// The topic logs of a subscription without a group. `earlier` has the cursors that have come before those of the request.
     pub(crate) fn parts(
         &self,
         subscribe: &Subscribe<'_>,
-        with_unicast: bool,
+        earlier: &[Cursor],
     ) -> Result<Vec<Part>, ErrorCode> {
-        let partitions = partitions_of(&self.turn.config.classes, subscribe.topic, with_unicast)?;
+        let partitions = partitions_of(&self.turn.config.classes, subscribe.topic)?;
+        let last_cursors = if let Start::AfterEach(cursors) = subscribe.start { Some(cursors) } else { None };
+        let cursors = earlier.iter().copied().chain(last_cursors.iter().flat_map(Cursors::iter));
+        let cursors: BTreeMap<u32, Position> =
+            cursors.map(|cursor| (cursor.partition, cursor.position)).collect();
         let filter = TopicFilter::has_wildcard(subscribe.topic);
         // A long name is shared with the log of its topic.
         let known = self.logs.find_topic(subscribe.topic);
@@ -85,9 +78,8 @@ impl Subscriptions<'_> {
                 Start::Last => (StartKind::Last, Position::default()),
                 Start::First => (StartKind::First, Position::default()),
                 Start::After(position) if !filter => (StartKind::After, position),
-                Start::AfterEach(cursors) if filter => {
-                    let known = cursors.iter().find(|cursor| cursor.partition == partition.number());
-                    let mut cursor = known.map(|known| known.position).unwrap_or_default();
+                Start::AfterEach(_) if filter => {
+                    let mut cursor = cursors.get(&partition.number()).copied().unwrap_or_default();
                     cursor.offset.0 += u64::from(mutations::on(Mutation::FilterCursorAhead));
                     (StartKind::After, cursor)
                 }
@@ -108,8 +100,9 @@ impl Subscriptions<'_> {
         request: Option<RequestNumber>,
         parts: Vec<Part>,
     ) -> Result<(), ErrorCode> {
+        let mut from = 0;
         for part in parts {
-            self.join(id, subscription, &part, (request, false))?;
+            from = self.join((id, from), subscription, &part, (request, false))?;
         }
         self.start(id, subscription)
     }
@@ -149,32 +142,36 @@ impl Subscriptions<'_> {
         name: TopicLogName,
         cursor: Option<Position>,
     ) {
+        // Starting it looks at all cursors of the client.
+        self.turn.work += u64::from(self.clients[id.slot].cursors.end());
         let part = Part::resuming(name, cursor, StartKind::First);
         if let Err(code) = self
-            .join(id, subscription, &part, (Some(request), true))
-            .and_then(|()| self.start(id, subscription))
+            .join((id, 0), subscription, &part, (Some(request), true))
+            .and_then(|_| self.start(id, subscription))
         {
             self.report_refusal(id, Some(request), code);
         }
     }
 
-    /// Adds a waiting cursor to a topic log. At the limit of topic logs, ends the whole subscription.
+    /// Adds a waiting cursor to a topic log, and returns its index, which is at least `from`. At the limit of topic logs, ends the whole
+    /// subscription.
     fn join(
         &mut self,
-        id: ConnectionId,
+        (id, from): (ConnectionId, SubIndex),
         subscription: SubscriptionId,
         part: &Part,
         (request, is_answered): (Option<RequestNumber>, bool),
-    ) -> Result<(), ErrorCode> {
+    ) -> Result<SubIndex, ErrorCode> {
         self.turn.work += work::SUBSCRIPTION;
         let Ok(slot) = self.feeds().open(&part.name) else {
             self.end(id, subscription);
             return Err(ErrorCode::TopicsMax);
         };
         let (client, log) = (&mut self.clients[id.slot], &mut self.logs[slot]);
-        let waiting = Waiting { start: part.start, request, is_answered, replies_needed: 0 };
+        let waiting =
+            Waiting { start: part.start, request, is_answered, is_hidden: is_answered, replies_needed: 0 };
         let sub = Sub::new(subscription, (slot, log.subscribers.len() as u32), part.cursor, waiting);
-        let subscriber = SubscriberRef { client: id.slot, sub: client.cursors.add(sub) };
+        let subscriber = SubscriberRef { client: id.slot, sub: client.cursors.add(from, sub) };
         log.subscribers.push(subscriber);
         self.state.waiting.insert((slot, subscriber));
         self.turn.stats.add(Stat::Subscriptions, u64::from(!id.is_internal()));
@@ -182,26 +179,32 @@ impl Subscriptions<'_> {
         let replies_needed = self.feeds().follow(slot, sub.resumes_at());
         self.clients[id.slot].cursors[subscriber.sub].state =
             SubState::Waiting(Waiting { replies_needed, ..waiting });
-        Ok(())
+        Ok(subscriber.sub)
     }
 
     /// Starts a subscription if the state of all its topic logs is known. Partitions that can't be reached start later.
     fn start(&mut self, id: ConnectionId, subscription: SubscriptionId) -> Result<(), ErrorCode> {
-        let waiting = self.clients[id.slot].cursors.with_id(subscription).filter(|(_, sub)| sub.is_waiting());
-        let (ready, rest): (Vec<_>, Vec<_>) =
-            waiting.map(|(index, sub)| (index, *sub)).partition(|(_, sub)| self.is_ready(sub));
-        let unanswered = ready
-            .iter()
-            .chain(&rest)
-            .filter_map(|(_, sub)| sub.waiting())
-            .find(|waiting| !waiting.is_answered);
-        let request = unanswered.and_then(|waiting| waiting.request);
-        let is_complete = if request.is_some() {
-            rest.iter().all(|(_, sub)| self.feeds().is_out_of_reach(sub.log))
-        } else {
-            !ready.is_empty()
+        let waiting =
+            || self.clients[id.slot].cursors.with_id(subscription).filter(|(_, sub)| sub.is_waiting());
+        let is_out_of_reach = |sub: &Sub| self.feeds.is_out_of_reach(sub.log, self.logs, self.turn);
+        let is_unanswered = |sub: &Sub| {
+            sub.waiting().is_some_and(|waiting| waiting.request.is_some() && !waiting.is_answered)
         };
-        if !is_complete {
+        // This runs for each reply, and the last partition tends to get the last one.
+        if waiting().rev().any(|(_, sub)| is_unanswered(sub) && !self.is_ready(sub) && !is_out_of_reach(sub))
+        {
+            return Ok(());
+        }
+        let (ready, rest): (Vec<_>, Vec<_>) =
+            waiting().map(|(index, sub)| (index, *sub)).partition(|(_, sub)| self.is_ready(sub));
+        let request = waiting().find(|(_, sub)| is_unanswered(sub)).and_then(|(_, sub)| sub.request());
+        let is_news = |sub: &Sub| {
+            sub.waiting()
+                .is_some_and(|waiting| (waiting.is_hidden || request.is_some()) && is_out_of_reach(sub))
+        };
+        let unreachable: Vec<SubIndex> =
+            rest.iter().filter(|(_, sub)| is_news(sub)).map(|(index, _)| *index).collect();
+        if ready.is_empty() && unreachable.is_empty() {
             return Ok(());
         }
         if ready.iter().any(|(_, sub)| self.is_ahead(sub)) {
@@ -212,12 +215,14 @@ impl Subscriptions<'_> {
             self.end(id, subscription);
             return Err(ErrorCode::CursorAhead);
         }
-        for (index, _) in ready {
-            self.place_cursor(id, index);
+        let ready: Vec<SubIndex> = ready.into_iter().map(|(index, _)| index).collect();
+        for (index, channel) in ready.iter().zip(self.clients[id.slot].cursors.free_channels(&ready)) {
+            self.place_cursor(id, *index, channel);
         }
         let client = &mut self.clients[id.slot];
-        for (index, _) in rest {
-            client.cursors[index].waiting_mut().into_iter().for_each(|waiting| waiting.is_answered = true);
+        for index in unreachable {
+            let waiting = client.cursors[index].waiting_mut().expect("the partition has not started");
+            (waiting.is_answered, waiting.is_hidden) = (true, false);
         }
         match request {
             Some(_) => client.requests.answer(Answer::Subscribed { request, subscription }),
@@ -229,8 +234,7 @@ impl Subscriptions<'_> {
 
     fn is_ready(&self, sub: &Sub) -> bool {
         let log = &self.logs[sub.log];
-        log.has_state()
-            && if log.source == Source::Replica { !log.is_searched } else { !is_undecided(log, sub) }
+        log.has_state() && (log.source == Source::Replica || !is_undecided(log, sub))
     }
 
     /// Whether a subscription resumes past the end of a partition that this shard leads.
@@ -243,10 +247,22 @@ impl Subscriptions<'_> {
                 .is_some_and(|newest| sub.resumes_at() > Some(newest))
     }
 
-    fn place_cursor(&mut self, id: ConnectionId, index: SubIndex) {
+    fn place_cursor(&mut self, id: ConnectionId, index: SubIndex, channel: ChannelId) {
         let cursors = &mut self.clients[id.slot].cursors;
         let (sub, log) = (cursors[index], &self.logs[cursors[index].log]);
-        let cursor = match sub.waiting().expect("the subscription has not started").start {
+        let start = sub.waiting().expect("the subscription has not started").start;
+        // A filter replays what its topics retain, which its own log does not know.
+        let replay = match start {
+            _ if !log.filter || log.head().offset == Offset(0) || mutations::on(Mutation::FilterNotPaged) => {
+                None
+            }
+            StartKind::Last => Some(ReplayKind::Last),
+            StartKind::First => Some(ReplayKind::All(None)),
+            StartKind::New | StartKind::After => None,
+        };
+        let replay = replay.map(|kind| Replay { to: log.head().offset, kind });
+        let cursor = match start {
+            _ if replay.is_some() => log.position(Offset(0)),
             StartKind::New => log.head(),
             StartKind::Last => log.before_last(),
             StartKind::First => log.first_prev(),
@@ -257,10 +273,22 @@ impl Subscriptions<'_> {
             StartKind::After => sub.cursor,
         };
         self.turn.stats.add(Stat::Resumed, sub.resumes_at().is_some().into());
-        cursors.start(index, cursor, log.index_after(cursor));
+        cursors.start(
+            index,
+            channel,
+            cursor,
+            log.index_after(cursor),
+            if log.filter { Reads::Filter } else { Reads::Topic },
+        );
         cursors.push_pending(index);
-        self.state.waiting.remove(&(sub.log, SubscriberRef { client: id.slot, sub: index }));
-        self.trace.record_event(id, self.turn.now, Event::Began { sub: index, from: cursor });
+        let subscriber = SubscriberRef { client: id.slot, sub: index };
+        self.state.waiting.remove(&(sub.log, subscriber));
+        // A replay of the last messages omits others before its end, and the delivery history must not count those as sent.
+        let from = if start == StartKind::Last && replay.is_some() { log.head() } else { cursor };
+        if replay.is_some() {
+            self.begin_catch_up(subscriber, replay);
+        }
+        self.trace.record_event(id, self.turn.now, Event::Began { sub: index, from });
     }
 
     /// Tells a client that a subscription could not start. The system subscription starts with new messages instead.
@@ -302,7 +330,7 @@ impl Subscriptions<'_> {
     /// The upstream node of a partition has changed. If there is none now, subscriptions start without that partition.
     pub(crate) fn handle_upstream_changed(&mut self, partition: PartitionId) {
         for slot in self.logs.of_partition(partition, true, 0).collect::<Vec<_>>() {
-            if self.logs.at(slot).is_some() && self.feeds().is_out_of_reach(slot) {
+            if self.logs.at(slot).is_some() && self.feeds.is_out_of_reach(slot, self.logs, self.turn) {
                 self.start_waiting(slot, Ok(()));
             }
         }
@@ -383,8 +411,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Decides what had to wait for the commits of the turn: subscriptions that seem to be ahead, filters whose history has to be
-    /// searched, and the requests of readers.
+    /// Decides what had to wait for the commits of the turn: subscriptions that seem to be ahead, the requests of readers, and
+    /// pages.
     pub(crate) fn after_commits(&mut self) {
         self.state.is_end_final = true;
         for (id, subscription) in std::mem::take(&mut self.state.ahead) {
@@ -394,9 +422,6 @@ impl Subscriptions<'_> {
                 self.report_refusal(id, request, code);
             }
         }
-        if self.logs.is_searching() || self.feeds.awaits_search() {
-            self.search();
-        }
         self.feeds().answer_requests();
         self.state.is_end_final = false;
         self.feeds().send_reachable();
@@ -404,24 +429,7 @@ impl Subscriptions<'_> {
         while let Some(name) = self.feeds().poll_switch() {
             self.move_subscribers(&name);
         }
-    }
-
-    /// Continues the search for the history of new filters by one step, and serves those whose history is complete.
-    fn search(&mut self) {
-        let mut finished = Vec::new();
-        self.turn.work += self.logs.search(self.turn.config.search_step, &mut finished);
-        // If a filter was removed before its search was over, its readers have to open it again.
-        if finished.is_empty() && self.logs.is_searching() {
-            return;
-        }
-        self.logs.keep_within_budget();
-        for slot in finished {
-            self.start_waiting(slot, Ok(()));
-            if let Some(name) = self.logs.at(slot).map(TopicLog::name) {
-                self.move_subscribers(&name);
-            }
-        }
-        self.feeds().answer_searched();
+        self.advance_catch_ups();
     }
 
     /// Moves subscribers and readers between the log of a replica and the proxied one, once the state of the new log is known.

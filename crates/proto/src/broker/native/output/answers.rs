@@ -2,12 +2,14 @@
 
 use super::Sender;
 use super::staged::{Effect, OutputBuilder};
+use crate::broker::base::SubIndex;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::clients::CloseDetail;
+use crate::broker::clients::cursors::Sub;
 use crate::broker::clients::requests::{self, Answer};
 use crate::broker::mail::command::{PublishRefusal, PublishResult, Stored};
 use crate::broker::subscription::delivery::{Outgoing, Started};
-use multibeam_wire::limits::RECEIPT_RANGES_MAX;
+use multibeam_wire::limits::{PARTS_MAX, RECEIPT_RANGES_MAX};
 use multibeam_wire::{
     Addresses, Authorized, Bye, CloseCode, Features, Generation, GoAway, KeyResult, Part, Parts, Payload,
     Position, Receipt, Receipts, Refusal, Reject, Results, Seq, Subscribed, SubscriptionId, Topics, Welcome,
@@ -44,15 +46,17 @@ impl Sender<'_> {
                     );
                 }
                 Answer::Subscribed { request, subscription } => {
+                    list_parts(&self.out, subscription, &mut self.buffers.parts);
+                    let parts = &self.buffers.parts;
+                    let (earlier, last) = parts.split_at(parts.len().saturating_sub(PARTS_MAX));
+                    for parts in earlier.chunks(PARTS_MAX) {
+                        output.frame(&Payload::Parts(Parts::new(parts)), Effect::Parts);
+                    }
                     if let Some(request) = request {
                         output.ack = Seq(client.requests.done_with(RequestNumber(output.ack.0), request).0);
                     }
-                    list_parts(&self.out, subscription, &mut self.buffers.parts);
                     output.frame(
-                        &Payload::Subscribed(Subscribed {
-                            subscription,
-                            parts: Parts::new(&self.buffers.parts),
-                        }),
+                        &Payload::Subscribed(Subscribed { subscription, parts: Parts::new(last) }),
                         Effect::Answer,
                     );
                 }
@@ -140,7 +144,8 @@ impl Sender<'_> {
 /// Replaces `parts` by those of a subscription, ordered by partition.
 fn list_parts(out: &Outgoing<'_>, subscription: SubscriptionId, parts: &mut Vec<Part>) {
     parts.clear();
-    for (index, sub) in out.client.cursors.with_id(subscription) {
+    let is_listed = |(_, sub): &(SubIndex, &Sub)| !sub.waiting().is_some_and(|waiting| waiting.is_hidden);
+    for (index, sub) in out.client.cursors.with_id(subscription).filter(is_listed) {
         let (channel, partition) = (out.client.cursors.channel(index), out.logs[sub.log].partition.number());
         parts.push(match out.started(index) {
             Some(Started { from, head, count, has_gap }) => {

@@ -34,15 +34,16 @@ impl Sender<'_> {
                 break;
             }
             self.session.sent_ack = part.ack;
-            is_joined = matches!(part.effect, Effect::Gap { is_joined: true, .. });
+            is_joined = matches!(part.effect, Effect::Gap { is_joined: true, .. } | Effect::Parts);
             let mut bytes = part.bytes;
             match part.effect {
-                Effect::Header => {}
+                Effect::Header | Effect::Parts => {}
                 Effect::Answer => self.out.client.requests.answer_sent(),
                 Effect::Receipts(count) => self.out.client.requests.receipts_sent(count),
                 Effect::Redirect => self.out.redirects.mark_seen(self.out.client),
                 Effect::Bye => self.session.is_bye_sent = true,
                 Effect::Gap { sub, to, reason, .. } => self.out.gap_sent(sub, to, reason),
+                Effect::Progress { sub, to } => self.out.progress_sent(sub, to),
                 Effect::Messages { sub, mut batch, each } => {
                     let accepted = taken.saturating_sub(end);
                     if !each.is_some_and(|each| accepted >= bytes && self.out.charge_all(batch.count, each)) {
@@ -81,11 +82,10 @@ impl Sender<'_> {
     /// Charges the frames that begin within `accepted` bytes one by one, and at least one. Shortens the batch to them, and returns their
     /// length.
     fn charge_accepted(&mut self, sub: SubIndex, batch: &mut Batch, accepted: usize) -> usize {
-        let (logs, framing, mut bytes) = (self.out.logs, self.framing(sub), 0);
-        let log = &logs[self.out.client.cursors[sub].log];
-        self.buffers.filter_frames.start(logs, log, batch.first);
+        let log = self.out.log(sub);
+        let (framing, mut bytes) = (self.framing(sub, log), 0);
         for (count, index) in (1..=batch.count).zip(batch.first..) {
-            let (credit, frame_bytes) = framing.sizes(self.buffers.filter_frames.frame_len(logs, log, index));
+            let (credit, frame_bytes) = framing.sizes(log.frame_len(index));
             (batch.count, batch.to) =
                 (count, log.position(log.offset(index).expect("the log has not changed")));
             self.out.charge_one(sub, batch.to, credit);

@@ -37,6 +37,13 @@ pub(super) enum Effect {
         reason: GapReason,
         is_joined: bool,
     },
+    /// Moves the cursor past offsets without a matching message.
+    Progress {
+        sub: SubIndex,
+        to: Position,
+    },
+    /// No effect. The next frame has to be sent with it, because it completes the answer.
+    Parts,
     /// Moves the cursor past messages. `each` is the credit of each of them, or `None` if their credits differ.
     Messages {
         sub: SubIndex,
@@ -50,8 +57,10 @@ impl Effect {
     /// The subscription whose cursor it moves.
     pub(super) const fn sub(&self) -> Option<SubIndex> {
         match *self {
-            Self::Gap { sub, .. } | Self::Messages { sub, .. } => Some(sub),
-            Self::Answer | Self::Receipts(_) | Self::Header | Self::Redirect | Self::Bye => None,
+            Self::Gap { sub, .. } | Self::Progress { sub, .. } | Self::Messages { sub, .. } => Some(sub),
+            Self::Answer | Self::Parts | Self::Receipts(_) | Self::Header | Self::Redirect | Self::Bye => {
+                None
+            }
         }
     }
 }

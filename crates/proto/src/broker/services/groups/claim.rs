@@ -163,9 +163,7 @@ impl Services<'_> {
         let group = self.state.groups.known(key);
         self.turn.work += work::of_subscribers(group.records.len());
         let is_alone = group.read_back >= Some(group.claims[&partition].version)
-            && !group
-                .live_records(self.turn.routes())
-                .any(|record| record.claims.binary_search(&partition).is_ok());
+            && !group.live_records(self.turn.routes()).any(|record| record.has_claim(partition));
         if !is_alone && !mutations::on(Mutation::ClaimsIgnored) {
             return;
         }

@@ -37,9 +37,8 @@ fn committed_message_of_a_topic_in_another_partition_is_a_gap_for_filters() {
     for (number, topic) in (1..).zip([&topic, &moved, &topic]) {
         shard.subscriptions().add_committed(partition, Offset(number), None, &Arc::new(entry(topic, number)));
     }
-    let log = &shard.logs[slot];
-    let step = shard.logs.next_step(log, log.position(Offset(1)), 1, NOW).unwrap();
-    assert_eq!((step.gap.map(|(to, _)| to.offset), step.message), (Some(Offset(2)), Some(2)));
+    assert_eq!(shard.logs[slot].first_prev().offset, Offset(2));
+    assert_eq!(read_page(&mut shard, "a.>", 3), (vec![1, 3], 2));
 }
 
 /// Publishes to other partitions need them.

@@ -16,11 +16,45 @@ fn message_crosses_once_however_many_topic_logs_have_it() {
     nodes.publish(1, 2);
     nodes.publish(1, 3);
     for slot in 0..3 {
-        assert_eq!(nodes.positions(2, slot), [(1, 1), (1, 2), (1, 3)], "topic log {slot}");
+        // The log of a filter begins after the first message.
+        assert_eq!(
+            nodes.positions(2, slot),
+            [(1, 1), (1, 2), (1, 3)][usize::from(slot > 0)..],
+            "topic log {slot}"
+        );
         assert_eq!(nodes.state(2, slot).map(|state| state.head), Some(Offset(1)));
     }
     let is_delivery = |(_, message): &&(u64, PeerMessage)| matches!(message, PeerMessage::Delivered { .. });
     assert_eq!(nodes.sent.iter().filter(is_delivery).count(), 2, "{:?}", nodes.sent);
+}
+
+/// Node 2 has no replica. Its first request is on its way to node 1 when their link ends.
+#[test]
+fn proxy_reads_pages_from_its_upstream_node() {
+    let mut nodes = Nodes::new(3);
+    nodes.set_replicas(1, 1, &[1, 3]);
+    (1..=3).for_each(|number| nodes.publish(1, number));
+    nodes.follow(2, 0, "a.*");
+    let request = Box::new(PageRequest {
+        name: name("a.*", nodes.partition),
+        after: Position::new(1, 1),
+        replay: None,
+    });
+    nodes.held = Some((2, 1));
+    nodes.command(2, READER, Command::ReadPage(7, request.clone()));
+    nodes.run();
+    nodes.set_link(1, 2, None);
+    nodes.command(2, READER, Command::ReadPage(8, request));
+    nodes.run();
+    let offsets = |page: &crate::Page| page.messages.iter().map(|(offset, _)| offset.0).collect::<Vec<_>>();
+    let pages = nodes.read[&2].iter().filter_map(|command| {
+        if let Command::Page(number, page) = command {
+            Some((*number, page.as_deref().map(offsets)))
+        } else {
+            None
+        }
+    });
+    assert_eq!(pages.collect::<Vec<_>>(), [(7, None), (8, Some(vec![2, 3]))]);
 }
 
 /// As after a stall of their link.
@@ -33,7 +67,7 @@ fn answer_comes_before_the_messages_although_many_others_wait() {
     (0..200_000).for_each(|number| {
         nodes.shard(1).outbox.answer(NodeId(2), partition, PeerMessage::Published { number, result })
     });
-    nodes.follow(2, 0, "a.*");
+    nodes.follow(2, 0, &topic());
     assert_eq!(nodes.positions(2, 0), [(1, 1)]);
 }
 
@@ -66,7 +100,7 @@ fn readers_continue_when_replicas_move() {
     nodes.set_replicas(4, 1, &[2, 3]);
     nodes.publish(2, 5);
     for (node, slot) in [(1, 0), (2, 0), (3, 0), (1, 1), (2, 1), (3, 1)] {
-        let expected: Vec<_> = (1..=5).map(|offset| (1, offset)).collect();
+        let expected: Vec<_> = (1 + u64::from(slot)..=5).map(|offset| (1, offset)).collect();
         assert_eq!(nodes.positions(node, slot), expected, "node {node}, topic log {slot}");
     }
 }
@@ -92,7 +126,7 @@ fn former_upstream_is_not_read() {
     let history = || {
         let mut nodes = Nodes::new(3);
         nodes.set_replicas(1, 1, &[1, 3]);
-        nodes.follow(2, 0, "a.*");
+        nodes.follow(2, 0, &topic());
         nodes.held = Some((1, 2));
         nodes.publish(1, 1);
         nodes.set_link(2, 3, None);
@@ -148,7 +182,7 @@ fn node_that_lags_gets_all_messages() {
         let mut nodes = Nodes::new(2);
         nodes.set_replicas(1, 1, &[1]);
         (1..=3).for_each(|number| nodes.publish(1, number));
-        nodes.follow(2, 0, "a.*");
+        nodes.follow(2, 0, &topic());
         nodes.positions(2, 0)
     };
     check(history, &vec![(1, 1), (1, 2), (1, 3)], Mutation::CaughtUpTooEarly);
@@ -247,7 +281,7 @@ fn readers_get_the_messages_of_a_new_generation() {
     let mut nodes = Nodes::new(2);
     nodes.set_replicas(1, 1, &[1]);
     nodes.publish(1, 1);
-    nodes.follow(2, 0, "a.*");
+    nodes.follow(2, 0, &topic());
     nodes.set_replicas(2, 2, &[1]);
     nodes.publish(1, 2);
     assert_eq!(nodes.positions(2, 0), [(1, 1), (2, 0), (2, 1)]);

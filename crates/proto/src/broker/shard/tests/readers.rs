@@ -105,7 +105,7 @@ fn append(shard: &mut Shard, id: TopicLogId, (offset, prev): (u64, u64), body: &
     shard.subscriptions().add_to_copy(id, (Position::new(1, offset), Offset(prev)), &entry, NOW);
 }
 
-/// So the body is only copied into the two topic logs.
+/// So the body is only copied into topic logs.
 #[test]
 fn body_of_a_request_reaches_the_readers_without_a_copy() {
     let (mut shard, partition) = (alone(ShardConfig::default()), partition().0);
@@ -135,34 +135,16 @@ fn body_of_a_request_reaches_the_readers_without_a_copy() {
 
 /// Of 200 filters, every other one is a message ahead.
 #[test]
-fn filters_at_different_messages_share_their_copies() {
+fn filters_at_different_messages_share_the_entries_for_their_readers() {
     let (mut shard, mut pool, mut lent) =
         (alone(ShardConfig::default()), SharedEntries::default(), Vec::new());
     for number in 0..200 {
         let (id, body) = (open_copy(&mut shard, &format!("*.{number}")), [number as u8 % 2; 8000]);
         append(&mut shard, id, (1 + number % 2, 0), &body);
-        let (entry, delivery) = shard.logs.message(&shard.logs[id.slot], 0).unwrap();
+        let (entry, delivery) = shard.logs[id.slot].message(0).unwrap();
         lent.push(pool.entry(&shard.logs[id.slot], entry, &delivery, &mut EntryPool::default()));
         assert_eq!(lent.last().unwrap().body, body);
     }
     let copies: std::collections::BTreeSet<_> = lent.iter().map(Arc::as_ptr).collect();
-    assert_eq!((shard.logs.messages(), copies.len()), (2, 2));
-}
-
-/// Its home shard has evicted the last message, which it never sent.
-#[test]
-fn filter_keeps_earlier_messages_when_the_last_one_is_lost() {
-    let mut shard = alone(ShardConfig::default());
-    let id = open_copy(&mut shard, "a.*");
-    append(&mut shard, id, (1, 0), b"x");
-    shard.subscriptions().handle_lost(id, Position::new(1, 2));
-    let next = |shard: &Shard, cursor| {
-        let (log, cursor) = (&shard.logs[id.slot], Position::new(1, cursor));
-        let step = shard.logs.next_step(log, cursor, log.index_after(cursor), NOW).unwrap();
-        (step.gap.map(|(to, _)| to.offset), step.message)
-    };
-    assert_eq!(next(&shard, 0), (None, Some(0)));
-    assert_eq!(next(&shard, 1), (Some(Offset(2)), None));
-    append(&mut shard, id, (3, 2), b"x");
-    assert_eq!(next(&shard, 1), (Some(Offset(2)), Some(2)));
+    assert_eq!(copies.len(), 2);
 }

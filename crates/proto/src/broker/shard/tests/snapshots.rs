@@ -42,7 +42,7 @@ fn catch_up(evicted: Offset) {
     assert!(chunks.count() > 3);
     let messages = |shard: &Shard, topic: &str| {
         let log = &shard.logs[shard.logs.find_topic(topic).unwrap()];
-        (log.first_index()..log.next_index())
+        (log.next_index() - log.len() as u64..log.next_index())
             .map(|index| (log.offset(index).unwrap(), log.prev(index).unwrap()))
             .collect::<Vec<_>>()
     };
@@ -69,8 +69,7 @@ fn catch_up(evicted: Offset) {
 /// The home shard of a replica whose leader is node 1.
 fn replica_shard() -> (Shard, PartitionId) {
     let (partition, info) = (partition().0, PartitionInfo::of_two([1, 2].map(replica)));
-    let mut shard =
-        shard(ShardConfig { search_step: 1, ..ShardConfig::default() }, routes(2, 1, [(partition, info)]));
+    let mut shard = shard(ShardConfig::default(), routes(2, 1, [(partition, info)]));
     shard.partitions.open_is_proxy(partition, &shard.turn);
     (shard, partition)
 }
@@ -105,14 +104,6 @@ fn entries_of_an_earlier_leader_do_not_continue_the_snapshot_of_the_next() {
     assert_eq!(shard.replicas().next().map(|(_, replication)| replication.end()), Some(Offset(7)));
 }
 
-/// The offsets of the messages that a filter matches, each with that of the one before.
-fn matches(shard: &mut Shard, slot: u32) -> Vec<(u64, u64)> {
-    while shard.logs.is_searching() {
-        shard.subscriptions().after_commits();
-    }
-    shard.logs[slot].matches().map(|matched| (matched.offset.0, matched.prev.0)).collect()
-}
-
 #[test]
 fn filter_opened_before_a_chunk_is_applied_gets_its_messages() {
     let (mut shard, partition) = replica_shard();
@@ -120,10 +111,8 @@ fn filter_opened_before_a_chunk_is_applied_gets_its_messages() {
     shard.commit_partition(partition, false, NOW);
     receive_chunk(&mut shard, partition, (1, 2));
     let slot = shard.feeds().open(&name("a.>", partition)).unwrap();
-    // The topic is compared with the filter before it has its second message.
-    shard.subscriptions().after_commits();
     shard.commit_partition(partition, false, NOW);
-    assert_eq!(matches(&mut shard, slot), [(1, 0), (2, 1)]);
+    assert_eq!((shard.logs[slot].prev(0), shard.logs[slot].offset(0)), (Some(Offset(1)), Some(Offset(2))));
 }
 
 /// The replica was away while messages were evicted.
@@ -134,6 +123,5 @@ fn new_filter_knows_what_is_missing_between_the_messages_of_a_topic() {
         receive_chunk(&mut shard, partition, chunk);
         shard.commit_partition(partition, false, NOW);
     }
-    let slot = shard.feeds().open(&name("a.>", partition)).unwrap();
-    assert_eq!(matches(&mut shard, slot), [(1, 0), (5, 4)]);
+    assert_eq!(read_page(&mut shard, "a.>", 5), (vec![1, 5], 4));
 }

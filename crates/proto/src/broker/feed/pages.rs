@@ -1,0 +1,140 @@
+//! Requests for pages: passes them on to a replica of their partition, and answers them there.
+//!
+//! A request goes to the home shard, and from a proxy on to its upstream node. Each one is answered: with a page, or with `None` if no
+//! replica can serve it at the moment. A shard has only a few requests open at a time, which bounds all queues here.
+
+use super::shared_entries::copy_entry;
+use super::{Feeds, FeedsState};
+use crate::broker::base::work;
+use crate::broker::log::{Page, PageRequest};
+use crate::broker::mail::command::Command;
+use crate::broker::mail::peer_message::PeerMessage;
+use crate::class::PartitionId;
+use crate::ids::ShardId;
+use multibeam_wire::link::NodeId;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The sender of a request for a page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Requester {
+    /// A shard of this node, which may be this one.
+    Shard(ShardId),
+    Node(NodeId),
+}
+
+/// The requester of a page, the number that it has given to its request, and the partition.
+type ReturnAddress = (Requester, u64, PartitionId);
+
+#[derive(Debug, Default)]
+pub(super) struct PageRequests {
+    /// Requests that this home shard has not handled yet.
+    queued: VecDeque<(Requester, u64, Box<PageRequest>)>,
+    /// Requests that were passed on to a node, by the number that they have got for that.
+    forwarded: BTreeMap<u64, (NodeId, ReturnAddress)>,
+    last_forwarded: u64,
+    /// Answers to the requests of this shard.
+    answers: VecDeque<(u64, Option<Box<Page>>)>,
+}
+
+impl PageRequests {
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.queued.is_empty() || !self.answers.is_empty()
+    }
+
+    pub(super) fn awaits_peers(&self) -> bool {
+        !self.forwarded.is_empty()
+    }
+}
+
+impl FeedsState {
+    /// Takes a request for a page of a partition of this home shard. It is handled by [`Feeds::answer_page_requests`].
+    pub(crate) fn queue_page_request(&mut self, from: Requester, number: u64, request: Box<PageRequest>) {
+        self.pages.queued.push_back((from, number, request));
+    }
+
+    /// The next answer to a request of this shard for a page of one of its own partitions.
+    pub(crate) fn poll_page(&mut self) -> Option<(u64, Option<Box<Page>>)> {
+        self.pages.answers.pop_front()
+    }
+}
+
+impl Feeds<'_> {
+    /// Handles queued requests for a share of the turn. Called after the commits of the turn.
+    pub(crate) fn answer_page_requests(&mut self) {
+        let work_max = self.turn.end_of_share();
+        while self.turn.work < work_max
+            && let Some((from, number, request)) = self.state.pages.queued.pop_front()
+        {
+            let partition = request.name.partition;
+            let address = (from, number, partition);
+            self.turn.work += work::FRAME;
+            if !request.name.is_placed(&self.turn.config.classes) {
+                self.return_page(address, None);
+            } else if !self.partitions.open_is_proxy(partition, self.turn) {
+                let page = self.read_page(&request);
+                self.return_page(address, page);
+            } else if let (Requester::Shard(_), Some(node)) = (from, self.state.upstream_node(partition))
+                && self.outbox.is_linked(node)
+            {
+                let pages = &mut self.state.pages;
+                pages.last_forwarded += 1;
+                pages.forwarded.insert(pages.last_forwarded, (node, address));
+                self.outbox.answer(node, partition, PeerMessage::ReadPage(pages.last_forwarded, request));
+            } else {
+                self.return_page(address, None);
+            }
+        }
+    }
+
+    /// `None` if this replica has nothing after the requested position yet, or is in another generation.
+    fn read_page(&mut self, request: &PageRequest) -> Option<Box<Page>> {
+        let end = self.partitions.end_of_logs(request.name.partition, self.turn);
+        if end.generation != request.after.generation || end <= request.after {
+            return None;
+        }
+        let (page, examined) = self.logs.read_page(request, end.offset, self.turn.config.scan_step)?;
+        self.turn.work += examined as u64 * work::MATCH;
+        Some(Box::new(page.with_entries(|(slot, index)| {
+            let (stored, delivery) = self.logs[slot].message(index).expect("the index is in the log");
+            self.turn.work += work::READER + work::of_bytes(delivery.body.len());
+            copy_entry(&self.logs[slot], stored, &delivery, self.outbox.entries())
+        })))
+    }
+
+    fn return_page(&mut self, (to, number, partition): ReturnAddress, page: Option<Box<Page>>) {
+        match to {
+            Requester::Shard(shard) if shard == self.turn.setup.id => {
+                self.state.pages.answers.push_back((number, page))
+            }
+            Requester::Shard(shard) => self.outbox.send(shard, Command::Page(number, page)),
+            Requester::Node(node) => self.outbox.answer(node, partition, PeerMessage::Page(number, page)),
+        }
+    }
+
+    /// Passes the answer of another node on to the shard that waits for it.
+    pub(crate) fn handle_forwarded_page(&mut self, from: NodeId, number: u64, page: Option<Box<Page>>) {
+        let mut forwarded =
+            self.state.pages.forwarded.extract_if(number..=number, |_, (node, _)| *node == from);
+        if let Some((_, (_, address))) = forwarded.next() {
+            self.return_page(address, page);
+        }
+    }
+
+    /// The link to a node has ended. Its requests are dropped, and it will not answer those that it has got.
+    pub(super) fn end_page_requests_of(&mut self, node: NodeId) {
+        self.state.pages.queued.retain(|(from, ..)| *from != Requester::Node(node));
+        self.fail_forwarded(|to, _| to == node);
+    }
+
+    /// Answers forwarded requests with `None`, so that they are repeated.
+    pub(super) fn fail_forwarded(&mut self, has_failed: impl Fn(NodeId, PartitionId) -> bool) {
+        let failed = self
+            .state
+            .pages
+            .forwarded
+            .extract_if(.., |_, (node, (.., partition))| has_failed(*node, *partition));
+        for (_, (_, address)) in failed.collect::<Vec<_>>() {
+            self.return_page(address, None);
+        }
+    }
+}

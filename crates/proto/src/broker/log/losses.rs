@@ -1,0 +1,136 @@
+//! Losses of a filter: up to which offsets the topics that it matches have evicted messages.
+
+use crate::broker::log::topic_log::TopicLog;
+use multibeam_wire::Offset;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+/// Periods that a [`LossTracker`] keeps apart. Beyond that it merges the oldest two, which can only add gaps.
+const PERIODS_MAX: usize = 16;
+
+/// Where matching messages may have been evicted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Losses {
+    /// Any offset up to here that is not in a page may have had a matching message.
+    pub(crate) to: Offset,
+    /// The same for the messages whose topics have no later message, so that they can't count as conflated.
+    pub(crate) unreplaced_to: Offset,
+    /// The same for the messages of unknown topics, which may not have matched.
+    pub(crate) uncertain_to: Offset,
+}
+
+impl Losses {
+    pub(super) fn of_topic(topic: &TopicLog) -> Self {
+        let to = topic.first_prev().offset;
+        Self { to, unreplaced_to: if topic.len() == 0 { to } else { Offset(0) }, uncertain_to: Offset(0) }
+    }
+
+    pub(super) const fn uncertain(to: Offset) -> Self {
+        Self { to, unreplaced_to: to, uncertain_to: to }
+    }
+
+    /// The losses of both.
+    pub(crate) fn including(self, other: Self) -> Self {
+        Self {
+            to: self.to.max(other.to),
+            unreplaced_to: self.unreplaced_to.max(other.unreplaced_to),
+            uncertain_to: self.uncertain_to.max(other.uncertain_to),
+        }
+    }
+
+    /// The part of the losses up to an offset.
+    pub(crate) fn up_to(self, end: Offset) -> Self {
+        Self {
+            to: self.to.min(end),
+            unreplaced_to: self.unreplaced_to.min(end),
+            uncertain_to: self.uncertain_to.min(end),
+        }
+    }
+}
+
+/// Names a moment in the life of one [`LossTracker`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Baseline {
+    tracker: u64,
+    period: u64,
+}
+
+/// Follows the evictions of the topics of a filter, so that they do not have to be examined again for each page.
+#[derive(Debug)]
+pub(super) struct LossTracker {
+    /// A random number, so that no other node and no later tracker accepts its baselines.
+    id: u64,
+    /// The losses that are known so far.
+    pub(super) all: Losses,
+    /// The names from here on have not been examined for earlier losses. `None` once all have.
+    pub(super) unexamined: Option<SmolStr>,
+    /// The losses between one baseline and the next, each with the number of its period.
+    periods: Vec<(u64, Losses)>,
+}
+
+impl LossTracker {
+    pub(super) fn new(id: u64) -> Self {
+        Self {
+            id,
+            all: Losses::default(),
+            unexamined: Some(SmolStr::default()),
+            periods: vec![(0, Losses::default())],
+        }
+    }
+
+    /// A matching topic has just evicted messages.
+    pub(super) fn record(&mut self, losses: Losses) {
+        self.all = self.all.including(losses);
+        let (_, latest) = self.periods.last_mut().expect("there is a period");
+        *latest = latest.including(losses);
+    }
+
+    /// Names the present moment.
+    pub(super) fn baseline(&mut self) -> Baseline {
+        let (mut period, latest) = self.periods[self.periods.len() - 1];
+        if latest != Losses::default() {
+            period += 1;
+            self.periods.push((period, Losses::default()));
+        }
+        if self.periods.len() > PERIODS_MAX {
+            let (_, second) = self.periods.remove(1);
+            self.periods[0].1 = self.periods[0].1.including(second);
+        }
+        Baseline { tracker: self.id, period }
+    }
+
+    /// The losses since a baseline. `None` if that belongs to another tracker.
+    pub(super) fn since(&self, baseline: Baseline) -> Option<Losses> {
+        let first = self
+            .periods
+            .iter()
+            .rposition(|(period, _)| *period <= baseline.period)
+            .filter(|_| baseline.tracker == self.id)?;
+        Some(self.periods[first..].iter().fold(Losses::default(), |sum, (_, losses)| sum.including(*losses)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_loss_after_a_baseline_is_forgotten() {
+        let (mut tracker, count) = (LossTracker::new(1), 3 * PERIODS_MAX as u64);
+        // Each loss is at a lower offset than the one before.
+        let step = |number| {
+            let baseline = tracker.baseline();
+            tracker.record(Losses::uncertain(Offset(count - number)));
+            baseline
+        };
+        let baselines: Vec<Baseline> = (0..count).map(step).collect();
+        for (number, baseline) in (0..).zip(&baselines) {
+            let is_merged = number <= count - PERIODS_MAX as u64;
+            assert_eq!(
+                tracker.since(*baseline).unwrap().to.0,
+                if is_merged { count } else { count - number }
+            );
+        }
+        assert_eq!(LossTracker::new(2).since(baselines[0]), None);
+    }
+}

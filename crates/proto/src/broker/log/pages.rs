@@ -1,0 +1,276 @@
+//! Pages: the retained messages of all topics that a filter matches in a partition, in order of their offsets.
+//!
+//! A filter has no history of its own (R14). A subscription that starts before the filter's log, or falls behind it, reads what the
+//! topics retain, one page at a time. A request contains all that is needed to answer it, so any replica can, and each answer takes a
+//! limited amount of work.
+//!
+//! The matching topics are found in one of two ways. If few topics have the literal beginning of the filter, the ordered index of
+//! names lists them. Otherwise the filter is *wide*, and the index of blocks lists the topics that have messages after the cursor.
+
+use super::Logs;
+use super::blocks::{Block, BlockIndex};
+use super::losses::{Baseline, LossTracker, Losses};
+use crate::broker::base::LogSlot;
+use crate::broker::base::entry::Entry;
+use crate::broker::log::topic_log::{TopicLog, TopicLogName};
+use crate::mutations::{self, Mutation};
+use multibeam_random::mix;
+use multibeam_wire::{Offset, Position, TopicFilter};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// Asks for the messages of a filter after a position.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct PageRequest {
+    pub(crate) name: TopicLogName,
+    pub(crate) after: Position,
+    pub(crate) replay: Option<Replay>,
+}
+
+/// The part of a subscription that comes before its start: what the topics retained at that time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Replay {
+    /// The last offset of the replay.
+    pub(crate) to: Offset,
+    pub(crate) kind: ReplayKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum ReplayKind {
+    /// The last message of each topic. Nothing counts as lost.
+    Last,
+    /// All messages. Only those that are evicted after the first page count as lost, so later requests have the baseline of that page.
+    All(Option<Baseline>),
+}
+
+/// The answer to a [`PageRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Page<E = Arc<Entry>> {
+    /// The page has all retained messages up to here. It is the requested offset if the request has to be repeated.
+    pub(crate) to: Offset,
+    pub(crate) messages: Vec<(Offset, E)>,
+    pub(crate) losses: Losses,
+    /// Set on the first page of a [`ReplayKind::All`] that needs more pages.
+    pub(crate) baseline: Option<Baseline>,
+}
+
+impl<E> Page<E> {
+    pub(crate) fn with_entries<F>(self, mut entry: impl FnMut(E) -> F) -> Page<F> {
+        let messages = self.messages.into_iter().map(|(offset, message)| (offset, entry(message))).collect();
+        Page { to: self.to, messages, losses: self.losses, baseline: self.baseline }
+    }
+}
+
+/// The indexes of the topics of a replica that have had a message.
+#[derive(Debug, Default)]
+pub(super) struct TopicIndex {
+    pub(super) names: BTreeMap<SmolStr, LogSlot>,
+    pub(super) blocks: BlockIndex,
+    /// Up to here, topics may lack messages between two that they have, because this replica has missed them.
+    pub(super) missed_to: Offset,
+}
+
+impl TopicIndex {
+    /// The topics from a name on that have the literal beginning of a filter.
+    fn candidates<'a>(
+        &'a self,
+        filter: &'a str,
+        from: &str,
+    ) -> impl Iterator<Item = (&'a SmolStr, &'a LogSlot)> + use<'a> {
+        let prefix = filter.split(['*', '>']).next().unwrap_or_default();
+        let names = self.names.range::<str, _>((Bound::Included(from.max(prefix)), Bound::Unbounded));
+        names.take_while(move |(name, _)| name.starts_with(prefix))
+    }
+}
+
+/// A page whose messages are given by their topic log and their index in it.
+type FoundPage = Page<(LogSlot, u64)>;
+
+/// Collects the messages of a page.
+struct Collector<'a> {
+    logs: &'a Logs,
+    request: &'a PageRequest,
+    page: FoundPage,
+    bytes_left: usize,
+}
+
+impl Collector<'_> {
+    /// Adds the messages of these topics up to an offset. Returns false if the page is full before that.
+    fn merge(&mut self, topics: &[LogSlot], to: Offset) -> bool {
+        let last_at =
+            self.request.replay.filter(|replay| replay.kind == ReplayKind::Last).map(|replay| replay.to);
+        let (logs, from) = (self.logs, self.page.to);
+        let next = |slot: LogSlot, index: u64| {
+            let offset = logs[slot].offset(index).filter(|offset| from < *offset && *offset <= to)?;
+            Some(Reverse((offset, slot, index)))
+        };
+        let first = |slot: &LogSlot| {
+            let index_after = |offset| logs[*slot].index_after(logs[*slot].position(offset));
+            next(*slot, last_at.map_or_else(|| Some(index_after(from)), |at| index_after(at).checked_sub(1))?)
+        };
+        let mut heap: BinaryHeap<_> = topics.iter().filter_map(first).collect();
+        while let Some(Reverse((offset, slot, index))) = heap.pop() {
+            if self.bytes_left == 0 {
+                return false;
+            }
+            let bytes = size_of::<Entry>() + logs[slot].text.len() + logs[slot].frame_len(index);
+            self.bytes_left = self.bytes_left.saturating_sub(bytes);
+            self.page.messages.push((offset, (slot, index)));
+            self.page.to = offset;
+            heap.extend(next(slot, index + 1));
+        }
+        self.page.to = to;
+        true
+    }
+
+    /// Adds the messages of the blocks up to an offset, and stops after about `step` entries. Returns how many it has examined.
+    fn scan(&mut self, index: &TopicIndex, to: Offset, step: usize) -> usize {
+        let name = &self.request.name;
+        let is_match = |log: &TopicLog| {
+            log.is_indexed && log.partition == name.partition && TopicFilter::selects(&name.text, &log.text)
+        };
+        let mut entries = index.blocks.from(Block::of(Offset(self.page.to.0 + 1))).peekable();
+        let (mut examined, mut topics) = (0, Vec::new());
+        while let Some((block, _)) = entries.peek().copied().filter(|(block, _)| *block <= Block::of(to)) {
+            topics.clear();
+            while let Some((_, slot)) = entries.next_if(|(of, _)| *of == block) {
+                examined += 1;
+                topics.extend(self.logs.at(slot).is_some_and(is_match).then_some(slot));
+            }
+            topics.sort_unstable();
+            topics.dedup();
+            if !self.merge(&topics, block.end().min(to)) || examined >= step {
+                return examined;
+            }
+        }
+        self.page.to = to;
+        examined
+    }
+}
+
+impl Logs {
+    /// Reads a page from this node's replica, whose last message is at `end`. It examines about `step` topics at most, and the page
+    /// has about 16 bytes for each of them. Returns the page and the number of topics examined, or `None` if the losses of the filter
+    /// have to be tracked and it has no log here.
+    pub(crate) fn read_page(
+        &mut self,
+        request: &PageRequest,
+        end: Offset,
+        step: u32,
+    ) -> Option<(FoundPage, usize)> {
+        let (PageRequest { name, after, replay }, step) = (request, step as usize);
+        let index = &self.partitions.entry(name.partition).or_default().topics;
+        let (missed_to, narrow_max) = (index.missed_to, step / 16);
+        let candidates: Vec<LogSlot> =
+            index.candidates(&name.text, "").map(|(_, slot)| *slot).take(narrow_max + 1).collect();
+        let (mut examined, is_wide) = (candidates.len(), candidates.len() > narrow_max);
+        let is_match = |slot: &LogSlot| !is_wide && TopicFilter::selects(&name.text, &self[*slot].text);
+        let topics: Vec<LogSlot> = candidates.into_iter().filter(is_match).collect();
+
+        let mut page =
+            Page { to: after.offset, messages: Vec::new(), losses: Losses::default(), baseline: None };
+        let since_start = match replay.map(|replay| replay.kind) {
+            _ if mutations::on(Mutation::PageLossesHidden) => Some(Losses::default()),
+            Some(ReplayKind::Last | ReplayKind::All(None)) => Some(Losses::default()),
+            // On another replica than before, the losses since the start can't be told from earlier ones.
+            Some(ReplayKind::All(Some(baseline))) => {
+                self.find_name(name).and_then(|slot| self.trackers.get(&slot)?.since(baseline))
+            }
+            None => None,
+        };
+        let uncertain = Losses::uncertain(self.evicted_to(name.partition, after.generation).max(missed_to));
+        page.losses = match since_start {
+            Some(losses) => losses,
+            None if is_wide => match self.examine_topics(name, step)? {
+                LossTracker { unexamined: Some(_), .. } => return Some((page, step)),
+                tracker => tracker.all.including(uncertain),
+            },
+            None => {
+                topics.iter().map(|slot| Losses::of_topic(&self[*slot])).fold(uncertain, Losses::including)
+            }
+        };
+
+        let to = replay.map_or(end, |replay| replay.to.min(end));
+        let mut collector = Collector { logs: self, request, page, bytes_left: 16 * step };
+        if is_wide {
+            examined += collector.scan(&self.partitions[&name.partition].topics, to, step);
+        } else {
+            collector.merge(&topics, to);
+        }
+        let mut page = collector.page;
+        if replay.is_some_and(|replay| replay.kind == ReplayKind::All(None) && page.to < replay.to) {
+            let slot = self.open_tracker(name)?;
+            page.baseline = self.trackers.get_mut(&slot).map(LossTracker::baseline);
+        }
+        Some((page, examined))
+    }
+
+    /// Begins to track the losses of a filter unless that is done already, and returns the slot of its log. It ends with that log.
+    fn open_tracker(&mut self, name: &TopicLogName) -> Option<LogSlot> {
+        let slot = self.find_name(name)?;
+        self.uses += 1;
+        self.trackers.entry(slot).or_insert_with(|| LossTracker::new(mix(self.secret ^ mix(self.uses))));
+        Some(slot)
+    }
+
+    /// Examines the next topics of a filter for what they have lost before it was tracked.
+    fn examine_topics(&mut self, name: &TopicLogName, step: usize) -> Option<&LossTracker> {
+        let slot = self.open_tracker(name)?;
+        let tracker = self.trackers.get_mut(&slot)?;
+        if let Some(from) = tracker.unexamined.take() {
+            let mut candidates = self.partitions[&name.partition].topics.candidates(&name.text, &from);
+            for (_, slot) in
+                candidates.by_ref().take(step).filter(|(topic, _)| TopicFilter::selects(&name.text, topic))
+            {
+                tracker.all = tracker
+                    .all
+                    .including(Losses::of_topic(self.table.at(*slot).expect("an indexed topic has a log")));
+            }
+            tracker.unexamined = candidates.next().map(|(topic, _)| topic.clone());
+        }
+        Some(tracker)
+    }
+
+    /// A topic of this node's replica has lost messages. Tells the trackers of the filters that match it.
+    pub(super) fn track_loss(&mut self, slot: LogSlot) {
+        let topic = self.table.at(slot).expect("the slot has a topic log");
+        self.filters.find(&topic.text, topic.partition, &mut self.matching);
+        for filter in self.matching.drain(..) {
+            self.trackers.entry(filter).and_modify(|tracker| tracker.record(Losses::of_topic(topic)));
+        }
+    }
+
+    /// Adds a topic of this node's replica to the index of names, unless it is there already.
+    pub(super) fn index_name(&mut self, slot: LogSlot) {
+        let log = self.table.at_mut(slot).expect("the slot has a topic log");
+        if !std::mem::replace(&mut log.is_indexed, true) {
+            self.partitions.entry(log.partition).or_default().topics.names.insert(log.text.clone(), slot);
+        }
+    }
+
+    /// Updates the indexes for the next message of a topic of this node's replica, before it is appended.
+    #[inline]
+    pub(super) fn index_message(&mut self, slot: LogSlot, offset: Offset, prev: Offset) {
+        let log = &self[slot];
+        let (partition, last, is_empty) = (log.partition, log.last().offset, log.len() == 0);
+        if !is_empty && prev == last && Block::of(last) == Block::of(offset) {
+            return;
+        }
+        self.index_name(slot);
+        let index = &mut self.partitions.entry(partition).or_default().topics;
+        if !is_empty && prev > last {
+            index.missed_to = prev.max(index.missed_to);
+        }
+        let may_have_messages = |block: Block, listed: LogSlot| {
+            let is_retained = |log: &TopicLog| {
+                log.is_indexed && log.partition == partition && log.may_retain_up_to(block.end())
+            };
+            block == Block::of(offset) || self.table.at(listed).is_some_and(is_retained)
+        };
+        index.blocks.push(Block::of(offset), slot, may_have_messages);
+    }
+}

@@ -1,0 +1,408 @@
+//! Catch-up: a subscription to a filter reads pages while it is before the log of the filter (R14).
+//!
+//! ```text
+//!             ┌── no replica can serve it ◄──┐
+//!             ▼                              │
+//!  Idle ─► Queued ─────────────────────► Requested ─► Held ─► sent to the client ─► Idle, or back to the log of the filter
+//! ```
+//!
+//! The subscription stays a subscriber of the filter's log all the time. Clients take turns with their requests, and a client gets no
+//! further page while it has one that is not sent. So pages are read as fast as the client takes them, and no faster. Subscriptions
+//! to the same filter that are at the same position share a request and its page.
+
+use super::Subscriptions;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{ClientSlot, SubIndex, work};
+use crate::broker::clients::cursors::{Reads, SubState};
+use crate::broker::log::losses::Losses;
+use crate::broker::log::pages::{Replay, ReplayKind};
+use crate::broker::log::topic_log::{Arrival, SubscriberRef, TopicLog};
+use crate::broker::log::{Page, PageRequest, TopicLogState};
+use crate::ids::TopicLogId;
+use crate::time::Time;
+use multibeam_wire::{Offset, Position};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum number of unanswered requests of one client. A filter has one subscription in each partition, and they catch up in parallel.
+const CLIENT_REQUESTS_MAX: usize = 8;
+
+/// Memory of a shard for pages that are not sent yet. Beyond it the oldest pages are dropped, so that clients that do not read can't
+/// keep others from catching up. A dropped page is read again when its client can take it.
+const HELD_BYTES_MAX: usize = 32 << 20;
+
+/// Pause before a request is repeated that no replica could serve.
+const RETRY: Duration = Duration::from_millis(50);
+
+/// The subscriptions of a shard that read pages.
+#[derive(Debug, Default)]
+pub(super) struct CatchUps {
+    all: BTreeMap<SubscriberRef, CatchUp>,
+    clients: BTreeMap<ClientSlot, ClientPages>,
+    /// Clients that may send a request, in the order of their turns.
+    turns: VecDeque<ClientSlot>,
+    /// The subscriptions of each unanswered request, by its number. They may have ended since.
+    requests: BTreeMap<u64, Vec<SubscriberRef>>,
+    last_request: u64,
+    /// The unanswered requests that further subscriptions may join, by the log of their filter and their cursor.
+    joinable: BTreeMap<(TopicLogId, Position), u64>,
+    /// The subscriptions that have a page, by the number of its request.
+    held: BTreeMap<u64, BTreeSet<SubscriberRef>>,
+    held_bytes: usize,
+    retries: VecDeque<(Time, SubscriberRef)>,
+}
+
+#[derive(Debug)]
+pub(super) struct CatchUp {
+    replay: Option<Replay>,
+    /// Gaps up to here were there before the subscription began, so they do not mean that the client is too slow.
+    pub(super) began_at: Offset,
+    /// A gap that begins at the cursor, and goes on beyond the pages that were read so far. It is reported in one piece with a later page.
+    open_gap: Losses,
+    phase: Phase,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Idle,
+    Queued,
+    Requested(u64),
+    AwaitsRetry,
+    Held(u64, Arc<HeldPage>),
+}
+
+/// A page in the form in which it is sent.
+#[derive(Debug)]
+pub(super) struct HeldPage {
+    pub(super) log: TopicLog,
+    pub(super) to: Offset,
+    pub(super) losses: Losses,
+    /// It has only the last message of each topic, so retained ones may lie between its messages.
+    pub(super) omits_messages: bool,
+    /// Becomes [`CatchUp::open_gap`] once the page is sent.
+    open_gap: Losses,
+}
+
+#[derive(Debug, Default)]
+struct ClientPages {
+    queued: BTreeSet<SubIndex>,
+    /// Its subscriptions are served round-robin.
+    last_served: SubIndex,
+    requests: usize,
+    held: usize,
+    has_turn: bool,
+}
+
+impl ClientPages {
+    fn may_request(&self) -> bool {
+        !self.queued.is_empty() && self.held == 0 && self.requests < CLIENT_REQUESTS_MAX
+    }
+}
+
+impl CatchUp {
+    pub(super) fn page(&self) -> Option<&HeldPage> {
+        if let Phase::Held(_, page) = &self.phase { Some(page) } else { None }
+    }
+}
+
+impl HeldPage {
+    /// Stores the messages of a page for a subscription to `filter` at `cursor`. Returns `None` if another node has sent an invalid page.
+    fn new(filter: &TopicLog, cursor: Position, page: &Page, catch_up: &CatchUp) -> Option<Self> {
+        let open_gap = catch_up.open_gap;
+        let omits_messages = catch_up.replay.is_some_and(|replay| replay.kind == ReplayKind::Last);
+        let (Position { generation, offset: mut last }, losses) = (cursor, page.losses.including(open_gap));
+        let state = TopicLogState {
+            generation,
+            start: last,
+            head: last,
+            head_prev: last,
+            uncertain_to: losses.uncertain_to,
+            newest: None,
+        };
+        let mut log = TopicLog::new(&filter.name(), filter.channel, filter.home, filter.source, state);
+        for (offset, entry) in &page.messages {
+            if *offset <= last {
+                return None;
+            }
+            // A message follows the previous one directly, unless a matching message may have been between them.
+            let prev = last.max(losses.to.min(Offset(offset.0 - 1)));
+            log.append(&Arrival { position: log.position(*offset), prev, entry });
+            last = *offset;
+        }
+        let (to, open_gap) = if page.losses.to > page.to || open_gap.to >= page.to {
+            (last, losses.up_to(page.to))
+        } else {
+            (page.to, Losses::default())
+        };
+        (last <= page.to).then_some(Self { log, to, losses, omits_messages, open_gap })
+    }
+
+    fn memory(&self) -> usize {
+        size_of::<Self>() + self.log.memory()
+    }
+}
+
+impl CatchUps {
+    /// Panics if the subscription does not read pages.
+    pub(super) fn get(&self, subscriber: SubscriberRef) -> &CatchUp {
+        &self.all[&subscriber]
+    }
+
+    pub(super) fn has_backlog(&self, requests_max: usize) -> bool {
+        !self.turns.is_empty() && self.requests.len() < requests_max
+    }
+
+    pub(super) fn next_tick(&self) -> Option<Time> {
+        self.retries.front().map(|(at, _)| *at)
+    }
+
+    pub(super) fn remove(&mut self, subscriber: SubscriberRef) {
+        self.set_phase(subscriber, Phase::Idle);
+        self.all.remove(&subscriber);
+    }
+
+    /// Changes the phase of a subscription, and keeps the queues and counters in step with it.
+    fn set_phase(&mut self, subscriber: SubscriberRef, phase: Phase) {
+        let client = self.clients.entry(subscriber.client).or_default();
+        let current = &mut self.all.get_mut(&subscriber).expect("the subscription reads pages").phase;
+        match std::mem::replace(current, phase) {
+            Phase::Queued => _ = client.queued.remove(&subscriber.sub),
+            Phase::Held(number, page) => {
+                client.held -= 1;
+                let holders = self.held.entry(number).or_default();
+                holders.remove(&subscriber);
+                if holders.is_empty() {
+                    self.held.remove(&number);
+                    self.held_bytes -= page.memory();
+                }
+            }
+            // A request counts until it is answered.
+            Phase::Idle | Phase::Requested(_) | Phase::AwaitsRetry => {}
+        }
+        match current {
+            Phase::Queued => _ = client.queued.insert(subscriber.sub),
+            Phase::Requested(number) => {
+                self.requests.entry(*number).or_default().push(subscriber);
+                (client.requests, client.last_served) = (client.requests + 1, subscriber.sub);
+            }
+            Phase::Held(number, page) => {
+                client.held += 1;
+                let holders = self.held.entry(*number).or_default();
+                self.held_bytes += if holders.is_empty() { page.memory() } else { 0 };
+                holders.insert(subscriber);
+            }
+            Phase::Idle | Phase::AwaitsRetry => {}
+        }
+        self.update_client(subscriber.client);
+    }
+
+    /// Gives a client a turn if it may send a request, and removes its state once that is empty.
+    fn update_client(&mut self, slot: ClientSlot) {
+        let client = self.clients.entry(slot).or_default();
+        if client.may_request() && !std::mem::replace(&mut client.has_turn, true) {
+            self.turns.push_back(slot);
+        } else if client.queued.is_empty() && client.requests + client.held == 0 && !client.has_turn {
+            self.clients.remove(&slot);
+        }
+    }
+
+    /// The subscription whose turn it is. The caller has to change its phase.
+    fn next_queued(&mut self) -> Option<SubscriberRef> {
+        loop {
+            let slot = self.turns.pop_front()?;
+            let client = self.clients.entry(slot).or_default();
+            client.has_turn = false;
+            let next = client.queued.range(client.last_served + 1..).next().or_else(|| client.queued.first());
+            if let Some(sub) = next.copied().filter(|_| client.may_request()) {
+                return Some(SubscriberRef { client: slot, sub });
+            }
+            self.update_client(slot);
+        }
+    }
+
+    /// Ends a request, and returns the subscriptions that still wait for it.
+    fn end_request(&mut self, number: u64) -> BTreeSet<SubscriberRef> {
+        let subscribers = self.requests.remove(&number).expect("each request is answered once");
+        self.joinable.retain(|_, joinable| *joinable != number);
+        for subscriber in &subscribers {
+            self.clients.entry(subscriber.client).or_default().requests -= 1;
+            self.update_client(subscriber.client);
+        }
+        let waits =
+            |catch_up: &CatchUp| matches!(catch_up.phase, Phase::Requested(awaited) if awaited == number);
+        subscribers.into_iter().filter(|subscriber| self.all.get(subscriber).is_some_and(waits)).collect()
+    }
+
+    /// `reading` is the number of subscriptions that read pages.
+    pub(super) fn invariants(&self, reading: usize) {
+        assert_eq!(self.all.len(), reading, "the subscriptions that read pages are miscounted");
+        let pages = self.held.values().filter_map(|holders| self.get(*holders.first()?).page());
+        assert_eq!(
+            pages.map(HeldPage::memory).sum::<usize>(),
+            self.held_bytes,
+            "the memory of pages is miscounted"
+        );
+        assert_eq!(
+            self.clients.values().map(|client| client.requests).sum::<usize>(),
+            self.requests.values().map(Vec::len).sum::<usize>()
+        );
+        assert!(
+            self.clients.values().all(|client| client.has_turn || !client.may_request()),
+            "a client has lost its turn"
+        );
+    }
+}
+
+/// Whether a subscription to a filter has to read a page next, because the filter's log does not continue at its cursor.
+pub(super) fn is_before(log: &TopicLog, cursor: Position, next_index: u64, now: Time) -> bool {
+    cursor.generation == log.generation()
+        && log.next_step(cursor, next_index, now).is_some_and(|step| step.gap.is_some())
+}
+
+impl Subscriptions<'_> {
+    /// Lets a subscription to a filter read pages from its cursor on.
+    pub(super) fn begin_catch_up(&mut self, subscriber: SubscriberRef, replay: Option<Replay>) {
+        let sub = &mut self.clients[subscriber.client].cursors[subscriber.sub];
+        let SubState::Active { reads, has_delivered, .. } = &mut sub.state else {
+            unreachable!("a waiting subscription catches up")
+        };
+        *reads = Reads::Pages;
+        let began_at = if *has_delivered { Offset(0) } else { self.logs[sub.log].head().offset };
+        self.state.catch_ups.all.insert(
+            subscriber,
+            CatchUp { replay, began_at, open_gap: Losses::default(), phase: Phase::Idle },
+        );
+        self.state.catch_ups.set_phase(subscriber, Phase::Queued);
+    }
+
+    /// Continues the subscriptions that have run out of messages, and exchanges requests and pages with the feeds. Called after the
+    /// commits of a turn.
+    pub(super) fn advance_catch_ups(&mut self) {
+        let now = self.turn.now;
+        while let Some((_, subscriber)) = self.state.catch_ups.retries.pop_front_if(|(at, _)| *at <= now) {
+            if self
+                .state
+                .catch_ups
+                .all
+                .get(&subscriber)
+                .is_some_and(|it| matches!(it.phase, Phase::AwaitsRetry))
+            {
+                self.state.catch_ups.set_phase(subscriber, Phase::Idle);
+                self.continue_reading(subscriber);
+            }
+        }
+        while let Some(subscriber) = self.state.exhausted.pop_front() {
+            self.continue_reading(subscriber);
+        }
+        let work_max = self.turn.end_of_share();
+        while self.turn.work < work_max
+            && self.state.catch_ups.has_backlog(self.turn.config.page_requests_max())
+            && let Some(subscriber) = self.state.catch_ups.next_queued()
+        {
+            self.request_page(subscriber);
+        }
+        self.feeds().answer_page_requests();
+        while let Some((number, page)) = self.feeds.poll_page() {
+            self.handle_page(number, page);
+        }
+    }
+
+    /// Requests the next page of a subscription, or lets it join a request for the same page.
+    fn request_page(&mut self, subscriber: SubscriberRef) {
+        self.turn.work += work::SUBSCRIPTION;
+        let (catch_ups, sub) =
+            (&mut self.state.catch_ups, &self.clients[subscriber.client].cursors[subscriber.sub]);
+        let CatchUp { replay, open_gap, .. } = *catch_ups.get(subscriber);
+        let after = Position { offset: sub.cursor.offset.max(open_gap.to), ..sub.cursor };
+        catch_ups.last_request += 1;
+        let (new, is_joinable) = (catch_ups.last_request, replay.is_none() && after == sub.cursor);
+        let number = if is_joinable {
+            *catch_ups.joinable.entry((self.logs.id(sub.log), after)).or_insert(new)
+        } else {
+            new
+        };
+        catch_ups.set_phase(subscriber, Phase::Requested(number));
+        if number == new {
+            let request = PageRequest { name: self.logs[sub.log].name(), after, replay };
+            self.feeds().request_page(number, Box::new(request));
+        }
+    }
+
+    /// Decides where a subscription to a filter gets its next messages from. It may have ended, or got a page, since it ran out.
+    fn continue_reading(&mut self, subscriber: SubscriberRef) {
+        self.turn.work += work::SUBSCRIPTION;
+        let Some(sub) =
+            self.clients.sub(subscriber).filter(|sub| !sub.is_waiting() && self.logs[sub.log].filter)
+        else {
+            return;
+        };
+        let (log, cursor) = (&self.logs[sub.log], sub.cursor);
+        let index = log.index_after(cursor);
+        let is_before = is_before(log, cursor, index, self.turn.now);
+        let Some(catch_up) = self.state.catch_ups.all.get_mut(&subscriber) else {
+            if is_before {
+                return self.begin_catch_up(subscriber, None);
+            }
+            // The log has changed since, for example by beginning a new generation.
+            return self.clients.wake(subscriber);
+        };
+        match &catch_up.phase {
+            Phase::Held(_, page) if page.to > cursor.offset => return,
+            Phase::Queued | Phase::Requested(_) | Phase::AwaitsRetry => return,
+            Phase::Held(_, page) => catch_up.open_gap = page.open_gap,
+            Phase::Idle => {}
+        }
+        let scanned_to = cursor.offset.max(catch_up.open_gap.to);
+        catch_up.replay.take_if(|replay| replay.to <= scanned_to || cursor.generation < log.generation());
+        if is_before || catch_up.replay.is_some() {
+            return self.state.catch_ups.set_phase(subscriber, Phase::Queued);
+        }
+        self.state.catch_ups.remove(subscriber);
+        if let SubState::Active { reads, next_index, .. } =
+            &mut self.clients[subscriber.client].cursors[subscriber.sub].state
+        {
+            (*reads, *next_index) = (Reads::Filter, index);
+        }
+        self.clients.wake(subscriber);
+    }
+
+    /// Handles the answer to a request for a page.
+    pub(crate) fn handle_page(&mut self, number: u64, page: Option<Box<Page>>) {
+        let catch_ups = &mut self.state.catch_ups;
+        let subscribers = catch_ups.end_request(number);
+        self.turn.work += subscribers.len() as u64 * work::MATCH;
+        let Some(first) = subscribers.first().copied() else { return };
+        let sub = &self.clients[first.client].cursors[first.sub];
+        let hold = |page: &Page| {
+            HeldPage::new(&self.logs[sub.log], sub.cursor, page, catch_ups.get(first)).map(Arc::new)
+        };
+        let Some((held, page)) = page.as_deref().and_then(hold).zip(page) else {
+            for subscriber in subscribers {
+                catch_ups.retries.push_back((self.turn.now + RETRY, subscriber));
+                catch_ups.set_phase(subscriber, Phase::AwaitsRetry);
+            }
+            return;
+        };
+        self.turn.stats.add(Stat::Pages, 1);
+        for (_, entry) in page.messages {
+            self.turn.work += work::MATCH + work::of_bytes(entry.body.len());
+            self.outbox.entries().release(entry);
+        }
+        if let Some(CatchUp { replay: Some(Replay { kind: ReplayKind::All(baseline @ None), .. }), .. }) =
+            catch_ups.all.get_mut(&first)
+        {
+            *baseline = page.baseline;
+        }
+        for subscriber in subscribers {
+            catch_ups.set_phase(subscriber, Phase::Held(number, Arc::clone(&held)));
+            self.clients.wake(subscriber);
+        }
+        while catch_ups.held_bytes > HELD_BYTES_MAX
+            && let Some(holder) = catch_ups.held.values().next().and_then(BTreeSet::first).copied()
+        {
+            // It is still pending, so it asks again as soon as its client can take more.
+            catch_ups.set_phase(holder, Phase::Idle);
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The reference model of retention: which messages a topic certainly has, by the settings of its class and the publishes to it.
+//!
+//! A publish whose result or position is unknown may have displaced any other message, so it counts as a later one.
+
+use super::known::{Known, MessageId, PublishInfo};
+use super::reasons::COARSE_US;
+use crate::history::{End, PublishId};
+
+/// A memory budget that no plan exhausts. With a smaller one messages may be evicted at any time.
+const BUDGET_WIDE: usize = 1 << 30;
+
+/// A limit of topics that no plan reaches.
+const TOPICS_WIDE: usize = 1 << 20;
+
+/// Upper bound of the bytes that a stored message takes beside body and topic.
+const OVERHEAD: usize = 64;
+
+impl Known<'_> {
+    /// Whether the topic of a message still has it at that time.
+    pub(super) fn is_retained(&self, message: MessageId, now_us: u64) -> bool {
+        let (knobs, class) = (&self.plan.node, self.plan.class(message.1));
+        let Some(own) = self.publishes.get(&message.0) else { return false };
+        let is_old = class.age_ms.is_some_and(|age_ms| own.invoked_us + age_ms * 1000 <= now_us + COARSE_US);
+        if knobs.messages_bytes_max < BUDGET_WIDE || knobs.topics_max < TOPICS_WIDE || is_old {
+            return false;
+        }
+        let sizes: Vec<usize> =
+            self.later(message, now_us).chain([own]).map(|asked| size(self, message.1, asked)).collect();
+        sizes.len() == 1
+            || (sizes.len() <= class.messages as usize && sizes.iter().sum::<usize>() <= class.bytes as usize)
+    }
+
+    /// The same for a subscription that stays in the partition of the message. A topic that moves to another partition loses its
+    /// messages, and a subscription to that topic gets a gap between two generations for them.
+    pub(super) fn is_retained_for_filter(&self, message: MessageId, now_us: u64) -> bool {
+        self.is_retained(message, now_us)
+            && self.plan.moving_topic() != Some(&self.plan.workload.topics[message.1])
+    }
+
+    /// Whether the topic of a message may have a later one at that time.
+    pub(super) fn may_be_replaced(&self, message: MessageId, now_us: u64) -> bool {
+        self.later(message, now_us).next().is_some()
+    }
+
+    /// The publishes that may be stored after a message in its topic.
+    fn later(&self, message: MessageId, now_us: u64) -> impl Iterator<Item = &PublishInfo> {
+        let own = self.publishes.get(&message.0);
+        let others =
+            self.of_topic.get(&message.1).into_iter().flatten().filter(move |publish| **publish != message.0);
+        others.filter_map(move |publish| {
+            let asked = self.publishes.get(publish).filter(|asked| asked.invoked_us <= now_us + COARSE_US)?;
+            (!lies_before(self, (*publish, message.1), asked, message, own?)).then_some(asked)
+        })
+    }
+}
+
+fn size(known: &Known<'_>, topic: usize, asked: &PublishInfo) -> usize {
+    asked.bytes + known.plan.workload.topics[topic].len() + OVERHEAD
+}
+
+/// Whether `other` is definitely not stored after `message`.
+fn lies_before(
+    known: &Known<'_>,
+    other: (PublishId, usize),
+    asked: &PublishInfo,
+    message: MessageId,
+    own: &PublishInfo,
+) -> bool {
+    if let (Some(place), Some(own)) = (known.position_of.get(&other), known.position_of.get(&message)) {
+        return place < own;
+    }
+    match asked.ended {
+        Some((_, End::NotStored)) => true,
+        Some((at_us, End::Stored)) => at_us < own.invoked_us,
+        Some((_, End::Unknown)) | None => false,
+    }
+}
