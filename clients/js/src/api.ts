@@ -1,6 +1,14 @@
 // What both entry points export beside `connect`.
 
-export type { Body, Client, ClientOptions, PublishOptions, StatusEvent, SubscribeOptions } from "./client.js";
+export type {
+  Body,
+  Client,
+  ClientOptions,
+  PublishOptions,
+  StatusEvent,
+  SubscribeOptions,
+  TokenSubscriptionOptions,
+} from "./client.js";
 export type { TokenFunction } from "./config.js";
 export { ConnectionError, MultibeamError, PublishError, SubscribeError } from "./errors.js";
 export type * from "./events.js";

@@ -34,6 +34,14 @@ export interface PublishOptions {
   signal?: AbortSignal;
 }
 
+export interface TokenSubscriptionOptions extends ReadOptions {
+  /**
+   * Where each subscription begins: `new` (default), `last` or `first`. To resume after a page was closed, pass a function that
+   * returns the saved cursor of a topic. It is called whenever a subscription is made.
+   */
+  from?: "new" | "last" | "first" | ((topic: string) => string | null | undefined);
+}
+
 export interface SubscribeOptions extends ReadOptions {
   /** The next message (default), the last stored one, the oldest retained one, or those after a cursor. */
   from?: "new" | "last" | "first" | (string & {});
@@ -126,15 +134,15 @@ export class Client extends EventTarget {
   }
 
   /**
-   * Yields a subscription to the new messages of each topic or filter that the token lists, until the client is
+   * Yields a subscription to each topic or filter that the token lists, until the client is
    * closed. They are made only while a loop runs over this, so read each in a function that the loop does not await.
    *
    * A subscription ends after its queued events when a later token does not list its topic. One that was closed or
    * refused is made again when a node next accepts a token. The options apply to each; the signal also ends the loop.
    */
-  async *tokenSubscriptions(options: ReadOptions = {}): AsyncGenerator<Subscription, undefined> {
+  async *tokenSubscriptions(options: TokenSubscriptionOptions = {}): AsyncGenerator<Subscription, undefined> {
     const { tokenTopics } = this.#session;
-    tokenTopics.addListener();
+    tokenTopics.addListener(options.from);
     this.#driver.wake();
     try {
       for (;;) {

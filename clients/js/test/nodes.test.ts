@@ -291,6 +291,20 @@ test("node with keys", OPTIONS, async (t) => {
     assert.deepEqual([renewing.status.lastError?.number, renewing.stats.connects], [603, 2]);
   });
 
+  await t.test("subscriptions of a token resume in a new client", async (t) => {
+    const token = issuer.token({ sub: "away", topics: ["user.${sub}.>"] });
+    const take = async (from: () => string | undefined) =>
+      (await open(t, node.clients, { token }).tokenSubscriptions({ from }).next()).value!;
+    const before = await take(() => undefined);
+    assert.equal((await next(before))?.type, "subscribed");
+    before.close();
+    await publisher.publish("user.away.msg", "while the page was closed");
+    const after = await take(() => before.cursor);
+    assert.equal((await next(after))?.type, "subscribed");
+    assert.equal((await nextMessage(after)).text(), "while the page was closed");
+    await assert.rejects(next(await take(() => "no cursor")), /can't begin at "no cursor"/);
+  });
+
   await t.test("subscriptions follow the topics of the renewed token", async (t) => {
     let claims: Claims = { topics: ["user.${sub}.msg", "chat.3"] };
     const client = open(t, node.clients, { token: () => issuer.token(claims, 4) });

@@ -2,7 +2,7 @@
 
 use crate::config::Config;
 use crate::connector::Connector;
-use crate::cursor::Start;
+use crate::cursor::{Cursor, Start};
 use crate::driver;
 use crate::error::{ConnectionError, CursorStoreError, SubscribeError};
 use crate::publish::{Publish, QueueFull};
@@ -166,14 +166,24 @@ impl Client {
         Ok(Subscription::new(Arc::clone(shared), id, ""))
     }
 
-    /// Subscribes to the new messages of each topic or filter that the token lists, and returns a handle that
-    /// receives these subscriptions. Without a handle none are made. Of several handles, one gets each.
+    /// Subscribes to each topic or filter that the token lists, and returns a handle that receives these subscriptions. Without a
+    /// handle none are made. Of several handles, one gets each, and the arguments of the latest call apply.
+    ///
+    /// `saved` has topics and filters with the [cursors](Subscription::cursor) that an earlier process has saved for them. Their
+    /// subscriptions resume there, and all others begin at `start_if_none`.
     ///
     /// A subscription continues over reconnects and renewals, and ends after its queued events when a later token
-    /// does not list its topic. One that was dropped or refused is made again when a node next accepts a token.
-    #[must_use]
-    pub fn token_subscriptions(&self) -> TokenSubscriptions {
-        TokenSubscriptions::new(Arc::clone(&self.handle.shared))
+    /// does not list its topic. One that was dropped or refused is made again from the same start when a node next accepts a token.
+    ///
+    /// # Errors
+    /// If `saved` has an invalid topic or filter, or a cursor of the other kind. [`SubscribeError::CursorMismatch`] also if
+    /// `start_if_none` is a cursor, because a cursor belongs to one topic.
+    pub fn token_subscriptions(
+        &self,
+        saved: impl IntoIterator<Item = (String, Cursor)>,
+        start_if_none: Start,
+    ) -> Result<TokenSubscriptions, SubscribeError> {
+        TokenSubscriptions::new(Arc::clone(&self.handle.shared), saved.into_iter().collect(), start_if_none)
     }
 
     /// Waits until the client is connected, even if only to a node that can't serve it now

@@ -55,14 +55,15 @@
 //! reason. A request that the token does not allow fails with [`ErrorCode::Forbidden`].
 //!
 //! ```no_run
-//! use multibeam_client::{Client, Config, TcpConnector, TokenSource};
+//! use multibeam_client::{Client, Config, Start, TcpConnector, TokenSource};
 //!
 //! # async fn ask_backend() -> std::io::Result<String> { Ok(String::new()) }
 //! # async fn example() {
 //! let token = Some(TokenSource::from_fn(ask_backend));
 //! let client = Client::connect(Config { token, ..Config::new("127.0.0.1:7400", 42) }, TcpConnector);
-//! // One subscription for each entry of the token's claim `topics`.
-//! let mut subscriptions = client.token_subscriptions();
+//! // One subscription for each entry of the token's claim `topics`. No cursors were saved here, so each
+//! // begins with its oldest retained message.
+//! let mut subscriptions = client.token_subscriptions([], Start::First).expect("the arguments are valid");
 //! while let Some(mut subscription) = subscriptions.next().await {
 //!     tokio::spawn(async move {
 //!         while let Some(event) = subscription.next().await {

@@ -1,5 +1,7 @@
 //! The handle that receives the subscriptions to the topics of the token.
 
+use crate::cursor::{Cursor, Start};
+use crate::error::SubscribeError;
 use crate::shared::Shared;
 use crate::subscription::Subscription;
 use std::sync::Arc;
@@ -13,9 +15,13 @@ pub struct TokenSubscriptions {
 }
 
 impl TokenSubscriptions {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        shared.with(|locked, now_ms| locked.session.add_token_listener(now_ms));
-        Self { shared }
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        saved: Vec<(String, Cursor)>,
+        start_if_none: Start,
+    ) -> Result<Self, SubscribeError> {
+        shared.with(|locked, now_ms| locked.session.add_token_listener(saved, start_if_none, now_ms))?;
+        Ok(Self { shared })
     }
 
     /// Waits for the next subscription. Returns `None` when the client is closed. Cancel-safe.

@@ -154,7 +154,15 @@ impl Runner {
                 );
                 self.is_fetching = false;
             }
-            ["listen"] => session.add_token_listener(*now_ms),
+            ["listen"] => {
+                let saved = line
+                    .field("topic")
+                    .zip(line.field("after"))
+                    .map(|(topic, after)| (topic.to_owned(), after.parse().unwrap()));
+                session
+                    .add_token_listener(saved.into_iter().collect(), start(line).unwrap(), *now_ms)
+                    .unwrap();
+            }
             ["unlisten"] => session.remove_token_listener(*now_ms),
             ["take", "none"] => assert_eq!(session.take_token_subscription(), None),
             ["take", name] => {
@@ -206,12 +214,7 @@ impl Runner {
 
     fn subscribe(&mut self, name: &str, line: &Line) {
         let session = &mut self.network.session;
-        let start = match line.field("from").unwrap_or("new") {
-            "new" => Some(Start::New),
-            "last" => Some(Start::Last),
-            "first" => Some(Start::First),
-            cursor => cursor.parse().ok().map(Start::After),
-        };
+        let start = start(line);
         let id = if line.flag_or("system", false) {
             session.subscribe_system().ok()
         } else if let Some(group) = line.field("group") {
@@ -274,4 +277,14 @@ fn token_source(line: &Line) -> Option<TokenSource> {
 fn parse_range(text: &str) -> (u64, u64) {
     let (first, last) = text.split_once("..").unwrap_or((text, text));
     (first.parse().unwrap(), last.parse().unwrap())
+}
+
+/// The start in the field `from`, unless that is invalid.
+fn start(line: &Line) -> Option<Start> {
+    match line.field("from").unwrap_or("new") {
+        "new" => Some(Start::New),
+        "last" => Some(Start::Last),
+        "first" => Some(Start::First),
+        cursor => cursor.parse().ok().map(Start::After),
+    }
 }

@@ -1,7 +1,9 @@
 //! Tokens through the client API, with paused time. The conformance scripts cover the decisions of the session.
 
 use crate::support::{ClientFrame, ServerEnd, accept, client, config};
-use multibeam_client::{Config, ConnectionError, Session, State, TokenSource};
+use multibeam_client::{
+    Config, ConnectionError, Position, Session, Start, State, SubscribeError, TokenSource,
+};
 use multibeam_wire::{Authorized, CloseCode, Payload, Topics};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -92,7 +94,7 @@ async fn too_long_fixed_token_closes_the_client() {
 #[tokio::test(start_paused = true)]
 async fn handle_receives_subscriptions_until_the_client_is_closed() {
     let (client, mut accepted) = client(with_token(TokenSource::fixed("one")));
-    let mut handle = client.token_subscriptions();
+    let mut handle = client.token_subscriptions([], Start::New).unwrap();
     let reader = tokio::spawn(async move {
         let mut subscriptions = Vec::new();
         while let Some(subscription) = handle.next().await {
@@ -110,9 +112,16 @@ async fn handle_receives_subscriptions_until_the_client_is_closed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn saved_cursor_of_the_other_kind_is_refused() {
+    let (client, _accepted) = client(with_token(TokenSource::fixed("one")));
+    let saved = [("news.>".to_owned(), Position::new(1, 7).into())];
+    assert!(matches!(client.token_subscriptions(saved, Start::New), Err(SubscribeError::CursorMismatch)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn subscriptions_that_were_never_taken_are_removed() {
     let (client, mut accepted) = client(with_token(TokenSource::fixed("one")));
-    let handle = client.token_subscriptions();
+    let handle = client.token_subscriptions([], Start::New).unwrap();
     let mut server = accept(&mut accepted).await;
     send(&mut server, authorized(60_000, &["room.1"])).await;
     let Some(ClientFrame::Subscribe { id: first, .. }) = server.next().await else { panic!("SUBSCRIBE") };

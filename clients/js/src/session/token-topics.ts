@@ -5,6 +5,9 @@ import { type Context, OutputKind } from "./context.js";
 import type { Stream } from "./stream.js";
 import type { Subscriptions } from "./subscriptions.js";
 
+/** Where the subscription to a topic of the token begins: `new`, `last`, `first`, or a cursor. Nothing means `new`. */
+export type TokenFrom = string | ((topic: string) => string | null | undefined);
+
 export class TokenTopics {
   readonly #context: Context;
   readonly #subscriptions: Subscriptions;
@@ -16,6 +19,8 @@ export class TokenTopics {
   readonly #untaken = new Set<Stream>();
   /** Without a listener no subscription is made: its unread messages would fill the receive window. */
   #listeners = 0;
+  /** That of the latest listener. */
+  #from: TokenFrom | undefined;
 
   constructor(context: Context, subscriptions: Subscriptions) {
     this.#context = context;
@@ -34,7 +39,8 @@ export class TokenTopics {
     for (const topic of listed) if (this.#listeners > 0 && !this.#followed.has(topic)) this.#follow(topic);
   }
 
-  addListener(): void {
+  addListener(from?: TokenFrom): void {
+    this.#from = from;
     this.#listeners++;
     this.handleAuthorized(this.#listed);
   }
@@ -55,13 +61,31 @@ export class TokenTopics {
 
   #follow(topic: string): void {
     try {
-      const stream = this.#subscriptions.add(topic, "new");
+      const stream = this.#subscribe(topic);
       this.#followed.set(topic, stream);
       this.#untaken.add(stream);
       this.#context.outputs.push({ kind: OutputKind.SUBSCRIPTION });
     } catch (error) {
       // The topic is invalid, or the client has too many subscriptions.
       if (!(error instanceof SubscribeError)) throw error;
+    }
+  }
+
+  /** If the application has no valid start for a topic, it gets a subscription that fails with the reason. */
+  #subscribe(topic: string): Stream {
+    try {
+      return this.#subscriptions.add(
+        topic,
+        (typeof this.#from === "function" ? this.#from(topic) : this.#from) ?? undefined,
+      );
+    } catch (error) {
+      const stream = this.#subscriptions.add(topic, "new");
+      stream.error =
+        error instanceof SubscribeError
+          ? error
+          : new SubscribeError("invalid", `the function "from" failed for "${topic}": ${error}`);
+      this.#subscriptions.stop(stream, false);
+      return stream;
     }
   }
 }

@@ -148,7 +148,9 @@ export class Runner {
           this.#nowMs,
         );
       case "listen":
-        return session.tokenTopics.addListener();
+        return session.tokenTopics.addListener((topic) =>
+          topic === line.field("topic") ? line.field("after") : line.field("from"),
+        );
       case "unlisten":
         return session.tokenTopics.removeListener();
       case "take":

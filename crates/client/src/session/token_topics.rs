@@ -3,9 +3,10 @@
 use super::outputs::Notice;
 use super::selector::Selector;
 use super::subscriptions::Subscriptions;
-use crate::cursor::Start;
+use crate::cursor::{Cursor, Start};
+use crate::error::SubscribeError;
 use multibeam_wire::SubscriptionId;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 #[derive(Debug)]
 struct Followed {
@@ -23,6 +24,9 @@ pub(super) struct TokenTopics {
     followed: Vec<Followed>,
     /// Without a listener no subscription is made: its unread messages would fill the receive window.
     listeners: usize,
+    /// Where the subscriptions to these topics begin, and where all others do.
+    saved: BTreeMap<String, Start>,
+    start_if_none: Start,
 }
 
 impl TokenTopics {
@@ -34,6 +38,25 @@ impl TokenTopics {
     ) {
         self.listed = listed;
         self.update(subscriptions, notices);
+    }
+
+    pub(super) fn set_starts(
+        &mut self,
+        saved: Vec<(String, Cursor)>,
+        start_if_none: Start,
+    ) -> Result<(), SubscribeError> {
+        let saved: BTreeMap<String, Start> =
+            saved.into_iter().map(|(topic, cursor)| (topic, cursor.into())).collect();
+        for (topic, start) in &saved {
+            if !Selector::parse(topic)?.accepts(start) {
+                return Err(SubscribeError::CursorMismatch);
+            }
+        }
+        if matches!(start_if_none, Start::After(_)) {
+            return Err(SubscribeError::CursorMismatch);
+        }
+        (self.saved, self.start_if_none) = (saved, start_if_none);
+        Ok(())
     }
 
     pub(super) fn add_listener(&mut self, subscriptions: &mut Subscriptions, notices: &mut VecDeque<Notice>) {
@@ -74,8 +97,9 @@ impl TokenTopics {
             if self.followed.iter().any(|it| it.topic == *topic) {
                 continue;
             }
+            let start = self.saved.get(topic).unwrap_or(&self.start_if_none).clone();
             // Fails if the topic is invalid, the client is closed, or it has too many subscriptions.
-            if let Ok(id) = Selector::parse(topic).and_then(|it| subscriptions.add(it, Start::New)) {
+            if let Ok(id) = Selector::parse(topic).and_then(|it| subscriptions.add(it, start)) {
                 self.followed.push(Followed { topic: topic.clone(), id, is_taken: false });
                 notices.push_back(Notice::TokenTopics);
             }

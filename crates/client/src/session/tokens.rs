@@ -1,7 +1,8 @@
 //! Methods of a session for tokens: calls of the application's function, and the topics of the token.
 
 use super::{Link, Session};
-use crate::error::ConnectionError;
+use crate::cursor::{Cursor, Start};
+use crate::error::{ConnectionError, SubscribeError};
 use crate::status::State;
 use multibeam_wire::SubscriptionId;
 
@@ -37,10 +38,20 @@ impl Session {
 
     /// Subscribes to the topics of the token from now on, until the last listener is removed.
     /// [`Notice::TokenTopics`](super::Notice::TokenTopics) announces each subscription.
-    pub fn add_token_listener(&mut self, now_ms: u64) {
+    ///
+    /// # Errors
+    /// As [`crate::Client::token_subscriptions`].
+    pub fn add_token_listener(
+        &mut self,
+        saved: Vec<(String, Cursor)>,
+        start_if_none: Start,
+        now_ms: u64,
+    ) -> Result<(), SubscribeError> {
+        self.state.token_topics.set_starts(saved, start_if_none)?;
         self.state.token_topics.add_listener(&mut self.state.subscriptions, &mut self.state.notices);
         self.forward_acks(now_ms);
         self.wake = true;
+        Ok(())
     }
 
     /// Reverts [`Self::add_token_listener`]. Subscriptions that were taken continue.
