@@ -65,7 +65,7 @@ fn cursor_text_is_parsed_strictly() {
     }
     assert_eq!("0/4=1:7,0/4=1:8".parse::<Cursor>(), Err(CursorError::DuplicatePartition(PartitionId(4))));
     assert_eq!(Cursor::of_filter([]), Err(CursorError::Empty));
-    let many = (0..257).map(|number| (PartitionId(number), Position::new(1, 1)));
+    let many = (0..16_385).map(|number| (PartitionId(number), Position::new(1, 1)));
     assert_eq!(Cursor::of_filter(many), Err(CursorError::TooManyPartitions));
 }
 

@@ -6,7 +6,7 @@ use multibeam_proto::{Class, ClassSet, Overflow, Pattern, Retention, ShardConfig
 use multibeam_random::Random;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::limits::PARTS_MAX;
-use multibeam_wire::{Cursor, Cursors, ErrorCode, GapReason, Keys, Payload, Position, Publish, Start};
+use multibeam_wire::{Cursor, Cursors, ErrorCode, GapReason, Payload, Position, Publish, Start};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -288,17 +288,18 @@ fn evictions_that_a_replay_has_passed_are_no_gap() {
 fn subscribers_at_the_same_position_share_their_pages() {
     let mut world = World::new(vec![class("price.*", 1, Overflow::Conflate, 1)], 4096);
     let mut subscribers: Vec<Subscriber> = (0..50).map(|_| world.read("price.*", Start::New)).collect();
-    // These are stored in one turn, and exceed the log of the filter.
-    let keys: Vec<String> = (0..320).map(|number| number.to_string()).collect();
-    let frame = |(number, keys): (u64, &[String])| {
-        let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-        world.publisher.raw.encode(&Payload::Publish(Publish {
-            keys: Keys::new(&keys),
-            ..Publish::new(1 + 64 * number, "price.*", &[0; 8])
-        }))
+    let set_windows = |subscribers: &mut [Subscriber], node: &mut Node, window| {
+        for Subscriber { peer, .. } in subscribers {
+            peer.raw.window = window;
+            let bytes = peer.raw.encode(&Payload::WindowUpdate);
+            peer.push(node, &bytes);
+        }
+        node.run();
     };
-    let bytes: Vec<u8> = (0..).zip(keys.chunks(64)).flat_map(frame).collect();
-    world.publisher.send_raw(&mut world.node, &bytes);
+    set_windows(&mut subscribers, &mut world.node, 0);
+    // That is more than the log of the filter holds.
+    world.publish(prices(320));
+    set_windows(&mut subscribers, &mut world.node, 4096);
     subscribers.iter_mut().for_each(|subscriber| subscriber.read(&mut world.node));
     assert!(subscribers.iter().all(|subscriber| subscriber.messages.len() == 320));
     assert_eq!(world.node.stat(Stat::Pages), 1);
