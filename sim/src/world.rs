@@ -275,7 +275,7 @@ impl World {
     fn set_last_position(&self, publish: PublishId, receipts: &[(u32, Position)]) {
         let mut last = self.last.borrow_mut();
         let Some(topic) = last.iter().position(|last| last.publish == Some(publish)) else { return };
-        last[topic].place = receipts.first().and_then(|receipt| self.plan.place(topic, *receipt));
+        last[topic].place = receipts.first().copied();
     }
 
     /// Whether a subscription has reached the last message of each of its topics. P3 checks what it missed on
