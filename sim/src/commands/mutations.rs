@@ -72,7 +72,7 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::ClassIdKept, 13),
     (Mutation::EvictedOnAppend, 1),
     (Mutation::TailNotDeduplicated, 5),
-    (Mutation::CursorRewound, 14),
+    (Mutation::CursorRewound, 160),
     (Mutation::GenerationWithoutGap, 5),
     (Mutation::RetryRefusedAsDefinite, 1),
     (Mutation::AttemptForgotten, 2),
