@@ -53,8 +53,7 @@ class Client:
         for subscription, (topic, cursor) in enumerate(zip(self.topics, self.cursors)):
             start = varints(0)  # with the next message; on a later connection, after the last one handled
             if cursor and ("*" in topic or ">" in topic):
-                parts = [varints(partition, *position) for partition, position in sorted(cursor.items())]
-                start = varints(4, len(parts)) + b"".join(parts)
+                start = varints(4, len(cursor)) + b"".join(varints(part, *cursor[part], 0) for part in sorted(cursor))
             elif cursor:
                 start = varints(2, *list(cursor.values())[0])
             self.send(SUBSCRIBE, varints(subscription) + string(topic) + start)
@@ -120,9 +119,10 @@ class Client:
                 if not flags & 2:  # else the node can't reach the partition, and sends SUBSCRIBED again
                     self.cursors[subscription].setdefault(partition, position)
         elif kind == DATA:
-            channel, flags, generation, offset, distance = read_varints(payload, 5)
+            channel, flags, generation, offset, distance, _time = read_varints(payload, 6)
             topic, cursor, partition = self.channels[channel]
             topic = read_string(payload) if flags & 2 else topic
+            _sender, _headers = [flags & flag and payload.read(*read_varints(payload, 1)) for flag in (4, 8)]
             if [generation, offset - distance] > cursor[partition]:
                 print(topic, "earlier messages were", "conflated" if flags & 1 else "lost without notice")
             cursor[partition] = [generation, offset]

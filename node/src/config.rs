@@ -54,6 +54,7 @@ pub const SHARDS: RangeInclusive<usize> = 1..=256;
 pub const TRUSTED_PROXIES_MAX: usize = 64;
 /// Where the memory of the machine is unknown.
 const MESSAGES_BYTES_DEFAULT: usize = 1 << 30;
+const VALUES_BYTES_DEFAULT: usize = 128 << 20;
 /// Least memory for messages of a shard: the last message of 16 topics, whatever its length. With less,
 /// topics would evict each other's only message.
 pub const MESSAGES_BYTES_PER_SHARD_MIN: usize = 16 * 64 * 1024;
@@ -75,6 +76,8 @@ pub struct NodeConfig {
     pub ring_commands: usize,
     /// Memory for stored messages of the node. [`NodeConfig::load`] divides it among the shards.
     pub messages_bytes_max: usize,
+    /// Memory for last values of the node, which is divided in the same way.
+    pub values_bytes_max: usize,
     /// Settings of sessions and topics.
     pub shard: ShardConfig,
     /// Limits of the event loops.
@@ -175,6 +178,7 @@ impl NodeConfig {
         }
         config.check()?;
         config.shard.messages_bytes_max = config.messages_bytes_max / config.shards;
+        config.shard.values_bytes_max = config.values_bytes_max / config.shards;
         Ok(config)
     }
 
@@ -215,6 +219,7 @@ impl NodeConfig {
             data_dir,
             ring_commands: 256,
             messages_bytes_max: MESSAGES_BYTES_DEFAULT,
+            values_bytes_max: VALUES_BYTES_DEFAULT,
             shard: ShardConfig::default(),
             limits: LoopLimits::default(),
             http_connections_max: 4096,
@@ -321,6 +326,14 @@ mod tests {
         for part in ["messages_bytes_max = 3145727", "3 shards", "at least 3145728"] {
             assert!(error.contains(part), "{part:?} is not in {error:?}");
         }
+    }
+
+    #[test]
+    fn value_memory_is_divided_among_shards() {
+        let mut overrides = Overrides::default();
+        overrides.set("--shards", "shards", "4").unwrap();
+        overrides.set("--set", "limits.values_bytes_max", "8388608").unwrap();
+        assert_eq!(NodeConfig::load(None, overrides, with(&[])).unwrap().shard.values_bytes_max, 2 << 20);
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod connections;
 mod console;
 mod exposition;
 mod flame;
+mod groups;
 mod notice;
 mod origin;
 mod page;
@@ -38,7 +39,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{delete, get, post};
 use axum::serve::Listener;
 use multibeam_proto::{Class, PROBE_MAX, Probed, Query, QueryResult};
 use multibeam_token::Manage;
@@ -76,6 +77,7 @@ const INDEX: &str = "Multibeam node
 /cluster/restore    POST such a backup: load it, like 'multibeam cluster restore'
 /classes            GET: topic classes of the cluster, as JSON; POST such a list to replace them on all
                     nodes, like 'multibeam classes apply'
+/groups             DELETE ?group=…&topic=…: delete the progress of a consumer group, like 'multibeam groups delete'
 /publish            POST {\"topic\": \"sys.news\", \"text\": \"...\"}: notify all clients, like 'multibeam notice'
 ";
 
@@ -185,6 +187,7 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route("/cluster/backup", post(recovery::backup))
         .route("/cluster/restore", post(recovery::restore))
         .route("/classes", post(change::apply_classes))
+        .route("/groups", delete(groups::delete))
         .route("/publish", post(notice::publish))
         .route("/reload", post(reload::reload))
         .route_layer(middleware::from_fn(origin::check_command))

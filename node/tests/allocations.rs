@@ -73,6 +73,7 @@ fn config(case: &Case) -> ShardConfig {
         retain: case.retain,
         on_connect: false,
         clients_publish: true,
+        hide_sender: false,
         replicas: 1,
         min_in_sync: 1,
     };

@@ -49,8 +49,8 @@ impl Frame {
         Some(numbers)
     }
 
-    /// Body of a DATA frame to a client. Before it are channel, flags, position, distance and, with flag 2,
-    /// the topic.
+    /// Body of a DATA frame to a client. Before it are channel, flags, position, distance and time, and
+    /// then topic (flag 2), sender (flag 4) and headers (flag 8), each with its length.
     #[must_use]
     pub fn body(&self) -> Option<&[u8]> {
         let mut rest = self.payload.as_slice();
@@ -60,12 +60,12 @@ impl Frame {
             Some(value as usize)
         };
         let (_channel, flags) = (number(&mut rest)?, number(&mut rest)?);
-        for _generation_offset_distance in 0..3 {
+        for _generation_offset_distance_time in 0..4 {
             number(&mut rest)?;
         }
-        if flags & 2 != 0 {
-            let topic_bytes = number(&mut rest)?;
-            rest = rest.get(topic_bytes..)?;
+        for _field in 0..(flags & (2 | 4 | 8)).count_ones() {
+            let bytes = number(&mut rest)?;
+            rest = rest.get(bytes..)?;
         }
         Some(rest)
     }
@@ -197,12 +197,12 @@ mod tests {
     fn fixed_and_compact_headers_decode_from_any_chunks() {
         let bytes = hex(
             "4D42 01 05 00000000 00000000 0040 0009  02 0A 904E 01 4D 8002 01   27 01 07  01 05 00 0129 0129 \
-             00 0A  05 00 012A 01 736D6F6B65   22 01 00   01 00   63 02 AC 02 00",
+             00 10  05 00 012A 01 80A0F1C2B134 736D6F6B65   22 01 00   01 00   63 02 AC 02 00",
         );
         let all = [
             (kind::WELCOME, 0, 0, 64, 9),
             (7, 0, 1, 64, 7),
-            (kind::DATA, 1, 1, 64, 10),
+            (kind::DATA, 1, 1, 64, 16),
             (2, 1, 2, 64, 0),
             (1, 1, 2, 64, 0),
             (3, 1, 4, 300, 0),
@@ -221,10 +221,12 @@ mod tests {
 
     #[test]
     fn body_of_data_frame_decodes() {
-        let plain = Frame { payload: hex("05 00 012A 01 736D6F6B65"), ..Frame::default() };
+        let plain = Frame { payload: hex("05 00 012A 01 E807 736D6F6B65"), ..Frame::default() };
         assert_eq!(plain.body(), Some(b"smoke".as_slice()));
-        let filtered = Frame { payload: hex("05 02 012A 01 01 61 66697265"), ..Frame::default() };
+        let filtered = Frame { payload: hex("05 02 012A 01 E807 01 61 66697265"), ..Frame::default() };
         assert_eq!(filtered.body(), Some(b"fire".as_slice()));
+        let payload = hex("05 1E 012A 01 E807 01 61 03 616E6E 04 016B 0176 66697265");
+        assert_eq!(Frame { payload, ..Frame::default() }.body(), Some(b"fire".as_slice()));
     }
 
     #[test]

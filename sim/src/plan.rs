@@ -44,6 +44,8 @@ pub struct Plan {
     /// The nodes. Every third seed has only one.
     pub cluster: ClusterPlan,
     pub scenario: Option<Scenario>,
+    /// Whether last values, history and a group are checked beside the workload.
+    pub has_ledger: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -184,12 +184,12 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
             }
         });
     }
-    if let Some(scenario) = world.plan.scenario {
+    if world.plan.scenario.is_some() || world.plan.has_ledger {
         let shared = Rc::clone(world);
         sim.host(scenarios::HOST, move || {
             let world = Rc::clone(&shared);
             async move {
-                scenarios::run_host(world, scenario).await;
+                scenarios::run_host(world).await;
                 Ok(())
             }
         });

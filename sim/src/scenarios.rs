@@ -2,8 +2,11 @@
 //!
 //! One of 39 seeds has one. Its cluster has no hostile clients and few faults, so that the oracle can demand more: no repeated
 //! message, or no second refusal. With `is_rough` a node is killed meanwhile.
+//!
+//! The story of the `ledger` is different: it runs in ordinary plans, with all their faults.
 
 mod groups;
+mod ledger;
 mod presence;
 mod readiness;
 mod reload;
@@ -152,12 +155,22 @@ impl Scenario {
     }
 }
 
-/// Runs the story. The plan's recovery waits for it.
-pub(crate) async fn run_host(world: Rc<World>, scenario: Scenario) {
-    tokio::time::sleep(Duration::from_millis(BEGIN_MS)).await;
+/// Runs the story of the plan's scenario, or else the ledger. The plan's recovery waits for it.
+pub(crate) async fn run_host(world: Rc<World>) {
+    *world.story_awaits.borrow_mut() = Some("the story is not over".to_owned());
     let random = RefCell::new(Random::new(world.plan.seed, "story"));
     let permits = Arc::new(Semaphore::new(CONNECTS_MAX));
-    let stage = Rc::new(Stage { world: Rc::clone(&world), is_rough: scenario.is_rough, random, permits });
+    let stage = Rc::new(Stage {
+        world: Rc::clone(&world),
+        is_rough: world.plan.scenario.is_none_or(|scenario| scenario.is_rough),
+        random,
+        permits,
+    });
+    let Some(scenario) = world.plan.scenario else {
+        ledger::run(stage).await;
+        return std::future::pending().await;
+    };
+    tokio::time::sleep(Duration::from_millis(BEGIN_MS)).await;
     let (oracle, result) = match scenario.story {
         Story::Storm => ("storm", storm::run(stage).await),
         Story::Groups => ("groups", groups::run(stage).await),
@@ -169,7 +182,7 @@ pub(crate) async fn run_host(world: Rc<World>, scenario: Scenario) {
     if let Err(detail) = result {
         world.fail(oracle, detail);
     }
-    world.is_story_over.set(true);
+    world.story_awaits.take();
     std::future::pending().await
 }
 

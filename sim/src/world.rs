@@ -113,8 +113,8 @@ pub struct World {
     pub hits: RefCell<BTreeMap<&'static str, u64>>,
     /// The admin server answered correctly after the last fault.
     pub admin_answered: Cell<bool>,
-    /// That of the plan's scenario.
-    pub is_story_over: Cell<bool>,
+    /// What the story of the plan still waits for.
+    pub story_awaits: RefCell<Option<String>>,
     pub(crate) service_check: ServiceCheck,
     pub hostile_deliveries: Cell<u64>,
     pub deliveries: Cell<u64>,
@@ -173,7 +173,7 @@ impl World {
             disturbed: Cell::new(0),
             hits: RefCell::default(),
             admin_answered: Cell::new(false),
-            is_story_over: Cell::new(false),
+            story_awaits: RefCell::default(),
             service_check: ServiceCheck::default(),
             hostile_deliveries: Cell::new(0),
             deliveries: Cell::new(0),

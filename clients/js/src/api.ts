@@ -4,6 +4,7 @@ export type {
   Body,
   Client,
   ClientOptions,
+  HistoryOptions,
   PublishOptions,
   StatusEvent,
   SubscribeOptions,

@@ -8,8 +8,8 @@
 
 import type { Config, Settings } from "./config.js";
 import { Driver, type Notice, nowMs } from "./driver.js";
-import { ConnectionError, PublishError } from "./errors.js";
-import type { Stats, Status } from "./events.js";
+import { ConnectionError, PublishError, SubscribeError } from "./errors.js";
+import type { HistoryPage, HistoryRange, Stats, Status } from "./events.js";
 import { Session } from "./session.js";
 import { OutputKind } from "./session/context.js";
 import type { Stream } from "./session/stream.js";
@@ -26,6 +26,13 @@ export interface ClientOptions extends Partial<Settings> {
 }
 
 export interface PublishOptions {
+  /**
+   * Up to 32 headers of 4,096 bytes together, which count towards the size of the body. A name has 1 to 64 printable
+   * ASCII characters, is case-sensitive, and does not begin with `$`.
+   */
+  headers?: Record<string, string> | Iterable<readonly [name: string, value: string]>;
+  /** Also keeps the message as the last value of its topic. With an empty body, it deletes that value. */
+  lastValue?: boolean;
   /** Time to live, counted from the call. Afterwards the message is neither sent nor delivered. */
   ttlMs?: number;
   /** Replaces the option `publishDeadlineMs` of the client. */
@@ -36,20 +43,28 @@ export interface PublishOptions {
 
 export interface TokenSubscriptionOptions extends ReadOptions {
   /**
-   * Where each subscription begins: `new` (default), `last` or `first`. To resume after a page was closed, pass a function that
-   * returns the saved cursor of a topic. It is called whenever a subscription is made.
+   * Where each subscription begins: `new` (default), `last`, `first`, `values` or a time. To resume after a page was
+   * closed, pass a function that returns the saved cursor of a topic. It is called whenever a subscription is made.
    */
-  from?: "new" | "last" | "first" | ((topic: string) => string | null | undefined);
+  from?: "new" | "last" | "first" | "values" | Date | ((topic: string) => string | Date | null | undefined);
 }
 
 export interface SubscribeOptions extends ReadOptions {
-  /** The next message (default), the last stored one, the oldest retained one, or those after a cursor. */
-  from?: "new" | "last" | "first" | (string & {});
+  /**
+   * The next message (default), the last stored one, the oldest retained one, the last value of each topic, the first
+   * message at or after a time, or the first after a cursor. All later messages follow.
+   */
+  from?: "new" | "last" | "first" | "values" | Date | (string & {});
   /**
    * Joins this consumer group, whose members divide the partitions among themselves. The cluster keeps its progress,
    * so there is no `from` and no cursor.
    */
   group?: string;
+}
+
+export interface HistoryOptions extends HistoryRange {
+  /** Rejects the call with the reason of the signal. The call has no time limit of its own. */
+  signal?: AbortSignal;
 }
 
 /** A string is sent as UTF-8. Bytes are copied. */
@@ -128,6 +143,28 @@ export class Client extends EventTarget {
     );
   }
 
+  /**
+   * Reads one page of the retained messages of a topic or filter; by default the newest 100. Rejects with a
+   * `SubscribeError` if the node refuses the request or can't reach a partition.
+   */
+  async history(topic: string, options: HistoryOptions = {}): Promise<HistoryPage> {
+    const { signal } = options;
+    const history = this.#session.history(topic, options);
+    const subscription = new Subscription(this.#owner, history.stream, { signal });
+    try {
+      for (;;) {
+        signal?.throwIfAborted();
+        const page = history.poll();
+        if (page) return page;
+        if (this.#session.isClosed) throw new SubscribeError("closed", "client is closed");
+        this.#driver.wake();
+        await this.#owner.readable(history.stream);
+      }
+    } finally {
+      subscription.close();
+    }
+  }
+
   /** Subscribes to the notices of the cluster (topics `sys.>`), from now on. Throws a `SubscribeError`. */
   subscribeSystem(options: ReadOptions = {}): Subscription {
     return new Subscription(this.#owner, this.#session.subscribeSystem(), options);
@@ -195,7 +232,7 @@ export class Client extends EventTarget {
     body: Body,
     options: PublishOptions,
   ): Promise<Receipt[]> {
-    const { ttlMs, deadlineMs, signal } = options;
+    const { headers = {}, lastValue, ttlMs, deadlineMs, signal } = options;
     // `new Uint8Array` would turn a number into zeros, and an object into an empty message.
     if (typeof body !== "string" && !ArrayBuffer.isView(body)) {
       throw new PublishError(
@@ -204,7 +241,10 @@ export class Client extends EventTarget {
       );
     }
     const bytes = typeof body === "string" ? utf8(body) : copyOf(body);
-    const id = this.#session.publish({ topic, keys, body: bytes, ttlMs, deadlineMs }, nowMs());
+    const entries = Symbol.iterator in headers ? headers : Object.entries(headers);
+    const pairs = Array.from(entries, ([name, value]) => [name, value] as const);
+    const request = { topic, keys, headers: pairs, lastValue, body: bytes, ttlMs, deadlineMs };
+    const id = this.#session.publish(request, nowMs());
     const abort = () => {
       this.#session.abortPublish(id, signal?.reason);
       this.#driver.wake();

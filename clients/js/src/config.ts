@@ -39,7 +39,7 @@ export interface Settings {
   publishDeadlineMs: number;
   /** Publishes that have not ended, sent or not. Default 4,096. */
   publishQueueMessagesMax: number;
-  /** Their bodies, topics and keys. Default 4 MiB; at least the size of the longest message. */
+  /** Their bodies, headers, topics and keys. Default 4 MiB; at least the size of the longest message. */
   publishQueueBytesMax: number;
 }
 

@@ -55,8 +55,10 @@ export class PublishError extends MultibeamError<
   }
 }
 
-/** Why a subscription could not be created, or has ended. */
-export class SubscribeError extends MultibeamError<"invalid" | "limit" | "refused" | "backlog" | "closed"> {
+/** Why a subscription could not be created or has ended, or why a page of history could not be read. */
+export class SubscribeError extends MultibeamError<
+  "invalid" | "limit" | "refused" | "backlog" | "unreachable" | "closed"
+> {
   override readonly name = "SubscribeError";
 }
 
@@ -98,6 +100,7 @@ const RETRYABLE: number[] = [
   ErrorCode.OFFLINE,
   ErrorCode.GROUPS_MAX,
   ErrorCode.GROUPS_UNAVAILABLE,
+  ErrorCode.VALUES_FULL,
 ];
 
 /** The arguments of an error for a request that the node has refused. */

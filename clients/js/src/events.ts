@@ -1,4 +1,4 @@
-// Events of a subscription, and the status of a client.
+// Events of a subscription, pages of history, and the status of a client.
 
 import type { ConnectionError } from "./errors.js";
 import type { Gap } from "./wire/node-frames.js";
@@ -7,16 +7,26 @@ import type { Position } from "./wire/position.js";
 /** Events of the same partition, and so of the same topic, arrive in the order of their positions. */
 export type SubscriptionEvent = Message | GapEvent | SubscribedEvent | UnreachableEvent;
 
-export interface Message {
+export interface StoredMessage {
   type: "message";
   topic: string;
   partition: number;
   position: Position;
+  /** When the cluster accepted the message. It never decreases within a generation of a partition. */
+  time: Date;
+  /** The verified subject of the publisher's token. Unset without a token, or if the class hides senders. */
+  sender: string | undefined;
+  headers: Record<string, string>;
+  /** The message has set the last value of its topic, or has deleted it if the body is empty. */
+  lastValue: boolean;
   body: Uint8Array;
-  /** How often the application got this message, this time included. Above 1 only after `nack`. */
-  attempt: number;
   /** The body, decoded as UTF-8. */
   text(): string;
+}
+
+export interface Message extends StoredMessage {
+  /** How often the application got this message, this time included. Above 1 only after `nack`. */
+  attempt: number;
   /** With `manualAcks`: the message is processed. Messages can be acknowledged in any order. */
   ack(): void;
   /** With `manualAcks`: the subscription delivers the message again, before any newer one. */
@@ -48,7 +58,7 @@ export interface SubscribedEvent {
     from: Position;
     /** Messages up to here are replayed, later ones are live. */
     head: Position;
-    /** Number of messages to replay. Some may be reported as a gap instead. It is 0 for a filter. */
+    /** Number of messages to replay. Some may be reported as a gap instead. It is 0 for a filter, for values and from a time. */
     replayCount: number;
     /** Whether a gap follows, because the cluster no longer has all messages after the cursor. A filter may get one without this notice. */
     gap: boolean;
@@ -59,6 +69,29 @@ export interface SubscribedEvent {
 export interface UnreachableEvent {
   type: "unreachable";
   partitions: number[];
+}
+
+/** The page to read. Without `before`, `after`, `since` or `oldest`, which exclude each other, it is the newest. */
+export interface HistoryRange {
+  /** The most messages in the page, from 1 to 1,000. Default 100. A page also ends once its bodies exceed 1 MiB. */
+  limit?: number;
+  /** Backwards: the newest messages up to this cursor. */
+  before?: string;
+  /** Forwards: the messages after this cursor. */
+  after?: string;
+  /** Forwards: the messages from this time on. */
+  since?: Date;
+  /** Forwards: the oldest retained messages. */
+  oldest?: boolean;
+}
+
+export interface HistoryPage {
+  /** Oldest first, in both directions. */
+  events: (StoredMessage | GapEvent)[];
+  /** Gives the next page: as `before` if this one was read backwards, otherwise as `after`. */
+  cursor: string;
+  /** Whether the next page may have messages. */
+  more: boolean;
 }
 
 export interface Status {

@@ -5,11 +5,12 @@
 
 import type { Config } from "./config.js";
 import { ConnectionError, PublishError, SubscribeError } from "./errors.js";
-import type { Stats, Status } from "./events.js";
+import type { HistoryRange, Stats, Status } from "./events.js";
 import { Backoff } from "./session/backoff.js";
 import { Connection, type Ending } from "./session/connection.js";
 import { Context, type Output, OutputKind } from "./session/context.js";
 import { Credentials } from "./session/credentials.js";
+import { History } from "./session/history.js";
 import { Publishes, type PublishRequest } from "./session/publishes.js";
 import { Redirect, type RedirectRequest } from "./session/redirect.js";
 import { RetryAfter } from "./session/retry-after.js";
@@ -85,9 +86,15 @@ export class Session {
   }
 
   /** The application reads the events from the inbox of the result. Throws a {@link SubscribeError}. */
-  subscribe(topic: string, from: string | undefined, group?: string): Stream {
+  subscribe(topic: string, from: string | Date | undefined, group?: string): Stream {
     if (this.isClosed) throw new SubscribeError("closed", CLOSED);
     return this.subscriptions.add(topic, from, group);
+  }
+
+  /** The application polls the result, and then unsubscribes from its stream. Throws a {@link SubscribeError}. */
+  history(topic: string, range: HistoryRange): History {
+    if (this.isClosed) throw new SubscribeError("closed", CLOSED);
+    return new History(this.subscriptions, topic, range);
   }
 
   subscribeSystem(): Stream {

@@ -21,8 +21,6 @@ export interface Owner {
   readable(stream: Stream): Promise<void>;
 }
 
-const decoder = new TextDecoder();
-
 /**
  * The events of a topic or filter, over all reconnects. Leaving the `for await` loop closes the subscription.
  * The loop throws a `SubscribeError` if the node refuses the subscription.
@@ -122,7 +120,6 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
     const { driver } = this.#owner;
     return {
       ...event,
-      text: () => decoder.decode(event.body),
       ack: () => {
         this.#inbox.ack(entry);
         driver.wake();

@@ -3,59 +3,15 @@
 import assert from "node:assert/strict";
 import { getEventListeners, once } from "node:events";
 import { type AddressInfo, createServer } from "node:net";
-import { test, type TestContext } from "node:test";
+import { test } from "node:test";
 import { gzipSync } from "node:zlib";
-import { type ClientOptions, connect } from "multibeam";
+import { connect } from "multibeam";
 import { Line } from "./support/line.js";
 import { read } from "./support/files.js";
-import { NodeEnd } from "./support/node-end.js";
 import { OPTIONS } from "./support/processes.js";
+import { scripted, settled } from "./support/scripted.js";
 
-const BUNDLE_GZIPPED_BYTES_MAX = 16_000;
-
-/** A client whose WebSockets are in the hands of the test. */
-function scripted(t: TestContext, urls: string | string[] = "ws://node:1", options?: ClientOptions) {
-  const sockets: Socket[] = [];
-  class Socket {
-    readonly node = new NodeEnd();
-    readonly frames: Line[] = [];
-    readonly sizes: number[] = [];
-    onopen!: () => void;
-    onmessage!: (event: { data: ArrayBufferLike | string }) => void;
-    onclose!: (event: { code: number }) => void;
-
-    constructor(readonly url: string) {
-      sockets.push(this);
-    }
-
-    send(bytes: Uint8Array) {
-      this.sizes.push(bytes.length);
-      this.frames.push(...this.node.decode(bytes));
-    }
-
-    close() {
-      setImmediate(() => this.onclose({ code: 1000 }));
-    }
-
-    async answer(frame: string) {
-      if (this.frames.length === 0) this.onopen();
-      await settled();
-      this.onmessage({ data: this.node.encode(Line.parse(frame)).buffer });
-      await settled();
-    }
-  }
-  const client = connect(urls, { WebSocket: Socket, backoffMsMin: 1, backoffMsMax: 1, ...options });
-  t.after(() => client.close());
-  const socket = async (index: number) => {
-    while (!sockets[index]) await settled();
-    return sockets[index];
-  };
-  return { client, socket };
-}
-
-function settled(): Promise<void> {
-  return new Promise((resolve) => setImmediate(resolve));
-}
+const BUNDLE_GZIPPED_BYTES_MAX = 18_000;
 
 test("bundle for browsers is small and imports nothing", (t) => {
   const bundle = read("clients/js/dist/multibeam.min.js");
@@ -93,6 +49,18 @@ test("bundle renames no property of the public interface or of the runtime", () 
   );
   assert.deepEqual(
     [...members, ...builtIn].filter((name) => renamed.has(name)),
+    [],
+  );
+});
+
+test("bundle renames no property that the code tests with `in`", () => {
+  const renamed = new Set(read("clients/js/internal-properties.txt").replace(/#.*/g, "").match(/\w+/g));
+  const tested = [...read("clients/js/dist/multibeam.min.js").matchAll(/"(\w+)"in\b/g)].map(
+    ([, name]) => name!,
+  );
+  assert.ok(tested.length > 0);
+  assert.deepEqual(
+    tested.filter((name) => renamed.has(name)),
     [],
   );
 });

@@ -54,7 +54,10 @@ class Direction {
       assert.deepEqual(decodePayload(header.type, payload), parseNodeFrame(line));
     } else {
       const frame = decodeClientFrame(header.type, payload);
-      assert.deepEqual(describe(header, frame), line);
+      // The descriptions name this flag only if it is set.
+      const { words, fields } = describe(header, frame);
+      const named = fields.filter((field) => field.join("=") !== "last_value=no");
+      assert.deepEqual(new Line(words, named), line);
       again = encodePayload(frame);
     }
     this.#encoder.isCompact = bytes[0] !== 0x4d;
@@ -155,6 +158,11 @@ test("numbers and limits match the tables of the protocol document", () => {
   const limitsByRow = {
     "payload of a frame": limits.PAYLOAD_BYTES_MAX,
     "body of a message": limits.BODY_BYTES_MAX,
+    "headers of a message": limits.HEADERS_BYTES_MAX,
+    "headers of a publish (count)": limits.HEADERS_MAX,
+    "name of a header": limits.HEADER_NAME_BYTES_MAX,
+    sender: limits.SENDER_BYTES_MAX,
+    "recent messages of a partition (count)": limits.RECENT_MAX,
     "topic name, filter or template": limits.TOPIC_BYTES_MAX,
     key: limits.KEY_BYTES_MAX,
     "keys in a publish (count)": limits.KEYS_MAX,

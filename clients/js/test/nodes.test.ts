@@ -12,6 +12,7 @@ import {
   type ClientOptions,
   connect,
   ErrorCode,
+  type HistoryRange,
   type Message,
   type Subscription,
 } from "multibeam";
@@ -171,6 +172,48 @@ test("single node", OPTIONS, async (t) => {
     assert.equal(inbox.ackedCursor, String(receipts[1]?.position));
   });
 
+  await t.test("headers, last values and history pass through the node", async (t) => {
+    const client = open(t, node.clients);
+    const topics = Array.from({ length: 20 }, (_, n) => `state.${n}`);
+    const headers = { unit: "°C" };
+    for (const body of ["old", "new"]) {
+      await Promise.all(topics.map((topic) => client.publish(topic, body, { headers, lastValue: true })));
+    }
+    await client.publish("state.0", "", { lastValue: true });
+
+    const states = await subscribed(client, "state.*", { from: "values" });
+    const values = [];
+    while (values.length < 19) values.push(await nextMessage(states));
+    assert.deepEqual(values.map(({ topic }) => topic).sort(), topics.slice(1).sort());
+    for (const value of values) {
+      assert.deepEqual(
+        [value.text(), value.headers, value.lastValue, value.sender],
+        ["new", headers, true, undefined],
+      );
+      assert.ok(Math.abs(Date.now() - +value.time) < OPTIONS.timeout, `${value.time}`);
+    }
+    await client.publish("state.0", "live");
+    const live = await nextMessage(states);
+    assert.deepEqual([live.text(), live.lastValue], ["live", false]);
+    states.close();
+
+    const readAll = async (range: HistoryRange, direction: "before" | "after") => {
+      const pages = [await client.history("state.*", { ...range, limit: 7 })];
+      for (let page; (page = pages.at(-1)!).more;) {
+        pages.push(await client.history("state.*", { [direction]: page.cursor, limit: 7 }));
+      }
+      if (direction === "before") pages.reverse();
+      return pages.flatMap(({ events }) =>
+        events.map((it) => (it.type === "message" ? `${it.topic} ${it.text()}` : "gap")),
+      );
+    };
+    const all = await readAll({}, "before");
+    assert.deepEqual([all.length, new Set(all).size], [42, 42]);
+    assert.deepEqual(await readAll({ oldest: true }, "after"), all);
+    assert.ok((await readAll({ since: live.time }, "after")).includes("state.0 live"));
+    assert.deepEqual(await readAll({ since: new Date(+live.time + 60_000) }, "after"), []);
+  });
+
   await t.test("refusals have the code of the node", async (t) => {
     const client = open(t, node.clients);
     const reserved = { name: "PublishError", number: ErrorCode.TOPIC_RESERVED, outcome: "not_stored" };
@@ -252,7 +295,8 @@ test("node with keys", OPTIONS, async (t) => {
       const client = open(t, node.clients, { token: signer.token(all) });
       const chat = await subscribed(client, "chat.1");
       await client.publish("chat.1", alg);
-      assert.equal((await nextMessage(chat)).text(), alg);
+      const { text, sender } = await nextMessage(chat);
+      assert.deepEqual([text(), sender], [alg, "42"]);
       const forged = open(t, node.clients, { token: new Issuer(alg, kid).token(all) });
       await assert.rejects(forged.waitConnected(), { code: "bye", number: 601 });
     });

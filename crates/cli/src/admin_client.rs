@@ -55,6 +55,8 @@ pub enum Question {
     Query(&'static str, Vec<(&'static str, String)>),
     /// POST this JSON to this path.
     Change(&'static str, Value),
+    /// DELETE this path with these parameters.
+    Delete(&'static str, Vec<(&'static str, String)>),
 }
 
 /// The response of a node.
@@ -206,14 +208,16 @@ fn strange(node: SocketAddr, error: &dyn std::fmt::Display) -> String {
     format!("{node} is not the admin server of a node ({error}); use --admin IP:PORT")
 }
 
+fn with_query(path: &str, pairs: &[(&str, String)]) -> String {
+    format!("{path}?{}", form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish())
+}
+
 impl Question {
     fn request(&self, node: SocketAddr) -> Request<Body> {
         let (method, path, body) = match self {
             Self::Look(path) => (Method::GET, path.to_string(), Body::empty()),
-            Self::Query(path, pairs) => {
-                let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
-                (Method::GET, format!("{path}?{query}"), Body::empty())
-            }
+            Self::Query(path, pairs) => (Method::GET, with_query(path, pairs), Body::empty()),
+            Self::Delete(path, pairs) => (Method::DELETE, with_query(path, pairs), Body::empty()),
             Self::Change(path, body) => (Method::POST, path.to_string(), Body::from(body.to_string())),
         };
         let mut request = Request::new(body);

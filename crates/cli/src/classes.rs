@@ -73,6 +73,7 @@ fn class_table(classes: &ClassSet) -> String {
         "age",
         "on connect",
         "clients publish",
+        "sender",
         "replicas",
         "in sync",
         "from",
@@ -88,6 +89,7 @@ fn class_table(classes: &ClassSet) -> String {
             class.retain.age.map_or("any".to_owned(), age),
             if class.on_connect { "yes" } else { "no" }.to_owned(),
             if class.clients_publish { "yes" } else { "no" }.to_owned(),
+            if class.hide_sender { "hidden" } else { "shown" }.to_owned(),
             class.replicas.to_string(),
             class.min_in_sync.to_string(),
             if built_in().contains(class) { "built-in" } else { "the file" }.to_owned(),
@@ -107,6 +109,7 @@ struct ClassLine<'a> {
     retain_seconds: Option<u64>,
     on_connect: bool,
     clients_publish: bool,
+    hide_sender: bool,
     replicas: u8,
     min_in_sync: u8,
 }
@@ -122,6 +125,7 @@ impl<'a> From<&'a Class> for ClassLine<'a> {
             retain_seconds: class.retain.age.map(|age| age.as_secs()),
             on_connect: class.on_connect,
             clients_publish: class.clients_publish,
+            hide_sender: class.hide_sender,
             replicas: class.replicas,
             min_in_sync: class.min_in_sync,
         }

@@ -1,4 +1,4 @@
-//! Shared by `sub` and `history`: several subscriptions as one stream, and output of lines.
+//! Parts of the client commands: several subscriptions as one stream, output of lines, and reports of lost connections.
 
 use super::Failure;
 use multibeam_client::{

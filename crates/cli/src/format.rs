@@ -3,28 +3,51 @@
 use multibeam_client::{GapReason, Message, Offset, Part, PartitionId, Position};
 use multibeam_wire::GapReason as Reported;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::time::{SystemTime, UNIX_EPOCH};
+use time::OffsetDateTime;
 
 /// A message as it is printed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Printed<'a> {
-    pub(super) topic: &'a str,
-    pub(super) partition: PartitionId,
-    pub(super) position: Position,
-    pub(super) prev: Offset,
-    pub(super) skipped: bool,
-    pub(super) body: &'a [u8],
+    topic: &'a str,
+    partition: PartitionId,
+    position: Position,
+    prev: Offset,
+    skipped: bool,
+    time: SystemTime,
+    sender: Option<&'a str>,
+    headers: BTreeMap<&'a str, &'a str>,
+    is_last_value: bool,
+    body: &'a [u8],
 }
 
 impl<'a> From<&'a Message> for Printed<'a> {
     fn from(message: &'a Message) -> Self {
-        let Message { topic, partition, position, prev, skipped, body, .. } = message;
+        let Message {
+            topic,
+            partition,
+            position,
+            prev,
+            skipped,
+            time,
+            sender,
+            headers,
+            is_last_value,
+            body,
+            ..
+        } = message;
         Self {
             topic: topic.as_str(),
             partition: *partition,
             position: *position,
             prev: *prev,
             skipped: *skipped,
+            time: *time,
+            sender: sender.as_deref(),
+            headers: headers.iter().collect(),
+            is_last_value: *is_last_value,
             body,
         }
     }
@@ -46,6 +69,10 @@ impl Printed<'_> {
             offset: position.offset.0,
             prev: self.prev.0,
             skipped: self.skipped,
+            time: rfc_3339(self.time),
+            sender: self.sender,
+            headers: &self.headers,
+            last_value: self.is_last_value,
             body: text,
             body_hex: text.is_none().then(|| hex(body)),
         })
@@ -62,6 +89,13 @@ struct MessageLine<'a> {
     prev: u64,
     #[serde(skip_serializing_if = "is_false")]
     skipped: bool,
+    time: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sender: Option<&'a str>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    headers: &'a BTreeMap<&'a str, &'a str>,
+    #[serde(skip_serializing_if = "is_false")]
+    last_value: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     body: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -192,17 +226,16 @@ pub(super) fn subscribed(json: bool, name: &str, parts: &[Part]) -> String {
     format!("subscribed to {name}{start}{replay}{gone}")
 }
 
-pub(super) fn count_partitions(count: usize) -> String {
-    if count == 1 { "a partition".to_owned() } else { format!("{count} partitions") }
-}
-
 /// Formats the unreachable partitions of a subscription as one line, without a newline.
 pub(super) fn unreachable(json: bool, name: &str, partitions: &[PartitionId]) -> String {
     if json {
         let partitions = partitions.iter().map(PartitionId::to_string).collect();
         return one_line(&UnreachableLine { unreachable: UnreachableFields { topic: name, partitions } });
     }
-    let what = count_partitions(partitions.len());
+    let what = match partitions.len() {
+        1 => "a partition".to_owned(),
+        count => format!("{count} partitions"),
+    };
     format!("can't reach any node with {what} of {name}; delivery continues when one is back")
 }
 
@@ -246,6 +279,15 @@ fn one_line(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
+/// Formats a time in UTC with milliseconds. Times after the year 9999 are printed as its end.
+fn rfc_3339(time: SystemTime) -> String {
+    let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let time =
+        OffsetDateTime::UNIX_EPOCH.saturating_add(since_epoch.try_into().unwrap_or(time::Duration::MAX));
+    let (hour, minute, second, millisecond) = time.to_hms_milli();
+    format!("{}T{hour:02}:{minute:02}:{second:02}.{millisecond:03}Z", time.date())
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
         let _ = write!(text, "{byte:02x}");
@@ -263,10 +305,23 @@ fn printable(body: &[u8]) -> String {
 mod tests {
     use super::*;
     use serde_json::{Value, json};
+    use std::time::Duration;
 
     fn printed(body: &[u8]) -> Printed<'_> {
         let (partition, position) = (PartitionId(3 << 16 | 9), Position::new(2, 7));
-        Printed { topic: "a.b", partition, position, prev: Offset(3), skipped: false, body }
+        let time = UNIX_EPOCH + Duration::from_millis(1_798_102_805_040);
+        Printed {
+            topic: "a.b",
+            partition,
+            position,
+            prev: Offset(3),
+            skipped: false,
+            time,
+            sender: None,
+            headers: BTreeMap::new(),
+            is_last_value: false,
+            body,
+        }
     }
 
     #[test]
@@ -281,6 +336,7 @@ mod tests {
             assert!(!line.contains('\n'), "{line}");
             let mut expected =
                 json!({ "topic": "a.b", "partition": "3/9", "generation": 2, "offset": 7, "prev": 3 });
+            expected["time"] = "2026-12-24T09:00:05.040Z".into();
             expected[key] = value.into();
             assert_eq!(serde_json::from_str::<Value>(&line).unwrap(), expected);
         }

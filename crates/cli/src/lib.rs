@@ -13,6 +13,7 @@ mod doctor;
 mod flame;
 mod follow;
 mod format;
+mod groups;
 mod history;
 pub mod load;
 pub mod local_cluster;
@@ -76,6 +77,8 @@ enum Command {
     Token(token::TokenArgs),
     /// Print topic classes, or the class and partition of a topic.
     Classes(classes::ClassesArgs),
+    /// Delete consumer groups.
+    Groups(groups::GroupsArgs),
     /// Bootstrap and inspect a cluster, remove nodes.
     Cluster(cluster::ClusterArgs),
     /// Run a cluster of several nodes on this machine.
@@ -154,6 +157,7 @@ pub fn run() -> ExitCode {
         Some(Command::Notice(args)) => notice::notice(&args),
         Some(Command::Token(args)) => token::token(args),
         Some(Command::Classes(args)) => classes::classes(&args),
+        Some(Command::Groups(args)) => groups::groups(&args),
         Some(Command::Cluster(args)) => cluster::cluster(&args),
         Some(Command::Dev(args)) => dev::dev(&args),
         Some(Command::Bench(args)) => bench::bench(&args),

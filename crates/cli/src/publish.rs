@@ -8,8 +8,8 @@ use super::stop::{Stop, Stopper};
 use super::{ClientArgs, Failure, config, connected, follow, run_client, values};
 use clap::{ArgGroup, Args};
 use multibeam_client::{Client, Publish, PublishError, Published, Publishing, State};
-use multibeam_wire::fill_template;
 use multibeam_wire::limits::{KEY_BYTES_MAX, KEYS_MAX};
+use multibeam_wire::{Headers, fill_template};
 use report::{Report, Style};
 use source::{Line, Source};
 use std::collections::VecDeque;
@@ -31,6 +31,7 @@ const EXAMPLES: &str = "Examples:
   multibeam pub alarm.fire 'third floor'
   multibeam pub alarm.test x --count 100000 --rate 5000
   multibeam pub 'user.*.msg' 'party at eight' --keys 42,43 --ttl 2h
+  multibeam pub price.oil 71.5 --last-value --header currency:USD
   tail -f web1.log | multibeam pub log.web1 -
   multibeam pub chat.7.text --file old.txt --json --quiet
 
@@ -66,6 +67,12 @@ pub(super) struct PublishArgs {
     /// Time to live of the message, such as 500ms, 30s or 2h.
     #[arg(long, value_name = "TIME", value_parser = values::span)]
     ttl: Option<Duration>,
+    /// Add a header to the message; can be repeated.
+    #[arg(long = "header", value_name = "NAME:VALUE", value_parser = values::header)]
+    headers: Vec<(String, String)>,
+    /// Also keep the message as the last value of its topic; an empty message deletes that value.
+    #[arg(long)]
+    last_value: bool,
     /// Print totals only.
     #[arg(long, short)]
     quiet: bool,
@@ -73,7 +80,7 @@ pub(super) struct PublishArgs {
     client: ClientArgs,
 }
 
-/// Topics of the messages.
+/// Topics and properties of the messages.
 #[derive(Debug)]
 struct Target {
     /// A topic, or a template.
@@ -81,12 +88,14 @@ struct Target {
     /// Replace the template's `*`; empty for a topic.
     keys: Vec<String>,
     ttl: Option<Duration>,
+    headers: Vec<(String, String)>,
+    is_last_value: bool,
 }
 
 impl Target {
-    /// Validates topic and keys together.
+    /// Validates topic, keys and headers.
     fn new(args: &PublishArgs) -> Result<Self, Failure> {
-        let PublishArgs { topic, keys, ttl, .. } = args;
+        let PublishArgs { topic, keys, ttl, headers, last_value, .. } = args;
         if keys.is_empty() {
             let advice = if topic.contains('*') { "; use --keys to fill in a '*'" } else { "" };
             values::topic(topic)
@@ -106,15 +115,30 @@ impl Target {
             fill_template(topic, key, &mut filled)
                 .map_err(|error| Failure::Usage(format!("topic {topic:?} with the key {key:?}: {error}")))?;
         }
-        Ok(Self { topic: topic.clone(), keys: keys.clone(), ttl: *ttl })
+        Headers::encode(headers.iter().map(|(name, value)| (name.as_str(), value.as_str())), &mut Vec::new())
+            .check()
+            .map_err(|error| Failure::Usage(format!("--header: {error}")))?;
+        Ok(Self {
+            topic: topic.clone(),
+            keys: keys.clone(),
+            ttl: *ttl,
+            headers: headers.clone(),
+            is_last_value: *last_value,
+        })
     }
 
     fn publish(&self, body: Vec<u8>) -> Publish {
-        let publish = if self.keys.is_empty() {
+        let mut publish = if self.keys.is_empty() {
             Publish::to(self.topic.as_str(), body)
         } else {
             Publish::to_each(self.topic.as_str(), self.keys.iter().map(String::as_str), body)
         };
+        for (name, value) in &self.headers {
+            publish = publish.header(name, value);
+        }
+        if self.is_last_value {
+            publish = publish.last_value();
+        }
         match self.ttl {
             Some(ttl) => publish.ttl(ttl),
             None => publish,

@@ -6,16 +6,18 @@ use super::stop::{Stop, Stopper};
 use super::{ClientArgs, Failure, client, connected, run_client, values};
 use clap::Args;
 use multibeam_client::{Client, Event, FileCursorStore, Start, SubscribeError, check_group_name};
-use multibeam_wire::TopicFilter;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::time::SystemTime;
 
 const EXAMPLES: &str = "Examples:
   multibeam sub alarm.fire
   multibeam sub 'alarm.>' 'chat.7.*' --json
   multibeam sub alarm.fire --from first --count 10
   multibeam sub alarm.fire --from 1:42
+  multibeam sub 'price.*' --from values
+  multibeam sub alarm.fire --since 10m
   multibeam sub 'alarm.*' --cursor-file alarms.cursor
   multibeam sub 'device.*.telem' --group archive
 
@@ -31,16 +33,19 @@ pub(super) struct SubscribeArgs {
     /// Exit after this many messages.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Where to start: with the next message, the last one, the oldest retained one, or after a position
-    /// (GENERATION:OFFSET; for a filter CLASS/PARTITION=GENERATION:OFFSET,…).
-    #[arg(long, value_name = "new|last|first|CURSOR", default_value = "new", value_parser = start)]
+    /// Where to start: with the next message, the last one, the oldest retained one, the last value of each topic,
+    /// or after a position (GENERATION:OFFSET; for a filter CLASS/PARTITION=GENERATION:OFFSET,…).
+    #[arg(long, value_name = "new|last|first|values|CURSOR", default_value = "new", value_parser = start)]
     from: Start,
-    /// Resume from the cursor in this file, and keep the file up to date; --from applies only if the file does not exist.
+    /// Start with the messages from this time on, such as 2026-12-24T18:00:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_name = "TIME", value_parser = values::time, conflicts_with = "from")]
+    since: Option<SystemTime>,
+    /// Resume from the cursor in this file, and keep the file up to date; --from and --since apply only if the file does not exist.
     #[arg(long, value_name = "FILE", value_parser = cursor_file)]
     cursor_file: Option<CursorFile>,
     /// Join this consumer group: its members divide the partitions among themselves, and the cluster stores their
     /// progress.
-    #[arg(long, value_name = "NAME", value_parser = group, conflicts_with_all = ["from", "cursor_file"])]
+    #[arg(long, value_name = "NAME", value_parser = group, conflicts_with_all = ["from", "since", "cursor_file"])]
     group: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
@@ -51,8 +56,9 @@ fn start(text: &str) -> Result<Start, String> {
         "new" => Ok(Start::New),
         "last" => Ok(Start::Last),
         "first" => Ok(Start::First),
+        "values" => Ok(Start::Values),
         _ => text.parse().map(Start::After).map_err(|_| {
-            "expected new, last, first, or a cursor such as 3:17 or 0/0=3:17,0/1=3:9".to_owned()
+            "expected new, last, first, values, or a cursor such as 3:17 or 0/0=3:17,0/1=3:9".to_owned()
         }),
     }
 }
@@ -93,20 +99,16 @@ fn check(args: &SubscribeArgs) -> Result<(), Failure> {
     }
     let Start::After(cursor) = &args.from else { return Ok(()) };
     match &args.topics[..] {
-        [topic] if TopicFilter::has_wildcard(topic) && cursor.position().is_some() => usage(
-            "--from: the cursor of a filter has a position for each partition, such as 0/0=3:17,0/1=3:9",
-        ),
-        [topic] if !TopicFilter::has_wildcard(topic) && cursor.position().is_none() => {
-            usage("--from: the cursor of a topic is one position, such as 3:17")
+        [topic] => {
+            values::check_cursor(topic, cursor).map_err(|why| Failure::Usage(format!("--from: {why}")))
         }
-        [_] => Ok(()),
         _ => usage("--from with a cursor needs exactly one topic or filter"),
     }
 }
 
 async fn follow(args: &SubscribeArgs, client: &Client, topic: &str) -> Result<Followed, Failure> {
     let failed = |error: &dyn Display| Failure::Failed(format!("can't subscribe to {topic}: {error}"));
-    let start = args.from.clone();
+    let start = args.since.map_or_else(|| args.from.clone(), Start::Since);
     let stream = match (&args.group, &args.cursor_file) {
         // With manual acks, so that the group gets a message again if it could not be printed.
         (Some(group), _) => Stream::Plain(
@@ -234,7 +236,9 @@ mod tests {
 
     #[test]
     fn start_is_a_word_or_a_cursor() {
-        for (text, expected) in [("new", Start::New), ("last", Start::Last), ("first", Start::First)] {
+        for (text, expected) in
+            [("new", Start::New), ("last", Start::Last), ("first", Start::First), ("values", Start::Values)]
+        {
             assert_eq!(start(text), Ok(expected));
         }
         assert_eq!(start("3:17"), Ok(Position::new(3, 17).into()));

@@ -1,9 +1,11 @@
 //! Parsers of command line values.
 
-use multibeam_client::{TcpConnector, TlsConnector};
+use multibeam_client::{Cursor, TcpConnector, TlsConnector};
 use multibeam_wire::{TopicFilter, TopicName};
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// Longest time: the limit of a time to live.
 const SPAN_MAX: Duration = Duration::from_millis(u32::MAX as u64);
@@ -17,6 +19,23 @@ pub(super) fn topic(text: &str) -> Result<String, String> {
 /// Parses a filter. A topic name is a valid filter too.
 pub(super) fn filter(text: &str) -> Result<String, String> {
     TopicFilter::check(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
+}
+
+/// Checks that a cursor has the form that this topic or filter needs.
+pub(super) fn check_cursor(topic: &str, cursor: &Cursor) -> Result<(), &'static str> {
+    match (TopicFilter::has_wildcard(topic), cursor.position()) {
+        (true, Some(_)) => {
+            Err("the cursor of a filter has a position for each partition, such as 0/0=3:17,0/1=3:9")
+        }
+        (false, None) => Err("the cursor of a topic is one position, such as 3:17"),
+        (true, None) | (false, Some(_)) => Ok(()),
+    }
+}
+
+/// Splits `NAME:VALUE` at the first colon.
+pub(super) fn header(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once(':').ok_or("expected NAME:VALUE, such as trace:4bf92f")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 pub(super) fn server(text: &str) -> Result<String, String> {
@@ -47,6 +66,15 @@ pub(super) fn span(text: &str) -> Result<Duration, String> {
     let span = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     span.filter(|span| (Duration::from_millis(1)..=SPAN_MAX).contains(span))
         .ok_or_else(|| "expected a time from 1ms to 49d, such as 0.5, 200ms, 30s, 5m or 2h".to_owned())
+}
+
+/// A time in the form of RFC 3339, or a [`span`], which means that long ago.
+pub(super) fn time(text: &str) -> Result<SystemTime, String> {
+    #[expect(clippy::disallowed_methods, reason = "messages have times of the wall clock")]
+    let ago = span(text).map(|span| SystemTime::now() - span);
+    ago.or_else(|_| OffsetDateTime::parse(text, &Rfc3339).map(SystemTime::from)).map_err(|_| {
+        "expected a time such as 2026-12-24T18:00:00Z, or how long ago (up to 49d), such as 10m".to_owned()
+    })
 }
 
 /// Parses a number of messages per second.
@@ -87,6 +115,17 @@ mod tests {
         }
         for bad in ["", "0", "-1", "nan", "inf", "1e3", "s", "3 s", "3w", "50d", "0.1ms", "1.2.3"] {
             assert!(span(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn time_is_rfc_3339_or_a_span_before_now() {
+        let expected = SystemTime::UNIX_EPOCH + Duration::from_millis(1_798_135_200_250);
+        assert_eq!(time("2026-12-24T18:00:00.25Z"), Ok(expected));
+        assert_eq!(time("2026-12-24T19:00:00.250+01:00"), Ok(expected));
+        assert!(time("2h").unwrap() < time("1h").unwrap());
+        for bad in ["", "yesterday", "2026-12-24", "2026-12-24T18:00:00", "50d"] {
+            assert!(time(bad).is_err(), "{bad}");
         }
     }
 

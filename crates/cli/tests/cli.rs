@@ -26,6 +26,12 @@ fn wrong_arguments() {
         ("pub a.b x --rate 0", &["--rate", "above 0"]),
         ("pub a.b x --ttl soon", &["--ttl", "30s"]),
         ("pub a.b x --ttl 50d", &["--ttl", "49d"]),
+        ("pub a.b x --header a", &["--header", "NAME:VALUE"]),
+        ("pub a.b x --header $a:1", &["--header", "reserved"]),
+        ("pub a.b x --header a:1 --header a:2", &["--header", "same name"]),
+        ("sub a --since yesterday", &["--since", "10m"]),
+        ("sub a --since 10m --from first", &["--since", "--from"]),
+        ("sub a --since 10m --group g", &["--since", "--group"]),
         ("sub", &["TOPIC|FILTER"]),
         ("sub a.b*", &["a.b*", "whole segment"]),
         ("sub a.>.b", &["a.>.b", "the last segment"]),
@@ -43,6 +49,9 @@ fn wrong_arguments() {
         ("history", &["<TOPIC|FILTER>"]),
         ("history a..b", &["a..b", "empty segment"]),
         ("history a --last 0", &["--last"]),
+        ("history a --before 3:17", &["--last"]),
+        ("history a.* --last 1 --before 3:17", &["--before", "each partition"]),
+        ("history a --last 1 --since 10m", &["--last", "--since"]),
     ] {
         fails(&line.split(' ').collect::<Vec<_>>(), 2, parts);
     }
@@ -176,9 +185,13 @@ fn sub_prints_a_json_line_per_message() {
     publish(&node, &["alarm.fire", "hello", "--count", "3"]);
     let received = sub.end().good();
     let expected = |offset: u64| json!({ "topic": "alarm.fire", "partition": "0/0", "generation": generation, "offset": offset, "prev": offset - 1, "body": "hello" });
-    assert_eq!(received.json(), [expected(1), expected(2), expected(3)]);
+    let mut found = received.json();
+    for message in &mut found {
+        message.as_object_mut().unwrap().remove("time").unwrap();
+    }
+    assert_eq!(found, [expected(1), expected(2), expected(3)]);
     let first = received.stdout.lines().next().unwrap();
-    let keys = ["topic", "partition", "generation", "offset", "prev", "body"];
+    let keys = ["topic", "partition", "generation", "offset", "prev", "time", "body"];
     assert!(keys.map(|key| first.find(key).unwrap()).is_sorted(), "{first}");
 }
 

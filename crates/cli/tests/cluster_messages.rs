@@ -1,9 +1,9 @@
 //! Messages in a cluster: every node serves them, killing a node loses none, and a restarted node gets them all back.
 
-use crate::command_line::{PROGRAM, multibeam, output, publish, wait_until};
+use crate::command_line::{PROGRAM, client, multibeam, output, publish, wait_until};
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
-use crate::processes::{agree, begin, cluster, config, ready, start, status, three};
+use crate::processes::{agree, begin, cluster, config, restart, start, status, three};
 use crate::sdk::User;
 use std::process::Command;
 use std::time::Duration;
@@ -64,11 +64,7 @@ fn all_nodes_are_restarted_and_lose_nothing() {
     let expected = history(&nodes[0]);
     assert_eq!(expected.lines().count(), 800);
     for at in 0..nodes.len() {
-        let (ended, data_dir) = nodes.remove(at).stop();
-        assert!(ended.success(), "{ended}");
-        let config = config(voters[at], &voters, "");
-        nodes.insert(at, NodeProcess::start_in(Command::new(PROGRAM), &config, data_dir));
-        wait_until("it is ready", || ready(&nodes[at]).0 == 200);
+        restart(&mut nodes, at, &voters, "");
     }
     assert!(history(&nodes[0]) == expected, "messages were lost");
 }
@@ -119,6 +115,27 @@ fn time_to_live_and_notices_hold_at_every_node() {
             assert_eq!(gap["gap"]["reason"], "expired", "{topic}");
         }
         wait_until("the notice is there", || history("sys.news").bodies() == ["maintenance"]);
+    }
+}
+
+#[test]
+fn restarted_node_does_not_deliver_messages_whose_time_to_live_is_over() {
+    const TTL: Duration = Duration::from_secs(8);
+    let voters = free_addresses(3);
+    let mut nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, "")).collect();
+    begin(&nodes);
+    let keys = (0..TOPICS).map(|topic| topic.to_string()).collect::<Vec<_>>().join(",");
+    let ttl = TTL.as_secs().to_string();
+    publish(&nodes[0], &["many.*", "short", "--keys", &keys, "--ttl", &ttl]);
+    let expiry = std::thread::spawn(|| std::thread::sleep(TTL + Duration::from_millis(200)));
+    publish(&nodes[0], &["many.*", "long", "--keys", &keys, "--ttl", "1h"]);
+    // The node copies the messages while they are alive, and must not count their time to live from then.
+    std::thread::sleep(TTL / 4);
+    restart(&mut nodes, 2, &voters, "");
+    expiry.join().unwrap();
+    for node in nodes.iter().rev() {
+        let retained = output(client("history", node.clients(), &["many.*", "--json"])).good();
+        assert_eq!(retained.bodies(), ["long"; TOPICS]);
     }
 }
 

@@ -189,6 +189,7 @@ fn readme_commands_parse_and_cover_all_subcommands() {
         "connections",
         "dev",
         "flame",
+        "groups",
         "history",
         "notice",
         "presence",
@@ -217,7 +218,7 @@ fn first_word(subcommand: &str) -> String {
 fn operations_commands_parse_and_cover_admin_commands() {
     let operations = read("docs/OPERATIONS.md");
     let code: String = operations.split("```").skip(1).step_by(2).collect();
-    assert_eq!(parsed(&code), ["classes", "cluster", "notice"].map(str::to_owned).into());
+    assert_eq!(parsed(&code), ["classes", "cluster", "groups", "notice"].map(str::to_owned).into());
     for subcommand in [
         "classes apply",
         "cluster init-ca",
@@ -229,6 +230,7 @@ fn operations_commands_parse_and_cover_admin_commands() {
         "cluster recover",
         "cluster backup",
         "cluster restore",
+        "groups delete",
         "notice",
     ] {
         assert!(code.contains(&format!("multibeam {subcommand}")), "{subcommand}");
@@ -272,6 +274,7 @@ fn help_examples_parse() {
         "cluster recover",
         "cluster backup",
         "cluster restore",
+        "groups delete",
         "dev",
         "bench",
     ] {
@@ -305,6 +308,9 @@ fn readme_outputs_match_the_commands() {
         assert!(readme.contains(&text), "the README should have {text}");
     };
     shown(&run(&["pub", "alarm.fire", "hello", "--json", "--quiet"]));
-    shown(run(&["sub", "alarm.fire", "--from", "first", "--count", "1", "--json"]).lines().last().unwrap());
+    let printed = run(&["sub", "alarm.fire", "--from", "first", "--count", "1", "--json"]);
+    let line = printed.lines().last().unwrap();
+    let message: serde_json::Value = serde_json::from_str(line).unwrap();
+    shown(&line.replace(message["time"].as_str().unwrap(), "2026-12-24T18:00:00.250Z"));
     shown(&run(&["history", "alarm.fire"]));
 }

@@ -1,11 +1,12 @@
-//! A consumer group of five members over three nodes, while members and a node are killed.
+//! Consumer groups on real nodes: members and a node are killed, and a group is deleted.
 
-use crate::command_line::{multibeam, wait_until};
+use crate::command_line::{PROGRAM, client, fails, multibeam, output, publish, wait_until};
+use crate::node_process::NodeProcess;
 use crate::processes::{status, three};
 use multibeam_client::{Client, Config, TcpConnector};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -107,4 +108,46 @@ fn each_message_is_handled_although_members_and_a_leader_are_killed() {
     assert!(stored.len() as u64 > MESSAGES * 9 / 10 && printed.iter().all(|numbers| !numbers.is_empty()));
     // How much is repeated depends on the speed of the machine; without stored progress it would be most.
     assert!(repeated < stored.len() / 10);
+}
+
+#[test]
+fn deleted_group_begins_again_with_the_oldest_messages() {
+    let node = NodeProcess::start(Command::new(PROGRAM), CLASS);
+    publish(&node, &["device.7.telem", "<1>"]);
+    let printed = Printed::default();
+    let running = member(&node.clients().to_string(), &printed);
+    wait_until("the progress is stored", || {
+        printed.lock().unwrap()[0] == [1] && node.metric("multibeam_values", "") > 0
+    });
+    drop(running);
+    wait_until("the member has left", || node.metric("multibeam_groups", "") == 0);
+
+    let admin = node.admin().to_string();
+    let delete = |name| ["groups", "delete", name, "device.*.telem", "--admin", &admin, "--json"];
+    fails(&delete("not.a.name"), 1, &["group"]);
+    output(multibeam(&delete("other"))).good();
+    assert!(node.metric("multibeam_values", "") > 0);
+    assert_eq!(output(multibeam(&delete("archive"))).good().json()[0]["partitions"], 64);
+    wait_until("the progress is deleted", || node.metric("multibeam_values", "") == 0);
+
+    let args = ["device.*.telem", "--group", "archive", "--count", "1", "--json"];
+    assert_eq!(output(client("sub", node.clients(), &args)).good().bodies(), ["<1>"]);
+}
+
+#[test]
+fn group_gets_a_gap_for_messages_that_were_lost_with_its_progress() {
+    let mut node = NodeProcess::start(Command::new(PROGRAM), CLASS);
+    let has_gap = |node: &NodeProcess| {
+        publish(node, &["device.7.telem", "<1>"]);
+        let args = ["device.7.telem", "--group", "archive", "--count", "1", "--json"];
+        output(client("sub", node.clients(), &args))
+            .good()
+            .json()
+            .iter()
+            .any(|line| line.get("gap").is_some())
+    };
+    assert!(!has_gap(&node));
+    publish(&node, &["device.7.telem", "<2>"]);
+    node = NodeProcess::start_in(Command::new(PROGRAM), CLASS, node.kill());
+    assert!(has_gap(&node));
 }

@@ -3,7 +3,9 @@
 use crate::command_line::{Ended, PROGRAM, client, node, output, output_of, publish};
 use crate::node_process::NodeProcess;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::process::Command;
+use std::time::Duration;
 
 fn history(node: &NodeProcess, args: &[&str]) -> Ended {
     output(client("history", node.clients(), args)).good()
@@ -23,7 +25,9 @@ fn history_prints_retained_messages_and_exits() {
         json!({ "topic": "a.b", "generation": generation, "offset": 3, "prev": 2, "body": "three" });
     let mut found = last.json();
     assert_eq!(found.len(), 1, "{last:?}");
-    found[0].as_object_mut().unwrap().remove("partition").unwrap();
+    for key in ["partition", "time"] {
+        found[0].as_object_mut().unwrap().remove(key).unwrap();
+    }
     assert_eq!(found[0], expected);
 }
 
@@ -94,4 +98,70 @@ fn retention_of_a_class_applies() {
          price.oil {generation}:4 x\nprice.oil {generation}:5 x\n"
     );
     assert_eq!(ended.stdout, expected);
+}
+
+/// The cursor that the command prints for the next older page.
+fn older(ended: &Ended) -> Option<&str> {
+    ended.stderr.split_once("--before ").map(|(_, cursor)| cursor.trim())
+}
+
+#[test]
+fn history_pages_backwards_over_several_partitions() {
+    let node = node();
+    let bodies: Vec<String> = (0..12).map(|number| number.to_string()).collect();
+    for (number, body) in bodies.iter().enumerate() {
+        publish(&node, &[&format!("room.{}", number % 7), body]);
+        // Partitions are merged by time, in milliseconds.
+        std::thread::sleep(Duration::from_millis(3));
+    }
+    let newest = history(&node, &["room.*", "--last", "5", "--json"]);
+    assert_eq!(newest.bodies(), bodies[7..]);
+    let partitions: BTreeSet<_> =
+        newest.messages().iter().map(|line| line["partition"].to_string()).collect();
+    assert!(partitions.len() > 1, "{newest:?}");
+    let before =
+        |page: &Ended| history(&node, &["room.*", "--last", "5", "--before", older(page).unwrap(), "--json"]);
+    let middle = before(&newest);
+    assert_eq!(middle.bodies(), bodies[2..7]);
+    let oldest = before(&middle);
+    assert_eq!(oldest.bodies(), bodies[..2]);
+    assert_eq!(older(&oldest), None);
+}
+
+#[test]
+fn history_is_not_limited_to_one_page() {
+    let node =
+        NodeProcess::start(Command::new(PROGRAM), "[[class]]\npattern = 'log.*'\nretain_messages = 4000\n");
+    let bodies: Vec<String> = (0..2500).map(|number| number.to_string()).collect();
+    output_of(client("pub", node.clients(), &["log.web", "-"]), bodies.join("\n").as_bytes()).good();
+    for topic in ["log.web", "log.*"] {
+        assert_eq!(history(&node, &[topic, "--json"]).bodies(), bodies);
+        let newest = history(&node, &[topic, "--last", "2100", "--json"]);
+        assert_eq!(newest.bodies(), bodies[400..]);
+        let rest = history(&node, &[topic, "--last", "400", "--before", older(&newest).unwrap(), "--json"]);
+        assert_eq!(rest.bodies(), bodies[..400]);
+        assert_eq!(older(&rest), None);
+    }
+}
+
+#[test]
+fn history_and_sub_start_at_a_time() {
+    let node = node();
+    for body in ["one", "two", "three"] {
+        publish(&node, &["a.b", body]);
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    let all = history(&node, &["a.b", "--since", "10m", "--json"]);
+    assert_eq!(all.bodies(), ["one", "two", "three"]);
+    let second = all.messages().remove(1);
+    let time = second["time"].as_str().unwrap();
+    for topic in ["a.b", "a.*"] {
+        let since = history(&node, &[topic, "--since", time, "--json"]);
+        assert_eq!(since.bodies(), ["two", "three"]);
+        assert_eq!(since.json().len(), 2, "{since:?}");
+        let sub = output(client("sub", node.clients(), &[topic, "--since", time, "--count", "2", "--json"]));
+        assert_eq!(sub.good().bodies(), ["two", "three"]);
+    }
+    let none = history(&node, &["a.b", "--since", "1ms"]);
+    assert_eq!((&*none.stdout, &*none.stderr), ("", "a.b has no retained messages in that range\n"));
 }

@@ -9,6 +9,9 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 fn curl(node: &NodeProcess, path: &str, token: &str, args: &[&str]) -> Command {
     let mut curl = Command::new("curl");
@@ -32,6 +35,24 @@ fn ask(node: &NodeProcess, path: &str, token: &str, args: &[&str]) -> (u16, Valu
 /// Status and code.
 fn refusal(answer: (u16, Value)) -> (u16, u64) {
     (answer.0, answer.1["code"].as_u64().unwrap_or(0))
+}
+
+#[track_caller]
+fn publish(node: &NodeProcess, topic_and_query: &str, token: &str, text: &str) {
+    let (status, answer) = ask(node, &format!("/v1/publish/{topic_and_query}"), token, &["-d", text]);
+    assert_eq!(status, 200, "{answer}");
+}
+
+#[track_caller]
+fn history(node: &NodeProcess, query: &str, token: &str) -> Value {
+    let (status, page) = ask(node, &format!("/v1/history?{query}"), token, &[]);
+    assert_eq!(status, 200, "{page}");
+    page
+}
+
+/// The bodies in a page of history, without its gaps.
+fn texts(page: &Value) -> Vec<&str> {
+    page["events"].as_array().unwrap().iter().filter_map(|event| event["text"].as_str()).collect()
 }
 
 /// A stream of server-sent events.
@@ -118,6 +139,148 @@ fn messages_are_published_with_receipts_and_read_in_pages() {
 }
 
 #[test]
+fn sender_is_the_subject_of_the_token_unless_the_class_hides_it() {
+    let (key, auth) = secret("api-sender");
+    let settings = format!("{auth}anonymous = 'all'\n[[class]]\npattern = 'vote.*'\nhide_sender = true\n");
+    let (node, alice) = (NodeProcess::start(Command::new(PROGRAM), &settings), token(&key, &["alice"]));
+    let mut events = Events::open(&node, "topic=chat", "", &[]);
+    events.next("subscribed");
+    publish(&node, "chat?header=sender:bob", &alice, "signed");
+    publish(&node, "chat?header=sender:bob", "", "anonymous");
+    publish(&node, "vote.1", &alice, "yes");
+    let forged = json!({"messages": [{"topic": "chat", "text": "", "sender": "bob"}]}).to_string();
+    for (path, body) in [
+        ("/v1/publish", forged.as_str()),
+        ("/v1/publish/chat?sender=bob", ""),
+        ("/v1/publish/chat?header=$sender:bob", ""),
+    ] {
+        assert_eq!(ask(&node, path, &alice, &["-d", body]).0, 400, "{path}");
+    }
+
+    let live = [events.next("message"), events.next("message")];
+    assert_eq!((&live[0]["sender"], live[1].get("sender")), (&json!("alice"), None));
+    assert_eq!(history(&node, "topic=chat", "")["events"], json!(live));
+    let vote = &history(&node, "topic=vote.1", "")["events"][0];
+    assert_eq!((&vote["text"], vote.get("sender")), (&json!("yes"), None));
+}
+
+#[test]
+fn headers_and_time_are_the_same_at_every_node() {
+    let nodes = three("");
+    publish(&nodes[0], "alarm.fire?header=trace:a:b&header=Empty:", "", "one");
+    let batch = json!({"messages": [
+        {"topic": "alarm.fire", "text": "two", "headers": {"city": "Zürich"}, "last_value": true},
+        {"topic": "alarm.fire", "text": "three"},
+    ]});
+    assert_eq!(ask(&nodes[1], "/v1/publish", "", &["-d", &batch.to_string()]).0, 200);
+    let read = |node| history(node, "topic=alarm.fire", "")["events"].as_array().unwrap().clone();
+    wait_until("all nodes have the messages", || nodes.iter().all(|node| read(node).len() == 3));
+    let events = read(&nodes[2]);
+    assert!(nodes.iter().all(|node| read(node) == events));
+    let field = |name| events.iter().map(|event| event.get(name).cloned()).collect::<Vec<_>>();
+    assert_eq!(
+        field("headers"),
+        [Some(json!({"trace": "a:b", "Empty": ""})), Some(json!({"city": "Zürich"})), None]
+    );
+    assert_eq!(field("last_value"), [None, Some(json!(true)), None]);
+    let time = OffsetDateTime::parse(events[0]["time"].as_str().unwrap(), &Rfc3339).unwrap();
+    assert!((OffsetDateTime::now_utc() - time).whole_minutes().abs() < 5, "{time}");
+
+    let long = format!("header=a:{}", "x".repeat(4096));
+    for query in ["header=a:1&header=a:2", "header=:1", "header=$qos:1", &long] {
+        let (status, answer) = ask(&nodes[0], &format!("/v1/publish/a?{query}"), "", &["-d", ""]);
+        assert_eq!((status, &answer["name"]), (400, &json!("HEADERS_INVALID")), "{query}");
+    }
+    assert_eq!(ask(&nodes[0], "/v1/publish/a?header=no-colon", "", &["-d", ""]).0, 400);
+}
+
+#[test]
+fn last_values_outlive_the_retention_until_they_are_deleted() {
+    let class = "[[class]]\npattern = 'door.*'\npartitions = 1\nretain_messages = 1\n";
+    let node = NodeProcess::start(Command::new(PROGRAM), class);
+    for (door, text) in [(1, "open"), (2, "open"), (3, "open"), (1, "locked"), (2, "")] {
+        publish(&node, &format!("door.{door}?last_value=true"), "", text);
+    }
+    for door in 1..=3 {
+        publish(&node, &format!("door.{door}"), "", "knock");
+    }
+    assert_eq!(texts(&history(&node, "topic=door.1", "")), ["knock"]);
+
+    let mut events = Events::open(&node, "topic=door.*&start=values", "", &[]);
+    events.next("subscribed");
+    for (topic, text) in [("door.3", "open"), ("door.1", "locked")] {
+        let value = events.next("message");
+        assert_eq!(json!([value["topic"], value["text"], value["last_value"]]), json!([topic, text, true]));
+    }
+    publish(&node, "door.2", "", "live");
+    assert_eq!(events.next("message")["text"], "live");
+}
+
+#[test]
+fn last_value_is_refused_when_the_memory_for_values_is_full() {
+    let node = NodeProcess::start(Command::new(PROGRAM), "[limits]\nvalues_bytes_max = 1048576\n");
+    let body = "x".repeat(60_000);
+    let set = |id| ask(&node, &format!("/v1/publish/alarm.{id}?last_value=true"), "", &["-d", &body]);
+    let (status, answer) = (0..20).map(set).find(|(status, _)| *status != 200).unwrap();
+    assert_eq!(json!([status, answer["name"], answer["outcome"]]), json!([507, "VALUES_FULL", "not_stored"]));
+    publish(&node, "alarm.0?last_value=true", "", "");
+    assert_eq!(set(20).0, 200);
+}
+
+/// Publishes the numbers from 1 to 5 to topics in several partitions, each at a later time.
+fn node_with_five_messages() -> NodeProcess {
+    let node = NodeProcess::start(Command::new(PROGRAM), "");
+    for number in 1..=5 {
+        publish(&node, &format!("user.{}.msg", number % 3), "", &number.to_string());
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    node
+}
+
+#[test]
+fn history_is_read_backwards_in_pages() {
+    let node = node_with_five_messages();
+    let mut query = "topic=user.*.msg&last=2".to_owned();
+    for (expected, more) in [(&["4", "5"][..], true), (&["2", "3"], true), (&["1"], false)] {
+        let page = history(&node, &query, "");
+        assert_eq!((&texts(&page)[..], &page["more"]), (expected, &json!(more)));
+        query = format!("topic=user.*.msg&last=2&before={}", page["cursor"].as_str().unwrap());
+        publish(&node, "user.1.msg", "", "newer than the first page");
+    }
+    for (query, part) in [
+        ("last=1&after=x", "one direction"),
+        ("before=x&since=x", "one direction"),
+        ("after=x&since=x", "after and since"),
+        ("last=1&limit=1", "last and limit"),
+        ("last=0", "last must be 1 to 1000"),
+        ("limit=1001", "limit must be 1 to 1000"),
+        ("since=yesterday", "RFC 3339"),
+    ] {
+        let (status, answer) = ask(&node, &format!("/v1/history?topic=a&{query}"), "", &[]);
+        assert!(status == 400 && answer["error"].as_str().unwrap().contains(part), "{query}: {answer}");
+    }
+}
+
+#[test]
+fn history_and_streams_begin_at_a_time() {
+    let node = node_with_five_messages();
+    let third = history(&node, "topic=user.0.msg", "");
+    let since = format!("since={}", third["events"][0]["time"].as_str().unwrap());
+    let page = history(&node, &format!("topic=user.*.msg&{since}"), "");
+    let mut found = texts(&page);
+    found.sort_unstable();
+    assert_eq!(found, ["3", "4", "5"]);
+    assert_eq!(history(&node, "topic=user.1.msg&since=2999-01-01T00:00:00%2B02:00", "")["events"], json!([]));
+
+    let mut events = Events::open(&node, &format!("topic=user.1.msg&{since}"), "", &[]);
+    events.next("subscribed");
+    assert_eq!(events.next("message")["text"], "4");
+    publish(&node, "user.1.msg", "", "live");
+    assert_eq!(events.next("message")["text"], "live");
+    assert_eq!(ask(&node, &format!("/v1/subscribe?topic=a&start=first&{since}"), "", &[]).0, 400);
+}
+
+#[test]
 fn repeated_request_is_stored_once_and_stream_resumes_at_another_node() {
     let mut nodes = three("");
     let publish = |node: &NodeProcess, topic: &str, key: &str, body: &str| {
@@ -197,14 +360,29 @@ fn each_refusal_has_a_number_and_a_line_in_the_log() {
     let notice = ["--json", r#"{"topic": "sys.news", "text": ""}"#];
     let statuses = ["", &valid, &monitor, &admin].map(|token| {
         let disconnect = ("/v1/disconnect", &["-d", r#"{"sub": "7"}"#][..]);
-        let requests =
-            [("/healthz", &[][..]), ("/metrics", &[]), ("/cluster", &[]), ("/publish", &notice), disconnect];
+        let group = ("/groups?group=g&topic=a", &["-X", "DELETE", "--json", ""][..]);
+        let requests = [
+            ("/healthz", &[][..]),
+            ("/metrics", &[]),
+            ("/cluster", &[]),
+            ("/publish", &notice),
+            disconnect,
+            group,
+        ];
         requests.map(|(path, args)| ask(&node, path, token, args).0)
     });
     assert_eq!(
         statuses,
-        [[200, 401, 401, 401, 401], [200, 403, 403, 403, 403], [200, 200, 200, 403, 403], [200; 5]]
+        [
+            [200, 401, 401, 401, 401, 401],
+            [200, 403, 403, 403, 403, 403],
+            [200, 200, 200, 403, 403, 403],
+            [200; 6]
+        ]
     );
+    wait_until("the deletion is in the audit log", || {
+        fs::read_to_string(&log).unwrap().contains("action=/groups?group=g&topic=a")
+    });
     let mut status = multibeam(&["cluster", "status", "--admin", &node.admin().to_string()]);
     status.env("MULTIBEAM_TOKEN", monitor);
     output(status).good();

@@ -20,6 +20,7 @@ mod growing;
 mod history;
 mod hostile;
 mod http_api;
+mod last_values;
 mod links;
 mod monitor;
 #[path = "support/node_process.rs"]

@@ -2,13 +2,14 @@
 
 use crate::command_line;
 use crate::command_line::{
-    Ended, Subscriber, client, ended, interrupt, node, output, output_of, publish, scratch, wait_until,
+    Ended, PROGRAM, Subscriber, client, ended, interrupt, multibeam, node, output, output_of, publish,
+    scratch, wait_until,
 };
 use crate::node_process::NodeProcess;
 use multibeam_wire::limits::BODY_BYTES_MAX;
 use serde_json::json;
 use std::io::Write;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 #[expect(clippy::disallowed_methods, reason = "a measurement, outside any node")]
@@ -229,4 +230,41 @@ fn message_expires_after_its_ttl() {
     assert_eq!(kept.bodies(), ["long"]);
     let gap = kept.json().into_iter().find(|line| line.get("gap").is_some()).unwrap();
     assert_eq!(gap["gap"]["reason"], "expired");
+}
+
+#[test]
+fn headers_are_shown_in_json_but_not_in_text() {
+    let node = node();
+    publish(&node, &["a.b", "x", "--header", "link:http://a:1", "--header", "empty:"]);
+    publish(&node, &["a.b", "y"]);
+    let sub = ["a.b", "--from", "first", "--count", "2", "--json"];
+    for (command, args) in [("sub", &sub[..]), ("history", &["a.b", "--json"])] {
+        let messages = output(client(command, node.clients(), args)).good().messages();
+        assert_eq!(messages[0]["headers"], json!({ "link": "http://a:1", "empty": "" }));
+        assert_eq!(["sender", "headers", "last_value"].map(|key| messages[1].get(key)), [None; 3]);
+    }
+    let text = output(client("history", node.clients(), &["a.b"])).good().stdout;
+    assert_eq!(text, format!("a.b {0}:1 x\na.b {0}:2 y\n", node.generation()));
+}
+
+#[test]
+fn sender_is_the_subject_of_the_token_unless_the_class_hides_it() {
+    let dir = scratch("pub-sender");
+    let key = dir.join("secret.key");
+    let key = key.to_str().unwrap();
+    let token =
+        output(multibeam(&["token", "42", "--key", key, "--publish", ">", "--subscribe", ">"])).good();
+    let mut serve = Command::new(PROGRAM);
+    serve.args(["--token-key", key]);
+    let node = NodeProcess::start(serve, "[[class]]\npattern = 'vote.*'\nhide_sender = true\n");
+    let run = |command, args: &[&str]| {
+        let mut command = client(command, node.clients(), args);
+        command.env("MULTIBEAM_TOKEN", &token.stdout);
+        output(command).good()
+    };
+    for (topic, sender) in [("chat.room", Some(&json!("42"))), ("vote.chair", None)] {
+        run("pub", &[topic, "x"]);
+        assert_eq!(run("history", &[topic, "--json"]).messages()[0].get("sender"), sender);
+    }
+    std::fs::remove_dir_all(&dir).unwrap();
 }

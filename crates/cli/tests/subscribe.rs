@@ -206,7 +206,15 @@ fn member_waits_for_its_retry_time_and_acknowledges_only_what_it_printed() {
         wire::Subscribed { subscription: wire::SubscriptionId(1), parts: wire::Parts::new(&parts) };
     let message = |offset| {
         let (position, prev) = (wire::Position::new(1, offset), wire::Offset(offset - 1));
-        Payload::Delivery(wire::Delivery { channel, position, prev, skipped: false, topic: None, body: b"x" })
+        Payload::Delivery(wire::Delivery {
+            channel,
+            position,
+            prev,
+            skipped: false,
+            topic: None,
+            metadata: wire::Metadata::default(),
+            body: b"x",
+        })
     };
     let mut inbound = wire::Inbound::new(wire::Direction::ToNode);
     inbound.push(&serve(&[welcome, Payload::Subscribed(subscribed), message(1), message(2), message(3)]));

@@ -4,7 +4,8 @@ use crate::config::Config;
 use crate::connector::Connector;
 use crate::cursor::{Cursor, Start};
 use crate::driver;
-use crate::error::{ConnectionError, CursorStoreError, SubscribeError};
+use crate::error::{ConnectionError, CursorStoreError, HistoryError, SubscribeError};
+use crate::history::{self, HistoryPage, HistoryRange};
 use crate::publish::{Publish, QueueFull};
 use crate::publishing::Publishing;
 use crate::session::Session;
@@ -75,6 +76,7 @@ impl Client {
     ///
     /// # Errors
     /// [`QueueFull`], which returns the message. Nothing was sent.
+    #[allow(clippy::result_large_err, reason = "the error returns the message to the caller")]
     pub fn try_publish(&self, publish: Publish) -> Result<Publishing, QueueFull> {
         let shared = &self.handle.shared;
         shared.with(|locked, now_ms| {
@@ -150,6 +152,36 @@ impl Client {
         let subscription = self.subscribe(topic, start)?;
         let interval = self.handle.shared.with(|locked, _| locked.session.cursor_save_interval());
         Ok(StoredSubscription::new(subscription, name, store, interval))
+    }
+
+    /// Reads one page of the stored messages of a topic or filter: at most `limit`, which is 1 to 1,000. A page also ends once its
+    /// bodies exceed 1 MiB.
+    ///
+    /// The call continues over reconnects and has no time limit. Cancel-safe. It shares the
+    /// [receive window](crate::Config::window_bytes) with the subscriptions of the client, so it waits while their unread messages fill that.
+    ///
+    /// ```no_run
+    /// use multibeam_client::HistoryRange;
+    ///
+    /// # async fn example(client: multibeam_client::Client) -> Result<(), multibeam_client::HistoryError> {
+    /// let newest = client.history("chat.lobby", HistoryRange::Newest, 50).await?;
+    /// if let Some(cursor) = newest.cursor.filter(|_| newest.more) {
+    ///     let older = client.history("chat.lobby", HistoryRange::Before(cursor), 50).await?;
+    ///     println!("{:?}", older.events);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`HistoryError`]. An unreachable partition is an error, never a shorter page.
+    pub async fn history(
+        &self,
+        topic: &str,
+        range: HistoryRange,
+        limit: usize,
+    ) -> Result<HistoryPage, HistoryError> {
+        history::read(&self.handle.shared, topic, range, limit).await
     }
 
     /// Subscribes to the system messages of the connected node (topics `sys.>`), from now on. Some nodes send

@@ -6,11 +6,12 @@
 //! ```
 
 use crate::ids::PartitionId;
-use multibeam_wire::limits::{PARTITIONS_MAX, PARTS_MAX};
+use multibeam_wire::limits::PARTITIONS_MAX;
 use multibeam_wire::{self as wire, Offset, Position};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::time::SystemTime;
 
 /// Where a subscription begins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +23,14 @@ pub enum Start {
     Last,
     /// With the oldest message that the cluster still has.
     First,
+    /// With the [last value](crate::Publish::last_value) of each topic, and then with all messages stored from now on.
+    ///
+    /// The replay continues over reconnects, but a [`Cursor`] does not record it. A subscription that begins after a cursor from the
+    /// middle of the replay gets the retained messages after it, and a gap for the others.
+    Values,
+    /// With the first message whose [time](crate::Message::time) is at or after this one, rounded down to milliseconds. A gap comes first
+    /// if such messages may have been evicted.
+    Since(SystemTime),
     /// After a cursor of the same topic or filter.
     After(Cursor),
 }
@@ -35,32 +44,6 @@ impl From<Cursor> for Start {
 impl From<Position> for Start {
     fn from(position: Position) -> Self {
         Self::After(Cursor::of_topic(position))
-    }
-}
-
-impl Start {
-    /// Converts to the form in SUBSCRIBE, which borrows from `parts`. Also returns the cursors that have to be sent before it, because
-    /// they do not fit into one frame.
-    pub(crate) fn on_wire<'a>(
-        &self,
-        parts: &'a mut Vec<wire::Cursor>,
-    ) -> (&'a [wire::Cursor], wire::Start<'a>) {
-        let start = match self {
-            Self::New => wire::Start::New,
-            Self::Last => wire::Start::Last,
-            Self::First => wire::Start::First,
-            Self::After(Cursor(Positions::Topic(position))) => wire::Start::After(*position),
-            Self::After(Cursor(Positions::Filter(positions))) => {
-                let part = |(partition, position): (&PartitionId, &Position)| wire::Cursor {
-                    partition: partition.0,
-                    position: *position,
-                };
-                parts.extend(positions.iter().map(part));
-                let (earlier, last) = parts.split_at(parts.len().saturating_sub(PARTS_MAX));
-                return (earlier, wire::Start::AfterEach(wire::Cursors::new(last)));
-            }
-        };
-        (&[], start)
     }
 }
 
@@ -135,6 +118,23 @@ impl Cursor {
             Positions::Filter(positions) => Some(positions),
         };
         positions.into_iter().flatten().map(|(&partition, &position)| (partition, position))
+    }
+
+    /// All positions; that of a topic is listed with partition 0.
+    pub(crate) fn positions(&self) -> impl Iterator<Item = (PartitionId, Position)> + '_ {
+        self.position().map(|position| (PartitionId::default(), position)).into_iter().chain(self.parts())
+    }
+
+    /// The cursor of a topic or filter at these positions; `None` if there are none.
+    pub(crate) fn of_positions(
+        has_one_partition: bool,
+        mut positions: impl Iterator<Item = (PartitionId, Position)>,
+    ) -> Option<Self> {
+        if has_one_partition {
+            positions.next().map(|(_, position)| Self::of_topic(position))
+        } else {
+            Self::of_filter(positions).ok()
+        }
     }
 
     /// The position in `partition`. A topic has only one partition, so its position is returned for any.

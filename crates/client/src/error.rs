@@ -12,8 +12,8 @@ pub use keys::KeysError;
 pub use store::CursorStoreError;
 
 use multibeam_wire::limits::GROUP_BYTES_MAX;
-use multibeam_wire::limits::{KEY_BYTES_MAX, KEYS_MAX};
-use multibeam_wire::{ErrorCode, FilterError, Outcome, Refusal, TemplateError, TopicError};
+use multibeam_wire::limits::{KEY_BYTES_MAX, KEYS_MAX, RECENT_MAX};
+use multibeam_wire::{ErrorCode, FilterError, HeadersError, Outcome, Refusal, TemplateError, TopicError};
 
 /// Error response of a node to a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,6 +47,7 @@ impl RefusalError {
                 | ErrorCode::SubscriptionsMax
                 | ErrorCode::GroupsMax
                 | ErrorCode::GroupsUnavailable
+                | ErrorCode::ValuesFull
                 | ErrorCode::Deadline
                 | ErrorCode::NumberReused
                 | ErrorCode::NumberPassed
@@ -55,6 +56,7 @@ impl RefusalError {
             Some(
                 ErrorCode::TopicInvalid
                 | ErrorCode::BodyTooLong
+                | ErrorCode::HeadersInvalid
                 | ErrorCode::SubscriptionTaken
                 | ErrorCode::SubscriptionUnknown
                 | ErrorCode::CursorAhead
@@ -111,12 +113,15 @@ pub enum PublishError {
         /// Length of the key in bytes.
         len: usize,
     },
+    /// Invalid headers; nothing was sent.
+    #[error(transparent)]
+    Headers(#[from] HeadersError),
     /// The body is too long; nothing was sent.
     #[error("message of {len} bytes; at most {len_max} are allowed")]
     BodyTooLong {
         /// Length of the body in bytes.
         len: usize,
-        /// Maximum length for a message with these keys.
+        /// Maximum length for a message with these keys and headers.
         len_max: usize,
     },
     /// The node refused the publish. [`RefusalError::outcome`] tells whether it may have had an effect.
@@ -148,6 +153,7 @@ impl PublishError {
             | Self::Template(_)
             | Self::KeyCount { .. }
             | Self::KeyTooLong { .. }
+            | Self::Headers(_)
             | Self::BodyTooLong { .. }
             | Self::TimedOut
             | Self::Expired
@@ -167,6 +173,7 @@ impl PublishError {
             | Self::Template(_)
             | Self::KeyCount { .. }
             | Self::KeyTooLong { .. }
+            | Self::Headers(_)
             | Self::BodyTooLong { .. }
             | Self::Expired
             | Self::Closed => false,
@@ -224,5 +231,44 @@ impl SubscribeError {
             Self::TooManySubscriptions | Self::SystemSubscribed => true,
             Self::Store(error) => error.is_retryable(),
         }
+    }
+}
+
+/// Why a page of the history could not be read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HistoryError {
+    /// The topic, filter or cursor is invalid, or the client has too many subscriptions.
+    #[error(transparent)]
+    Subscribe(SubscribeError),
+    /// The node refused the request.
+    #[error("the request for history was refused: {0}")]
+    Refused(RefusalError),
+    /// The node can't reach a partition, or the partitions of the filter changed while the page was read.
+    #[error("a partition is unreachable or has been replaced, so the page would be incomplete; retry later")]
+    Unreachable,
+    /// The limit is out of range.
+    #[error("the limit of a page must be 1 to {RECENT_MAX} messages")]
+    Limit,
+    /// The client is closed.
+    #[error("the client is closed")]
+    Closed,
+}
+
+impl HistoryError {
+    /// Whether the same call may succeed later.
+    #[must_use]
+    pub const fn is_retryable(&self) -> bool {
+        match self {
+            Self::Subscribe(error) => error.is_retryable(),
+            Self::Refused(refusal) => refusal.is_retryable(),
+            Self::Unreachable => true,
+            Self::Limit | Self::Closed => false,
+        }
+    }
+}
+
+impl From<SubscribeError> for HistoryError {
+    fn from(error: SubscribeError) -> Self {
+        if error == SubscribeError::Closed { Self::Closed } else { Self::Subscribe(error) }
     }
 }

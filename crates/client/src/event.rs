@@ -2,9 +2,11 @@
 
 use crate::ack::AckHandle;
 use crate::error::RefusalError;
+use crate::headers::Headers;
 use crate::ids::PartitionId;
 use multibeam_wire::{self as wire, Offset, Position, TopicName};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 /// An event of a subscription. Events of the same partition, and so of the same topic, arrive in the order of
 /// their positions.
@@ -41,7 +43,7 @@ pub enum Event {
         /// Why the messages are missing.
         reason: GapReason,
     },
-    /// A filter has no further message up to a position, and has lost none there. Only a subscription
+    /// The subscription has no further message up to a position, and has lost none there. Only a subscription
     /// [with progress](crate::Subscription::with_progress) gets this event. The replay of a partition is complete once a message, a
     /// gap or progress has reached its [`Part::head`].
     Progress {
@@ -64,8 +66,8 @@ pub struct Part {
     /// Position of the newest message when the subscription began. Messages up to here are replayed, later
     /// ones are live.
     pub head: Position,
-    /// Number of messages to replay. An estimate: some may be reported as a gap instead. It is 0 for a filter, which finds its
-    /// messages only as it reads them.
+    /// Number of messages to replay. An estimate: some may be reported as a gap instead. It is 0 for a filter, for
+    /// [`Values`](crate::Start::Values) and for [`Since`](crate::Start::Since): the node finds their messages only as it reads them.
     pub replay_count: u64,
     /// Whether the cluster no longer has all messages after the requested cursor. An [`Event::Gap`] follows. A filter
     /// may get a gap without this notice.
@@ -100,6 +102,15 @@ pub struct Message {
     /// How often this message was delivered, this time included. Above 1 only after it was dropped without an
     /// ack.
     pub attempt: u32,
+    /// When the leader of the partition accepted the message, in whole milliseconds. It never decreases within a generation of
+    /// the partition.
+    pub time: SystemTime,
+    /// The verified subject of the publisher's token. `None` if there was no token, or if the class of the topic hides senders.
+    pub sender: Option<Arc<str>>,
+    /// The headers of the message.
+    pub headers: Headers,
+    /// Whether the message has set the [last value](crate::Publish::last_value) of its topic, or has deleted it if the body is empty.
+    pub is_last_value: bool,
     /// The published bytes.
     pub body: Arc<[u8]>,
     pub(crate) ack: Option<AckHandle>,
@@ -118,15 +129,28 @@ impl Message {
 /// The clone can't acknowledge the message; only the original can.
 impl Clone for Message {
     fn clone(&self) -> Self {
-        Self { topic: self.topic.clone(), body: Arc::clone(&self.body), ack: None, ..*self }
+        Self {
+            topic: self.topic.clone(),
+            sender: self.sender.clone(),
+            headers: self.headers.clone(),
+            body: Arc::clone(&self.body),
+            ack: None,
+            ..*self
+        }
     }
 }
 
 /// Compares everything but the ability to acknowledge.
 impl PartialEq for Message {
     fn eq(&self, other: &Self) -> bool {
-        let header = |it: &Self| (it.partition, it.position, it.prev, it.skipped, it.attempt);
-        self.topic == other.topic && header(self) == header(other) && self.body == other.body
+        let copied = |it: &Self| {
+            (it.partition, it.position, it.prev, it.skipped, it.attempt, it.time, it.is_last_value)
+        };
+        copied(self) == copied(other)
+            && self.topic == other.topic
+            && self.sender == other.sender
+            && self.headers == other.headers
+            && self.body == other.body
     }
 }
 

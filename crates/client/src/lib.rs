@@ -47,6 +47,12 @@
 //!
 //! With [`Client::subscribe_group`], several processes share the work of one subscription, and the cluster keeps their progress.
 //!
+//! # Last values and history
+//!
+//! A message published with [`Publish::last_value`] is kept until the next one replaces it, and [`Start::Values`] begins a
+//! subscription with these values. [`Start::Since`] begins at a time. [`Client::history`] reads stored messages page by page,
+//! forwards or backwards.
+//!
 //! # Tokens
 //!
 //! A cluster with keys needs a token in [`Config::token`]. With [`TokenSource::from_fn`] the client renews the
@@ -98,6 +104,8 @@ mod driver;
 mod error;
 mod event;
 mod group;
+mod headers;
+mod history;
 mod ids;
 mod publish;
 mod publishing;
@@ -117,13 +125,17 @@ pub use client::Client;
 pub use config::Config;
 pub use connector::{Connector, TcpConnector};
 pub use cursor::{Cursor, CursorError, Start};
-pub use error::{ConnectionError, CursorStoreError, KeysError, PublishError, RefusalError, SubscribeError};
+pub use error::{
+    ConnectionError, CursorStoreError, HistoryError, KeysError, PublishError, RefusalError, SubscribeError,
+};
 pub use event::{Event, GapReason, Message, Part};
 pub use group::check_group_name;
+pub use headers::Headers;
+pub use history::{HistoryPage, HistoryRange};
 pub use ids::PartitionId;
 pub use multibeam_wire::{
-    CloseClass, CloseCode, ErrorCode, FilterError, Generation, Offset, Outcome, Position, ProducerId,
-    TemplateError, TopicError, TopicName, WindowUnit,
+    CloseClass, CloseCode, ErrorCode, FilterError, Generation, HeadersError, Offset, Outcome, Position,
+    ProducerId, TemplateError, TopicError, TopicName, WindowUnit,
 };
 pub use publish::{Publish, Published, QueueFull};
 pub use publishing::Publishing;

@@ -2,8 +2,8 @@
 
 use crate::error::PublishError;
 use crate::receipt::Receipt;
-use multibeam_wire::limits::{BODY_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX};
-use multibeam_wire::{TopicName, fill_template};
+use multibeam_wire::limits::{BODY_BYTES_MAX, HEADERS_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX};
+use multibeam_wire::{Headers, TopicName, fill_template};
 use std::time::Duration;
 
 /// A message to publish to one topic, or to one topic for each of several keys.
@@ -13,6 +13,7 @@ use std::time::Duration;
 /// use std::time::Duration;
 ///
 /// let alarm = Publish::to("alarm.fire", "roof").ttl(Duration::from_secs(60));
+/// let state = Publish::to("lamp.7.state", "on").header("type", "text/plain").last_value();
 /// let invitation = Publish::to_each("user.*.msg", ["42", "43"], "party at eight");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,13 +24,24 @@ pub struct Publish {
     keys: Option<Vec<String>>,
     ttl: Option<Duration>,
     deadline: Option<Duration>,
+    /// Encoded, but not yet checked.
+    headers: Vec<u8>,
+    is_last_value: bool,
     body: Vec<u8>,
 }
 
 impl Publish {
     /// Creates a message for one topic.
     pub fn to(topic: impl Into<String>, body: impl Into<Vec<u8>>) -> Self {
-        Self { topic: topic.into(), keys: None, ttl: None, deadline: None, body: body.into() }
+        Self {
+            topic: topic.into(),
+            keys: None,
+            ttl: None,
+            deadline: None,
+            headers: Vec::new(),
+            is_last_value: false,
+            body: body.into(),
+        }
     }
 
     /// Creates a message for several topics. `template` is a topic with `*` as one of its segments; each of
@@ -57,6 +69,20 @@ impl Publish {
         Self { deadline: Some(deadline), ..self }
     }
 
+    /// Adds a header. A message has up to 32, of 4 KiB together, which count against the size limit of the body. Names are
+    /// case-sensitive and unique, have 1 to 64 printable ASCII characters, and don't begin with `$`. Otherwise the publish fails
+    /// with [`PublishError::Headers`].
+    pub fn header(mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
+        Headers::encode([(name.as_ref(), value.as_ref())], &mut self.headers);
+        self
+    }
+
+    /// Also makes the message the last value of its topic, which [`crate::Start::Values`] delivers to later subscribers. The
+    /// value stays until it is replaced or its [time to live](Self::ttl) is over. A message with an empty body deletes it.
+    pub fn last_value(self) -> Self {
+        Self { is_last_value: true, ..self }
+    }
+
     /// The topic or template.
     #[must_use]
     pub fn topic(&self) -> &str {
@@ -75,6 +101,14 @@ impl Publish {
         &self.body
     }
 
+    pub(crate) fn headers(&self) -> Headers<'_> {
+        Headers::from_encoded(&self.headers)
+    }
+
+    pub(crate) const fn is_last_value(&self) -> bool {
+        self.is_last_value
+    }
+
     pub(crate) const fn ttl_option(&self) -> Option<Duration> {
         self.ttl
     }
@@ -85,7 +119,8 @@ impl Publish {
 
     /// Size in the publish queue.
     pub(crate) fn bytes(&self) -> usize {
-        self.topic.len() + self.body.len() + self.keys().iter().map(String::len).sum::<usize>()
+        let keys_bytes: usize = self.keys().iter().map(String::len).sum();
+        self.topic.len() + keys_bytes + self.headers.len() + self.body.len()
     }
 
     /// How many producer sequence numbers the publish uses: one for each topic.
@@ -93,9 +128,10 @@ impl Publish {
         self.keys().len().max(1) as u64
     }
 
-    /// Checks topic, keys and lengths.
+    /// Checks topic, keys, headers and lengths.
     pub(crate) fn check(&self) -> Result<(), PublishError> {
-        let mut body_bytes_max = BODY_BYTES_MAX;
+        self.headers().check()?;
+        let mut body_bytes_max = BODY_BYTES_MAX - self.headers.len();
         match &self.keys {
             None => TopicName::check(&self.topic)?,
             Some(keys) => {
@@ -123,7 +159,7 @@ impl Publish {
     }
 }
 
-const _: () = assert!(KEYS_MAX * (KEY_BYTES_MAX + 2) < BODY_BYTES_MAX && KEYS_MAX < 128);
+const _: () = assert!(KEYS_MAX * (KEY_BYTES_MAX + 2) + HEADERS_BYTES_MAX < BODY_BYTES_MAX && KEYS_MAX < 128);
 
 /// Result of a successful publish.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -24,6 +24,7 @@ mod publishes;
 mod queued_event;
 mod redirect;
 mod replacement;
+mod replay;
 mod requests;
 mod retry_after;
 mod selector;

@@ -41,7 +41,7 @@ impl Subscription {
         self
     }
 
-    /// Also returns [`Event::Progress`], by which an application can tell when a filter has replayed its history. The cursors move
+    /// Also returns [`Event::Progress`], by which an application can tell when the replay of stored messages is complete. The cursors move
     /// with that progress either way.
     #[must_use]
     pub fn with_progress(self) -> Self {

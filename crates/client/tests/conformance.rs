@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 #[test]
 fn conformance_scripts_pass() {
@@ -204,6 +204,10 @@ impl Runner {
         if let Some(deadline) = line.millis("deadline_ms") {
             publish = publish.deadline(deadline);
         }
+        publish = line.headers().fold(publish, |publish, (name, value)| publish.header(name, value));
+        if line.flag_or("last_value", false) {
+            publish = publish.last_value();
+        }
         let Network { session, now_ms, .. } = &mut self.network;
         match session.reserve(publish).map(|publish| session.publish(publish, *now_ms)) {
             Ok(Ok(id)) => drop(self.publishes.insert(id, name.to_owned())),
@@ -285,6 +289,10 @@ fn start(line: &Line) -> Option<Start> {
         "new" => Some(Start::New),
         "last" => Some(Start::Last),
         "first" => Some(Start::First),
-        cursor => cursor.parse().ok().map(Start::After),
+        "values" => Some(Start::Values),
+        text => match text.strip_prefix("since ") {
+            Some(ms) => Some(Start::Since(UNIX_EPOCH + Duration::from_millis(ms.parse().unwrap()))),
+            None => text.parse().ok().map(Start::After),
+        },
     }
 }

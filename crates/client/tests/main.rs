@@ -7,6 +7,7 @@ mod conformance;
 mod cursors;
 mod filters;
 mod groups;
+mod history;
 mod liveness;
 mod manual_acks;
 mod model;

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | `base` | the state of a turn, settings, statistics, routes, containers |
 //! | `trace` | delivery history and latencies |
-//! | `log` | topic logs, the index of filters, retention |
+//! | `log` | topic logs, the index of filters, last values, retention |
 //! | `mail` | commands for other threads, and buffers for other nodes |
 //! | `partition` | replicas, deduplication, publishes without a result |
 //! | `feed` | copies of topic logs on other shards and nodes |
@@ -42,6 +42,7 @@ mod trace;
 pub use base::ShardSetup;
 pub use base::columns::{Column, Table};
 pub use base::config::{Access, CONNECTIONS_UNCOUNTED, ShardConfig};
+pub use base::entry::Properties;
 pub use base::identity::{ClientAddress, ClientId, ClientInfo, ClientName};
 pub use base::numbers::{DeliveryNumber, RequestNumber};
 pub use base::prefetch::CACHE_LINE_BYTES;
@@ -61,7 +62,7 @@ pub use mail::query::{
 pub use native::{FrameRange, Needs, Output, Received, Staged};
 pub use partition::replication;
 pub use query::LISTED_MAX;
-pub use services::PROBE_MAX;
+pub use services::{PROBE_MAX, progress_topics};
 pub use shard::Shard;
 pub use trace::history::HISTORY_ENTRY_BYTES;
 pub use trace::{latency, trace_event, why};

@@ -88,6 +88,8 @@ pub struct Class {
     pub on_connect: bool,
     /// Whether clients may publish to the class. Otherwise only the admin server may.
     pub clients_publish: bool,
+    /// Whether messages are stored and delivered without their sender.
+    pub hide_sender: bool,
     /// Replicas of each partition, including the leader's.
     pub replicas: u8,
     /// With fewer in-sync replicas, a cluster of at least three nodes acknowledges no publish.
@@ -358,11 +360,11 @@ impl ClassSet {
         )
     }
 
-    /// Whether all topics of [`OWN_PATTERN`] are in a class with that pattern.
+    /// The class with the pattern [`OWN_PATTERN`], if it has all topics of that pattern.
     #[must_use]
-    pub fn has_internal_class(&self) -> bool {
-        let first = self.classes.iter().find(|class| class.pattern.overlaps(OWN_FILTER));
-        first.is_some_and(|class| class.pattern.as_str() == OWN_PATTERN)
+    pub fn internal_class(&self) -> Option<ClassId> {
+        let (id, first) = self.iter().find(|(_, class)| class.pattern.overlaps(OWN_FILTER))?;
+        (first.pattern.as_str() == OWN_PATTERN).then_some(id)
     }
 
     /// The class with [`Class::on_connect`].
@@ -404,6 +406,7 @@ pub fn built_in() -> Vec<Class> {
         retain: Retention { messages, bytes: 4 << 20, age },
         on_connect: false,
         clients_publish: true,
+        hide_sender: false,
         replicas: 3,
         min_in_sync: 2,
     };
@@ -543,7 +546,7 @@ mod tests {
     fn own_class_precedes_those_that_would_take_its_topics() {
         let everything = built_in().pop().unwrap();
         let tenants = Class { pattern: Pattern::new("{tenant}.>").unwrap(), ..everything.clone() };
-        assert!(ClassSet::new(vec![tenants.clone()]).unwrap().has_internal_class());
-        assert!(!ClassSet::complete(vec![tenants, everything]).unwrap().has_internal_class());
+        assert!(ClassSet::new(vec![tenants.clone()]).unwrap().internal_class().is_some());
+        assert!(ClassSet::complete(vec![tenants, everything]).unwrap().internal_class().is_none());
     }
 }

@@ -18,10 +18,10 @@ pub use broker::{
     Access, CACHE_LINE_BYTES, CONNECTIONS_UNCOUNTED, CONSOLE_PREFIX, ClientAddress, ClientId, ClientInfo,
     ClientName, Column, Command, ConnectionFilter, ConnectionList, ConnectionRow, DeliveryNumber, Denial,
     Footprint, FrameRange, HISTORY_ENTRY_BYTES, LISTED_MAX, Needs, Output, PEER_MESSAGE_BYTES_MAX,
-    PEER_PREFIX_BYTES, PROBE_MAX, Page, PageRequest, PeerMessages, Probed, PublishRefusal, PublishRequest,
-    Query, QueryResult, Received, Redirect, RequestNumber, RoundRobin, Routes, Shard, ShardConfig,
-    ShardSetup, SocketId, SpareCapacity, Staged, Stall, Stat, StatKind, Stats, Stored, Subscriber, Table,
-    TopicLogName, TopicLogState, footprint,
+    PEER_PREFIX_BYTES, PROBE_MAX, Page, PageRequest, PeerMessages, Probed, Properties, PublishRefusal,
+    PublishRequest, Query, QueryResult, Received, Redirect, RequestNumber, RoundRobin, Routes, Shard,
+    ShardConfig, ShardSetup, SocketId, SpareCapacity, Staged, Stall, Stat, StatKind, Stats, Stored,
+    Subscriber, Table, TopicLogName, TopicLogState, footprint, progress_topics,
 };
 pub use broker::{latency, replication, trace_event, why};
 pub use class::{

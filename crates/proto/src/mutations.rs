@@ -222,6 +222,14 @@ mutations! {
     OldMessagePassedOn "old-message-passed-on",
     /// A page does not say that matching messages were evicted.
     PageLossesHidden "page-losses-hidden",
+    /// A replica that catches up keeps the last values that were deleted meanwhile.
+    DeletedValueKept "deleted-value-kept",
+    /// A replica that catches up does not get the last values.
+    ValuesNotInSnapshot "values-not-in-snapshot",
+    /// A new leader gives messages its own time, even if earlier ones have a later time.
+    TimeGoesBack "time-goes-back",
+    /// A group that has lost its progress begins like a new one, without a gap.
+    LostProgressLooksNew "lost-progress-looks-new",
     /// A node counts as up to date with the first message that it gets.
     CaughtUpTooEarly "caught-up-too-early",
     /// A proxy gets no messages from before its request.

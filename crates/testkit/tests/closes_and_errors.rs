@@ -284,6 +284,13 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
         *peer = node.client();
         peer.send(node, &subscribe(1, "a", Start::Group("g")));
     }),
+    (ErrorCode::HeadersInvalid, |node, peer| {
+        let headers = multibeam_wire::Headers::from_encoded(b"\x07$sender\x05admin");
+        peer.send(node, &Payload::Publish(Publish { headers, ..Publish::new(1, "a", b"") }));
+    }),
+    (ErrorCode::ValuesFull, |node, peer| {
+        peer.send(node, &Payload::Publish(Publish { is_last_value: true, ..Publish::new(1, "a", b"x") }));
+    }),
     (ErrorCode::Offline, |node, peer| {
         // Without a lease nothing is committed. When the tail is full, further publishes wait for a while.
         node.lease.set(Time(0));
@@ -300,7 +307,12 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     let mut seen = BTreeSet::new();
     for (code, request) in REQUESTS {
         let mut node = Node::new(
-            ShardConfig { subscriptions_max: 2, topics_max: 3, ..ShardConfig::default() },
+            ShardConfig {
+                subscriptions_max: 2,
+                topics_max: 3,
+                values_bytes_max: 0,
+                ..ShardConfig::default()
+            },
             LoopLimits::default(),
             Caps { rx_bytes: 100_000, ..Caps::default() },
         );

@@ -1,5 +1,7 @@
 //! R14: a filter delivers exactly what subscriptions to its topics would deliver.
 
+mod replays;
+
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::{Class, ClassSet, Overflow, Pattern, Retention, ShardConfig, Stat, built_in};
@@ -25,12 +27,12 @@ struct World {
 impl World {
     fn new(classes: Vec<Class>, scan_step: u32) -> Self {
         let classes = Arc::new(ClassSet::new(classes).unwrap());
+        Self::with(ShardConfig { classes, scan_step, ..ShardConfig::default() })
+    }
+
+    fn with(config: ShardConfig) -> Self {
         let caps = Caps { rx_bytes: 1 << 20, tx_bytes: 1 << 20, ..Caps::default() };
-        let mut node = Node::new(
-            ShardConfig { classes, scan_step, ..ShardConfig::default() },
-            LoopLimits::default(),
-            caps,
-        );
+        let mut node = Node::new(config, LoopLimits::default(), caps);
         Self { publisher: node.client(), node, published: 0 }
     }
 
@@ -107,7 +109,10 @@ impl Subscriber {
             match frame.payload {
                 Payload::Subscribed(multibeam_wire::Subscribed { parts, .. }) | Payload::Parts(parts) => {
                     self.cursors.extend(parts.iter().map(|part| {
-                        (part.channel.0, Cursor { partition: part.partition, position: part.from })
+                        (
+                            part.channel.0,
+                            Cursor { partition: part.partition, position: part.from, replay_to: None },
+                        )
                     }));
                 }
                 Payload::Delivery(delivery) => {
@@ -184,7 +189,7 @@ fn filter_equals_its_topics_from_any_start() {
         topics.sort();
         topics.dedup();
         let after = Position::new(3, random.below(700));
-        let cursors = [Cursor { partition: 0, position: after }];
+        let cursors = [Cursor { partition: 0, position: after, replay_to: None }];
         for (of_topic, of_filter) in [
             (Start::First, Start::First),
             (Start::Last, Start::Last),

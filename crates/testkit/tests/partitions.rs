@@ -94,6 +94,7 @@ impl Nodes {
             leader: leader.map(|leader| replica(leader).node),
             min_in_sync: in_sync.len(),
             is_outdated: false,
+            is_renewed: false,
             placed: in_sync.clone(),
             in_sync,
             absent: Vec::new(),

@@ -159,12 +159,20 @@ impl<'a> Reader<'a> {
     #[inline]
     pub(crate) fn str(&mut self, field: &'static str, len_max: usize) -> Result<&'a str, Unreadable> {
         let at = self.offset();
+        let bytes = self.bytes(field, len_max)?;
+        std::str::from_utf8(bytes).map_err(|_| self.reject(field, at, Fault::Utf8))
+    }
+
+    /// Reads bytes with a length prefix.
+    #[inline]
+    pub(crate) fn bytes(&mut self, field: &'static str, len_max: usize) -> Result<&'a [u8], Unreadable> {
+        let at = self.offset();
         let len = self.length(field, len_max)?;
         let Some((taken, rest)) = self.rest.split_at_checked(len) else {
             return Err(self.reject(field, at, Fault::Incomplete));
         };
         self.rest = rest;
-        std::str::from_utf8(taken).map_err(|_| self.reject(field, at, Fault::Utf8))
+        Ok(taken)
     }
 
     /// Takes the rest of the payload as its last field.

@@ -81,4 +81,8 @@ error_codes! {
     GroupsMax = 21 "GROUPS_MAX",
     /// The cluster has no groups before all its nodes are updated, or without a class for the topics that begin with '$.'.
     GroupsUnavailable = 22 "GROUPS_UNAVAILABLE",
+    /// A message has at most 32 headers, with different names of 1 to 64 printable ASCII characters that do not begin with '$'.
+    HeadersInvalid = 23 "HEADERS_INVALID",
+    /// The node has no capacity for more last values; delete some, or raise values_bytes_max or the partitions of the class.
+    ValuesFull = 24 "VALUES_FULL",
 }

@@ -8,6 +8,7 @@ mod answer;
 mod authorization;
 mod disconnect;
 mod handshake;
+mod headers;
 mod message;
 mod subscription;
 
@@ -15,9 +16,10 @@ pub use answer::{KeyResult, Receipt, Receipts, Refusal, Results};
 pub use authorization::{Authorized, Topics};
 pub use disconnect::{Addresses, Bye, GoAway, GoAwayReason, Reject};
 pub use handshake::{Hello, SystemStart, Welcome};
-pub use message::{Delivery, Keys, Publish};
+pub use headers::{Headers, HeadersError};
+pub use message::{Delivery, Keys, Metadata, Publish};
 pub use subscription::{
-    Cursor, Cursors, Gap, GapReason, Part, Parts, Progress, Start, Subscribe, Subscribed,
+    Cursor, Cursors, Gap, GapReason, Part, Parts, Progress, Replay, Start, Subscribe, Subscribed,
 };
 
 use crate::close::CloseCode;

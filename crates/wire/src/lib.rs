@@ -40,8 +40,9 @@ pub use encoder::Encoder;
 pub use error_code::{ErrorCode, Outcome};
 pub use frame::{
     Addresses, Authorized, Bye, Cursor, Cursors, Delivery, Direction, Frame, Gap, GapReason, GoAway,
-    GoAwayReason, Hello, KeyResult, Keys, Part, Parts, Payload, Progress, Publish, Receipt, Receipts,
-    Refusal, Reject, Results, Start, Subscribe, Subscribed, SystemStart, Topics, Welcome,
+    GoAwayReason, Headers, HeadersError, Hello, KeyResult, Keys, Metadata, Part, Parts, Payload, Progress,
+    Publish, Receipt, Receipts, Refusal, Reject, Replay, Results, Start, Subscribe, Subscribed, SystemStart,
+    Topics, Welcome,
 };
 pub use header::{FrameType, HEADER_BYTES, Header, MAGIC, VERSION};
 pub use ids::{

@@ -3,9 +3,24 @@
 /// Payload of a frame in bytes: the range of the 16-bit length field.
 pub const PAYLOAD_BYTES_MAX: usize = 65_535;
 
-/// Body of a message in bytes. Leaves space in a frame for the longest topic name and all fields before the
+/// Body and headers of a message together, in bytes. Leaves space in a frame for the longest topic name and all fields before the
 /// body; doubling it would need a wider length field.
 pub const BODY_BYTES_MAX: usize = 65_024;
+
+/// Encoded headers of a message in bytes: names and values, each with one or two bytes for its length.
+pub const HEADERS_BYTES_MAX: usize = 4096;
+
+/// Headers of a message.
+pub const HEADERS_MAX: usize = 32;
+
+/// Name of a header in bytes.
+pub const HEADER_NAME_BYTES_MAX: usize = 64;
+
+/// Sender of a message in bytes, which is the subject of a token.
+pub const SENDER_BYTES_MAX: usize = 128;
+
+/// Messages of one partition that a subscription can begin with by [`crate::Replay::Recent`].
+pub const RECENT_MAX: u32 = 1000;
 
 /// Topic name in bytes. Bounds the memory of a topic.
 pub const TOPIC_BYTES_MAX: usize = 255;
@@ -82,15 +97,16 @@ pub const VOTERS_MAX: usize = 7;
 pub const LINK_PART_BYTES_MAX: usize = 65_024;
 
 /// Longest encoding of the fields before the body of a publish without keys: flags, number, topic with its
-/// length, generation, time to live.
-const PUBLISH_OVERHEAD_MAX: usize = 1 + 10 + 2 + TOPIC_BYTES_MAX + 10 + 5;
+/// length, generation, time to live, length of the headers.
+const PUBLISH_OVERHEAD_MAX: usize = 1 + 10 + 2 + TOPIC_BYTES_MAX + 10 + 5 + 2;
 
 /// Longest encoding of keys: count, then each key with its length.
 const KEYS_BYTES_MAX: usize = 1 + KEYS_MAX * (2 + KEY_BYTES_MAX);
 
 /// Longest encoding of the fields before the body of a delivery: channel, flags, generation, offset, distance
-/// to the previous offset, topic with its length.
-const DELIVERY_OVERHEAD_MAX: usize = 5 + 1 + 10 + 10 + 10 + 2 + TOPIC_BYTES_MAX;
+/// to the previous offset, time, topic and sender with their lengths, length of the headers.
+const DELIVERY_OVERHEAD_MAX: usize =
+    5 + 1 + 10 + 10 + 10 + 10 + 2 + TOPIC_BYTES_MAX + 2 + SENDER_BYTES_MAX + 2;
 
 const _: () = assert!(PAYLOAD_BYTES_MAX == u16::MAX as usize);
 const _: () = assert!(BODY_BYTES_MAX + PUBLISH_OVERHEAD_MAX <= PAYLOAD_BYTES_MAX);
@@ -111,8 +127,9 @@ const _: () = assert!(5 + 1 + KEYS_MAX * KEY_RESULT_BYTES_MAX <= PAYLOAD_BYTES_M
 const PART_BYTES_MAX: usize = 5 + 5 + 1 + 20 + 20 + 10;
 const _: () = assert!(5 + 2 + PARTS_MAX * PART_BYTES_MAX <= PAYLOAD_BYTES_MAX);
 
-/// Longest SUBSCRIBE: subscription, topic with its length, start, count, cursors of partition and position.
-const SUBSCRIBE_MAX: usize = 5 + 2 + TOPIC_BYTES_MAX + 1 + 2 + PARTS_MAX * (5 + 20);
+/// Longest SUBSCRIBE: subscription, topic with its length, start with its replay, count, cursors of partition, position
+/// and end of the replay.
+const SUBSCRIBE_MAX: usize = 5 + 2 + TOPIC_BYTES_MAX + 12 + 2 + PARTS_MAX * (5 + 20 + 10);
 const _: () = assert!(SUBSCRIBE_MAX <= PAYLOAD_BYTES_MAX);
 
 /// Longest HELLO: features, unit, producer, agent with its length, system, position, token with its length.

@@ -53,13 +53,17 @@ fn touch(payload: &Payload<'_>) -> u64 {
         Payload::GoAway(GoAway { addresses, .. }) | Payload::Reject(Reject { addresses, .. }) => {
             addresses.iter().map(|address| address.len() as u64).sum()
         }
-        Payload::Publish(publish) => publish.keys.iter().map(|key| key.len() as u64).sum(),
-        Payload::Subscribe(Subscribe { start: Start::AfterEach(cursors), .. }) => {
-            cursors.iter().map(|cursor| cursor.position.offset.0 >> 8).sum()
+        Payload::Publish(publish) => {
+            publish.keys.iter().map(|key| key.len() as u64).sum::<u64>()
+                + u64::from(publish.headers.check().is_ok())
         }
+        Payload::Delivery(delivery) => delivery.metadata.headers.iter().count() as u64,
+        Payload::Subscribe(Subscribe {
+            start: Start::AfterEach(cursors) | Start::Replay(_, cursors),
+            ..
+        }) => cursors.iter().map(|cursor| cursor.position.offset.0 >> 8).sum(),
         Payload::Subscribed(subscribed) => subscribed.parts.iter().map(|part| part.count >> 8).sum(),
-        Payload::Delivery(_)
-        | Payload::Heartbeat
+        Payload::Heartbeat
         | Payload::Ack
         | Payload::WindowUpdate
         | Payload::Hello(_)

@@ -5,7 +5,7 @@ use crate::notation::{Reader, hex, parse_hex};
 use multibeam_wire::link::LinkFrameType;
 use multibeam_wire::{
     CloseClass, CloseCode, Cursors, Direction, ErrorCode, Features, FrameType, GapReason, GoAwayReason,
-    HEADER_BYTES, MAGIC, Payload, Position, Seq, Start, Subscribe, SubscriptionId, flow, limits,
+    HEADER_BYTES, MAGIC, Payload, Position, Replay, Seq, Start, Subscribe, SubscriptionId, flow, limits,
 };
 use std::collections::BTreeSet;
 
@@ -116,15 +116,26 @@ fn gap_reasons_match() {
     assert_eq!(table(&["reason", "name"], "Deliveries and gaps"), expected);
 }
 
+fn encoded(start: Start<'_>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let subscribe = Subscribe { subscription: SubscriptionId(1), topic: "", start };
+    Payload::Subscribe(subscribe).encode(Seq(0), Seq(0), 0, &mut bytes);
+    // After the subscription id and the length of the empty topic.
+    bytes.split_off(HEADER_BYTES + 2)
+}
+
+#[test]
+fn replays_match() {
+    let row = |(replay, name): (Replay, &str)| {
+        vec![encoded(Start::Replay(replay, Cursors::new(&[])))[1].to_string(), name.to_owned()]
+    };
+    let expected = [(Replay::Values, "values"), (Replay::Since(0), "since"), (Replay::Recent(1), "recent")];
+    assert_eq!(table(&["replay", "name"], "Replays"), expected.map(row));
+}
+
 #[test]
 fn subscription_starts_match() {
-    let row = |(start, name): (Start<'_>, &str)| {
-        let mut bytes = Vec::new();
-        let subscribe = Subscribe { subscription: SubscriptionId(1), topic: "", start };
-        Payload::Subscribe(subscribe).encode(Seq(0), Seq(0), 0, &mut bytes);
-        // After the subscription id and the length of the empty topic.
-        vec![bytes[HEADER_BYTES + 2].to_string(), name.to_owned()]
-    };
+    let row = |(start, name): (Start<'_>, &str)| vec![encoded(start)[0].to_string(), name.to_owned()];
     let expected = [
         (Start::New, "new"),
         (Start::Last, "last"),
@@ -132,6 +143,7 @@ fn subscription_starts_match() {
         (Start::First, "first"),
         (Start::AfterEach(Cursors::new(&[])), "after a position in each partition"),
         (Start::Group(""), "group"),
+        (Start::Replay(Replay::Values, Cursors::new(&[])), "replay"),
     ];
     assert_eq!(table(&["start", "name"], "Deliveries and gaps"), expected.map(row));
 }
@@ -167,6 +179,11 @@ fn limits_match() {
     let expected = [
         ("payload of a frame", limits::PAYLOAD_BYTES_MAX),
         ("body of a message", limits::BODY_BYTES_MAX),
+        ("headers of a message", limits::HEADERS_BYTES_MAX),
+        ("headers of a publish (count)", limits::HEADERS_MAX),
+        ("name of a header", limits::HEADER_NAME_BYTES_MAX),
+        ("sender", limits::SENDER_BYTES_MAX),
+        ("recent messages of a partition (count)", limits::RECENT_MAX as usize),
         ("topic name, filter or template", limits::TOPIC_BYTES_MAX),
         ("key", limits::KEY_BYTES_MAX),
         ("keys in a publish (count)", limits::KEYS_MAX),
@@ -280,10 +297,27 @@ fn examples_decode_to_their_description() {
         assert!(labels.contains(label), "no example of a {label}");
     }
     let lines: Vec<_> = examples.iter().flat_map(|example| &example.lines).collect();
-    let fields = ["key=", "system=none", "system=after", "cursor=", "topic=\"alarm.*\"", "refused="];
-    for field in
-        fields.iter().chain(&["ttl_ms=", "retry_of=", "receipt=", "skipped=yes", "gap=yes", "waits=yes"])
-    {
+    for field in [
+        "key=",
+        "system=none",
+        "system=after",
+        "cursor=",
+        "topic=\"alarm.*\"",
+        "refused=",
+        "ttl_ms=",
+        "retry_of=",
+        "receipt=",
+        "skipped=yes",
+        "gap=yes",
+        "waits=yes",
+        "sender=",
+        "header=",
+        "last_value=yes",
+        "start=values",
+        "start=since",
+        "start=recent",
+        "replay to",
+    ] {
         assert!(lines.iter().any(|line| line.contains(field)), "no example with {field}");
     }
     assert!(examples.iter().any(|example| example.stream.ends_with(" compact")), "no compact example");

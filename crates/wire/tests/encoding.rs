@@ -1,15 +1,16 @@
 //! The encoder panics on frames that a decoder would reject: both enforce the same limits.
 
 use multibeam_wire::limits::{
-    ADDRESS_BYTES_MAX, ADDRESSES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX, HELLO_BYTES_MAX,
-    KEY_BYTES_MAX, KEYS_MAX, PARTS_MAX, PAYLOAD_BYTES_MAX, RECEIPT_RANGES_MAX, TOKEN_BYTES_MAX,
+    ADDRESS_BYTES_MAX, ADDRESSES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX,
+    HEADER_NAME_BYTES_MAX, HEADERS_BYTES_MAX, HEADERS_MAX, HELLO_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX,
+    PARTS_MAX, PAYLOAD_BYTES_MAX, RECEIPT_RANGES_MAX, RECENT_MAX, SENDER_BYTES_MAX, TOKEN_BYTES_MAX,
     TOPIC_BYTES_MAX,
 };
 use multibeam_wire::{
     Addresses, Bye, ChannelId, CloseCode, Cursor, Cursors, Delivery, ErrorCode, Features, Gap, GapReason,
-    GoAway, Hello, KeyResult, Keys, Offset, Outcome, Part, Parts, Payload, Position, ProducerId, Publish,
-    Receipt, Receipts, Refusal, Reject, Results, Seq, Start, Subscribe, Subscribed, SubscriptionId,
-    SystemStart,
+    GoAway, Headers, HeadersError, Hello, KeyResult, Keys, Metadata, Offset, Outcome, Part, Parts, Payload,
+    Position, ProducerId, Publish, Receipt, Receipts, Refusal, Reject, Replay, Results, Seq, Start,
+    Subscribe, Subscribed, SubscriptionId, SystemStart,
 };
 use std::panic::catch_unwind;
 
@@ -35,12 +36,13 @@ fn delivers(offset: u64, prev: u64, topic: Option<&str>, body: &[u8]) -> bool {
         prev,
         skipped: false,
         topic,
+        metadata: Metadata::default(),
         body,
     }))
 }
 
 fn subscribes_after_each(partitions: &[u32]) -> bool {
-    let cursor = |partition: &u32| Cursor { partition: *partition, position: POSITION };
+    let cursor = |partition: &u32| Cursor { partition: *partition, position: POSITION, replay_to: None };
     let cursors: Vec<_> = partitions.iter().map(cursor).collect();
     let start = Start::AfterEach(Cursors::new(&cursors));
     encodes(Payload::Subscribe(Subscribe { subscription: SubscriptionId(1), topic: ">", start }))
@@ -106,6 +108,64 @@ fn fields_of_a_delivery_are_limited() {
     assert!(!delivers(5, 4, Some(&longer), b""));
     assert!(!delivers(5, 4, None, &body));
     assert!(!delivers(5, 5, None, b"") && !delivers(5, 6, None, b""));
+}
+
+/// Encoded headers of exactly `bytes` bytes, which is more than 131.
+fn headers_of(bytes: usize) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    Headers::encode([("a", "x".repeat(bytes - 4).as_str())], &mut encoded);
+    encoded
+}
+
+#[test]
+fn sender_and_headers_of_a_delivery_are_limited() {
+    let topic = "x".repeat(TOPIC_BYTES_MAX);
+    let fits = |sender_bytes, headers_bytes, body_bytes| {
+        let (sender, headers) = ("x".repeat(sender_bytes), headers_of(headers_bytes));
+        let headers = Headers::from_encoded(&headers);
+        encodes(Payload::Delivery(Delivery {
+            channel: ChannelId(u32::MAX),
+            position: Position::new(u64::MAX, u64::MAX),
+            prev: Offset(0),
+            skipped: true,
+            topic: Some(&topic),
+            metadata: Metadata { time_ms: u64::MAX, sender: Some(&sender), headers, is_last_value: true },
+            body: &vec![7; body_bytes],
+        }))
+    };
+    let body_bytes_max = BODY_BYTES_MAX - HEADERS_BYTES_MAX;
+    assert!(fits(SENDER_BYTES_MAX, HEADERS_BYTES_MAX, body_bytes_max));
+    assert!(!fits(1, HEADERS_BYTES_MAX, body_bytes_max + 1) && !fits(1, HEADERS_BYTES_MAX + 1, 0));
+    assert!(!fits(0, 200, 0) && !fits(SENDER_BYTES_MAX + 1, 200, 0));
+}
+
+#[test]
+fn headers_of_a_publish_are_checked_against_each_rule() {
+    let check =
+        |names: &[&str]| Headers::encode(names.iter().map(|name| (*name, "")), &mut Vec::new()).check();
+    let longer = "x".repeat(HEADER_NAME_BYTES_MAX + 1);
+    assert_eq!(check(&[]), Ok(()));
+    assert_eq!(check(&["a", "A", "!~", "a$", &longer[1..]]), Ok(()));
+    for name in ["", "a b", "a\n", "\x7f", "größe", &longer] {
+        assert_eq!(check(&["a", name]), Err(HeadersError::NameInvalid), "{name:?}");
+    }
+    assert_eq!(check(&["$qos"]), Err(HeadersError::NameReserved));
+    assert_eq!(check(&["a", "b", "a"]), Err(HeadersError::NameRepeated));
+    let many: Vec<_> = (1..=HEADERS_MAX + 1).map(|bytes| &longer[..bytes]).collect();
+    assert_eq!((check(&many[1..]), check(&many)), (Ok(()), Err(HeadersError::TooMany)));
+    let check_length = |bytes| Headers::from_encoded(&headers_of(bytes)).check();
+    assert_eq!(check_length(HEADERS_BYTES_MAX), Ok(()));
+    assert_eq!(check_length(HEADERS_BYTES_MAX + 1), Err(HeadersError::TooLong(HEADERS_BYTES_MAX + 1)));
+}
+
+#[test]
+fn count_of_recent_messages_is_limited() {
+    let subscribes = |count| {
+        let start = Start::Replay(Replay::Recent(count), Cursors::new(&[]));
+        encodes(Payload::Subscribe(Subscribe { subscription: SubscriptionId(1), topic: "a", start }))
+    };
+    assert!(subscribes(1) && subscribes(RECENT_MAX));
+    assert!(!subscribes(0) && !subscribes(RECENT_MAX + 1));
 }
 
 #[test]

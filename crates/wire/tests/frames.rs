@@ -6,7 +6,7 @@ use crate::reference;
 use crate::stream::Stream;
 use multibeam_wire::{
     ChannelId, CloseCode, Decoder, Delivery, Direction, Encoder, ErrorCode, Fault, FrameType, Header,
-    InvalidPayload, Malformed, Offset, Payload, Position, Seq, Step, limits::PAYLOAD_BYTES_MAX,
+    InvalidPayload, Malformed, Metadata, Offset, Payload, Position, Seq, Step, limits::PAYLOAD_BYTES_MAX,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -158,6 +158,7 @@ fn delivery(offset: u64, body: &[u8]) -> Payload<'_> {
         prev: Offset(offset - 1),
         skipped: false,
         topic: None,
+        metadata: Metadata::default(),
         body,
     })
 }

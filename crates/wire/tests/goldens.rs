@@ -131,7 +131,15 @@ fn every_optional_field_has_a_golden() {
         "DATA ttl_ms=",
         "DATA key=",
         "DATA skipped=yes",
-        "DATA prev=40 topic=",
+        "DATA time=1800000000000 topic=",
+        "DATA sender=",
+        "DATA header=",
+        "DATA last_value=yes",
+        "SUBSCRIBE start=values",
+        "SUBSCRIBE start=since ",
+        "SUBSCRIBE start=recent ",
+        "SUBSCRIBE replay to ",
+        "CURSORS replay to ",
         "HELLO system=none",
         "HELLO system=new",
         "HELLO system=after ",
@@ -157,7 +165,7 @@ fn every_optional_field_has_a_golden() {
         assert!(lines.iter().any(has), "no golden with {wanted}");
     }
     // Lists need a golden with more than one item.
-    for twice in ["key=", "cursor=", "channel=", "receipt=", "try="] {
+    for twice in ["key=", "header=", "cursor=", "channel=", "receipt=", "try="] {
         assert!(lines.iter().any(|line| line.matches(twice).count() > 1), "no golden with two of {twice}");
     }
 }

@@ -217,10 +217,11 @@ fn errors_in_compact_headers_are_reported_early() {
 fn invalid_payloads_are_rejected_by_field_and_offset() {
     use Direction::{ToClient, ToNode};
     let hello = |rest: &[u8]| [&[0, 10][..], &[0; 16], rest].concat();
+    let delivery = |flags, rest: &[u8]| [&[1, flags, 1, 5, 1, 9][..], rest].concat();
     let protocol = document("PROTOCOL.md").replace([',', ':'], " ");
     for (what, frame_type, direction, payload) in [
         ("field number at byte 1: the payload ends within it", FrameType::Data, ToNode, &b"\x00"[..]),
-        ("field flags at byte 0: unknown value 8", FrameType::Data, ToNode, b"\x09\x01\x01a"),
+        ("field flags at byte 0: unknown value 32", FrameType::Data, ToNode, b"\x21\x01\x01a"),
         ("field topic at byte 2: not UTF-8", FrameType::Data, ToNode, b"\x00\x01\x01\xff\x00"),
         ("field topic at byte 2: the payload ends within it", FrameType::Data, ToNode, b"\x00\x01\x03ab"),
         (
@@ -282,19 +283,93 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
             b"\x80\x80\x80\x80\x10\x00\x01\x05\x01",
         ),
         ("field channel at byte 0: invalid varint", FrameType::Data, ToClient, b"\x81\x00\x00\x01\x05\x01"),
-        ("field flags at byte 1: unknown value 252", FrameType::Data, ToClient, b"\x01\xff\x01\x01\x05\x01"),
+        ("field flags at byte 1: unknown value 224", FrameType::Data, ToClient, b"\x01\xff\x01\x01\x05\x01"),
         (
-            "field topic at byte 5: the payload ends within it",
+            "field topic at byte 6: the payload ends within it",
             FrameType::Data,
             ToClient,
-            b"\x01\x02\x01\x05\x01",
+            b"\x01\x02\x01\x05\x01\x09",
         ),
-        ("field topic at byte 5: not UTF-8", FrameType::Data, ToClient, b"\x01\x02\x01\x05\x01\x01\xff"),
+        ("field topic at byte 6: not UTF-8", FrameType::Data, ToClient, b"\x01\x02\x01\x05\x01\x09\x01\xff"),
         (
-            "field body at byte 5: 65025 exceeds the limit of 65024",
+            "field body at byte 6: 65025 exceeds the limit of 65024",
             FrameType::Data,
             ToClient,
-            &[&b"\x01\x00\x01\x05\x01"[..], &[0; 65_025]].concat(),
+            &[&b"\x01\x00\x01\x05\x01\x09"[..], &[0; 65_025]].concat(),
+        ),
+        (
+            "field time at byte 5: the payload ends within it",
+            FrameType::Data,
+            ToClient,
+            b"\x01\x00\x01\x05\x01",
+        ),
+        ("field sender at byte 6: must not be empty", FrameType::Data, ToClient, &delivery(4, b"\x00")),
+        ("field sender at byte 6: not UTF-8", FrameType::Data, ToClient, &delivery(4, b"\x01\xff")),
+        (
+            "field sender at byte 6: 129 exceeds the limit of 128",
+            FrameType::Data,
+            ToClient,
+            &delivery(4, b"\x81\x01"),
+        ),
+        (
+            "field headers at byte 6: must be one or more pairs of strings",
+            FrameType::Data,
+            ToClient,
+            &delivery(8, b"\x00"),
+        ),
+        (
+            "field headers at byte 6: must be one or more pairs of strings",
+            FrameType::Data,
+            ToClient,
+            &delivery(8, b"\x05\x01a\x01b\x00"),
+        ),
+        (
+            "field body at byte 10: 65022 exceeds the limit of 65021",
+            FrameType::Data,
+            ToClient,
+            &delivery(8, &[&b"\x03\x01a\x00"[..], &[0; 65_022]].concat()),
+        ),
+        (
+            "field headers at byte 4: the payload ends within it",
+            FrameType::Data,
+            ToNode,
+            b"\x08\x01\x01a\x04\x01a\x01",
+        ),
+        (
+            "field headers at byte 4: 4097 exceeds the limit of 4096",
+            FrameType::Data,
+            ToNode,
+            b"\x08\x01\x01a\x81\x20",
+        ),
+        (
+            "field headers at byte 4: must be one or more pairs of strings",
+            FrameType::Data,
+            ToNode,
+            b"\x08\x01\x01a\x00",
+        ),
+        (
+            "field headers at byte 4: must be one or more pairs of strings",
+            FrameType::Data,
+            ToNode,
+            b"\x08\x01\x01a\x02\x01a\x01b",
+        ),
+        (
+            "field headers at byte 4: must be one or more pairs of strings",
+            FrameType::Data,
+            ToNode,
+            b"\x08\x01\x01a\x03\x01a\x01b",
+        ),
+        (
+            "field headers at byte 4: must be one or more pairs of strings",
+            FrameType::Data,
+            ToNode,
+            b"\x08\x01\x01a\x03\x01\xff\x00",
+        ),
+        (
+            "field headers at byte 4: must be one or more pairs of strings",
+            FrameType::Data,
+            ToNode,
+            b"\x08\x01\x01a\x04\x01a\x80\x00",
         ),
         (
             "field producer at byte 2: the payload ends within it",
@@ -349,10 +424,10 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
             b"\x01\x01*\x04",
         ),
         (
-            "field partition at byte 8: the payload ends within it",
+            "field partition at byte 9: the payload ends within it",
             FrameType::Subscribe,
             ToNode,
-            b"\x01\x01*\x04\x02\x00\x01\x05",
+            b"\x01\x01*\x04\x02\x00\x01\x05\x00",
         ),
         (
             "field partition at byte 5: 4294967296 exceeds the limit of 4294967295",
@@ -364,13 +439,13 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
             "field cursors at byte 4: must be sorted by partition, each partition once",
             FrameType::Subscribe,
             ToNode,
-            b"\x01\x01*\x04\x02\x07\x01\x05\x07\x01\x06",
+            b"\x01\x01*\x04\x02\x07\x01\x05\x00\x07\x01\x06\x00",
         ),
         (
             "field cursors at byte 4: must be sorted by partition, each partition once",
             FrameType::Subscribe,
             ToNode,
-            b"\x01\x01*\x04\x02\x07\x01\x05\x06\x01\x05",
+            b"\x01\x01*\x04\x02\x07\x01\x05\x00\x06\x01\x05\x00",
         ),
         (
             "field cursors at byte 4: 257 exceeds the limit of 256",
@@ -384,7 +459,50 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
             ToNode,
             b"\x01\x01*\x05\x41",
         ),
-        ("field start at byte 3: unknown value 6", FrameType::Subscribe, ToNode, b"\x01\x01*\x06"),
+        ("field start at byte 3: unknown value 7", FrameType::Subscribe, ToNode, b"\x01\x01*\x07"),
+        (
+            "field replay at byte 4: the payload ends within it",
+            FrameType::Subscribe,
+            ToNode,
+            b"\x01\x01*\x06",
+        ),
+        ("field replay at byte 4: unknown value 3", FrameType::Subscribe, ToNode, b"\x01\x01*\x06\x03\x00"),
+        (
+            "field time at byte 5: invalid varint",
+            FrameType::Subscribe,
+            ToNode,
+            b"\x01\x01*\x06\x01\x80\x00\x00",
+        ),
+        (
+            "field count at byte 5: must be at least 1",
+            FrameType::Subscribe,
+            ToNode,
+            b"\x01\x01*\x06\x02\x00\x00",
+        ),
+        (
+            "field count at byte 5: 1001 exceeds the limit of 1000",
+            FrameType::Subscribe,
+            ToNode,
+            b"\x01\x01*\x06\x02\xe9\x07\x00",
+        ),
+        (
+            "field cursors at byte 5: the payload ends within it",
+            FrameType::Subscribe,
+            ToNode,
+            b"\x01\x01*\x06\x00",
+        ),
+        (
+            "field cursors at byte 5: must be sorted by partition, each partition once",
+            FrameType::Subscribe,
+            ToNode,
+            b"\x01\x01*\x06\x00\x02\x07\x01\x05\x00\x07\x01\x05\x09",
+        ),
+        (
+            "field replay_to at byte 9: the payload ends within it",
+            FrameType::Subscribe,
+            ToNode,
+            b"\x01\x01*\x06\x00\x01\x00\x01\x05",
+        ),
         (
             "field head at byte 7: the payload ends within it",
             FrameType::Subscribed,
@@ -512,9 +630,16 @@ fn lists_of_maximum_length_are_accepted() {
         (
             FrameType::Subscribe,
             ToNode,
-            [&b"\x01\x01*\x04"[..], &ascending_partitions(256, b"", b"\x01\x05")].concat(),
+            [&b"\x01\x01*\x04"[..], &ascending_partitions(256, b"", b"\x01\x05\x00")].concat(),
         ),
         (FrameType::Subscribe, ToNode, b"\x01\x01*\x04\x00".to_vec()),
+        (
+            FrameType::Subscribe,
+            ToNode,
+            [&b"\x01\x01*\x06\x02\xe8\x07"[..], &ascending_partitions(256, b"", b"\x01\x05\x09")].concat(),
+        ),
+        // The rules for headers are checked later, so that the node can refuse the publish and keep the session.
+        (FrameType::Data, ToNode, [&b"\x08\x01\x01a\x80\x20"[..], &[0; 4096]].concat()),
         (
             FrameType::Subscribed,
             ToClient,

@@ -2,13 +2,13 @@
 
 use multibeam_wire::limits::{
     ADDRESS_BYTES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX, GROUP_BYTES_MAX, KEY_BYTES_MAX,
-    TOKEN_BYTES_MAX, TOKEN_TOPIC_BYTES_MAX, TOPIC_BYTES_MAX,
+    RECENT_MAX, SENDER_BYTES_MAX, TOKEN_BYTES_MAX, TOKEN_TOPIC_BYTES_MAX, TOPIC_BYTES_MAX,
 };
 use multibeam_wire::{
     Addresses, Authorized, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap,
-    GapReason, Generation, GoAway, Header, Hello, KeyResult, Keys, Offset, Outcome, Part, Parts, Payload,
-    Position, ProducerId, Progress, Publish, Receipt, Receipts, Refusal, Reject, Results, Seq, Start,
-    Subscribe, Subscribed, SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
+    GapReason, Generation, GoAway, Header, Headers, Hello, KeyResult, Keys, Metadata, Offset, Outcome, Part,
+    Parts, Payload, Position, ProducerId, Progress, Publish, Receipt, Receipts, Refusal, Reject, Replay,
+    Results, Seq, Start, Subscribe, Subscribed, SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
 };
 use std::iter;
 
@@ -64,9 +64,12 @@ impl<'a> Bytes<'a> {
         self.number() as u32
     }
 
-    fn body(&mut self) -> &'a [u8] {
-        let len = (self.number() as usize).min(BODY_BYTES_MAX);
-        self.take(len)
+    /// Headers, which need not follow the rules for a publish, and a body that fits with them.
+    fn content<'b>(&mut self, has_headers: bool, buffer: &'b mut Vec<u8>) -> (Headers<'b>, &'a [u8]) {
+        let pair = |bytes: &mut Self| (bytes.text(usize::MAX), bytes.text(usize::MAX));
+        let headers = Headers::encode(if has_headers { self.list(pair) } else { Vec::new() }, buffer);
+        let len = (self.number() as usize).min(BODY_BYTES_MAX - headers.as_bytes().len());
+        (headers, self.take(len))
     }
 
     /// The next bytes, up to the first that is no UTF-8.
@@ -97,7 +100,7 @@ impl<'a> Bytes<'a> {
         let to_node = direction == Direction::ToNode;
         let payload = match frame_type {
             FrameType::Data if to_node => return self.publish(each),
-            FrameType::Data => Payload::Delivery(self.delivery()),
+            FrameType::Data => return self.delivery(each),
             FrameType::Heartbeat => Payload::Heartbeat,
             FrameType::Ack => Payload::Ack,
             FrameType::WindowUpdate => Payload::WindowUpdate,
@@ -187,17 +190,31 @@ impl<'a> Bytes<'a> {
         let keys = if flags & 4 != 0 { self.list(|bytes| bytes.text(KEY_BYTES_MAX)) } else { Vec::new() };
         // The numbers of all keys must fit.
         let number = number.min(u64::MAX - (keys.len() as u64).saturating_sub(1));
-        let body = self.body();
-        each(&Payload::Publish(Publish { number, topic, keys: Keys::new(&keys), retry_of, ttl_ms, body }));
+        let (keys, is_last_value, mut buffer) = (Keys::new(&keys), flags & 16 != 0, Vec::new());
+        let (headers, body) = self.content(flags & 8 != 0, &mut buffer);
+        each(&Payload::Publish(Publish {
+            number,
+            topic,
+            keys,
+            retry_of,
+            ttl_ms,
+            headers,
+            is_last_value,
+            body,
+        }));
     }
 
-    fn delivery(&mut self) -> Delivery<'a> {
+    fn delivery(&mut self, each: impl FnOnce(&Payload<'_>)) {
         let flags = self.byte();
         let (channel, mut position, back) = (ChannelId(self.number_u32()), self.position(), self.number());
         position.offset.0 = position.offset.0.max(1);
         let prev = Offset(position.offset.0 - back.clamp(1, position.offset.0));
         let topic = (flags & 2 != 0).then(|| self.text(TOPIC_BYTES_MAX));
-        Delivery { channel, position, prev, skipped: flags & 1 != 0, topic, body: self.body() }
+        let sender = (flags & 4 != 0).then(|| self.text(SENDER_BYTES_MAX)).filter(|text| !text.is_empty());
+        let (skipped, time_ms, mut buffer) = (flags & 1 != 0, self.number(), Vec::new());
+        let (headers, body) = self.content(flags & 8 != 0, &mut buffer);
+        let metadata = Metadata { time_ms, sender, headers, is_last_value: flags & 16 != 0 };
+        each(&Payload::Delivery(Delivery { channel, position, prev, skipped, topic, metadata, body }));
     }
 
     fn receipt(&mut self) -> Receipt {
@@ -257,12 +274,16 @@ impl<'a> Bytes<'a> {
     fn subscribe(&mut self, each: impl FnOnce(&Payload<'_>)) {
         let (subscription, topic) = (SubscriptionId(self.number_u32()), self.text(TOPIC_BYTES_MAX));
         let cursors;
-        let start = match self.byte() % 6 {
+        let start = match self.byte() % 7 {
             0 => Start::New,
             1 => Start::Last,
             2 => Start::After(self.position()),
             3 => Start::First,
             4 => Start::Group(self.text(GROUP_BYTES_MAX)),
+            5 => {
+                cursors = self.cursors();
+                Start::Replay(self.replay(), Cursors::new(&cursors))
+            }
             _ => {
                 cursors = self.cursors();
                 Start::AfterEach(Cursors::new(&cursors))
@@ -271,12 +292,21 @@ impl<'a> Bytes<'a> {
         each(&Payload::Subscribe(Subscribe { subscription, topic, start }));
     }
 
+    fn replay(&mut self) -> Replay {
+        match self.byte() % 3 {
+            0 => Replay::Values,
+            1 => Replay::Since(self.number()),
+            _ => Replay::Recent(self.number_u32().clamp(1, RECENT_MAX)),
+        }
+    }
+
     fn cursors(&mut self) -> Vec<Cursor> {
         let mut last = None;
         let cursors = self.list(|bytes| {
             let partition = bytes.next_partition(last)?;
             last = Some(partition);
-            Some(Cursor { partition, position: bytes.position() })
+            let (position, replay_to) = (bytes.position(), bytes.number().checked_sub(1).map(Offset));
+            Some(Cursor { partition, position, replay_to })
         });
         cursors.into_iter().flatten().collect()
     }

@@ -24,8 +24,9 @@ pub fn connection_bytes(config: &NodeConfig) -> usize {
 }
 
 /// Keys of `[limits]` whose defaults follow the memory.
-pub const SIZED_KEYS: [&str; 5] = [
+pub const SIZED_KEYS: [&str; 6] = [
     "messages_bytes_max",
+    "values_bytes_max",
     "dedup_bytes_per_shard_max",
     "partial_frame_bytes_per_shard_max",
     "connections_per_shard_max",
@@ -38,6 +39,7 @@ const MESSAGES_PART: usize = 8;
 const TOPICS_PART: usize = 16;
 const PARTIAL_FRAMES_PART: usize = 32;
 const DEDUP_PART: usize = 64;
+const VALUES_PART: usize = 64;
 
 /// A topic without its messages: its log, and its entries in tables.
 const TOPIC_BYTES: usize = 192;
@@ -65,7 +67,8 @@ pub fn reserved_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
         + topics * TOPIC_BYTES
         + config.shard.dedup_bytes_max
         + config.limits.partial_bytes_max;
-    memory_bytes / SYSTEM_PART + PROCESS_BYTES + config.messages_bytes_max + config.shards * shard
+    let stored = config.messages_bytes_max + config.values_bytes_max;
+    memory_bytes / SYSTEM_PART + PROCESS_BYTES + stored + config.shards * shard
 }
 
 /// Sets the number of shards and the [`SIZED_KEYS`] for a node with `memory_bytes`, except those that are configured.
@@ -74,13 +77,14 @@ pub fn choose_sizes(config: &mut NodeConfig, memory_bytes: usize) {
     if !config.sources.contains_key("shards") {
         config.shards = config.shards.min((memory_bytes / MEMORY_PER_SHARD_MIN).max(2));
     }
-    let ([messages, dedup, partial, connections, topics], shards) = (SIZED_KEYS, config.shards);
+    let ([messages, values, dedup, partial, connections, topics], shards) = (SIZED_KEYS, config.shards);
     let share = |part: usize| memory_bytes / part / shards;
     set_default(
         config,
         messages,
         share(MESSAGES_PART).max(crate::config::MESSAGES_BYTES_PER_SHARD_MIN) * shards,
     );
+    set_default(config, values, memory_bytes / VALUES_PART);
     set_default(config, dedup, share(DEDUP_PART));
     set_default(config, partial, share(PARTIAL_FRAMES_PART));
     let further_topics = share(TOPICS_PART) / TOPIC_BYTES;

@@ -32,6 +32,7 @@ pub(super) struct ClassTable {
     retain_seconds: Option<Spanned<u64>>,
     on_connect: Option<Spanned<bool>>,
     clients_publish: Option<bool>,
+    hide_sender: Option<bool>,
     replicas: Option<Spanned<u64>>,
     min_in_sync: Option<Spanned<u64>>,
 }
@@ -126,6 +127,7 @@ impl ClassTable {
             },
             on_connect: self.on_connect.as_ref().map_or(base.on_connect, |word| *word.get_ref()),
             clients_publish: self.clients_publish.unwrap_or(base.clients_publish),
+            hide_sender: self.hide_sender.unwrap_or(base.hide_sender),
             replicas,
             min_in_sync: number(self.min_in_sync.as_ref(), base.min_in_sync.min(replicas)),
         })
@@ -244,6 +246,13 @@ pub fn class_settings() -> Vec<KeyHelp> {
             "true",
             "`true`, `false`".to_owned(),
             "Whether clients may publish to the class; otherwise only the admin server may.",
+        ),
+        setting(
+            "hide_sender",
+            "false",
+            "`true`, `false`".to_owned(),
+            "Whether messages are stored and delivered without their sender, which is the subject of the \
+             publisher's token.",
         ),
         setting(
             "replicas",

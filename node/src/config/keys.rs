@@ -102,6 +102,7 @@ pub fn keys() -> Vec<Key> {
             "http_connections_max" => DESCRIPTORS,
             "heartbeat_interval_ms" | "publish_window_bytes" | "requests_in_flight_max" => ANNOUNCED,
             "messages_bytes_max"
+            | "values_bytes_max"
             | "dedup_bytes_per_shard_max"
             | "partial_frame_bytes_per_shard_max"
             | "delivery_history_entries_per_shard" => MEMORY,

@@ -128,6 +128,9 @@ limits! {
     /// least 1048576, and each class an equal share of that, which others may use while it does not. At the
     /// limit, the largest topics of the class that uses most lose their oldest messages.
     messages_bytes_max: 1_048_576 to 1_099_511_627_776 => messages_bytes_max;
+    /// Memory for the last values of topics on the node, including replicas. Each shard has an equal share. Values are never
+    /// evicted: at the limit, a new or larger one is refused with VALUES_FULL.
+    values_bytes_max: 1_048_576 to 1_099_511_627_776 => values_bytes_max;
     /// Commands from one thread that may wait at another.
     ring_commands: 1 to 65_536 => ring_commands;
     /// Unanswered requests from one thread to another.
@@ -142,6 +145,8 @@ limits! {
     subject_connections_per_shard_max: 1 to 16_777_216 => shard.subject_connections_max;
     /// Consumer groups with members per shard.
     groups_per_shard_max: 1 to 4_096 => shard.groups_max;
+    /// Time after which the progress of a consumer group without members is deleted.
+    group_expiry_ms: 60_000 to 4_294_967_295 => shard.group_expiry;
     /// Sends that each shard keeps in its delivery history for `multibeam why`, besides a quarter as many messages and other
     /// events. Each takes 96 bytes. 0 turns off the history and the histograms of latencies.
     delivery_history_entries_per_shard: 0 to 1_048_576 => shard.history_entries;

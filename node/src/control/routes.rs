@@ -15,6 +15,9 @@ use std::time::Duration;
 /// for each partition.
 const MERGED_WITHIN: Duration = Duration::from_millis(50);
 
+/// Shards are told when the agreed time has moved by more than this against the monotonic clock.
+const AGREED_STEP_MS: u64 = 1000;
+
 /// Operations in one request, and in one batch.
 const OPS_MAX: usize = 256;
 
@@ -57,8 +60,17 @@ impl<P: Platform> Cluster<P> {
         let agent = self.inner.agent.borrow();
         let metadata = agent.metadata();
         let (voters, assignment) = (agent.voters().present.disks().len(), agent.assignment());
-        let version = (metadata.epoch(), voters, assignment.version());
-        if self.inner.routed.replace(version) == version {
+        let (version, now) = ((metadata.epoch(), voters, assignment.version()), self.now());
+        let (before, postpones_hand_overs) = (self.inner.control.routes(), agent.postpones_hand_overs(now));
+        let agreed_offset_ms =
+            self.agreed_ms().map(|agreed_ms| agreed_ms.cast_signed() - (now.0 / 1000).cast_signed());
+        let has_time_moved = agreed_offset_ms.is_some_and(|offset_ms| {
+            before.agreed_offset_ms.is_none_or(|before_ms| before_ms.abs_diff(offset_ms) > AGREED_STEP_MS)
+        });
+        if self.inner.routed.replace(version) == version
+            && before.postpones_hand_overs == postpones_hand_overs
+            && !has_time_moved
+        {
             return;
         }
         let facts = |(id, record): (&PartitionId, &multibeam_proto::cluster::metadata::PartitionRecord)| {
@@ -73,6 +85,7 @@ impl<P: Platform> Cluster<P> {
                 placed: assignment.placed(metadata, *id),
                 min_in_sync: usize::from(record.min_in_sync).min(voters / 2 + 1),
                 is_outdated: metadata.is_outdated(*id, record),
+                is_renewed: record.is_renewed,
             };
             (*id, facts)
         };
@@ -93,6 +106,8 @@ impl<P: Platform> Cluster<P> {
         let replica =
             |(node, member): (&NodeId, &Member)| Replica { node: *node, incarnation: member.incarnation };
         routes.members = metadata.members().iter().map(replica).collect();
+        routes.postpones_hand_overs = postpones_hand_overs;
+        routes.agreed_offset_ms = agreed_offset_ms.or(before.agreed_offset_ms);
         routes.removed = metadata.removed().collect();
         let others = client_addresses(metadata.members(), own.node);
         self.inner.control.set_routes(Arc::new(routes.with_others(others)));

@@ -160,10 +160,9 @@ impl Control {
     /// Publishes a message of at most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes to a valid topic on its
     /// home shard. `None` if too many publishes are waiting or the node is stopping; then the message is not
     /// stored. Dropping the future does not cancel the publish.
-    pub async fn publish(&self, home: ShardId, topic: String, body: Vec<u8>) -> Option<PublishResult> {
+    pub async fn publish(&self, home: ShardId, request: PublishRequest) -> Option<PublishResult> {
         let (result, published) = oneshot::channel();
-        let request =
-            Some(Box::new(PublishRequest { topic: topic.into(), body, ..PublishRequest::default() }));
+        let request = Some(Box::new(request));
         self.publishes.try_send(Publish { home: home.0.into(), request, result }).ok()?;
         published.await.ok()
     }

@@ -48,7 +48,7 @@ pub(super) async fn record(
     let mut line = Line {
         subject: caller.authorization().map(|authorization| authorization.subject.to_string()),
         from: caller.address.to_string(),
-        action: parts.uri.path().to_owned(),
+        action: parts.uri.path_and_query().map(ToString::to_string).unwrap_or_default(),
         arguments: String::from_utf8_lossy(&body[..body.len().min(CLASSES_BYTES_MAX)]).into_owned(),
         status: None,
     };

@@ -11,7 +11,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::latency::Stage;
-use multibeam_proto::{CONSOLE_PREFIX, NodeId, Stat};
+use multibeam_proto::{CONSOLE_PREFIX, NodeId, PublishRequest, Stat};
 use multibeam_wire::limits::BODY_BYTES_MAX;
 use serde_json::{Map, Value, json};
 use std::cmp::Reverse;
@@ -79,9 +79,14 @@ pub(super) async fn feed(admin: Admin) {
             history.truncate(SECONDS - 1);
             history.push_front(overviews);
             // Without that class, filters of clients could match the topic.
-            if classes.has_internal_class() && body.len() <= BODY_BYTES_MAX {
+            if classes.internal_class().is_some() && body.len() <= BODY_BYTES_MAX {
                 let home = classes.partition_of(&console.topic).home(admin.shards);
-                let publish = admin.control.publish(home, console.topic.clone(), body);
+                let request = PublishRequest {
+                    topic: console.topic.as_str().into(),
+                    body,
+                    ..PublishRequest::default()
+                };
+                let publish = admin.control.publish(home, request);
                 let _ = tokio::time::timeout(PUBLISH_INTERVAL, publish).await;
             }
         }

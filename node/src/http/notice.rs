@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::{ClassSet, PublishRefusal, ShardId, Stored};
+use multibeam_proto::{ClassSet, PublishRefusal, PublishRequest, ShardId, Stored};
 use multibeam_wire::limits::BODY_BYTES_MAX;
 use multibeam_wire::{Outcome, TopicName};
 use serde::Deserialize;
@@ -48,7 +48,9 @@ pub(super) async fn publish(State(admin): State<Admin>, body: Body) -> Response 
         Ok(home) => home,
         Err(error) => return failed(StatusCode::BAD_REQUEST, error),
     };
-    match store(&admin, home, topic.clone(), text).await {
+    let request =
+        PublishRequest { topic: topic.as_str().into(), body: text.into_bytes(), ..PublishRequest::default() };
+    match store(&admin, home, request).await {
         Ok(Stored { partition, position, .. }) => {
             let body = serde_json::json!({
                 "topic": topic,
@@ -63,13 +65,13 @@ pub(super) async fn publish(State(admin): State<Admin>, body: Body) -> Response 
 }
 
 /// Publishes. An error says whether the message may be stored nevertheless.
-async fn store(admin: &Admin, home: ShardId, topic: String, text: String) -> Result<Stored, String> {
+pub(super) async fn store(admin: &Admin, home: ShardId, request: PublishRequest) -> Result<Stored, String> {
     let refused = |why: &str| Err(format!("not published: {why}"));
     let unknown = |why: &str| Err(format!("unknown whether it is published: {why}"));
     if let Some(why) = lacks_lease(admin).await {
         return refused(&why);
     }
-    let publish = admin.control.publish(home, topic, text.into_bytes());
+    let publish = admin.control.publish(home, request);
     match tokio::time::timeout(PUBLISH_TIMEOUT, publish).await {
         Ok(Some(Ok(stored))) => match lacks_lease(admin).await {
             None => Ok(stored),

@@ -3,7 +3,7 @@
 use super::json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use multibeam_client::{ConnectionError, PublishError, RefusalError, SubscribeError};
+use multibeam_client::{ConnectionError, HistoryError, PublishError, RefusalError, SubscribeError};
 use multibeam_token::TokenError;
 use multibeam_wire::{CloseClass, CloseCode, ErrorCode};
 use serde::Serialize;
@@ -49,6 +49,7 @@ impl Problem {
             ErrorCode::TopicInvalid
             | ErrorCode::FilterInvalid
             | ErrorCode::KeysInvalid
+            | ErrorCode::HeadersInvalid
             | ErrorCode::GroupInvalid
             | ErrorCode::CursorMismatch
             | ErrorCode::SubscriptionsMax
@@ -60,6 +61,7 @@ impl Problem {
             | ErrorCode::NumberPassed
             | ErrorCode::CursorAhead => StatusCode::CONFLICT,
             ErrorCode::BodyTooLong => StatusCode::PAYLOAD_TOO_LARGE,
+            ErrorCode::ValuesFull => StatusCode::INSUFFICIENT_STORAGE,
             ErrorCode::TopicsMax
             | ErrorCode::GroupsMax
             | ErrorCode::GroupsUnavailable
@@ -124,6 +126,7 @@ impl From<&PublishError> for Problem {
             PublishError::Template(_) | PublishError::KeyCount { .. } | PublishError::KeyTooLong { .. } => {
                 Self::refused(ErrorCode::KeysInvalid, error)
             }
+            PublishError::Headers(_) => Self::refused(ErrorCode::HeadersInvalid, error),
             PublishError::BodyTooLong { .. } => Self::refused(ErrorCode::BodyTooLong, error),
             PublishError::Expired => Self::new(StatusCode::CONFLICT, error),
             _ => Self::refused(ErrorCode::Deadline, error),
@@ -140,6 +143,18 @@ impl From<SubscribeError> for Problem {
             SubscribeError::Filter(_) => Self::refused(ErrorCode::FilterInvalid, error),
             SubscribeError::CursorMismatch => Self::refused(ErrorCode::CursorMismatch, error),
             _ => Self::unavailable(error),
+        }
+    }
+}
+
+impl From<HistoryError> for Problem {
+    fn from(error: HistoryError) -> Self {
+        match error {
+            HistoryError::Subscribe(error) => error.into(),
+            HistoryError::Refused(refusal) => (&refusal).into(),
+            HistoryError::Unreachable => Self::refused(ErrorCode::Offline, error),
+            HistoryError::Limit => Self::malformed(error),
+            HistoryError::Closed => Self::unavailable(error),
         }
     }
 }

@@ -53,6 +53,12 @@ const TRANSPORTS: &[(Mutation, u64)] =
 const TOKENS: &[(Mutation, u64)] =
     &[(Mutation::RightsIgnored, 12), (Mutation::RevokedSessionsKept, 12), (Mutation::ExpiryIgnored, 57)];
 
+const LEDGER: &[(Mutation, u64)] = &[
+    (Mutation::ValuesNotInSnapshot, 10),
+    (Mutation::TimeGoesBack, 10),
+    (Mutation::LostProgressLooksNew, 10),
+];
+
 const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::FenceEffectiveAtOnce, 5),
     (Mutation::TakeoverWithoutFence, 29),
@@ -108,6 +114,7 @@ fn listed() -> Vec<Listed> {
         .chain(rows(TRANSPORTS, |seed| !Plan::is_cluster(seed) && Plan::has_transports(seed)))
         .chain(rows(TOKENS, |seed| !Plan::is_cluster(seed) && Plan::has_tokens(seed)))
         .chain(rows(CLUSTERS, Plan::is_cluster))
+        .chain(rows(LEDGER, |seed| Plan::is_cluster(seed) && Plan::has_ledger(seed)))
         .chain(rows(LASTING_FAULTS, |seed| Plan::is_cluster(seed) && Plan::has_lasting_faults(seed)))
         .collect()
 }

@@ -94,8 +94,8 @@ pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
 }
 
 fn not_fresh(world: &World) -> Option<String> {
-    if world.plan.scenario.is_some() && !world.is_story_over.get() {
-        return Some("the story of the scenario is not over".to_owned());
+    if let Some(awaited) = world.story_awaits.borrow().clone() {
+        return Some(awaited);
     }
     if !world.admin_answered.get() {
         return Some("the admin server did not answer".to_owned());

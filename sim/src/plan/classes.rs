@@ -43,6 +43,7 @@ impl ClassPlan {
             retain: Retention { messages: *messages, bytes: *bytes, age: age_ms.map(Duration::from_millis) },
             on_connect: *on_connect,
             clients_publish: true,
+            hide_sender: false,
             replicas: 3,
             min_in_sync: 2,
         }

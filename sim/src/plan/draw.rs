@@ -36,6 +36,7 @@ impl Plan {
             lasting: Vec::new(),
             cluster,
             scenario: None,
+            has_ledger: false,
         };
         plan.hostile.extend(crowd(&mut Random::new(seed, "crowd"), times));
         if plan.cluster.nodes > 1 {
@@ -44,6 +45,9 @@ impl Plan {
         if let Some(scenario) = Scenario::of(seed) {
             scenario.adapt(&mut plan);
             return plan;
+        }
+        if Self::has_ledger(seed) {
+            plan.add_ledger(&mut Random::new(seed, "ledger"));
         }
         plan.add_disaster(&mut Random::new(seed, "disaster"));
         if Self::has_transports(seed) {

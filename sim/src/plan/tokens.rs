@@ -19,7 +19,7 @@ pub struct TokenKnobs {
 
 /// Hostile clients need no token, except for [`PRIVATE`] topics.
 pub(super) fn policy() -> Policy {
-    let rights = "subscribe >, publish * *.* *.*.* *.*.*.* *.*.*.*.*".parse::<Rights>();
+    let rights = "subscribe > $group.*, publish * *.* *.*.* *.*.*.* *.*.*.*.*".parse::<Rights>();
     let keys = Key::parse("", SECRET).unwrap_or_default();
     Policy { keys, anonymous: rights.ok().map(|rights| rights.with(Manage::Monitor)), ..Policy::default() }
 }

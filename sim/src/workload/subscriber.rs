@@ -23,8 +23,8 @@ const HOLD_MAX: Duration = Duration::from_millis(50);
 /// Until a subscription is requested again that the node refused because it holds too many topics.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 
-/// Prefixes of topics that only hostile clients and the probes for availability publish to.
-const FOREIGN: &[&str] = &["hostile.", "churn.", "flood.", "probe."];
+/// Prefixes of topics that only hostile clients, the probes for availability and the ledger publish to.
+const FOREIGN: &[&str] = &["hostile.", "churn.", "flood.", "probe.", "ledger."];
 
 /// Deliveries of a message after which it is always acknowledged.
 const ATTEMPTS_MAX: u32 = 3;
@@ -226,6 +226,12 @@ impl Subscriber {
                     let name = message.topic.as_str();
                     self.world
                         .fail("P2", format!("subscription {subscription} received a message of {name}"));
+                }
+                let has_tokens = self.world.plan.node.tokens.is_some();
+                let sender =
+                    publish.filter(|_| has_tokens).map(|publish| format!("client-{}", publish.publisher));
+                if topic.is_some() && publish.is_some() && message.sender.as_deref() != sender.as_deref() {
+                    self.world.fail("sender", format!("{message:?} was sent by {sender:?}"));
                 }
                 let partition = Place::from_number(message.partition.0);
                 if self.client.status().server.is_some_and(|it| !self.world.has_replica(&it, partition)) {

@@ -378,9 +378,11 @@ export class Connection {
   #putSubscriptions(nowMs: number): void {
     for (let frame; this.#requests.hasCapacity && (frame = this.#session.subscriptions.front());) {
       // Cursors that do not fit into the SUBSCRIBE go ahead of it.
-      while ("start" in frame && Array.isArray(frame.start) && frame.start.length > PARTS_MAX) {
+      const start = frame.type === FrameType.SUBSCRIBE && frame.start;
+      const cursors = typeof start === "object" && "replay" in start ? start.cursors : start;
+      while (Array.isArray(cursors) && cursors.length > PARTS_MAX) {
         if (!this.welcome) return;
-        this.#put({ type: FrameType.CURSORS, cursors: frame.start.splice(0, PARTS_MAX) }, nowMs);
+        this.#put({ type: FrameType.CURSORS, cursors: cursors.splice(0, PARTS_MAX) }, nowMs);
       }
       const payload = encodePayload(frame);
       if (!this.welcome) {

@@ -10,8 +10,8 @@ import { Cursor, type Keep } from "./cursor.js";
 import type { Release } from "./deliveries.js";
 import { Queue } from "./queue.js";
 
-/** The client adds the methods of a message. */
-export type QueuedEvent = Exclude<SubscriptionEvent, Message> | Omit<Message, "text" | "ack" | "nack">;
+/** The client adds the methods that acknowledge a message. */
+export type QueuedEvent = Exclude<SubscriptionEvent, Message> | Omit<Message, "ack" | "nack">;
 
 enum State {
   AUTOMATIC,

@@ -9,6 +9,7 @@ import { PublishError, refused } from "../errors.js";
 import { utf8 } from "../wire/bytes.js";
 import type { PublishFrame } from "../wire/client-frames.js";
 import { FrameType } from "../wire/framing.js";
+import { encodeHeaders, headersFault, type Pairs } from "../wire/headers.js";
 import { BODY_BYTES_MAX, DEDUP_WINDOW, KEY_BYTES_MAX, KEYS_MAX, PAYLOAD_BYTES_MAX } from "../wire/limits.js";
 import type { Receipt, Refusal } from "../wire/node-frames.js";
 import { topicFault } from "../wire/topic.js";
@@ -20,6 +21,8 @@ export interface PublishRequest {
   keys?: string[];
   /** Must not change: a retry needs the same content. */
   body: Uint8Array;
+  headers?: Pairs;
+  lastValue?: boolean;
   ttlMs?: number;
   deadlineMs?: number;
 }
@@ -69,10 +72,10 @@ export class Publishes {
 
   /** Queues a publish and returns its id. Throws a {@link PublishError} if it is invalid or the queue is full. */
   add(request: PublishRequest, nowMs: number): number {
-    const { topic, keys = [], body, ttlMs = Infinity } = request;
+    const { topic, keys = [], headers, body, ttlMs = Infinity } = request;
     const fault = faultOf(request);
     if (fault) throw new PublishError("invalid", `publish to "${topic}" is invalid: ${fault}`);
-    const bytes = utf8(topic + keys.join("")).length + body.length;
+    const bytes = utf8(topic + keys.join("")).length + encodeHeaders(headers).length + body.length;
     if (!this.hasCapacity(bytes)) {
       const fact = `publish queue is full with ${this.#open.size} messages of ${this.#bytes} bytes`;
       throw new PublishError("queue_full", `${fact}; await waitForCapacity() first`, { retryable: true });
@@ -111,12 +114,23 @@ export class Publishes {
     if (publish && Math.max(span, this.#inFlightNumbers) + publish.numbers <= DEDUP_WINDOW) return publish;
   }
 
-  frameOf({ request: { topic, keys, body }, first, expiresAtMs }: Publish, nowMs: number): PublishFrame {
+  frameOf({ request, first, expiresAtMs }: Publish, nowMs: number): PublishFrame {
+    const { topic, keys, headers, lastValue, body } = request;
     // A retry is sent even after its time to live, because only the answer tells whether it is stored.
     const leftMs = Math.min(Math.max(Math.floor(expiresAtMs - nowMs), 1), 0xffff_ffff);
     const ttlMs = expiresAtMs < Infinity ? leftMs : undefined;
     const number = BigInt(first?.number ?? this.#nextNumber);
-    return { type: FrameType.DATA, number, topic, retryOf: first?.generation, ttlMs, keys, body };
+    return {
+      type: FrameType.DATA,
+      number,
+      topic,
+      retryOf: first?.generation,
+      ttlMs,
+      keys,
+      headers,
+      lastValue,
+      body,
+    };
   }
 
   /** The front was sent to a node whose WELCOME had this generation. */
@@ -234,11 +248,20 @@ function resultOfKeys(publish: Publish, answers: (Receipt | Refusal)[]): Receipt
 }
 
 /** The rule that a publish breaks, if any. */
-function faultOf({ topic, keys, body, ttlMs = 0, deadlineMs = 0 }: PublishRequest): string | undefined {
+function faultOf({
+  topic,
+  keys,
+  headers,
+  body,
+  ttlMs = 0,
+  deadlineMs = 0,
+}: PublishRequest): string | undefined {
   if (![ttlMs, deadlineMs].every((ms) => typeof ms === "number" && ms >= 0)) {
     return "ttlMs and deadlineMs must be numbers of at least 0";
   }
-  let bodyBytesMax = BODY_BYTES_MAX;
+  const fault = headersFault(headers);
+  if (fault) return fault;
+  let bodyBytesMax = BODY_BYTES_MAX - encodeHeaders(headers).length;
   if (keys) {
     if (keys.length === 0 || keys.length > KEYS_MAX) return `use 1 to ${KEYS_MAX} keys`;
     if (!topic.split(".").includes("*")) return "a template needs one segment '*'";

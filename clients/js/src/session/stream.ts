@@ -4,7 +4,7 @@
 
 import type { SubscribeError } from "../errors.js";
 import type { GapEvent } from "../events.js";
-import type { Start } from "../wire/client-frames.js";
+import type { PartCursor, Replay, Start } from "../wire/client-frames.js";
 import { PARTITIONS_MAX } from "../wire/limits.js";
 import type { Delivery, Gap, Part } from "../wire/node-frames.js";
 import { ORIGIN, Position } from "../wire/position.js";
@@ -17,7 +17,9 @@ import { type Entry, Inbox } from "./inbox.js";
 /** Number of the subscription to the system topics. */
 export const SYSTEM = 0xffff_ffff;
 
-export type From = "new" | "last" | "first" | Cursor;
+export type From = "new" | "last" | "first" | Cursor | Replay;
+
+const decoder = new TextDecoder();
 
 export class Stream {
   /** Unset while nothing is subscribed to the system topics; their events are dropped then. */
@@ -33,7 +35,7 @@ export class Stream {
   channels = new Set<number>();
   readonly isFilter: boolean;
   readonly #context: Context;
-  readonly #from: From;
+  #from: From;
   #hasBegun = false;
   /** Partitions that the node can't reach, as the application knows. */
   #unreachable: number[] = [];
@@ -42,6 +44,8 @@ export class Stream {
    * them: it continues topics of another partition, so none of its messages is too old.
    */
   #notBegun: number[] = [];
+  /** Where the replay ends in each partition: the head at which it began. */
+  #replayEnds: Cursor | undefined;
   /** Last positions in partitions that the filter has lost. A node with older metadata may send them again. */
   readonly #former = new Map<number, Position>();
   /** The node sends messages up to here because SUBSCRIBE had no position. They don't count as duplicates. */
@@ -63,8 +67,24 @@ export class Stream {
   /** Where to begin on a new connection. */
   get start(): Start {
     if (this.group) return { group: this.group };
-    const from = this.received ?? this.#from;
-    return from instanceof Cursor ? from.toStart() : from;
+    const from = this.#from;
+    if (!Array.isArray(from)) return this.received?.toStart() ?? (from as Start);
+    const cursors = (this.received?.parts() ?? []).map(([partition, position]): PartCursor => {
+      const end = this.#replayEnds?.positionIn(partition);
+      const isReplaying = end && (!this.#hasBegun || end.isAfter(position));
+      return [this.isFilter ? partition : 0, position, isReplaying ? end.offset : undefined];
+    });
+    const isOver = this.#notBegun.length === 0 && cursors.every(([, , replayTo]) => replayTo === undefined);
+    return isOver && this.received ? this.received.toStart() : { replay: from, cursors };
+  }
+
+  /** Replaces the start, before it is sent, with a replay that ends at a cursor or else at the heads. */
+  replayBefore(replay: Replay, ends: Cursor | undefined): void {
+    this.#from = replay;
+    this.#replayEnds = ends?.clone();
+    this.received =
+      ends &&
+      new Cursor(ends.parts().map(([partition, end]) => [partition, new Position(end.generation, 0n)]));
   }
 
   /** The topic of a delivery; `undefined` if it does not belong to this subscription. */
@@ -89,6 +109,9 @@ export class Stream {
     const added = begun.filter(
       ({ partition }) => !this.#hasBegun || wasUnreachable.includes(partition) || !isKnown(partition),
     );
+    if (Array.isArray(this.#from)) {
+      this.#addReplayEnds(begun.filter(({ partition }) => !this.#hasBegun || notBegun.includes(partition)));
+    }
     this.#addPositions(begun);
     // The cursor of a topic has no partition, and so stays valid in another one.
     if (this.isFilter && isComplete && !this.group)
@@ -96,7 +119,7 @@ export class Stream {
 
     const lost = this.#unreachable.filter((partition) => !wasUnreachable.includes(partition));
     if (lost.length > 0) this.#push({ event: { type: "unreachable", partitions: lost } });
-    if (added.length === 0 && !this.group) return;
+    if (added.length === 0 && !this.group) return this.notify();
     this.#hasBegun = true;
     const reported = added.map(({ partition, from, head, count, gap }) => {
       return { partition, from, head, replayCount: count, gap };
@@ -105,7 +128,7 @@ export class Stream {
   }
 
   handleDelivery(delivery: Delivery, topic: string, partition: number, release: Release): void {
-    const { position, body } = delivery;
+    const { position, sender, lastValue, body } = delivery;
     if (this.#isRepeated(partition, position)) return release();
     const cursor = this.received?.positionIn(partition);
     const previous = new Position(position.generation, delivery.prev);
@@ -114,7 +137,19 @@ export class Stream {
     }
     this.#context.stats[this.inbox ? "messages" : "systemDropped"]++;
     this.received?.advance(partition, position);
-    const event = { type: "message", topic, partition, position, body, attempt: 1 } as const;
+    const event = {
+      type: "message",
+      topic,
+      partition,
+      position,
+      time: new Date(delivery.timeMs),
+      sender,
+      headers: Object.fromEntries(delivery.headers),
+      lastValue,
+      body,
+      attempt: 1,
+      text: () => decoder.decode(body),
+    } as const;
     this.#push({ event, update: [partition, position], release });
   }
 
@@ -133,6 +168,8 @@ export class Stream {
     if (cursor && !to.isAfter(cursor)) return;
     this.received?.advance(partition, to);
     if (!this.group) this.inbox?.pushProgress(partition, to);
+    // This may complete a page of history.
+    this.notify();
   }
 
   /** Tells the driver that the application has something to read. */
@@ -145,6 +182,14 @@ export class Stream {
     if (this.#from !== "new" || part.from.isAfter(ORIGIN) || !notBegun.includes(part.partition)) return part;
     this.#tooOld.set(part.partition, part.head);
     return { ...part, from: part.head, count: 0, gap: false };
+  }
+
+  #addReplayEnds(begun: Part[]): void {
+    for (const { partition, head } of begun) {
+      this.#replayEnds ??= this.isFilter ? new Cursor([]) : Cursor.ofTopic(head);
+      const requested = this.#replayEnds.positionIn(partition);
+      if (!requested || requested.isAfter(head)) this.#replayEnds.advance(partition, head);
+    }
   }
 
   #addPositions(begun: Part[]): void {

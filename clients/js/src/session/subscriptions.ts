@@ -1,7 +1,7 @@
 // All subscriptions of a client: the requests to send, and the channels of the current connection.
 
 import { refused, SubscribeError } from "../errors.js";
-import type { ClientFrame } from "../wire/client-frames.js";
+import { type ClientFrame, ReplayKind } from "../wire/client-frames.js";
 import { CloseCode, Violation } from "../wire/codes.js";
 import { FrameType } from "../wire/framing.js";
 import { GROUP_BYTES_MAX, PARTITIONS_MAX } from "../wire/limits.js";
@@ -44,20 +44,17 @@ export class Subscriptions {
     this.#streams.set(SYSTEM, this.system);
   }
 
-  /** `from`: `new`, `last`, `first`, or the text of a cursor. A member of a group has none. */
-  add(topic: string, from: string | undefined, group?: string): Stream {
-    const invalid = (fault: string) => new SubscribeError("invalid", `subscription to "${topic}": ${fault}`);
+  /** `from`: `new`, `last`, `first`, `values`, a time, or the text of a cursor. A member of a group has none. */
+  add(topic: string, from: string | Date | undefined, group?: string): Stream {
     const fault = topicFault(topic, true);
-    if (fault) throw invalid(fault);
+    if (fault) throw invalidSubscription(topic, fault);
     if (group !== undefined && (from || !isGroupName(group))) {
-      throw invalid(`a group must be one segment of at most ${GROUP_BYTES_MAX} bytes, without "from"`);
+      throw invalidSubscription(
+        topic,
+        `a group must be one segment of at most ${GROUP_BYTES_MAX} bytes, without "from"`,
+      );
     }
-    from ??= "new";
-    const start: From | undefined =
-      from === "new" || from === "last" || from === "first" ? from : Cursor.parse(from);
-    if (!start || (start instanceof Cursor && hasWildcard(topic) !== !start.position)) {
-      throw invalid(`can't begin at "${from}"; use new, last, first, or a cursor of this topic or filter`);
-    }
+    const start = parseFrom(topic, from ?? "new");
     if (this.#streams.size > SUBSCRIPTIONS_MAX || this.#lastId + 1 === SYSTEM) {
       throw new SubscribeError("limit", "client has too many subscriptions; close one", { retryable: true });
     }
@@ -218,4 +215,22 @@ export class Subscriptions {
     stream.error = new SubscribeError("backlog", `${fact}; read all events and acknowledge each message`);
     this.remove(stream);
   }
+}
+
+export function invalidSubscription(topic: string, fault: string): SubscribeError {
+  return new SubscribeError("invalid", `subscription to "${topic}": ${fault}`);
+}
+
+/** Throws a {@link SubscribeError} unless the text is a cursor that fits the topic or filter. */
+export function parseCursor(topic: string, text: string): Cursor {
+  const cursor = Cursor.parse(text);
+  if (cursor && hasWildcard(topic) === !cursor.position) return cursor;
+  throw invalidSubscription(topic, `can't begin at "${text}", which is not a cursor of this topic or filter`);
+}
+
+function parseFrom(topic: string, from: string | Date): From {
+  if (from === "new" || from === "last" || from === "first") return from;
+  if (from === "values") return [ReplayKind.VALUES];
+  if (from instanceof Date && !isNaN(+from)) return [ReplayKind.SINCE, Math.max(+from, 0)];
+  return parseCursor(topic, String(from));
 }

@@ -5,8 +5,8 @@ import { type Context, OutputKind } from "./context.js";
 import type { Stream } from "./stream.js";
 import type { Subscriptions } from "./subscriptions.js";
 
-/** Where the subscription to a topic of the token begins: `new`, `last`, `first`, or a cursor. Nothing means `new`. */
-export type TokenFrom = string | ((topic: string) => string | null | undefined);
+/** Where the subscription to a topic of the token begins: any start of `Subscriptions.add`. Nothing means `new`. */
+export type TokenFrom = string | Date | ((topic: string) => string | Date | null | undefined);
 
 export class TokenTopics {
   readonly #context: Context;

@@ -68,8 +68,8 @@ export class Reader {
     return this.bytes.subarray(this.at - length, this.at);
   }
 
-  string(bytesMax: number): string {
-    const bytes = this.take(this.number(bytesMax));
+  string(bytesMax: number, bytesMin = 0): string {
+    const bytes = this.take(this.number(bytesMax, bytesMin));
     try {
       return decoder.decode(bytes);
     } catch {
@@ -82,8 +82,8 @@ export class Reader {
   }
 
   /** A copy of the remaining bytes, so that a queued message does not keep a whole read buffer alive. */
-  body(): Uint8Array {
-    this.check(this.bytes.length - this.at <= BODY_BYTES_MAX, "the body is too long");
+  body(headersBytes: number): Uint8Array {
+    this.check(this.bytes.length - this.at + headersBytes <= BODY_BYTES_MAX, "the body is too long");
     return new Uint8Array(this.take(this.bytes.length - this.at));
   }
 }

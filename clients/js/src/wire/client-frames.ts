@@ -2,6 +2,7 @@
 
 import { encodeFields, type Field } from "./bytes.js";
 import { FrameType } from "./framing.js";
+import { encodeHeaders, type Pairs } from "./headers.js";
 import { Position } from "./position.js";
 
 /** The index is the number on the wire. */
@@ -10,12 +11,27 @@ const SYSTEM_STARTS = { none: 0, new: 1 };
 const AFTER = 2;
 const AFTER_EACH = 4;
 const GROUP = 5;
+const REPLAY = 6;
+
+/** A bundler inlines an enum. */
+export enum ReplayKind {
+  VALUES,
+  SINCE,
+  RECENT,
+}
+
+/** The stored messages that a subscription begins with. The argument is a time since 1970 in ms, or a count. */
+export type Replay = [kind: ReplayKind, argument?: number | bigint];
+
+/** `replayTo`: the last offset of a replay that is not complete. */
+export type PartCursor = [partition: number, position: Position, replayTo?: bigint];
 
 /** Where a subscription begins. Positions by partition are sorted. */
 export type Start =
   | NonNullable<(typeof STARTS)[number]>
   | Position
-  | [partition: number, position: Position][]
+  | PartCursor[]
+  | { replay: Replay; cursors: PartCursor[] }
   | { group: string };
 
 export interface Hello {
@@ -37,6 +53,8 @@ export interface PublishFrame {
   retryOf?: bigint;
   ttlMs?: number;
   keys?: string[];
+  headers?: Pairs;
+  lastValue?: boolean;
   body: Uint8Array;
 }
 
@@ -45,7 +63,7 @@ export type ClientFrame =
   | PublishFrame
   | { type: FrameType.SUBSCRIBE; subscription: number; topic: string; start: Start }
   | { type: FrameType.UNSUBSCRIBE; subscription: number }
-  | { type: FrameType.CURSORS; cursors: [partition: number, position: Position][] }
+  | { type: FrameType.CURSORS; cursors: PartCursor[] }
   | { type: FrameType.TOKEN; token: string }
   | { type: FrameType.BYE; code: number; detail: string }
   | { type: FrameType.HEARTBEAT | FrameType.ACK | FrameType.WINDOW_UPDATE | FrameType.PING };
@@ -63,20 +81,39 @@ function fieldsOf(frame: ClientFrame): Field[] {
       return [frame.features, frame.unitLog2, frame.producer, frame.agent, ...start, frame.token];
     }
     case FrameType.DATA: {
-      const { retryOf, ttlMs, keys } = frame;
-      const flags = (retryOf === undefined ? 0 : 1) | (ttlMs === undefined ? 0 : 2) | (keys ? 4 : 0);
-      return [flags, frame.number, frame.topic, retryOf, ttlMs, keys?.map((key) => [key]), frame.body];
+      const { retryOf, ttlMs, keys, lastValue } = frame;
+      const block = encodeHeaders(frame.headers);
+      const headers = block.length > 0 ? [block.length, block] : [];
+      const flags =
+        (retryOf === undefined ? 0 : 1) |
+        (ttlMs === undefined ? 0 : 2) |
+        (keys ? 4 : 0) |
+        (block.length > 0 ? 8 : 0) |
+        (lastValue ? 16 : 0);
+      return [
+        flags,
+        frame.number,
+        frame.topic,
+        retryOf,
+        ttlMs,
+        keys?.map((key) => [key]),
+        ...headers,
+        frame.body,
+      ];
     }
     case FrameType.SUBSCRIBE: {
       const { subscription, topic, start } = frame;
       if (typeof start === "string") return [subscription, topic, STARTS.indexOf(start)];
       if ("group" in start) return [subscription, topic, GROUP, start.group];
-      return [subscription, topic, start instanceof Position ? AFTER : AFTER_EACH, start];
+      if ("replay" in start)
+        return [subscription, topic, REPLAY, ...start.replay, cursorFields(start.cursors)];
+      if (start instanceof Position) return [subscription, topic, AFTER, start];
+      return [subscription, topic, AFTER_EACH, cursorFields(start)];
     }
     case FrameType.UNSUBSCRIBE:
       return [frame.subscription];
     case FrameType.CURSORS:
-      return [frame.cursors];
+      return [cursorFields(frame.cursors)];
     case FrameType.TOKEN:
       return [frame.token];
     case FrameType.BYE:
@@ -84,4 +121,8 @@ function fieldsOf(frame: ClientFrame): Field[] {
     default:
       return [];
   }
+}
+
+function cursorFields(cursors: PartCursor[]): Field[][] {
+  return cursors.map(([partition, position, replayTo = -1n]) => [partition, position, replayTo + 1n]);
 }

@@ -22,6 +22,8 @@ export const ErrorCode = {
   GROUP_INVALID: 20,
   GROUPS_MAX: 21,
   GROUPS_UNAVAILABLE: 22,
+  HEADERS_INVALID: 23,
+  VALUES_FULL: 24,
 } as const;
 
 /** The close codes that a client sends. A bundler inlines an enum. */

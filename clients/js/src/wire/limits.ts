@@ -2,6 +2,11 @@
 
 export const PAYLOAD_BYTES_MAX = 65_535;
 export const BODY_BYTES_MAX = 65_024;
+export const HEADERS_BYTES_MAX = 4096;
+export const HEADERS_MAX = 32;
+export const HEADER_NAME_BYTES_MAX = 64;
+export const SENDER_BYTES_MAX = 128;
+export const RECENT_MAX = 1000;
 export const TOPIC_BYTES_MAX = 255;
 export const TOPIC_SEGMENTS_MAX = 16;
 export const KEY_BYTES_MAX = 128;

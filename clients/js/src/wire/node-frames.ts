@@ -3,6 +3,7 @@
 import { Reader } from "./bytes.js";
 import { Feature } from "./codes.js";
 import { FrameType } from "./framing.js";
+import { type Pairs, readHeaders } from "./headers.js";
 import * as limits from "./limits.js";
 import type { Position } from "./position.js";
 
@@ -46,7 +47,12 @@ export interface Delivery {
   position: Position;
   /** Offset of the previous message of the topic or filter. */
   prev: bigint;
+  /** When the leader of the partition accepted the message, in milliseconds since 1970. */
+  timeMs: number;
   topic: string | undefined;
+  sender: string | undefined;
+  headers: Pairs;
+  lastValue: boolean;
   body: Uint8Array;
 }
 
@@ -75,7 +81,7 @@ export interface Gap {
   reason: (typeof GAP_REASONS)[number];
 }
 
-/** A filter has no further message up to a position. */
+/** A filter or a replay has no further message up to a position. */
 export interface Progress {
   type: FrameType.PROGRESS;
   channel: number;
@@ -189,18 +195,25 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
 }
 
 function readDelivery(reader: Reader): Delivery {
-  const [channel, flags, position] = [reader.number(), reader.number(3), reader.position()];
+  const [channel, flags, position] = [reader.number(), reader.number(31), reader.position()];
   const distance = reader.u64();
   reader.check(distance > 0n && distance <= position.offset, "invalid distance");
+  const timeMs = Number(reader.u64());
   const topic = flags & 2 ? reader.string(limits.TOPIC_BYTES_MAX) : undefined;
-  const body = reader.body();
+  const sender = flags & 4 ? reader.string(limits.SENDER_BYTES_MAX, 1) : undefined;
+  const [headers, headersBytes] = flags & 8 ? readHeaders(reader) : [[], 0];
+  const body = reader.body(headersBytes);
   return {
     type: FrameType.DATA,
     channel,
     skipped: !!(flags & 1),
     position,
     prev: position.offset - distance,
+    timeMs,
     topic,
+    sender,
+    headers,
+    lastValue: !!(flags & 16),
     body,
   };
 }

@@ -68,6 +68,11 @@ export class Line {
     return value === undefined ? value : parsePosition(value);
   }
 
+  /** The fields `header=NAME:VALUE`. */
+  headers(): [name: string, value: string][] {
+    return this.all("header").map((text) => /(.*?):(.*)/.exec(text)!.slice(1) as [string, string]);
+  }
+
   body(): Uint8Array {
     return new TextEncoder().encode(this.field("body") ?? "x".repeat(this.number("size") ?? 0));
   }

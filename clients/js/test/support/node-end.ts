@@ -2,9 +2,10 @@
 
 import assert from "node:assert/strict";
 import { encodeFields, type Field, Reader } from "../../dist/wire/bytes.js";
-import type { ClientFrame, Start } from "../../dist/wire/client-frames.js";
+import { type ClientFrame, type PartCursor, ReplayKind, type Start } from "../../dist/wire/client-frames.js";
 import { Feature } from "../../dist/wire/codes.js";
 import { Decoder, FrameType, type Header, nextSeq } from "../../dist/wire/framing.js";
+import { encodeHeaders, type Pairs, readHeaders } from "../../dist/wire/headers.js";
 import { GAP_REASONS, type NodeFrame, type Receipt, type Refusal } from "../../dist/wire/node-frames.js";
 import { ORIGIN, Position } from "../../dist/wire/position.js";
 import { Encoder } from "./encoder.js";
@@ -71,7 +72,19 @@ export function parseNodeFrame(line: Line): NodeFrame {
         line.position("position")!,
       ];
       const prev = bigint("prev", position.offset - 1n);
-      return { type, channel, skipped, position, prev, topic: line.field("topic"), body: line.body() };
+      return {
+        type,
+        channel,
+        skipped,
+        position,
+        prev,
+        timeMs: number("time", 0),
+        topic: line.field("topic"),
+        sender: line.field("sender"),
+        headers: line.headers(),
+        lastValue: line.flag("last_value"),
+        body: line.body(),
+      };
     }
     case FrameType.SUBSCRIBED:
       return { type, subscription: number("subscription"), parts: line.groups("channel").map(parsePart) };
@@ -146,7 +159,7 @@ function parseReceipt(text: string): Receipt {
 }
 
 function fieldsOf(frame: NodeFrame): Field[] {
-  const bits = (first: boolean, second: boolean) => Number(first) | (Number(second) << 1);
+  const bits = (...flags: boolean[]) => flags.reduce((sum, flag, at) => sum | (Number(flag) << at), 0);
   const place = ({ partition, position, replicas }: Receipt) => [partition, position, replicas];
   const addresses = "addresses" in frame ? frame.addresses.map((address) => [address]) : [];
   switch (frame.type) {
@@ -156,8 +169,11 @@ function fieldsOf(frame: NodeFrame): Field[] {
       return [features, unitLog2, heartbeatMs, generation, session, requestsMax, Number(hasLease), named];
     }
     case FrameType.DATA: {
-      const { channel, skipped, position, prev, topic, body } = frame;
-      return [channel, bits(skipped, topic !== undefined), position, position.offset - prev, topic, body];
+      const { channel, skipped, position, prev, timeMs, topic, sender, lastValue, body } = frame;
+      const block = encodeHeaders(frame.headers);
+      const headers = block.length > 0 ? [block.length, block] : [];
+      const flags = bits(skipped, topic !== undefined, sender !== undefined, block.length > 0, lastValue);
+      return [channel, flags, position, position.offset - prev, timeMs, topic, sender, ...headers, body];
     }
     case FrameType.PROGRESS:
       return [frame.channel, frame.to];
@@ -224,7 +240,7 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
     case FrameType.TOKEN:
       return { type, token: reader.string(4096) };
     case FrameType.DATA: {
-      const flags = reader.number(7);
+      const flags = reader.number(31);
       return {
         type,
         number: reader.u64(),
@@ -232,7 +248,9 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
         retryOf: flags & 1 ? reader.u64() : undefined,
         ttlMs: flags & 2 ? reader.number() : undefined,
         keys: flags & 4 ? reader.list(64, 1, string) : undefined,
-        body: reader.body(),
+        headers: flags & 8 ? readHeaders(reader)[0] : undefined,
+        lastValue: !!(flags & 16),
+        body: reader.body(0),
       };
     }
     case FrameType.SUBSCRIBE:
@@ -248,16 +266,30 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
   }
 }
 
-function readCursors(reader: Reader): [number, Position][] {
-  return reader.list(256, 0, () => [reader.number(), reader.position()]);
+function readCursors(reader: Reader): PartCursor[] {
+  return reader.list(256, 0, () => {
+    const [partition, position, replayTo] = [reader.number(), reader.position(), reader.u64()];
+    return [partition, position, replayTo > 0n ? replayTo - 1n : undefined];
+  });
 }
 
-function describeCursor([partition, position]: [number, Position]): string {
-  return `partition ${partition} at ${position}`;
+function describeCursor([partition, position, replayTo]: PartCursor): string {
+  return `partition ${partition} at ${position}${replayTo === undefined ? "" : ` replay to ${replayTo}`}`;
+}
+
+export function describeHeaders(headers: Pairs = []): string[] {
+  return headers.map((pair) => pair.join(":"));
 }
 
 function readStart(reader: Reader): Start {
-  const kind = reader.number(5);
+  const kind = reader.number(6);
+  if (kind === 6) {
+    const replay: ReplayKind = reader.number(2);
+    return {
+      replay: replay === ReplayKind.VALUES ? [replay] : [replay, reader.u64()],
+      cursors: readCursors(reader),
+    };
+  }
   if (kind === 5) return { group: reader.string(64) };
   if (kind === 4) return readCursors(reader);
   return (["new", "last", undefined, "first"] as const)[kind] ?? reader.position();
@@ -275,13 +307,15 @@ export function describe({ type, seq, ack, window }: Header, frame: ClientFrame)
     case FrameType.TOKEN:
       return line({ token: frame.token });
     case FrameType.DATA: {
-      const { number, topic, retryOf, ttlMs, keys, body } = frame;
+      const { number, topic, retryOf, ttlMs, keys, headers, lastValue, body } = frame;
       return line({
         number,
         topic,
         retry_of: retryOf,
         ttl_ms: ttlMs,
         key: keys,
+        header: describeHeaders(headers),
+        last_value: lastValue,
         body: Buffer.from(body).toString(),
       });
     }
@@ -289,6 +323,11 @@ export function describe({ type, seq, ack, window }: Header, frame: ClientFrame)
       const { subscription, topic, start } = frame;
       if (typeof start === "object" && "group" in start)
         return line({ subscription, topic, start: "group", ...start });
+      if (typeof start === "object" && "replay" in start) {
+        const [kind, ...argument] = start.replay;
+        const replay = [ReplayKind[kind].toLowerCase(), ...argument].join(" ");
+        return line({ subscription, topic, start: replay, cursor: start.cursors.map(describeCursor) });
+      }
       if (!Array.isArray(start)) return line({ subscription, topic, start: after(start) });
       return line({ subscription, topic, start: "after each", cursor: start.map(describeCursor) });
     }

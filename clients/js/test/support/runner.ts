@@ -9,7 +9,7 @@ import type { Entry, Inbox, QueuedEvent } from "../../dist/session/inbox.js";
 import type { Stream } from "../../dist/session/stream.js";
 import type { Receipt } from "../../dist/wire/node-frames.js";
 import { Line } from "./line.js";
-import { NodeEnd } from "./node-end.js";
+import { describeHeaders, NodeEnd } from "./node-end.js";
 
 interface Connection {
   id: number;
@@ -149,7 +149,7 @@ export class Runner {
         );
       case "listen":
         return session.tokenTopics.addListener((topic) =>
-          topic === line.field("topic") ? line.field("after") : line.field("from"),
+          topic === line.field("topic") ? line.field("after") : parseFrom(line),
         );
       case "unlisten":
         return session.tokenTopics.removeListener();
@@ -178,6 +178,8 @@ export class Runner {
     const request = {
       topic: line.field("topic") ?? "a.b",
       keys: line.field("key") ? line.all("key") : undefined,
+      headers: line.headers(),
+      lastValue: line.flag("last_value"),
       body: line.body(),
       ttlMs: line.number("ttl_ms"),
       deadlineMs: line.number("deadline_ms"),
@@ -193,7 +195,7 @@ export class Runner {
   #subscribe(name: string, line: Line): void {
     const stream = line.flag("system")
       ? this.#session.subscribeSystem()
-      : this.#session.subscribe(line.field("topic") ?? "a.b", line.field("from"), line.field("group"));
+      : this.#session.subscribe(line.field("topic") ?? "a.b", parseFrom(line), line.field("group"));
     const inbox = stream.inbox!;
     inbox.manualAcks = line.flag("manual");
     this.#subscriptions.set(name, { stream, inbox, entries: new Map() });
@@ -261,6 +263,11 @@ export class Runner {
   }
 }
 
+function parseFrom(line: Line): string | Date | undefined {
+  const from = line.field("from");
+  return from?.startsWith("since ") ? new Date(Number(from.split(" ")[1])) : from;
+}
+
 /** Parses `N..M`, or `N` for `N..N`. */
 function parseRange(text: string): [number, number] {
   const [first, last = first] = text.split("..").map(Number);
@@ -269,8 +276,12 @@ function parseRange(text: string): [number, number] {
 
 function describeEvent(event: QueuedEvent): Line {
   switch (event.type) {
-    case "message":
-      return Line.of(event.type, { ...event, body: Buffer.from(event.body).toString() });
+    case "message": {
+      const { topic, partition, position, attempt, time, sender, lastValue } = event;
+      const header = describeHeaders(Object.entries(event.headers));
+      const metadata = { time: +time, sender, header, last_value: lastValue };
+      return Line.of(event.type, { topic, partition, position, attempt, body: event.text() }, metadata);
+    }
     case "gap":
       return Line.of(event.type, { ...event });
     case "subscribed":

@@ -3,11 +3,14 @@
 use super::Kind;
 use super::relay::Record;
 use multibeam::load::{Forwarder, Message};
-use multibeam_wire::{ChannelId, Delivery, Encoder, Offset, Payload, Position, Seq};
+use multibeam_wire::{ChannelId, Delivery, Encoder, Metadata, Offset, Payload, Position, Seq};
 
 /// What each frame of a baseline acknowledges: the SUBSCRIBE.
 pub(super) const ACK: Seq = Seq(1);
 pub(super) const WINDOW: u16 = 64;
+
+/// The time of all messages. Its encoding is as long as that of the time that a node sends.
+const TIME_MS: u64 = 1_800_000_000_000;
 
 /// As long as a node's number of a channel, for as many topics.
 pub(super) const fn channel(topic: u64) -> ChannelId {
@@ -42,6 +45,7 @@ fn delivery(message: &Message<'_>) -> Vec<u8> {
         prev: Offset(number - 1),
         skipped: false,
         topic: None,
+        metadata: Metadata { time_ms: TIME_MS, ..Metadata::default() },
         body,
     }))
 }

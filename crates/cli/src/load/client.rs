@@ -11,8 +11,8 @@ use super::verifier::{Body, Chain, Fault};
 use super::{Dialect, Forwarder, Stopwatch, machine_ns};
 use multibeam_wire::limits::TOKEN_BYTES_MAX;
 use multibeam_wire::{
-    ChannelId, Decoder, Delivery, Direction, Encoder, Features, Frame, Gap, GoAwayReason, Hello, Offset,
-    Payload, Position, ProducerId, Publish, Seq, Start, Step, Subscribe, Subscribed, SubscriptionId,
+    ChannelId, Decoder, Delivery, Direction, Encoder, Features, Frame, Gap, GoAwayReason, Hello, Metadata,
+    Offset, Payload, Position, ProducerId, Publish, Seq, Start, Step, Subscribe, Subscribed, SubscriptionId,
     SystemStart, Welcome, WindowUnit, flow,
 };
 use rustix::io::Errno;
@@ -393,7 +393,11 @@ impl Client {
             let (prev, end) = (Offset(self.received.0.into()), used + body.end);
             self.received = self.received.next();
             let (position, body) = (Position::new(1, prev.0 + 1), &bytes[used + body.start..end]);
-            self.check(&Delivery { channel, position, prev, skipped: false, topic: None, body }, context)?;
+            let metadata = Metadata::default();
+            self.check(
+                &Delivery { channel, position, prev, skipped: false, topic: None, metadata, body },
+                context,
+            )?;
             used = end;
         }
         Ok(used)

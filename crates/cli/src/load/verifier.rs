@@ -177,6 +177,7 @@ mod tests {
             prev: Offset(if number == 1 { 3 } else { offset - 2 }),
             skipped: false,
             topic: None,
+            metadata: multibeam_wire::Metadata::default(),
             body,
         }
     }

@@ -22,6 +22,15 @@ pub(crate) fn start(own: SocketAddr, voters: &[SocketAddr], sections: &str) -> N
     NodeProcess::start(Command::new(PROGRAM), &config(own, voters, sections))
 }
 
+/// Stops a node, starts it again with its files, and waits until it is ready.
+pub(crate) fn restart(nodes: &mut Vec<NodeProcess>, at: usize, voters: &[SocketAddr], sections: &str) {
+    let (ended, data_dir) = nodes.remove(at).stop();
+    assert!(ended.success(), "{ended}");
+    let config = config(voters[at], voters, sections);
+    nodes.insert(at, NodeProcess::start_in(Command::new(PROGRAM), &config, data_dir));
+    wait_until("it is ready", || ready(&nodes[at]).0 == 200);
+}
+
 /// Three processes that are one cluster, and ready.
 pub(crate) fn three(sections: &str) -> Vec<NodeProcess> {
     let voters = free_addresses(3);

@@ -15,7 +15,7 @@ impl Session {
     /// Queues a message. [`Notice::PublishEnded`] reports the result.
     ///
     /// # Errors
-    /// If topic, keys or length are invalid; nothing is queued.
+    /// If topic, keys, headers or length are invalid; nothing is queued.
     pub fn publish(&mut self, publish: Publish, now_ms: u64) -> Result<PublishId, PublishError> {
         publish.check()?;
         let id = self.state.publishes.push(publish, now_ms, &mut self.state.notices);
@@ -31,6 +31,7 @@ impl Session {
     ///
     /// # Errors
     /// [`QueueFull`], which contains the message.
+    #[allow(clippy::result_large_err, reason = "the error returns the message to the caller")]
     pub fn reserve(&self, publish: Publish) -> Result<Publish, QueueFull> {
         if self.state.publishes.has_capacity(publish.bytes()) {
             return Ok(publish);
@@ -51,6 +52,18 @@ impl Session {
     /// [`SubscribeError`].
     pub fn subscribe(&mut self, topic: &str, start: Start) -> Result<SubscriptionId, SubscribeError> {
         let id = self.state.subscriptions.add(Selector::parse(topic)?, start)?;
+        self.wake = true;
+        Ok(id)
+    }
+
+    /// Adds a subscription that begins with the newest `count` messages of each partition, up to `bound` or else to the head.
+    pub(crate) fn subscribe_recent(
+        &mut self,
+        topic: &str,
+        count: u32,
+        bound: Option<&Cursor>,
+    ) -> Result<SubscriptionId, SubscribeError> {
+        let id = self.state.subscriptions.add_recent(Selector::parse(topic)?, count, bound)?;
         self.wake = true;
         Ok(id)
     }

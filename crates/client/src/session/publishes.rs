@@ -70,6 +70,8 @@ impl<'a> Front<'a> {
             keys: Keys::new(keys),
             retry_of: self.retry_of,
             ttl_ms: self.message.expires_ms.map(left_ms),
+            headers: self.message.publish.headers(),
+            is_last_value: self.message.publish.is_last_value(),
             body: self.message.publish.body(),
         }
     }

@@ -33,7 +33,7 @@ impl Selector {
     /// Whether the cursor in `start`, if any, is of the right kind.
     pub(super) fn accepts(&self, start: &Start) -> bool {
         match start {
-            Start::New | Start::Last | Start::First => true,
+            Start::New | Start::Last | Start::First | Start::Values | Start::Since(_) => true,
             Start::After(cursor) => self.has_one_partition() == cursor.position().is_some(),
         }
     }

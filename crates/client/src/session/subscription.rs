@@ -10,21 +10,26 @@
 //! A member of a consumer group has only `received`, which each SUBSCRIBED resets. The node keeps its progress.
 
 use super::queued_event::{CursorUpdate, QueuedEvent, ReceivedFrame};
+use super::replay::Replay;
 use super::selector::Selector;
 use super::unacked::Unacked;
 use crate::cursor::{Cursor, Start};
 use crate::event::{Event, GapReason, Message, Part};
+use crate::headers::Headers;
 use crate::ids::{AckId, PartitionId};
 use crate::status::ClientStats;
 use multibeam_wire::limits::{PARTITIONS_MAX, PARTS_MAX};
 use multibeam_wire::{self as wire, ChannelId, Delivery, Gap, Position, Seq, TopicName};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 #[derive(Debug)]
 pub(super) struct Subscription {
     pub(super) selector: Selector,
     start: Start,
+    /// Takes precedence over `start` until it is complete.
+    pub(super) replay: Option<Replay>,
     /// Name of the consumer group. `start` is unused then.
     pub(super) group: Option<String>,
     /// The application has left the group. Events stay unacknowledged until UNSUBSCRIBE is sent.
@@ -59,10 +64,11 @@ impl Subscription {
     pub(super) fn new(selector: Selector, start: Start) -> Self {
         let received = match &start {
             Start::After(cursor) => Some(cursor.clone()),
-            Start::New | Start::Last | Start::First => None,
+            Start::New | Start::Last | Start::First | Start::Values | Start::Since(_) => None,
         };
         Self {
             selector,
+            replay: Replay::of_start(&start),
             start,
             group: None,
             is_leaving: false,
@@ -83,28 +89,52 @@ impl Subscription {
     }
 
     /// Where to begin on a new connection: after everything received, or at the original start if nothing
-    /// was.
+    /// was. The result borrows from `cursors`, and has those first that don't fit into the SUBSCRIBE frame.
     pub(super) fn resume_start<'a>(
         &'a self,
-        parts: &'a mut Vec<wire::Cursor>,
+        cursors: &'a mut Vec<wire::Cursor>,
     ) -> (&'a [wire::Cursor], wire::Start<'a>) {
-        match &self.group {
-            Some(name) => (&[], wire::Start::Group(name)),
-            None => self.received.clone().map_or_else(|| self.start.clone(), Start::After).on_wire(parts),
+        if let Some(name) = &self.group {
+            return (&[], wire::Start::Group(name));
         }
+        let replay = self.replay.as_ref().filter(|_| self.is_replaying());
+        cursors.extend(self.received.iter().flat_map(Cursor::positions).map(|(partition, position)| {
+            let replay_to = replay.and_then(|replay| replay.end_after(partition, position));
+            wire::Cursor { partition: partition.0, position, replay_to }
+        }));
+        let (earlier, last) = cursors.split_at(cursors.len().saturating_sub(PARTS_MAX));
+        let last = wire::Cursors::new(last);
+        let start = match (replay, &self.received) {
+            (Some(replay), _) => wire::Start::Replay(replay.kind, last),
+            (None, Some(received)) => {
+                received.position().map_or(wire::Start::AfterEach(last), wire::Start::After)
+            }
+            (None, None) if self.start == Start::Last => wire::Start::Last,
+            (None, None) if self.start == Start::First => wire::Start::First,
+            (None, None) => wire::Start::New,
+        };
+        (earlier, start)
+    }
+
+    /// Whether there is a replay that has not begun, or has not reached its end, in some partition.
+    fn is_replaying(&self) -> bool {
+        self.replay.as_ref().is_some_and(|replay| {
+            !self.not_begun.is_empty() || self.received.as_ref().is_none_or(|it| !replay.is_complete(it))
+        })
     }
 
     pub(super) const fn received(&self) -> Option<&Cursor> {
         self.received.as_ref()
     }
 
-    /// Processes SUBSCRIBED. Returns whether an event was queued. With `is_complete`, other partitions do not belong to
-    /// the subscription any more.
+    /// Processes SUBSCRIBED. Returns whether an event was queued or the cursor lost a partition. With `is_complete`, other
+    /// partitions do not belong to the subscription any more.
     pub(super) fn handle_subscribed(&mut self, parts: &[wire::Part], is_complete: bool) -> bool {
         if self.group.is_some() {
             self.handle_assignment(parts);
             return true;
         }
+        let is_replaying = self.is_replaying();
         let waiting =
             parts.iter().copied().filter(|part| part.waits).map(|part| PartitionId(part.partition)).collect();
         let before = std::mem::replace(&mut self.unreachable, waiting);
@@ -137,8 +167,14 @@ impl Subscription {
             !self.subscribed_queued || before.contains(&partition) || !has_position
         };
         let new: Vec<_> = begun().filter(is_new).map(Part::from).collect();
+        if let Some(replay) = self.replay.as_mut().filter(|_| is_replaying) {
+            replay.begin(&new, self.selector.has_one_partition());
+        }
+        let mut has_lost_partition = false;
         match &mut self.received {
-            None => self.received = first_cursor(self.selector.has_one_partition(), starts.into_iter()),
+            None => {
+                self.received = Cursor::of_positions(self.selector.has_one_partition(), starts.into_iter())
+            }
             // Keep the requested positions, even if the node begins later: the next message then reveals the
             // gap.
             Some(received) => {
@@ -154,6 +190,7 @@ impl Subscription {
                 // The cursor of a topic has no partition, and counts in an earlier one too.
                 let keeps_all = self.selector.has_one_partition() || !is_complete;
                 let keep = |partition| keeps_all || listed.contains(&partition);
+                has_lost_partition = received.parts().any(|(partition, _)| !keep(partition));
                 self.former.extend(received.parts().filter(|(partition, _)| !keep(*partition)));
                 while self.former.len() > PARTITIONS_MAX {
                     self.former.pop_first();
@@ -167,7 +204,7 @@ impl Subscription {
         if self.is_muted {
             return false;
         }
-        let is_news = !new.is_empty() || !lost.is_empty();
+        let is_news = !new.is_empty() || !lost.is_empty() || has_lost_partition;
         if !lost.is_empty() {
             self.push(Event::Unreachable { partitions: lost }, ReceivedFrame::NONE, CursorUpdate::Keep);
         }
@@ -227,6 +264,7 @@ impl Subscription {
                 self.receive(event, ReceivedFrame::NONE, partition, previous);
             }
         }
+        let wire::Metadata { time_ms, sender, headers, is_last_value } = delivery.metadata;
         let message = Message {
             topic,
             partition,
@@ -234,6 +272,10 @@ impl Subscription {
             prev: delivery.prev,
             skipped: delivery.skipped,
             attempt: 1,
+            time: UNIX_EPOCH.checked_add(Duration::from_millis(time_ms)).unwrap_or(UNIX_EPOCH),
+            sender: sender.map(Arc::from),
+            headers: Headers::new(headers),
+            is_last_value,
             body: Arc::from(delivery.body),
             ack: None,
         };
@@ -348,17 +390,5 @@ impl Subscription {
             (Some(_), None) => false,
             (None, _) => true,
         });
-    }
-}
-
-/// The cursor of a subscription that begins at these positions.
-fn first_cursor(
-    has_one_partition: bool,
-    mut starts: impl Iterator<Item = (PartitionId, Position)>,
-) -> Option<Cursor> {
-    if has_one_partition {
-        starts.next().map(|(_, from)| Cursor::of_topic(from))
-    } else {
-        Cursor::of_filter(starts).ok()
     }
 }

@@ -2,6 +2,7 @@
 
 use super::outputs::{NextEvent, Notice};
 use super::queued_event::{FrameId, ReceivedFrame};
+use super::replay::Replay;
 use super::selector::Selector;
 use super::subscription::Subscription;
 use crate::cursor::{Cursor, Start};
@@ -12,8 +13,8 @@ use crate::ids::{AckId, PartitionId};
 use crate::status::ClientStats;
 use multibeam_wire::limits::PARTITIONS_MAX;
 use multibeam_wire::{
-    ChannelId, CloseCode, Delivery, Gap, Generation, Part, Parts, Position, Progress, Seq, Subscribed,
-    SubscriptionId,
+    ChannelId, CloseCode, Delivery, Gap, Generation, Offset, Part, Parts, Position, Progress, Seq,
+    Subscribed, SubscriptionId,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -90,6 +91,24 @@ impl Subscriptions {
         check_group_name(group)?;
         let id = self.add(selector, Start::First)?;
         self.subscriptions.entry(id).and_modify(|member| member.group = Some(group.to_owned()));
+        Ok(id)
+    }
+
+    /// Adds a subscription that begins with the newest `count` messages of each partition, up to `bound` or else to the head.
+    pub(super) fn add_recent(
+        &mut self,
+        selector: Selector,
+        count: u32,
+        bound: Option<&Cursor>,
+    ) -> Result<SubscriptionId, SubscribeError> {
+        let beginning = bound.and_then(|bound| {
+            let positions = bound
+                .positions()
+                .map(|(partition, position)| (partition, Position { offset: Offset(0), ..position }));
+            Cursor::of_positions(bound.position().is_some(), positions)
+        });
+        let id = self.add(selector, beginning.map_or(Start::First, Start::After))?;
+        self.subscriptions.entry(id).and_modify(|added| added.replay = Some(Replay::recent(count, bound)));
         Ok(id)
     }
 

@@ -258,6 +258,10 @@ mod tests {
             prev: Offset(0),
             skipped: false,
             attempt: 1,
+            time: std::time::UNIX_EPOCH,
+            sender: None,
+            headers: crate::Headers::default(),
+            is_last_value: false,
             body: [].into(),
             ack: None,
         };

@@ -2,10 +2,10 @@
 
 use super::line::Line;
 use multibeam_wire::{
-    Addresses, Authorized, Bye, ChannelId, Delivery, Direction, Encoder, Features, Frame, Gap, GapReason,
-    Generation, GoAway, Inbound, KeyResult, Offset, Outcome, Part, Parts, Payload, Position, Progress,
-    Receipt, Receipts, Refusal, Reject, Results, Seq, Start, Subscribed, SubscriptionId, SystemStart, Topics,
-    Welcome, WindowUnit,
+    Addresses, Authorized, Bye, ChannelId, Cursors, Delivery, Direction, Encoder, Features, Frame, Gap,
+    GapReason, Generation, GoAway, Headers, Inbound, KeyResult, Metadata, Offset, Outcome, Part, Parts,
+    Payload, Position, Progress, Receipt, Receipts, Refusal, Reject, Replay, Results, Seq, Start, Subscribed,
+    SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
 };
 
 pub(super) struct NodeEnd {
@@ -61,6 +61,7 @@ impl NodeEnd {
 /// What a payload borrows.
 struct Lists<'a> {
     body: Vec<u8>,
+    headers: Vec<u8>,
     addresses: Vec<&'a str>,
     topics: Vec<&'a str>,
     parts: Vec<Part>,
@@ -70,8 +71,11 @@ struct Lists<'a> {
 
 impl<'a> Lists<'a> {
     fn of(line: &'a Line) -> Self {
+        let mut headers = Vec::new();
+        Headers::encode(line.headers(), &mut headers);
         Self {
             body: line.body(),
+            headers,
             addresses: line.all("try"),
             topics: line.all("topic"),
             parts: line.groups("channel").map(|group| part(&group)).collect(),
@@ -90,7 +94,7 @@ fn payload<'a>(line: &'a Line, lists: &'a Lists<'a>) -> Payload<'a> {
         "ACK" => Payload::Ack,
         "WINDOW_UPDATE" => Payload::WindowUpdate,
         "WELCOME" => Payload::Welcome(welcome(line, addresses)),
-        "DATA" => Payload::Delivery(delivery(line, &lists.body)),
+        "DATA" => Payload::Delivery(delivery(line, lists)),
         "SUBSCRIBED" => Payload::Subscribed(Subscribed {
             subscription: SubscriptionId(line.number("subscription")),
             parts: Parts::new(&lists.parts),
@@ -145,7 +149,7 @@ fn welcome<'a>(line: &Line, addresses: Addresses<'a>) -> Welcome<'a> {
     }
 }
 
-fn delivery<'a>(line: &'a Line, body: &'a [u8]) -> Delivery<'a> {
+fn delivery<'a>(line: &'a Line, lists: &'a Lists<'a>) -> Delivery<'a> {
     let position = line.position("position").unwrap();
     Delivery {
         channel: ChannelId(line.number("channel")),
@@ -153,7 +157,13 @@ fn delivery<'a>(line: &'a Line, body: &'a [u8]) -> Delivery<'a> {
         prev: Offset(line.number_or("prev", position.offset.0 - 1)),
         skipped: line.flag_or("skipped", false),
         topic: line.field("topic"),
-        body,
+        metadata: Metadata {
+            time_ms: line.number_or("time", 0),
+            sender: line.field("sender"),
+            headers: Headers::from_encoded(&lists.headers),
+            is_last_value: line.flag_or("last_value", false),
+        },
+        body: &lists.body,
     }
 }
 
@@ -224,6 +234,8 @@ fn describe(Frame { header, payload }: &Frame<'_>) -> Line {
             .with_each("retry_of", publish.retry_of.map(|generation| generation.0))
             .with_each("ttl_ms", publish.ttl_ms)
             .with_each("key", publish.keys.iter())
+            .with_headers(publish.headers.iter())
+            .with_flag("last_value", publish.is_last_value)
             .with("body", String::from_utf8_lossy(publish.body)),
         Payload::Subscribe(subscribe) => {
             let line = line.with("subscription", subscribe.subscription.0).with("topic", subscribe.topic);
@@ -233,10 +245,15 @@ fn describe(Frame { header, payload }: &Frame<'_>) -> Line {
                 Start::First => line.with("start", "first"),
                 Start::After(position) => line.with("start", format!("after {position}")),
                 Start::Group(name) => line.with("start", "group").with("group", name),
-                Start::AfterEach(cursors) => line.with("start", "after each").with_each(
-                    "cursor",
-                    cursors.iter().map(|it| format!("partition {} at {}", it.partition, it.position)),
-                ),
+                Start::AfterEach(cursors) => with_cursors(line.with("start", "after each"), &cursors),
+                Start::Replay(replay, cursors) => {
+                    let start = match replay {
+                        Replay::Values => "values".to_owned(),
+                        Replay::Since(time_ms) => format!("since {time_ms}"),
+                        Replay::Recent(count) => format!("recent {count}"),
+                    };
+                    with_cursors(line.with("start", start), &cursors)
+                }
             }
         }
         Payload::Unsubscribe(id) => line.with("subscription", id.0),
@@ -244,4 +261,11 @@ fn describe(Frame { header, payload }: &Frame<'_>) -> Line {
         Payload::Bye(bye) => line.with("code", bye.code),
         _ => line,
     }
+}
+
+fn with_cursors(line: Line, cursors: &Cursors<'_>) -> Line {
+    cursors.iter().fold(line, |line, cursor| {
+        let replay = cursor.replay_to.map(|to| format!(" replay to {}", to.0)).unwrap_or_default();
+        line.with("cursor", format!("partition {} at {}{replay}", cursor.partition, cursor.position))
+    })
 }

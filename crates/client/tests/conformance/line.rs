@@ -91,6 +91,14 @@ impl Line {
         self.field("body").map_or_else(|| vec![b'x'; self.number_or("size", 0)], Vec::from)
     }
 
+    pub(super) fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.all("header").into_iter().map(|header| header.split_once(':').unwrap())
+    }
+
+    pub(super) fn with_headers<'a>(self, headers: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+        self.with_each("header", headers.map(|(name, value)| format!("{name}:{value}")))
+    }
+
     /// Compares the words, and the fields that this line names.
     pub(super) fn assert_matches(&self, actual: &Self) {
         assert_eq!(self.words, actual.words, "got {actual:?}");

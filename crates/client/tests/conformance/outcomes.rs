@@ -3,6 +3,7 @@
 use super::line::Line;
 use multibeam_client::session::NextEvent;
 use multibeam_client::{ConnectionError, Event, PublishError, Published, QueueFull, Receipt, Session};
+use std::time::UNIX_EPOCH;
 
 pub(super) fn event(next: &NextEvent) -> Line {
     let event = match next {
@@ -16,6 +17,10 @@ pub(super) fn event(next: &NextEvent) -> Line {
             .with("partition", message.partition.0)
             .with("position", message.position)
             .with("attempt", message.attempt)
+            .with("time", message.time.duration_since(UNIX_EPOCH).unwrap().as_millis())
+            .with_each("sender", &message.sender)
+            .with_headers(message.headers.iter())
+            .with_flag("last_value", message.is_last_value)
             .with("body", String::from_utf8_lossy(&message.body)),
         Event::Gap { partition, from, to, reason } => Line::parse("gap")
             .with("partition", partition.0)

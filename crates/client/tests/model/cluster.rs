@@ -4,7 +4,7 @@
 use crate::support::{ClientFrame, Node, TOPIC_PARTITION, at, channel};
 use multibeam_client::{Position, Receipt, Start};
 use multibeam_wire::{
-    self as wire, ChannelId, Delivery, Gap, GapReason, Header, KeyResult, Offset, Part, Payload,
+    self as wire, ChannelId, Delivery, Gap, GapReason, Header, KeyResult, Metadata, Offset, Part, Payload,
 };
 use multibeam_wire::{Seq, SubscriptionId};
 use std::collections::BTreeMap;
@@ -166,6 +166,7 @@ impl Link {
             }
             ClientFrame::Bye(code) => panic!("BYE {code}"),
             ClientFrame::Join(_) => panic!("the model has no groups"),
+            ClientFrame::Replay(..) => panic!("the model has no replays"),
             ClientFrame::Ping | ClientFrame::Ack | ClientFrame::WindowUpdate => {}
         }
     }
@@ -275,7 +276,15 @@ impl Link {
             let topic = subscriber.topic.is_none().then_some(stored.topic.as_str());
             let (position, prev) = (at(offset), Offset(from));
             let body = stored.body.as_slice();
-            Payload::Delivery(Delivery { channel, position, prev, skipped: false, topic, body })
+            Payload::Delivery(Delivery {
+                channel,
+                position,
+                prev,
+                skipped: false,
+                topic,
+                metadata: Metadata::default(),
+                body,
+            })
         };
         subscriber.cursor = offset;
         let bytes = self.node.frame(&payload);

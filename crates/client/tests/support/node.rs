@@ -3,7 +3,7 @@
 use multibeam_client::{Cursor, PartitionId, Start};
 use multibeam_wire::{
     self as wire, Addresses, ChannelId, Delivery, Direction, Encoder, Features, Generation, Header, Inbound,
-    KeyResult, Offset, Part, Parts, Payload, Position, Receipt, Receipts, Results, Seq, Subscribed,
+    KeyResult, Metadata, Offset, Part, Parts, Payload, Position, Receipt, Receipts, Results, Seq, Subscribed,
     SubscriptionId, SystemStart, Welcome, WindowUnit,
 };
 
@@ -28,6 +28,7 @@ pub enum ClientFrame {
         topic: String,
         start: Start,
     },
+    Replay(SubscriptionId, wire::Replay, Vec<wire::Cursor>),
     Join(SubscriptionId),
     Unsubscribe(SubscriptionId),
     Token(String),
@@ -172,6 +173,7 @@ impl Node {
             prev,
             skipped: false,
             topic: Some(topic),
+            metadata: Metadata::default(),
             body,
         }))
     }
@@ -197,6 +199,7 @@ impl Node {
             prev,
             skipped: false,
             topic: None,
+            metadata: Metadata::default(),
             body,
         }))
     }
@@ -233,6 +236,11 @@ fn owned(payload: &Payload<'_>) -> ClientFrame {
         Payload::Subscribe(it) if matches!(it.start, wire::Start::Group(_)) => {
             ClientFrame::Join(it.subscription)
         }
+        Payload::Subscribe(wire::Subscribe {
+            subscription,
+            start: wire::Start::Replay(replay, cursors),
+            ..
+        }) => ClientFrame::Replay(*subscription, *replay, cursors.iter().collect()),
         Payload::Subscribe(it) => ClientFrame::Subscribe {
             id: it.subscription,
             topic: it.topic.to_owned(),
@@ -267,7 +275,7 @@ fn start(start: &wire::Start<'_>) -> Start {
         wire::Start::Last => Start::Last,
         wire::Start::First => Start::First,
         wire::Start::After(position) => Start::from(*position),
-        wire::Start::Group(name) => unreachable!("the group {name} has a frame of its own"),
+        wire::Start::Group(_) | wire::Start::Replay(..) => unreachable!("{start:?} has a frame of its own"),
         wire::Start::AfterEach(cursors) => {
             let parts = cursors.iter().map(|it| (PartitionId(it.partition), it.position));
             Start::After(Cursor::of_filter(parts).expect("a cursor of a filter"))

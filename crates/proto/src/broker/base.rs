@@ -27,6 +27,9 @@ use std::sync::Arc;
 /// The fewest turns between two checks of the invariants.
 const CHECK_TURNS_MIN: usize = 32;
 
+/// If the wall clock differs by more from the time that the voters agree on, messages get that time instead.
+const CLOCK_ERROR_MAX_MS: u64 = 5000;
+
 /// Slot of a topic log in its shard. A [`crate::TopicLogId`] also tells whether the log still exists.
 pub(crate) type LogSlot = u32;
 
@@ -119,6 +122,15 @@ impl Turn {
 
     pub(crate) fn routes(&self) -> &Routes {
         &self.setup.routes
+    }
+
+    /// The time for a message, in milliseconds since 1970. Times never decrease in a partition, so a wall clock that is far ahead
+    /// would spoil those of all later messages.
+    pub(crate) fn wall_ms(&self, now: Time) -> u64 {
+        let own_ms = self.config.access.wall_ms(now);
+        let agreed_ms =
+            self.routes().agreed_offset_ms.map(|offset_ms| (now.0 / 1000).saturating_add_signed(offset_ms));
+        agreed_ms.filter(|agreed_ms| agreed_ms.abs_diff(own_ms) > CLOCK_ERROR_MAX_MS).unwrap_or(own_ms)
     }
 
     /// The number by which clients and operators know a session.

@@ -15,7 +15,7 @@ use crate::broker::subscription::delivery::Next;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_random::mix;
-use multibeam_wire::{CloseCode, GapReason, ProducerId, Publish, Start, Subscribe, SubscriptionId};
+use multibeam_wire::{CloseCode, ErrorCode, GapReason, ProducerId, Publish, Subscribe, SubscriptionId};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -117,7 +117,7 @@ impl Internal<'_> {
                         self.services.notify_watch(subscription, None, Some(started.from), now);
                     }
                 }
-                Answer::Refused { request, .. } => self.handle_refusal(request, now),
+                Answer::Refused { request, code, .. } => self.handle_refusal(request, code, now),
                 Answer::Connected { .. } | Answer::Authorized | Answer::Results { .. } => {
                     unreachable!("the internal client got {answer:?}")
                 }
@@ -125,10 +125,15 @@ impl Internal<'_> {
         }
     }
 
-    fn handle_refusal(&mut self, request: RequestNumber, now: Time) {
+    fn handle_refusal(&mut self, request: RequestNumber, code: ErrorCode, now: Time) {
         let publish = self.state.publishes.iter().position(|(known, _)| *known == request);
         if let Some((_, topic)) = publish.and_then(|at| self.state.publishes.remove(at)) {
-            self.services.state.topics().retry(Task::Publish(topic), now);
+            let topics = self.services.state.topics();
+            if code == ErrorCode::ValuesFull {
+                topics.handle_full(topic)
+            } else {
+                topics.retry(Task::Publish(topic), now)
+            }
         } else if let Some((subscription, _)) =
             { self.state.subscriptions.extract_if(.., |_, known| *known == request).next() }
         {
@@ -218,10 +223,15 @@ impl Internal<'_> {
         self.services.turn.work += work::FRAME;
         match task {
             Task::Publish(topic) => {
-                let (body, number) = (self.services.state.topics().value(&topic), self.state.last_number + 1);
+                let ((body, ttl_ms), number) =
+                    (self.services.state.topics().value(&topic), self.state.last_number + 1);
                 let request = self.broker().publish(
                     id,
-                    &Publish::new(number, &topic, &body),
+                    &Publish {
+                        ttl_ms,
+                        is_last_value: ttl_ms.is_some(),
+                        ..Publish::new(number, &topic, &body)
+                    },
                     body.len() as u32,
                     now,
                 )?;
@@ -229,12 +239,9 @@ impl Internal<'_> {
                 self.state.publishes.push_back((request, topic));
             }
             Task::Subscribe(subscription) => {
-                if let Some(topic) = self.services.state.topics().watched_text(subscription) {
-                    let request = self.broker().subscribe(
-                        id,
-                        &Subscribe { subscription, topic: &topic, start: Start::First },
-                        &[],
-                    );
+                if let Some((topic, start)) = self.services.state.topics().watched(subscription) {
+                    let request =
+                        self.broker().subscribe(id, &Subscribe { subscription, topic: &topic, start }, &[]);
                     self.state.subscriptions.insert(subscription, request);
                 }
             }

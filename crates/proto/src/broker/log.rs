@@ -1,4 +1,4 @@
-//! [`Logs`]: the topic logs of a shard, with the indexes for filters, retention, and the memory budget.
+//! [`Logs`]: the topic logs of a shard, with the indexes for filters, last values, retention, and the memory budget.
 //!
 //! A log is found by its name or its slot. This module knows nothing about replication, so callers pass in a partition's end.
 
@@ -9,7 +9,9 @@ pub(crate) mod losses;
 mod memory;
 pub(crate) mod pages;
 mod retention;
+pub(crate) mod seek;
 pub(crate) mod topic_log;
+mod values;
 
 pub use pages::{Page, PageRequest};
 pub use topic_log::{TopicLogName, TopicLogState};
@@ -32,6 +34,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use topic_log::{Source, TopicLog};
+use values::Values;
 
 /// See the module's documentation. Indexing panics if the slot has no log.
 #[derive(Debug)]
@@ -51,6 +54,7 @@ pub(crate) struct Logs {
     trackers: BTreeMap<LogSlot, LossTracker>,
     /// Buffer for the filters that match a topic.
     matching: Vec<LogSlot>,
+    pub(crate) values: Values,
     pools: Pools,
     /// Memory budget for messages and their indexes.
     bytes_max: usize,
@@ -126,6 +130,7 @@ impl Logs {
             filters: FilterIndex::new(secret),
             trackers: BTreeMap::new(),
             matching: Vec::new(),
+            values: Values::default(),
             pools: Pools::default(),
             bytes_max,
             expiry: BTreeSet::new(),
@@ -256,6 +261,7 @@ impl Logs {
     }
 
     pub(crate) fn set_classes(&mut self, classes: Arc<ClassSet>) {
+        self.values.remove_moved(|topic| classes.partition_of(topic));
         self.classes = classes;
     }
 
@@ -425,8 +431,9 @@ impl Logs {
         self.clear(slot, |topic_log| topic_log.restart(generation));
     }
 
-    /// Empties the indexes of a partition that begins a new generation. All its logs have to be restarted or removed next.
+    /// Empties the indexes and the values of a partition that begins a new generation. All its logs have to be restarted or removed next.
     pub(crate) fn clear_indexes(&mut self, id: PartitionId) {
+        self.values.clear(id);
         let Some(partition) = self.partitions.get_mut(&id) else { return };
         partition.topics = TopicIndex::default();
         for slot in &partition.stored {
@@ -539,6 +546,7 @@ impl Logs {
     }
 
     pub(crate) fn invariants(&self) {
+        self.values.invariants();
         assert_eq!(self.names.len(), self.table.len(), "names and topic logs differ");
         assert!(self.idle.len() <= 2 * self.table.len() + IDLE_DEAD_MIN + 1 || self.table.is_empty());
         let logs = || self.table.iter().map(|(slot, _, topic_log)| (slot, topic_log));

@@ -18,6 +18,7 @@ mod requests;
 mod snapshot;
 mod state;
 mod table;
+mod times;
 
 pub(crate) use commit::Advance;
 pub(crate) use requests::{Reply, Target};
@@ -121,6 +122,11 @@ impl PartitionsState {
     /// Applies the present routes to a partition. Returns whether this node has become a proxy or a replica.
     pub(crate) fn update(&mut self, id: PartitionId, turn: &Turn, now: Time) -> bool {
         self.open(id, turn, now).update(turn.routes().partition(id), now)
+    }
+
+    /// An offset up to which all messages of a partition are older than this time, in milliseconds since 1970.
+    pub(crate) fn offset_before(&self, id: PartitionId, time_ms: u64) -> Offset {
+        self.table.get(id).map_or(Offset(0), |known| known.times.before(time_ms))
     }
 
     /// Called after all partitions were updated: some hand-overs may be decided.

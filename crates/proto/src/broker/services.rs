@@ -8,6 +8,7 @@ mod presence;
 mod probe;
 pub(crate) mod topics;
 
+pub use groups::progress_topics;
 pub(crate) use presence::subscriber;
 pub use probe::PROBE_MAX;
 
@@ -154,6 +155,7 @@ impl Services<'_> {
                 Watcher::Progress(group, partition) => {
                     self.state.groups.handle_progress(group, *partition, watched, now)
                 }
+                Watcher::Partitions(group) => self.handle_known_partition(group, watched, now),
                 Watcher::Probe => self.state.probe.iter_mut().for_each(|probe| probe.handle_watched(watched)),
             }
         }

@@ -338,6 +338,8 @@ impl Shard {
             (Stat::TopicsEvicted, evictions.topics),
             (Stat::Messages, self.logs.messages() as u64),
             (Stat::MessageBytes, self.logs.message_bytes() as u64),
+            (Stat::Values, self.logs.values.len() as u64),
+            (Stat::ValueBytes, self.logs.values.bytes() as u64),
             (Stat::DedupBytes, self.partitions.dedup_bytes() as u64),
             (Stat::EvictedByAge, evictions.by_age),
             (Stat::EvictedByBudget, evictions.by_budget),

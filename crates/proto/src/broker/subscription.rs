@@ -34,13 +34,13 @@ use crate::ids::ConnectionId;
 use crate::time::Time;
 use catch_up::CatchUps;
 use multibeam_wire::{CloseCode, SubscriptionId};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 /// The state that [`Subscriptions`] works on. The cursors themselves are in the rows of their clients.
 #[derive(Debug, Default)]
 pub(crate) struct SubscriptionsState {
-    /// Subscriptions that wait for the state of a topic log.
-    waiting: BTreeSet<(LogSlot, SubscriberRef)>,
+    /// Subscriptions that wait for the state of a topic log, each with the replay that it has asked for.
+    waiting: BTreeMap<(LogSlot, SubscriberRef), Option<start::RequestedReplay>>,
     /// Subscriptions that resume past the end of a partition. They are refused after the commits of the turn, if that is still so.
     ahead: Vec<(ConnectionId, SubscriptionId)>,
     /// Set while the commits of the turn are known, so that such a subscription is refused at once.
@@ -121,7 +121,12 @@ impl SubscriptionsState {
                     sub.id,
                     log.text
                 );
-                assert_eq!(self.waiting.contains(&(sub.log, subscriber)), sub.is_waiting(), "{:?}", sub.id);
+                assert_eq!(
+                    self.waiting.contains_key(&(sub.log, subscriber)),
+                    sub.is_waiting(),
+                    "{:?}",
+                    sub.id
+                );
                 if let SubState::Active { next_index, .. } = sub.state {
                     // A copy can get messages that are before the cursor.
                     let has_all = next_index >= log.next_index() || sub.cursor >= log.last();
@@ -251,7 +256,7 @@ impl Subscriptions<'_> {
         }
         self.turn.work += work::SUBSCRIPTION;
         self.turn.stats.sub(Stat::Subscriptions, u64::from(!id.is_internal()));
-        if !self.state.waiting.remove(&(sub.log, subscriber)) {
+        if self.state.waiting.remove(&(sub.log, subscriber)).is_none() {
             let (text, partition, last_sent) = (log.text.clone(), log.partition, client.window.sent());
             self.trace.record_event(
                 id,

@@ -122,6 +122,8 @@ pub const FEATURE_LEVEL: u16 = 1;
 pub struct PartitionRecord {
     /// The epoch in which the history began. It grows when the history could not be kept.
     pub generation: Generation,
+    /// Whether the partition has had an earlier generation, or may replace one whose messages are lost.
+    pub is_renewed: bool,
     /// Grows with each change of the record.
     pub partition_epoch: u64,
     /// The partition_epoch at which the leader was installed or taken away.
@@ -171,6 +173,8 @@ pub struct ClusterMetadata {
     classes: Option<Arc<ClassSet>>,
     records: BTreeMap<PartitionId, PartitionRecord>,
     departed: BTreeMap<NodeId, Departed>,
+    /// Whether the progress of groups was lost by a restore, or with their class. New partitions then count as renewed.
+    has_lost_progress: bool,
     /// Disks that will not return, the newest last.
     lost: Vec<DiskId>,
     recovered: Option<recovery::Recovered>,

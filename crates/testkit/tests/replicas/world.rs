@@ -408,6 +408,7 @@ impl World {
             placed: metadata.members().iter().map(current).collect(),
             min_in_sync,
             is_outdated: false,
+            is_renewed: false,
         };
         tell!(self, "{at} sees epoch {}: {}", metadata.epoch(), record_text(&facts));
         process.replication.update(facts, now);

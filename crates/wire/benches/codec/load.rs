@@ -2,7 +2,8 @@
 
 use crate::turns::Candidate;
 use multibeam_wire::{
-    ChannelId, Delivery, Direction, Encoder, Offset, Payload, Position, Publish, Receipt, Receipts, Seq,
+    ChannelId, Delivery, Direction, Encoder, Metadata, Offset, Payload, Position, Publish, Receipt, Receipts,
+    Seq,
 };
 
 /// Kind of frame.
@@ -160,6 +161,7 @@ impl Load {
                     prev: Offset(offset - 3),
                     skipped: false,
                     topic: None,
+                    metadata: Metadata { time_ms: 1_800_000_000_000 + number, ..Metadata::default() },
                     body: body_at(body_bytes),
                 };
                 (Payload::Delivery(delivery), number as u32, 7)

@@ -1,9 +1,9 @@
 //! DATA: a publish towards the node, a delivery towards the client.
 
-use super::{position, put_position};
-use crate::codec::{Count, Reader, Sink, Unreadable, varint_bytes};
+use super::{Headers, position, put_position};
+use crate::codec::{Count, Reader, Sink, Unreadable};
 use crate::ids::{ChannelId, Generation, Offset, Position};
-use crate::limits::{BODY_BYTES_MAX, KEYS_MAX, PAYLOAD_BYTES_MAX, TOPIC_BYTES_MAX};
+use crate::limits::{BODY_BYTES_MAX, KEYS_MAX, PAYLOAD_BYTES_MAX, SENDER_BYTES_MAX, TOPIC_BYTES_MAX};
 use crate::list::List;
 use crate::rejection::Fault;
 
@@ -12,6 +12,13 @@ const PUBLISH_TTL: u64 = 2;
 const PUBLISH_KEYS: u64 = 4;
 const DELIVERY_SKIPPED: u64 = 1;
 const DELIVERY_TOPIC: u64 = 2;
+const DELIVERY_SENDER: u64 = 4;
+const HEADERS: u64 = 8;
+const LAST_VALUE: u64 = 16;
+
+const fn flag(is_set: bool, flag: u64) -> u64 {
+    if is_set { flag } else { 0 }
+}
 
 /// DATA from a client: a message for a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +34,10 @@ pub struct Publish<'a> {
     pub retry_of: Option<Generation>,
     /// Time to live in milliseconds; afterwards the message is not delivered.
     pub ttl_ms: Option<u32>,
+    /// Not validated.
+    pub headers: Headers<'a>,
+    /// The message becomes the last value of its topic. With an empty body, it deletes that value.
+    pub is_last_value: bool,
     pub body: &'a [u8],
 }
 
@@ -34,7 +45,16 @@ impl<'a> Publish<'a> {
     /// A first attempt to publish `body` to one topic, without time to live.
     #[must_use]
     pub const fn new(number: u64, topic: &'a str, body: &'a [u8]) -> Self {
-        Self { number, topic, keys: Keys::NONE, retry_of: None, ttl_ms: None, body }
+        Self {
+            number,
+            topic,
+            keys: Keys::NONE,
+            retry_of: None,
+            ttl_ms: None,
+            headers: Headers::NONE,
+            is_last_value: false,
+            body,
+        }
     }
 
     /// How many producer sequence numbers the publish uses.
@@ -63,11 +83,12 @@ impl<'a> Publish<'a> {
     #[inline]
     pub(super) fn put_head<S: Sink>(&self, sink: &mut S) {
         assert!(self.numbers_fit(), "{} numbers from {} overflow", self.numbers(), self.number);
-        let flag = |set, flag| if set { flag } else { 0 };
         sink.varint(
             flag(self.retry_of.is_some(), PUBLISH_RETRY)
                 | flag(self.ttl_ms.is_some(), PUBLISH_TTL)
-                | flag(!self.keys.is_empty(), PUBLISH_KEYS),
+                | flag(!self.keys.is_empty(), PUBLISH_KEYS)
+                | flag(!self.headers.is_empty(), HEADERS)
+                | flag(self.is_last_value, LAST_VALUE),
         );
         sink.varint(self.number);
         sink.str(self.topic, TOPIC_BYTES_MAX);
@@ -80,11 +101,12 @@ impl<'a> Publish<'a> {
         if !self.keys.is_empty() {
             self.keys.0.put(sink, KEYS_MAX);
         }
+        self.headers.put(sink);
     }
 
     #[inline]
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
-        let flags = reader.flags(PUBLISH_RETRY | PUBLISH_TTL | PUBLISH_KEYS)?;
+        let flags = reader.flags(PUBLISH_RETRY | PUBLISH_TTL | PUBLISH_KEYS | HEADERS | LAST_VALUE)?;
         let has = |flag| flags & flag != 0;
         let number = reader.varint("number")?;
         Ok(Self {
@@ -93,6 +115,8 @@ impl<'a> Publish<'a> {
             retry_of: if has(PUBLISH_RETRY) { Some(Generation(reader.varint("generation")?)) } else { None },
             ttl_ms: if has(PUBLISH_TTL) { Some(reader.varint_u32("time to live")?) } else { None },
             keys: if has(PUBLISH_KEYS) { Keys::decode(reader, number)? } else { Keys::NONE },
+            headers: if has(HEADERS) { Headers::decode(reader)? } else { Headers::NONE },
+            is_last_value: has(LAST_VALUE),
             // The node refuses a body that is too long, and the session continues.
             body: reader.tail("body", PAYLOAD_BYTES_MAX)?,
         })
@@ -138,6 +162,19 @@ impl<'a> Keys<'a> {
     }
 }
 
+/// What a delivery says about its message, apart from topic and body.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Metadata<'a> {
+    /// When the leader of the partition accepted the message, in milliseconds since 1970. It never decreases within a
+    /// generation of the partition.
+    pub time_ms: u64,
+    /// The verified subject of the publisher's token. `None` if there was no token, or if the class hides senders.
+    pub sender: Option<&'a str>,
+    pub headers: Headers<'a>,
+    /// The message has set the last value of its topic, or has deleted it if the body is empty.
+    pub is_last_value: bool,
+}
+
 /// DATA to a client: a message for one of its subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery<'a> {
@@ -152,55 +189,67 @@ pub struct Delivery<'a> {
     pub skipped: bool,
     /// Topic name, only for subscriptions to a filter and for the system subscription.
     pub topic: Option<&'a str>,
+    pub metadata: Metadata<'a>,
     pub body: &'a [u8],
 }
 
 impl<'a> Delivery<'a> {
     /// Length of the encoded payload, which counts against the client's window.
     #[must_use]
-    pub const fn payload_bytes(&self) -> usize {
-        let Position { generation, offset } = self.position;
-        let topic_bytes = match self.topic {
-            Some(topic) => varint_bytes(topic.len() as u64) + topic.len(),
-            None => 0,
-        };
-        varint_bytes(self.channel.0 as u64)
-            + 1
-            + varint_bytes(generation.0)
-            + varint_bytes(offset.0)
-            + varint_bytes(offset.0 - self.prev.0)
-            + topic_bytes
-            + self.body.len()
+    #[inline]
+    pub fn payload_bytes(&self) -> usize {
+        let mut head = Count::default();
+        self.put_head(&mut head);
+        head.0 + self.body.len()
     }
 
     #[inline]
     pub(super) fn put_head<S: Sink>(&self, sink: &mut S) {
+        let Metadata { time_ms, sender, headers, is_last_value } = self.metadata;
         assert!(self.prev < self.position.offset, "{:?} is not before {}", self.prev, self.position);
-        assert!(self.body.len() <= BODY_BYTES_MAX);
+        assert!(headers.as_bytes().len() + self.body.len() <= BODY_BYTES_MAX);
         sink.varint(u64::from(self.channel.0));
-        let skipped = if self.skipped { DELIVERY_SKIPPED } else { 0 };
-        sink.varint(skipped | if self.topic.is_some() { DELIVERY_TOPIC } else { 0 });
+        sink.varint(
+            flag(self.skipped, DELIVERY_SKIPPED)
+                | flag(self.topic.is_some(), DELIVERY_TOPIC)
+                | flag(sender.is_some(), DELIVERY_SENDER)
+                | flag(!headers.is_empty(), HEADERS)
+                | flag(is_last_value, LAST_VALUE),
+        );
         put_position(sink, self.position);
         sink.varint(self.position.offset.0 - self.prev.0);
+        sink.varint(time_ms);
         if let Some(topic) = self.topic {
             sink.str(topic, TOPIC_BYTES_MAX);
         }
+        if let Some(sender) = sender {
+            assert!(!sender.is_empty(), "the sender is empty");
+            sink.str(sender, SENDER_BYTES_MAX);
+        }
+        headers.put(sink);
     }
 
     #[inline]
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
         let channel = ChannelId(reader.varint_u32("channel")?);
-        let flags = reader.flags(DELIVERY_SKIPPED | DELIVERY_TOPIC)?;
+        let flags =
+            reader.flags(DELIVERY_SKIPPED | DELIVERY_TOPIC | DELIVERY_SENDER | HEADERS | LAST_VALUE)?;
+        let has = |flag| flags & flag != 0;
         let position = position(reader, "position")?;
         let distance = reader.varint("distance")?;
         if distance == 0 || distance > position.offset.0 {
             let rule = Fault::Rule("must be at least 1 and at most the offset");
             return Err(reader.reject_value("distance", distance, rule));
         }
-        let prev = Offset(position.offset.0 - distance);
-        let has_topic = flags & DELIVERY_TOPIC != 0;
-        let topic = if has_topic { Some(reader.str("topic", TOPIC_BYTES_MAX)?) } else { None };
-        let skipped = flags & DELIVERY_SKIPPED != 0;
-        Ok(Self { channel, position, prev, skipped, topic, body: reader.tail("body", BODY_BYTES_MAX)? })
+        let (prev, time_ms) = (Offset(position.offset.0 - distance), reader.varint("time")?);
+        let topic = if has(DELIVERY_TOPIC) { Some(reader.str("topic", TOPIC_BYTES_MAX)?) } else { None };
+        let sender = if has(DELIVERY_SENDER) { Some(reader.str("sender", SENDER_BYTES_MAX)?) } else { None };
+        if sender.is_some_and(str::is_empty) {
+            return Err(reader.reject_value("sender", 0, Fault::Rule("must not be empty")));
+        }
+        let headers = if has(HEADERS) { Headers::decode(reader)? } else { Headers::NONE };
+        let metadata = Metadata { time_ms, sender, headers, is_last_value: has(LAST_VALUE) };
+        let body = reader.tail("body", BODY_BYTES_MAX - headers.as_bytes().len())?;
+        Ok(Self { channel, position, prev, skipped: has(DELIVERY_SKIPPED), topic, metadata, body })
     }
 }

@@ -2,8 +2,8 @@
 
 use super::{position, put_position, subscription_id};
 use crate::codec::{Reader, Sink, Unreadable};
-use crate::ids::{ChannelId, Position, SubscriptionId};
-use crate::limits::{GROUP_BYTES_MAX, PARTS_MAX, TOPIC_BYTES_MAX};
+use crate::ids::{ChannelId, Offset, Position, SubscriptionId};
+use crate::limits::{GROUP_BYTES_MAX, PARTS_MAX, RECENT_MAX, TOPIC_BYTES_MAX};
 use crate::list::{Item, List};
 use crate::rejection::Fault;
 
@@ -13,6 +13,10 @@ const START_AFTER: u64 = 2;
 const START_FIRST: u64 = 3;
 const START_AFTER_EACH: u64 = 4;
 const START_GROUP: u64 = 5;
+const START_REPLAY: u64 = 6;
+const REPLAY_VALUES: u64 = 0;
+const REPLAY_SINCE: u64 = 1;
+const REPLAY_RECENT: u64 = 2;
 const PART_GAP: u64 = 1;
 const PART_WAITS: u64 = 2;
 
@@ -34,6 +38,48 @@ pub enum Start<'a> {
     AfterEach(Cursors<'a>),
     /// As a member of the consumer group of this name: in the partitions that the group assigns, after its progress.
     Group(&'a str),
+    /// With some of the stored messages, and then with all later ones. In a partition that has a cursor, the subscription resumes after
+    /// it, and the replay applies up to [`Cursor::replay_to`]. A topic has at most one cursor, whose partition is ignored.
+    Replay(Replay, Cursors<'a>),
+}
+
+/// The stored messages that a subscription begins with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replay {
+    /// The last value of each topic.
+    Values,
+    /// The messages from this time on, in milliseconds since 1970.
+    Since(u64),
+    /// This many of the newest messages of each partition, 1 to [`RECENT_MAX`].
+    Recent(u32),
+}
+
+impl Replay {
+    fn put<S: Sink>(self, sink: &mut S) {
+        match self {
+            Self::Values => sink.varint(REPLAY_VALUES),
+            Self::Since(time_ms) => {
+                sink.varint(REPLAY_SINCE);
+                sink.varint(time_ms);
+            }
+            Self::Recent(count) => {
+                assert!((1..=RECENT_MAX).contains(&count), "a replay of {count} messages");
+                sink.varint(REPLAY_RECENT);
+                sink.varint(count.into());
+            }
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, Unreadable> {
+        match reader.choice("replay", |number| (number <= REPLAY_RECENT).then_some(number))? {
+            REPLAY_VALUES => Ok(Self::Values),
+            REPLAY_SINCE => reader.varint("time").map(Self::Since),
+            _ => match reader.length("count", RECENT_MAX as usize)? {
+                0 => Err(reader.reject_value("count", 0, Fault::Rule("must be at least 1"))),
+                count => Ok(Self::Recent(count as u32)),
+            },
+        }
+    }
 }
 
 /// Position of a client in one partition.
@@ -43,16 +89,23 @@ pub struct Cursor {
     pub partition: u32,
     /// Last position that the client has handled.
     pub position: Position,
+    /// For [`Start::Replay`]: the last offset of the replay in this partition, which is below `u64::MAX`. `None` if the replay is over.
+    pub replay_to: Option<Offset>,
 }
 
 impl Item<'_> for Cursor {
     fn put<S: Sink>(&self, sink: &mut S) {
         sink.varint(self.partition.into());
         put_position(sink, self.position);
+        sink.varint(self.replay_to.map_or(0, |to| to.0.saturating_add(1)));
     }
 
     fn read(reader: &mut Reader<'_>, _: &'static str) -> Result<Self, Unreadable> {
-        Ok(Self { partition: reader.varint_u32("partition")?, position: position(reader, "position")? })
+        Ok(Self {
+            partition: reader.varint_u32("partition")?,
+            position: position(reader, "position")?,
+            replay_to: reader.varint("replay_to")?.checked_sub(1).map(Offset),
+        })
     }
 }
 
@@ -116,6 +169,11 @@ impl<'a> Subscribe<'a> {
                 sink.varint(START_GROUP);
                 sink.str(name, GROUP_BYTES_MAX);
             }
+            Start::Replay(replay, cursors) => {
+                sink.varint(START_REPLAY);
+                replay.put(sink);
+                cursors.put(sink);
+            }
         }
     }
 
@@ -123,13 +181,14 @@ impl<'a> Subscribe<'a> {
         Ok(Self {
             subscription: subscription_id(reader)?,
             topic: reader.str("topic", TOPIC_BYTES_MAX)?,
-            start: match reader.choice("start", |number| (number <= START_GROUP).then_some(number))? {
+            start: match reader.choice("start", |number| (number <= START_REPLAY).then_some(number))? {
                 START_NEW => Start::New,
                 START_LAST => Start::Last,
                 START_FIRST => Start::First,
                 START_AFTER => Start::After(position(reader, "position")?),
                 START_AFTER_EACH => Start::AfterEach(Cursors::decode(reader)?),
-                _ => Start::Group(reader.str("group", GROUP_BYTES_MAX)?),
+                START_GROUP => Start::Group(reader.str("group", GROUP_BYTES_MAX)?),
+                _ => Start::Replay(Replay::decode(reader)?, Cursors::decode(reader)?),
             },
         })
     }
@@ -306,7 +365,7 @@ impl Gap {
     }
 }
 
-/// PROGRESS: a filter has no further message up to and including `to`, and nothing is lost there. It moves the cursor of a subscription
+/// PROGRESS: a subscription has no further message up to and including `to`, and nothing is lost there. It moves the cursor of a subscription
 /// that catches up past the messages of other topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {

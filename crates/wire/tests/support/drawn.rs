@@ -3,14 +3,14 @@
 use crate::values::{ascending, body, count, number, number_u16, number_u32, text};
 use multibeam_wire::limits::{
     ADDRESS_BYTES_MAX, ADDRESSES_MAX, AGENT_BYTES_MAX, BODY_BYTES_MAX, DETAIL_BYTES_MAX, GROUP_BYTES_MAX,
-    KEY_BYTES_MAX, KEYS_MAX, PARTS_MAX, PAYLOAD_BYTES_MAX, RECEIPT_RANGES_MAX, TOKEN_BYTES_MAX,
-    TOKEN_TOPIC_BYTES_MAX, TOKEN_TOPICS_MAX, TOPIC_BYTES_MAX,
+    HEADERS_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX, PARTS_MAX, PAYLOAD_BYTES_MAX, RECEIPT_RANGES_MAX, RECENT_MAX,
+    SENDER_BYTES_MAX, TOKEN_BYTES_MAX, TOKEN_TOPIC_BYTES_MAX, TOKEN_TOPICS_MAX, TOPIC_BYTES_MAX,
 };
 use multibeam_wire::{
     Addresses, Authorized, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap,
-    GapReason, Generation, GoAway, Hello, KeyResult, Keys, Offset, Outcome, Part, Parts, Payload, Position,
-    ProducerId, Progress, Publish, Receipt, Receipts, Refusal, Reject, Results, Seq, Start, Subscribe,
-    Subscribed, SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
+    GapReason, Generation, GoAway, Headers, Hello, KeyResult, Keys, Metadata, Offset, Outcome, Part, Parts,
+    Payload, Position, ProducerId, Progress, Publish, Receipt, Receipts, Refusal, Reject, Replay, Results,
+    Seq, Start, Subscribe, Subscribed, SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -67,11 +67,13 @@ pub(crate) struct Drawn {
     bare: Payload<'static>,
     text: String,
     body: Vec<u8>,
+    /// Encoded headers.
+    headers: Vec<u8>,
     receipts: Vec<Receipt>,
     results: Vec<KeyResult>,
     cursors: Vec<Cursor>,
     parts: Vec<Part>,
-    /// Keys, addresses, topics, the token of a HELLO, or the group of a SUBSCRIBE.
+    /// Keys, addresses, topics, the sender of a delivery, the token of a HELLO, or the group of a SUBSCRIBE.
     texts: Vec<String>,
 }
 
@@ -80,12 +82,19 @@ impl Drawn {
     pub(crate) fn with<R>(&self, f: impl FnOnce(Payload<'_>) -> R) -> R {
         let (text, body) = (self.text.as_str(), self.body.as_slice());
         let texts: Vec<&str> = self.texts.iter().map(String::as_str).collect();
+        let headers = Headers::from_encoded(&self.headers);
         f(match self.bare {
             Payload::Publish(publish) => {
-                Payload::Publish(Publish { topic: text, keys: Keys::new(&texts), body, ..publish })
+                Payload::Publish(Publish { topic: text, keys: Keys::new(&texts), headers, body, ..publish })
             }
             Payload::Delivery(delivery) => {
-                Payload::Delivery(Delivery { topic: delivery.topic.map(|_| text), body, ..delivery })
+                let metadata = Metadata { sender: texts.first().copied(), headers, ..delivery.metadata };
+                Payload::Delivery(Delivery {
+                    topic: delivery.topic.map(|_| text),
+                    metadata,
+                    body,
+                    ..delivery
+                })
             }
             Payload::Hello(hello) => {
                 Payload::Hello(Hello { agent: text, token: texts.first().unwrap_or(&""), ..hello })
@@ -97,6 +106,7 @@ impl Drawn {
             Payload::Subscribe(subscribe) => {
                 let start = match subscribe.start {
                     Start::AfterEach(_) => Start::AfterEach(Cursors::new(&self.cursors)),
+                    Start::Replay(replay, _) => Start::Replay(replay, Cursors::new(&self.cursors)),
                     Start::Group(_) => Start::Group(texts[0]),
                     bare @ (Start::New | Start::Last | Start::First | Start::After(_)) => bare,
                 };
@@ -137,6 +147,7 @@ impl From<Payload<'static>> for Drawn {
             bare,
             text: String::new(),
             body: Vec::new(),
+            headers: Vec::new(),
             receipts: Vec::new(),
             results: Vec::new(),
             cursors: Vec::new(),
@@ -238,15 +249,29 @@ fn position() -> impl Strategy<Value = Position> + Clone {
     (number(), number()).prop_map(|(generation, offset)| Position::new(generation, offset))
 }
 
+/// Encoded headers, which need not follow the rules for a publish; often none, sometimes the longest.
+fn headers() -> impl Strategy<Value = Vec<u8>> {
+    let pairs = prop_oneof![
+        4 => Just(Vec::new()),
+        4 => vec((text(70), text(200)), 1..6),
+        1 => Just(vec![("a".to_owned(), "x".repeat(HEADERS_BYTES_MAX - 4))]),
+    ];
+    pairs.prop_map(|pairs| {
+        let mut bytes = Vec::new();
+        Headers::encode(pairs.iter().map(|(name, value)| (name.as_str(), value.as_str())), &mut bytes);
+        bytes
+    })
+}
+
 fn publish() -> BoxedStrategy<Drawn> {
     let keys = count(KEYS_MAX).prop_flat_map(|count| vec(text(KEY_BYTES_MAX), count));
     let (retry_of, ttl_ms) = (option::of(number()), option::of(number_u32()));
-    (number(), text(TOPIC_BYTES_MAX), retry_of, ttl_ms, keys, body(BODY_BYTES_MAX))
-        .prop_map(|(number, text, retry_of, ttl_ms, texts, mut body)| {
+    (number(), text(TOPIC_BYTES_MAX), retry_of, ttl_ms, keys, headers(), any::<bool>(), body(BODY_BYTES_MAX))
+        .prop_map(|(number, text, retry_of, ttl_ms, texts, headers, is_last_value, mut body)| {
             let number = number.min(u64::MAX - (texts.len() as u64).saturating_sub(1));
             let retry_of = retry_of.map(Generation);
-            let publish = Publish { retry_of, ttl_ms, ..Publish::new(number, "", &[]) };
-            let drawn = Drawn { text, texts, ..Payload::Publish(publish).into() };
+            let publish = Publish { retry_of, ttl_ms, is_last_value, ..Publish::new(number, "", &[]) };
+            let drawn = Drawn { text, texts, headers, ..Payload::Publish(publish).into() };
             let head_bytes = drawn.with(|payload| payload.encode(Seq(0), Seq(0), 0, &mut Vec::new()));
             body.truncate(PAYLOAD_BYTES_MAX - head_bytes);
             Drawn { body, ..drawn }
@@ -256,8 +281,12 @@ fn publish() -> BoxedStrategy<Drawn> {
 
 fn delivery() -> BoxedStrategy<Drawn> {
     let topic = option::of(text(TOPIC_BYTES_MAX));
-    (number_u32(), number(), number(), number(), any::<bool>(), topic, body(BODY_BYTES_MAX))
-        .prop_map(|(channel, generation, offset, back, skipped, topic, body)| {
+    let metadata = (number(), text(SENDER_BYTES_MAX), headers(), any::<bool>());
+    (number_u32(), number(), number(), number(), any::<bool>(), topic, metadata, body(BODY_BYTES_MAX))
+        .prop_map(|(channel, generation, offset, back, skipped, topic, metadata, mut body)| {
+            let (time_ms, sender, headers, is_last_value) = metadata;
+            let texts = if sender.is_empty() { Vec::new() } else { vec![sender] };
+            body.truncate(BODY_BYTES_MAX - headers.len());
             let offset = offset.max(1);
             let delivery = Delivery {
                 channel: ChannelId(channel),
@@ -265,9 +294,16 @@ fn delivery() -> BoxedStrategy<Drawn> {
                 prev: Offset(offset - (back % offset + 1).min(offset)),
                 skipped,
                 topic: topic.is_some().then_some(""),
+                metadata: Metadata { time_ms, is_last_value, ..Metadata::default() },
                 body: &[],
             };
-            Drawn { text: topic.unwrap_or_default(), body, ..Payload::Delivery(delivery).into() }
+            Drawn {
+                text: topic.unwrap_or_default(),
+                texts,
+                headers,
+                body,
+                ..Payload::Delivery(delivery).into()
+            }
         })
         .boxed()
 }
@@ -343,6 +379,11 @@ fn welcome() -> BoxedStrategy<Drawn> {
 }
 
 fn subscribe() -> BoxedStrategy<Drawn> {
+    let replay = prop_oneof![
+        Just(Replay::Values),
+        number().prop_map(Replay::Since),
+        number_u32().prop_map(|count| Replay::Recent(count.clamp(1, RECENT_MAX))),
+    ];
     let start = prop_oneof![
         Just(Start::New),
         Just(Start::Last),
@@ -350,6 +391,7 @@ fn subscribe() -> BoxedStrategy<Drawn> {
         position().prop_map(Start::After),
         Just(Start::AfterEach(Cursors::new(&[]))),
         Just(Start::Group("")),
+        replay.prop_map(|replay| Start::Replay(replay, Cursors::new(&[]))),
     ];
     (number_u32(), text(TOPIC_BYTES_MAX), start, cursors(), text(GROUP_BYTES_MAX))
         .prop_map(|(id, text, start, cursors, group)| {
@@ -360,10 +402,13 @@ fn subscribe() -> BoxedStrategy<Drawn> {
 }
 
 fn cursors() -> impl Strategy<Value = Vec<Cursor>> {
-    count(PARTS_MAX).prop_flat_map(|count| (ascending(count), vec(position(), count))).prop_map(
-        |(partitions, positions)| {
-            let cursors = partitions.into_iter().zip(positions);
-            cursors.map(|(partition, position)| Cursor { partition, position }).collect()
+    let cursor = (position(), option::of(number().prop_map(|to| Offset(to.min(u64::MAX - 1)))));
+    count(PARTS_MAX).prop_flat_map(move |count| (ascending(count), vec(cursor.clone(), count))).prop_map(
+        |(partitions, cursors)| {
+            let cursors = partitions.into_iter().zip(cursors);
+            cursors
+                .map(|(partition, (position, replay_to))| Cursor { partition, position, replay_to })
+                .collect()
         },
     )
 }

@@ -3,7 +3,8 @@
 
 use multibeam_wire::link::{Identity, LinkFrame, LinkPayload, LinkPurpose, Part};
 use multibeam_wire::{
-    self as wire, Bye, Cursor, Frame, Header, KeyResult, Outcome, Payload, Start, SystemStart,
+    self as wire, Bye, Cursor, Frame, Header, Headers, KeyResult, Outcome, Payload, Replay, Start,
+    SystemStart,
 };
 use std::fmt::Write;
 
@@ -23,17 +24,21 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
             for key in publish.keys.iter() {
                 line.text("key", key);
             }
-            line.bytes("body", publish.body);
+            line.content(publish.headers, publish.is_last_value, publish.body);
         }
         Payload::Delivery(delivery) => {
             line.plain("channel", delivery.channel.0);
             line.flag("skipped", delivery.skipped);
             line.plain("position", delivery.position);
             line.plain("prev", delivery.prev.0);
+            line.plain("time", delivery.metadata.time_ms);
             if let Some(topic) = delivery.topic {
                 line.text("topic", topic);
             }
-            line.bytes("body", delivery.body);
+            if let Some(sender) = delivery.metadata.sender {
+                line.text("sender", sender);
+            }
+            line.content(delivery.metadata.headers, delivery.metadata.is_last_value, delivery.body);
         }
         Payload::Heartbeat | Payload::Ack | Payload::WindowUpdate | Payload::Ping => {}
         Payload::Receipts(receipts) => {
@@ -91,6 +96,14 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
                 Start::Group(name) => {
                     line.plain("start", "group");
                     line.text("group", name);
+                }
+                Start::Replay(replay, cursors) => {
+                    match replay {
+                        Replay::Values => line.plain("start", "values"),
+                        Replay::Since(time_ms) => line.plain("start", format_args!("since {time_ms}")),
+                        Replay::Recent(count) => line.plain("start", format_args!("recent {count}")),
+                    }
+                    cursors.iter().for_each(|cursor| line.cursor(cursor));
                 }
                 Start::AfterEach(cursors) => {
                     line.plain("start", "after each");
@@ -264,8 +277,19 @@ impl Line {
         }
     }
 
-    fn cursor(&mut self, Cursor { partition, position }: Cursor) {
-        self.plain("cursor", format_args!("partition {partition} at {position}"));
+    fn content(&mut self, headers: Headers<'_>, is_last_value: bool, body: &[u8]) {
+        for (name, value) in headers.iter() {
+            self.text("header", &format!("{name}:{value}"));
+        }
+        if is_last_value {
+            self.flag("last_value", true);
+        }
+        self.bytes("body", body);
+    }
+
+    fn cursor(&mut self, Cursor { partition, position, replay_to }: Cursor) {
+        let replay = replay_to.map(|to| format!(" replay to {}", to.0)).unwrap_or_default();
+        self.plain("cursor", format_args!("partition {partition} at {position}{replay}"));
     }
 
     fn start_of(&mut self, part: &wire::Part) {

@@ -15,7 +15,7 @@ fn file_without_classes_has_the_built_in_ones() {
 fn all_keys_of_a_class_are_applied() {
     let text = "[[class]]\npattern = 'chat.{room}.>'\npartitions = 3\noverflow = 'disconnect'\n\
                 retain_messages = 4\nretain_bytes = 5\nretain_seconds = 6\non_connect = false\nclients_publish = false\n\
-                replicas = 5\nmin_in_sync = 4\n\
+                hide_sender = true\nreplicas = 5\nmin_in_sync = 4\n\
                 [[class]]\npattern = 'sys.>'\non_connect = false\n\
                 [[class]]\npattern = 'news'\npartitions = 1\noverflow = 'conflate'\n\
                 on_connect = true\n";
@@ -28,6 +28,7 @@ fn all_keys_of_a_class_are_applied() {
         retain,
         on_connect: false,
         clients_publish: false,
+        hide_sender: true,
         replicas: 5,
         min_in_sync: 4,
     };

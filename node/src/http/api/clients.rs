@@ -14,7 +14,7 @@ use std::time::Duration;
 use std::{fmt, io};
 use tokio::io::AsyncWriteExt;
 
-/// Requests in progress, if the server has enough connections. Each holds about a megabyte at most.
+/// Requests in progress, if the server has enough connections. Each holds a batch or a page of history.
 const REQUESTS_MAX: usize = 256;
 
 /// Time for which the publishes of one caller share a connection and a producer.

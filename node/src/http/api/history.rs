@@ -8,24 +8,21 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_client::{Event, PartitionId, Position, Start, Subscription};
+use multibeam_client::HistoryRange;
 use multibeam_wire::ErrorCode;
+use multibeam_wire::limits::RECENT_MAX;
 use serde::Deserialize;
-use serde_json::Value;
-use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 
-const EVENTS: RangeInclusive<usize> = 1..=1000;
-const EVENTS_DEFAULT: usize = 100;
-
-/// A page ends with the message that brings its bodies to this length.
-const PAGE_BYTES: usize = 256 * 1024;
+const MESSAGES_DEFAULT: usize = 100;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Options {
     topic: String,
     after: Option<String>,
+    since: Option<String>,
+    before: Option<String>,
+    last: Option<usize>,
     limit: Option<usize>,
 }
 
@@ -35,54 +32,53 @@ pub(super) async fn history(
     options: Result<Query<Options>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let _share = admin.api.requests.take(&caller)?;
-    let Options { topic, after, limit } = query(options)?;
-    let limit = Some(limit.unwrap_or(EVENTS_DEFAULT)).filter(|limit| EVENTS.contains(limit));
-    let limit = limit.ok_or_else(|| Problem::malformed(format!("limit must be 1 to {}", EVENTS.end())))?;
-    let start = after.as_deref().map(events::cursor).transpose()?.map_or(Start::First, Start::After);
+    let options = query(options)?;
+    let (range, limit) = (options.range()?, options.limit()?);
     let client = admin.api.client(&caller, None);
-    let mut subscription = client.subscribe(&topic, start)?.with_progress();
     let page = tokio::select! {
         biased;
         problem = events::ended(&client) => return Err(problem),
-        page = read(&mut subscription, limit) => page?,
+        page = client.history(&options.topic, range, limit) => page?,
         () = tokio::time::sleep(ANSWER_MAX) => {
             return Err(Problem::refused(ErrorCode::Deadline, "the history did not arrive in time; retry"));
         }
     };
-    Ok(json(StatusCode::OK, &page))
+    let events = page.events.iter().map(|event| events::to_json(&options.topic, event));
+    let events = events.collect::<Result<Vec<_>, _>>()?;
+    let cursor = page.cursor.map(|cursor| cursor.to_string());
+    Ok(json(StatusCode::OK, &serde_json::json!({ "events": events, "cursor": cursor, "more": page.more })))
 }
 
-async fn read(subscription: &mut Subscription, limit: usize) -> Result<Value, Problem> {
-    // The partitions that still have unread events, each with its newest position when the request began.
-    let mut open: BTreeMap<PartitionId, Position> = BTreeMap::new();
-    let (mut events, mut bytes) = (Vec::new(), 0);
-    loop {
-        let event =
-            subscription.next().await.ok_or_else(|| Problem::unavailable("the history broke off; retry"))?;
-        let reached = match &event {
-            Event::Subscribed { parts } => {
-                let unread = parts.iter().filter(|part| part.gap || part.from < part.head);
-                open.extend(unread.map(|part| (part.partition, part.head)));
-                None
+impl Options {
+    fn range(&self) -> Result<HistoryRange, Problem> {
+        match (&self.after, &self.since, &self.before, self.last) {
+            (None, None, None, None) => Ok(HistoryRange::Oldest),
+            (Some(after), None, None, None) => events::cursor(after).map(HistoryRange::After),
+            (None, Some(since), None, None) => events::since(since).map(HistoryRange::Since),
+            (None, None, None, Some(_)) => Ok(HistoryRange::Newest),
+            (None, None, Some(before), _) => events::cursor(before).map(HistoryRange::Before),
+            (Some(_), Some(_), ..) => Err(Problem::malformed(
+                "after and since both say where the page begins; use since for the first page, and after for the next ones",
+            )),
+            _ => Err(Problem::malformed(
+                "after and since read forwards, but last and before read backwards; choose one direction",
+            )),
+        }
+    }
+
+    fn limit(&self) -> Result<usize, Problem> {
+        let (name, limit) = match (self.last, self.limit) {
+            (Some(_), Some(_)) => {
+                return Err(Problem::malformed(
+                    "last and limit both give the size of the page; use only one",
+                ));
             }
-            Event::Unreachable { .. } => {
-                return Err(Problem::refused(ErrorCode::Offline, ErrorCode::Offline.sentence()));
-            }
-            Event::Message(message) => {
-                bytes += message.body.len();
-                Some((message.partition, message.position))
-            }
-            Event::Gap { partition, to, .. } | Event::Progress { partition, to } => Some((*partition, *to)),
-            Event::Ended(_) | _ => None,
+            (Some(last), None) => ("last", last),
+            (None, limit) => ("limit", limit.unwrap_or(MESSAGES_DEFAULT)),
         };
-        let json = events::to_json(subscription.topic(), &event)?;
-        if let Some((partition, position)) = reached {
-            events.extend((!matches!(event, Event::Progress { .. })).then_some(json));
-            open.retain(|other, head| *other != partition || position < *head);
+        if !(1..=RECENT_MAX as usize).contains(&limit) {
+            return Err(Problem::malformed(format!("{name} must be 1 to {RECENT_MAX}")));
         }
-        if open.is_empty() || events.len() == limit || bytes >= PAGE_BYTES {
-            let cursor = subscription.cursor().map(|cursor| cursor.to_string());
-            return Ok(serde_json::json!({ "events": events, "cursor": cursor, "more": !open.is_empty() }));
-        }
+        Ok(limit)
     }
 }

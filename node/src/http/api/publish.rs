@@ -17,6 +17,7 @@ use multibeam_client::{Client, PartitionId, ProducerId, Publish, PublishError, P
 use multibeam_wire::ErrorCode;
 use multibeam_wire::limits::{BODY_BYTES_MAX, DEDUP_WINDOW};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
@@ -27,10 +28,12 @@ const KEY_BYTES_MAX: usize = 255;
 
 const _: () = assert!(6 * BODY_BYTES_MAX < BATCH_BYTES_MAX);
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Options {
+/// What a publish has besides its topic and body.
+#[derive(Default)]
+struct Options {
     ttl_ms: Option<NonZeroU32>,
+    headers: Vec<(String, String)>,
+    is_last_value: bool,
 }
 
 #[derive(Deserialize)]
@@ -47,6 +50,10 @@ struct Message {
     base64: Option<String>,
     keys: Option<Vec<String>>,
     ttl_ms: Option<NonZeroU32>,
+    #[serde(default)]
+    headers: BTreeMap<String, String>,
+    #[serde(default)]
+    last_value: bool,
 }
 
 /// What became of the message for one topic.
@@ -70,16 +77,16 @@ pub(super) async fn one(
     State(admin): State<Admin>,
     caller: Caller,
     topic: Result<Path<String>, PathRejection>,
-    options: Result<Query<Options>, QueryRejection>,
+    options: Result<Query<Vec<(String, String)>>, QueryRejection>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
     let _share = admin.api.requests.take(&caller)?;
     let Path(topic) =
         topic.map_err(|rejection| Problem::refused(ErrorCode::TopicInvalid, rejection.body_text()))?;
-    let (ttl_ms, body) = (query(options)?.ttl_ms, read(body, BODY_BYTES_MAX).await?);
+    let (options, body) = (Options::from_query(query(options)?)?, read(body, BODY_BYTES_MAX).await?);
     let client = publisher(&admin, &caller, &headers).await?;
-    let result = client.publish_with(with_ttl(Publish::to(&topic, body), ttl_ms)).await;
+    let result = client.publish_with(options.apply(Publish::to(&topic, body))).await;
     match outcomes(vec![topic], &result).pop() {
         Some(Outcome::Failed { problem, .. }) => Err(problem),
         stored => Ok(json(StatusCode::OK, &stored)),
@@ -137,14 +144,39 @@ impl Message {
             None => Publish::to(self.topic, body),
             Some(keys) => Publish::to_each(self.topic, keys, body),
         };
-        Ok(with_ttl(publish, self.ttl_ms))
+        let headers = self.headers.into_iter().collect();
+        Ok(Options { ttl_ms: self.ttl_ms, headers, is_last_value: self.last_value }.apply(publish))
     }
 }
 
-fn with_ttl(publish: Publish, ttl_ms: Option<NonZeroU32>) -> Publish {
-    match ttl_ms {
-        Some(ttl_ms) => publish.ttl(Duration::from_millis(ttl_ms.get().into())),
-        None => publish,
+impl Options {
+    fn from_query(parameters: Vec<(String, String)>) -> Result<Self, Problem> {
+        let mut options = Self::default();
+        for (name, value) in parameters {
+            let expected = |what: &str| Problem::malformed(format!("{name} must be {what}"));
+            match name.as_str() {
+                "ttl_ms" => options.ttl_ms = Some(value.parse().map_err(|_| expected("1 to 4294967295"))?),
+                "last_value" => {
+                    options.is_last_value = value.parse().map_err(|_| expected("true or false"))?
+                }
+                "header" => {
+                    let (name, value) = value.split_once(':').ok_or_else(|| expected("NAME:VALUE"))?;
+                    options.headers.push((name.to_owned(), value.to_owned()));
+                }
+                _ => return Err(Problem::malformed("the parameters are ttl_ms, header and last_value")),
+            }
+        }
+        Ok(options)
+    }
+
+    fn apply(self, mut publish: Publish) -> Publish {
+        if let Some(ttl_ms) = self.ttl_ms {
+            publish = publish.ttl(Duration::from_millis(ttl_ms.get().into()));
+        }
+        for (name, value) in &self.headers {
+            publish = publish.header(name, value);
+        }
+        if self.is_last_value { publish.last_value() } else { publish }
     }
 }
 

@@ -78,21 +78,27 @@ struct Options {
 
 impl Options {
     fn new(parameters: Vec<(String, String)>, headers: &HeaderMap, caller: &Caller) -> Result<Self, Problem> {
-        let (mut topics, mut start, mut after) = (Vec::new(), Start::New, None);
+        let (mut topics, mut start, mut since, mut after) = (Vec::new(), None, None, None);
         for (name, value) in parameters {
             match (name.as_str(), value.as_str()) {
                 ("topic", _) => topics.push(value),
                 ("after", _) => after = Some(value),
-                ("start", "new") => start = Start::New,
-                ("start", "last") => start = Start::Last,
-                ("start", "first") => start = Start::First,
+                ("start", "new") => start = Some(Start::New),
+                ("start", "last") => start = Some(Start::Last),
+                ("start", "first") => start = Some(Start::First),
+                ("start", "values") => start = Some(Start::Values),
+                ("since", _) => since = Some(Start::Since(events::since(&value)?)),
                 _ => {
                     return Err(Problem::malformed(
-                        "the parameters are topic, after, and start=new, last or first",
+                        "the parameters are topic, after, since, and start=new, last, first or values",
                     ));
                 }
             }
         }
+        if start.is_some() && since.is_some() {
+            return Err(Problem::malformed("start and since both say where the stream begins; use only one"));
+        }
+        let start = start.or(since).unwrap_or(Start::New);
         // `EventSource` reconnects with the same URL, so the header is the newer one.
         if let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) {
             after = Some(

@@ -20,6 +20,9 @@ pub struct ShardConfig {
     /// Memory of this shard for stored messages and their indexes. At the limit, the oldest messages are
     /// evicted.
     pub messages_bytes_max: usize,
+    /// Memory of this shard for last values and their indexes. At the limit, new ones are refused. The progress of groups may take an
+    /// eighth more.
+    pub values_bytes_max: usize,
     /// Each side of a connection sends at least one frame per interval.
     pub heartbeat_interval: Duration,
     /// Time for a client to send HELLO after its connection was accepted.
@@ -64,6 +67,8 @@ pub struct ShardConfig {
     pub subject_connections_max: u32,
     /// Groups with members on this shard.
     pub groups_max: usize,
+    /// Time after which the progress of a group without members is deleted; at most 49 days.
+    pub group_expiry: Duration,
     /// Number of sends that the delivery history keeps.
     pub history_entries: usize,
     /// Filters of the topics whose joins and leaves are published.
@@ -83,6 +88,7 @@ impl Default for ShardConfig {
             classes: Arc::default(),
             access: Access::default(),
             messages_bytes_max: 1 << 30,
+            values_bytes_max: 256 << 20,
             heartbeat_interval: Duration::from_secs(20),
             hello_timeout: Duration::from_secs(4),
             ack_timeout: Duration::from_secs(30),
@@ -105,6 +111,7 @@ impl Default for ShardConfig {
             address_connections_max: CONNECTIONS_UNCOUNTED,
             subject_connections_max: 1024,
             groups_max: 256,
+            group_expiry: Duration::from_secs(7 * 24 * 3600),
             history_entries: 64 * 1024,
             presence: Arc::default(),
         }

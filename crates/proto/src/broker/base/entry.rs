@@ -3,10 +3,11 @@
 use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
 use crate::time::Time;
 use foldhash::quality::FixedState;
-use multibeam_wire::ProducerId;
+use multibeam_wire::{Delivery, Headers, Metadata, ProducerId, Publish};
 use smol_str::SmolStr;
 use std::hash::BuildHasher;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A message on its way: from its publisher to the topic log, to other replicas, and to readers on other shards and nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -14,19 +15,99 @@ pub struct Entry {
     pub producer: ProducerId,
     pub number: u64,
     pub topic: SmolStr,
-    /// Time to live after `ingress` in milliseconds; 0 for no limit.
-    pub ttl_ms: u32,
-    /// When the node of its publisher received it, by the clock of this node.
-    pub ingress: Time,
+    pub ingress: Ingress,
+    /// When the leader appended it, in milliseconds since 1970.
+    pub time_ms: u64,
+    pub properties: Properties,
     #[serde(with = "serde_bytes")]
     pub body: Vec<u8>,
+}
+
+/// What a publisher sends with a message, apart from its topic and body.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub struct Properties {
+    /// Time to live in milliseconds; 0 for no limit.
+    pub ttl_ms: u32,
+    /// The subject of the publisher's token.
+    pub sender: Option<SmolStr>,
+    /// As [`Headers::as_bytes`].
+    #[serde(with = "serde_bytes")]
+    pub headers: Vec<u8>,
+    /// The message becomes the last value of its topic, or deletes that if its body is empty.
+    pub is_last_value: bool,
+}
+
+/// When the node of its publisher received a message, in microseconds of this node's monotonic clock. It is negative if the message is
+/// older than that clock. Ages and times to live count from here, so that no wall clock can shorten them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub struct Ingress(i64);
+
+impl From<Time> for Ingress {
+    fn from(now: Time) -> Self {
+        Self(now.0.cast_signed())
+    }
+}
+
+impl Ingress {
+    /// When the message has this age.
+    pub(crate) fn at_age(self, age: Duration) -> Time {
+        Time((Time(0) + age).0.saturating_add_signed(self.0))
+    }
+
+    pub(crate) const fn age_ms(self, now: Time) -> u64 {
+        now.0.saturating_sub_signed(self.0) / 1000
+    }
+
+    /// Converts from the clock of another node, which shows `theirs` while that of this node shows `now`.
+    pub(crate) const fn converted(self, theirs: Time, now: Time) -> Self {
+        Self(now.0.cast_signed().saturating_sub_unsigned(theirs.0.saturating_sub_signed(self.0)))
+    }
+}
+
+impl Properties {
+    pub(crate) fn new(publish: &Publish<'_>, sender: Option<SmolStr>) -> Self {
+        let (ttl_ms, headers) = (publish.ttl_ms.unwrap_or(0), publish.headers.as_bytes().to_vec());
+        Self { ttl_ms, sender, headers, is_last_value: publish.is_last_value }
+    }
 }
 
 impl Entry {
     /// Memory that the entry takes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        size_of::<Self>() + self.topic.len() + self.body.len()
+        size_of::<Self>() + self.topic.len() + self.content_bytes()
+    }
+
+    /// Length of sender, headers and body.
+    pub(crate) fn content_bytes(&self) -> usize {
+        self.properties.sender.as_ref().map_or(0, SmolStr::len)
+            + self.properties.headers.len()
+            + self.body.len()
+    }
+
+    /// When its time to live is over.
+    pub(crate) fn expires_at(&self) -> Option<Time> {
+        let ttl_ms = self.properties.ttl_ms;
+        (ttl_ms > 0).then(|| self.ingress.at_age(Duration::from_millis(ttl_ms.into())))
+    }
+
+    pub(crate) fn metadata(&self) -> Metadata<'_> {
+        let Properties { sender, headers, is_last_value, .. } = &self.properties;
+        let (sender, headers) = (sender.as_deref(), Headers::from_encoded(headers));
+        Metadata { time_ms: self.time_ms, sender, headers, is_last_value: *is_last_value }
+    }
+
+    /// Copies time, properties and body from a stored frame. The body has to be empty before.
+    pub(crate) fn copy_content(&mut self, delivery: &Delivery<'_>, ttl_ms: u32) {
+        let Metadata { time_ms, sender, headers, is_last_value } = delivery.metadata;
+        let (sender, headers) = (sender.map(SmolStr::new), headers.as_bytes().to_vec());
+        (self.time_ms, self.properties) = (time_ms, Properties { ttl_ms, sender, headers, is_last_value });
+        self.body.extend_from_slice(delivery.body);
+    }
+
+    /// What has to be equal in two attempts of one publish.
+    pub(crate) fn identity(&self) -> (&str, &[u8], &[u8], bool) {
+        (&self.topic, &self.body, &self.properties.headers, self.properties.is_last_value)
     }
 
     /// Takes a body without copying it, and leaves an empty buffer in its place. A body that wastes much of a large buffer is copied,
@@ -39,9 +120,9 @@ impl Entry {
         }
     }
 
-    /// Hash of topic and body: differs for most messages that differ. Only for use on this node.
+    /// Hash of [`Entry::identity`]: differs for most messages that differ. Only for use on this node.
     pub(crate) fn content(&self) -> u32 {
-        FixedState::with_seed(0).hash_one((&self.topic, &self.body)) as u32
+        FixedState::with_seed(0).hash_one(self.identity()) as u32
     }
 }
 

@@ -30,6 +30,8 @@ pub struct PartitionInfo {
     pub min_in_sync: usize,
     /// Whether `min_in_sync` would be higher if the record were written now. The leader then proposes the same set again.
     pub is_outdated: bool,
+    /// Whether the partition has had an earlier generation, whose messages are lost.
+    pub is_renewed: bool,
 }
 
 #[cfg(test)]
@@ -74,6 +76,10 @@ pub struct Routes {
     pub members: Vec<Replica>,
     /// Former members, each with the epoch in which it was removed.
     pub removed: BTreeMap<Replica, u64>,
+    /// See [`crate::cluster::Agent::postpones_hand_overs`].
+    pub postpones_hand_overs: bool,
+    /// The time that the voters agree on minus the monotonic clock of this node, in milliseconds. It is accurate to about a second.
+    pub agreed_offset_ms: Option<i64>,
     partitions: BTreeMap<PartitionId, PartitionInfo>,
     /// Client addresses of other nodes.
     others: Vec<SmolStr>,
@@ -145,6 +151,7 @@ impl Routes {
                 placed: vec![self.own],
                 min_in_sync: 1,
                 is_outdated: false,
+                is_renewed: false,
             };
         }
         self.partitions.get(&id).cloned().unwrap_or_default()

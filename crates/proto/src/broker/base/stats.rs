@@ -57,6 +57,10 @@ stats! {
     Messages "messages" Gauge,
     /// Bytes reserved for retained messages and their indexes.
     MessageBytes "message_bytes" Gauge,
+    /// Last values, including the progress of groups.
+    Values "values" Gauge,
+    /// Bytes of the last values and their indexes.
+    ValueBytes "value_bytes" Gauge,
     /// Bytes reserved for the sequence numbers of producers.
     DedupBytes "dedup_bytes" Gauge,
     /// Most work done for clients in one iteration of the event loop, in units of about 20 ns.

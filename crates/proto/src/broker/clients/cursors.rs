@@ -45,6 +45,8 @@ pub(crate) enum SubState {
         next_index: u64,
         has_delivered: bool,
         reads: Reads,
+        /// It has asked for a replay of values.
+        wants_values: bool,
     },
 }
 
@@ -221,10 +223,10 @@ impl Cursors {
         channel: ChannelId,
         cursor: Position,
         next_index: u64,
-        reads: Reads,
+        (reads, wants_values): (Reads, bool),
     ) {
         (self[index].cursor, self[index].state) =
-            (cursor, SubState::Active { channel, next_index, has_delivered: false, reads });
+            (cursor, SubState::Active { channel, next_index, has_delivered: false, reads, wants_values });
     }
 
     pub(crate) fn remove(&mut self, index: SubIndex) -> Sub {
@@ -312,7 +314,7 @@ mod tests {
                         let waiting = Waiting { start: StartKind::New, request: None, is_answered: false, is_hidden: false, replies_needed: 0 };
                         let at = subs.add(0, Sub::new(SubscriptionId(1), (index, 0), Position::default(), waiting));
                         prop_assert_eq!(Some(at), (0..).find(|at| !taken.contains(at)));
-                        subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, Reads::Topic);
+                        subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, (Reads::Topic, false));
                         taken.insert(at);
                     }
                     _ if !taken.contains(&index) => prop_assert!(subs.at(index).is_none()),

@@ -6,6 +6,8 @@
 use super::shared_entries::copy_entry;
 use super::{Feeds, FeedsState};
 use crate::broker::base::work;
+use crate::broker::log::pages::{Replay, ReplayKind};
+use crate::broker::log::seek::Seek;
 use crate::broker::log::{Page, PageRequest};
 use crate::broker::mail::command::Command;
 use crate::broker::mail::peer_message::PeerMessage;
@@ -71,7 +73,7 @@ impl Feeds<'_> {
             if !request.name.is_placed(&self.turn.config.classes) {
                 self.return_page(address, None);
             } else if !self.partitions.open_is_proxy(partition, self.turn) {
-                let page = self.read_page(&request);
+                let page = self.read_page(*request);
                 self.return_page(address, page);
             } else if let (Requester::Shard(_), Some(node)) = (from, self.state.upstream_node(partition))
                 && self.outbox.is_linked(node)
@@ -87,12 +89,21 @@ impl Feeds<'_> {
     }
 
     /// `None` if this replica has nothing after the requested position yet, or is in another generation.
-    fn read_page(&mut self, request: &PageRequest) -> Option<Box<Page>> {
+    fn read_page(&mut self, mut request: PageRequest) -> Option<Box<Page>> {
         let end = self.partitions.end_of_logs(request.name.partition, self.turn);
         if end.generation != request.after.generation || end <= request.after {
             return None;
         }
-        let (page, examined) = self.logs.read_page(request, end.offset, self.turn.config.scan_step)?;
+        if let Some(Replay { to, kind: ReplayKind::Seek(Seek::Since(time_ms)) }) = request.replay {
+            let older_to = self.partitions.offset_before(request.name.partition, time_ms).min(to);
+            request.after.offset = request.after.offset.max(older_to);
+        }
+        let step = self.turn.config.scan_step;
+        if let Some((page, examined)) = self.logs.read_values(&request, end.offset, step, self.turn.now) {
+            self.turn.work += examined as u64 * work::MATCH;
+            return Some(Box::new(page));
+        }
+        let (page, examined) = self.logs.read_page(&request, end.offset, step, self.turn.now)?;
         self.turn.work += examined as u64 * work::MATCH;
         Some(Box::new(page.with_entries(|(slot, index)| {
             let (stored, delivery) = self.logs[slot].message(index).expect("the index is in the log");

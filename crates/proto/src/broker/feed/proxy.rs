@@ -79,7 +79,7 @@ impl Feeds<'_> {
             PeerMessage::Ended { topic_log } | PeerMessage::Lost { topic_log, .. } => is_proxied(topic_log),
             PeerMessage::ReadPage(_, request) => {
                 let is_possible = request.replay.is_none_or(|replay| replay.to > request.after.offset);
-                return is_possible && request.name.partition == partition && request.name.filter;
+                return is_possible && request.name.partition == partition;
             }
             // Any replica can answer, also one that is not the upstream node any more.
             PeerMessage::Page(..)

@@ -75,8 +75,8 @@ pub(super) fn copy_entry(
 ) -> Arc<Entry> {
     pool.fill(|entry| {
         (entry.producer, entry.number) = Default::default();
-        (entry.ttl_ms, entry.ingress) = (stored.ttl_ms(), stored.ingress);
+        entry.ingress = stored.ingress;
         entry.topic = delivery.topic.map_or_else(|| log.text.clone(), SmolStr::new);
-        entry.body.extend_from_slice(delivery.body);
+        entry.copy_content(delivery, stored.ttl_ms());
     })
 }

@@ -1,6 +1,7 @@
 //! Publishes of clients: checks them, and passes them to the home shards of their topics.
 
 use super::{Broker, Halted};
+use crate::broker::base::entry::Properties;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
@@ -13,6 +14,8 @@ use crate::ids::{ConnectionId, ShardId};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Publish, TopicName, fill_template, limits};
 use smol_str::SmolStr;
+
+const _: () = assert!(multibeam_token::SUBJECT_BYTES_MAX <= limits::SENDER_BYTES_MAX);
 
 /// The keys of a publish that have one home shard, each with its index in the publish.
 type KeysOfShard = (ShardId, Vec<(usize, String)>);
@@ -27,8 +30,10 @@ impl Broker<'_> {
         credit: u32,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
-        let code = if publish.body.len() > limits::BODY_BYTES_MAX {
+        let code = if publish.headers.as_bytes().len() + publish.body.len() > limits::BODY_BYTES_MAX {
             ErrorCode::BodyTooLong
+        } else if !publish.headers.is_empty() && publish.headers.check().is_err() {
+            ErrorCode::HeadersInvalid
         } else if publish.keys.is_empty() {
             match self.check_topic(id, publish.topic) {
                 Ok(target) => return self.publish_one(id, publish, target, credit, now),
@@ -93,6 +98,12 @@ impl Broker<'_> {
         }
     }
 
+    /// The sender comes from the verified token, so a client can't choose it.
+    fn properties(&self, id: ConnectionId, publish: &Publish<'_>) -> Properties {
+        let authorization = self.0.clients[id.slot].authorization();
+        Properties::new(publish, authorization.map(|authorization| authorization.subject.clone()))
+    }
+
     fn open_publish(&mut self, id: ConnectionId, credit: u32, now: Time) -> RequestNumber {
         self.0.clients[id.slot].requests.open(credit, Some(now + self.0.turn.config.publish_deadline))
     }
@@ -112,7 +123,14 @@ impl Broker<'_> {
         let number = self.open_publish(id, credit, now);
         if is_local {
             let producer = self.0.clients[id.slot].producer();
-            self.0.partitions().store(target, producer, publish, Origin::Client(id, number), now);
+            let properties = self.properties(id, publish);
+            self.0.partitions().store(
+                target,
+                (producer, properties),
+                publish,
+                Origin::Client(id, number),
+                now,
+            );
             self.0.subscriptions().prefetch_expected(GROUP);
         } else {
             let request = self.request_for_shard(id, number, publish, target.topic);
@@ -163,8 +181,8 @@ impl Broker<'_> {
         let mut request = self.0.outbox.spare_request();
         (request.connection, request.request, request.producer) =
             (id, number, self.0.clients[id.slot].producer());
-        (request.number, request.retry_of, request.ttl_ms) =
-            (publish.number, publish.retry_of, publish.ttl_ms.unwrap_or(0));
+        (request.number, request.retry_of, request.properties) =
+            (publish.number, publish.retry_of, self.properties(id, publish));
         (request.topic, request.accepted_at) = (topic, Some(self.0.turn.now));
         request.keys.clear();
         request.results.clear();

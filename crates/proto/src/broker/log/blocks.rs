@@ -29,6 +29,11 @@ impl Block {
         Self(offset.0 / BLOCK_OFFSETS)
     }
 
+    /// The offset that its messages come after.
+    pub(super) const fn after(self) -> Offset {
+        Offset((self.0 * BLOCK_OFFSETS).saturating_sub(1))
+    }
+
     /// Its last offset.
     pub(super) const fn end(self) -> Offset {
         Offset((self.0 + 1) * BLOCK_OFFSETS - 1)
@@ -87,6 +92,15 @@ impl BlockIndex {
         [&self.entries[..self.kept], &self.entries[self.next..]]
             .into_iter()
             .flat_map(move |entries| &entries[entries.partition_point(|entry| { entry.block } < first)..])
+            .map(|entry| (entry.block, entry.log))
+    }
+
+    /// As [`BlockIndex::from`], for the entries up to a block, beginning with the last one.
+    pub(super) fn back_from(&self, last: Block) -> impl Iterator<Item = (Block, LogSlot)> {
+        [&self.entries[..self.kept], &self.entries[self.next..]]
+            .into_iter()
+            .flat_map(move |entries| &entries[..entries.partition_point(|entry| { entry.block } <= last)])
+            .rev()
             .map(|entry| (entry.block, entry.log))
     }
 }

@@ -10,6 +10,7 @@
 //! subscribers, and several frames can be sent as one slice. When the buffer is full and evicted frames take
 //! a third of it, the others are moved to its start. So appending does not allocate after warm-up.
 
+use crate::broker::base::entry::Ingress;
 use crate::broker::base::prefetch::prefetch_bytes;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -25,7 +26,7 @@ pub(crate) struct IndexEntry {
     /// Offset of the previous message, or the log start offset.
     pub(crate) prev: Offset,
     /// Start of the event loop iteration that received it from the publisher.
-    pub(crate) ingress: Time,
+    pub(crate) ingress: Ingress,
     /// Time to live after `ingress`; 0 for no limit.
     ttl_ms: u32,
     /// Start of the frame, in bytes since the log's first frame, with wrap-around.
@@ -39,7 +40,7 @@ impl IndexEntry {
     }
 
     pub(crate) fn expired(&self, now: Time) -> bool {
-        self.ttl_ms > 0 && now >= self.ingress + Duration::from_millis(self.ttl_ms.into())
+        self.ttl_ms > 0 && now >= self.ingress.at_age(Duration::from_millis(self.ttl_ms.into()))
     }
 }
 
@@ -159,7 +160,7 @@ impl Frames {
     }
 
     /// Adds a message.
-    pub(crate) fn push(&mut self, delivery: &Delivery<'_>, ingress: Time, ttl_ms: u32) {
+    pub(crate) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u32) {
         let Position { offset, .. } = delivery.position;
         // The header has one byte of type and up to three bytes of length.
         let frame_bytes_max = 4 + delivery.payload_bytes();
@@ -233,7 +234,7 @@ pub(crate) const fn payload_bytes(frame_bytes: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_wire::{ChannelId, Decoder, Direction, Step};
+    use multibeam_wire::{ChannelId, Decoder, Direction, Metadata, Step};
     use proptest::prelude::*;
 
     #[test]
@@ -241,9 +242,16 @@ mod tests {
         let mut frames = Frames::default();
         for (offset, prev, ttl_ms) in [(1, 0, 0), (3, 1, 0), (5, 4, 0), (6, 5, 2), (7, 6, 0)] {
             let (position, prev, body) = (Position::new(1, offset), Offset(prev), &vec![0; offset as usize]);
-            let delivery =
-                Delivery { channel: ChannelId(1), position, prev, skipped: false, topic: None, body };
-            frames.push(&delivery, Time(0), ttl_ms);
+            let delivery = Delivery {
+                channel: ChannelId(1),
+                position,
+                prev,
+                skipped: false,
+                topic: None,
+                metadata: Metadata::default(),
+                body,
+            };
+            frames.push(&delivery, Ingress::default(), ttl_ms);
         }
         for (range, now) in [(0..2, 0), (1..2, 0), (2..5, 1999), (2..3, 2000), (4..5, 2000), (5..5, 0)] {
             let lengths: Vec<_> = range.clone().map(|at| frames.frame_len(at)).collect();
@@ -264,8 +272,8 @@ mod tests {
                 let body = vec![offset as u8; len * len / 7];
                 let (position, prev) = (Position::new(3, offset), Offset(offset - 1));
                 let delivery =
-                    Delivery { channel: ChannelId(300), position, prev, skipped: false, topic: None, body: &body };
-                frames.push(&delivery, Time(offset), 0);
+                    Delivery { channel: ChannelId(300), position, prev, skipped: false, topic: None, metadata: Metadata::default(), body: &body };
+                frames.push(&delivery, Ingress::default(), 0);
                 queue.push_back((offset, body.clone()));
                 for _ in 0..pops {
                     prop_assert_eq!(frames.pop_front().map(|entry| entry.offset.0), queue.pop_front().map(|m| m.0));

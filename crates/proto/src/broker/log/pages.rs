@@ -2,7 +2,7 @@
 //!
 //! A filter has no history of its own (R14). A subscription that starts before the filter's log, or falls behind it, reads what the
 //! topics retain, one page at a time. A request contains all that is needed to answer it, so any replica can, and each answer takes a
-//! limited amount of work.
+//! limited amount of work. A subscription to a topic reads pages too if it begins with the last value, or has to seek its start.
 //!
 //! The matching topics are found in one of two ways. If few topics have the literal beginning of the filter, the ordered index of
 //! names lists them. Otherwise the filter is *wide*, and the index of blocks lists the topics that have messages after the cursor.
@@ -10,16 +10,19 @@
 use super::Logs;
 use super::blocks::{Block, BlockIndex};
 use super::losses::{Baseline, LossTracker, Losses};
+use super::seek::Seek;
 use crate::broker::base::LogSlot;
 use crate::broker::base::entry::Entry;
 use crate::broker::log::topic_log::{TopicLog, TopicLogName};
 use crate::mutations::{self, Mutation};
+use crate::time::Time;
 use multibeam_random::mix;
 use multibeam_wire::{Offset, Position, TopicFilter};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
+use std::iter::Peekable;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -45,6 +48,29 @@ pub(crate) enum ReplayKind {
     Last,
     /// All messages. Only those that are evicted after the first page count as lost, so later requests have the baseline of that page.
     All(Option<Baseline>),
+    /// The last value of each topic.
+    Values,
+    /// The start of the subscription is still being sought, at or before the end of the replay.
+    Seek(Seek),
+    /// The search is over, and the subscription skips all messages up to the end of the replay.
+    Skip,
+}
+
+impl Replay {
+    /// The replay that a client has asked for, up to an offset.
+    pub(crate) const fn requested(replay: multibeam_wire::Replay, to: Offset) -> Self {
+        let kind = match replay {
+            multibeam_wire::Replay::Values => ReplayKind::Values,
+            multibeam_wire::Replay::Since(time_ms) => ReplayKind::Seek(Seek::Since(time_ms)),
+            multibeam_wire::Replay::Recent(count) => ReplayKind::Seek(Seek::Recent { count, start: to }),
+        };
+        Self { to, kind }
+    }
+
+    /// Whether it passes over retained messages without a gap.
+    pub(crate) const fn omits_messages(self) -> bool {
+        !matches!(self.kind, ReplayKind::All(_))
+    }
 }
 
 /// The answer to a [`PageRequest`].
@@ -54,14 +80,14 @@ pub struct Page<E = Arc<Entry>> {
     pub(crate) to: Offset,
     pub(crate) messages: Vec<(Offset, E)>,
     pub(crate) losses: Losses,
-    /// Set on the first page of a [`ReplayKind::All`] that needs more pages.
-    pub(crate) baseline: Option<Baseline>,
+    /// The replay for the next request.
+    pub(crate) replay: Option<Replay>,
 }
 
 impl<E> Page<E> {
     pub(crate) fn with_entries<F>(self, mut entry: impl FnMut(E) -> F) -> Page<F> {
         let messages = self.messages.into_iter().map(|(offset, message)| (offset, entry(message))).collect();
-        Page { to: self.to, messages, losses: self.losses, baseline: self.baseline }
+        Page { to: self.to, messages, losses: self.losses, replay: self.replay }
     }
 }
 
@@ -74,17 +100,15 @@ pub(super) struct TopicIndex {
     pub(super) missed_to: Offset,
 }
 
-impl TopicIndex {
-    /// The topics from a name on that have the literal beginning of a filter.
-    fn candidates<'a>(
-        &'a self,
-        filter: &'a str,
-        from: &str,
-    ) -> impl Iterator<Item = (&'a SmolStr, &'a LogSlot)> + use<'a> {
-        let prefix = filter.split(['*', '>']).next().unwrap_or_default();
-        let names = self.names.range::<str, _>((Bound::Included(from.max(prefix)), Bound::Unbounded));
-        names.take_while(move |(name, _)| name.starts_with(prefix))
-    }
+/// The entries of an index of topics, from a name on, that have the literal beginning of a filter.
+pub(super) fn with_prefix_of<'a, T>(
+    topics: &'a BTreeMap<SmolStr, T>,
+    filter: &'a str,
+    from: &str,
+) -> impl Iterator<Item = (&'a SmolStr, &'a T)> + use<'a, T> {
+    let prefix = filter.split(['*', '>']).next().unwrap_or_default();
+    let names = topics.range::<str, _>((Bound::Included(from.max(prefix)), Bound::Unbounded));
+    names.take_while(move |(name, _)| name.starts_with(prefix))
 }
 
 /// A page whose messages are given by their topic log and their index in it.
@@ -129,20 +153,10 @@ impl Collector<'_> {
 
     /// Adds the messages of the blocks up to an offset, and stops after about `step` entries. Returns how many it has examined.
     fn scan(&mut self, index: &TopicIndex, to: Offset, step: usize) -> usize {
-        let name = &self.request.name;
-        let is_match = |log: &TopicLog| {
-            log.is_indexed && log.partition == name.partition && TopicFilter::selects(&name.text, &log.text)
-        };
         let mut entries = index.blocks.from(Block::of(Offset(self.page.to.0 + 1))).peekable();
         let (mut examined, mut topics) = (0, Vec::new());
         while let Some((block, _)) = entries.peek().copied().filter(|(block, _)| *block <= Block::of(to)) {
-            topics.clear();
-            while let Some((_, slot)) = entries.next_if(|(of, _)| *of == block) {
-                examined += 1;
-                topics.extend(self.logs.at(slot).is_some_and(is_match).then_some(slot));
-            }
-            topics.sort_unstable();
-            topics.dedup();
+            examined += self.logs.take_block(&self.request.name, block, &mut entries, &mut topics);
             if !self.merge(&topics, block.end().min(to)) || examined >= step {
                 return examined;
             }
@@ -155,25 +169,39 @@ impl Collector<'_> {
 impl Logs {
     /// Reads a page from this node's replica, whose last message is at `end`. It examines about `step` topics at most, and the page
     /// has about 16 bytes for each of them. Returns the page and the number of topics examined, or `None` if the losses of the filter
-    /// have to be tracked and it has no log here.
+    /// have to be tracked and it has no log here, or if a search begins after `end`.
     pub(crate) fn read_page(
         &mut self,
         request: &PageRequest,
         end: Offset,
         step: u32,
+        now: Time,
     ) -> Option<(FoundPage, usize)> {
         let (PageRequest { name, after, replay }, step) = (request, step as usize);
         let index = &self.partitions.entry(name.partition).or_default().topics;
         let (missed_to, narrow_max) = (index.missed_to, step / 16);
-        let candidates: Vec<LogSlot> =
-            index.candidates(&name.text, "").map(|(_, slot)| *slot).take(narrow_max + 1).collect();
-        let (mut examined, is_wide) = (candidates.len(), candidates.len() > narrow_max);
+        let candidates: Vec<LogSlot> = if name.filter {
+            with_prefix_of(&index.names, &name.text, "").map(|(_, slot)| *slot).take(narrow_max + 1).collect()
+        } else {
+            index.names.get(&name.text).copied().into_iter().collect()
+        };
+        let (mut examined, is_wide) = (candidates.len(), name.filter && candidates.len() > narrow_max);
         let is_match = |slot: &LogSlot| !is_wide && TopicFilter::selects(&name.text, &self[*slot].text);
         let topics: Vec<LogSlot> = candidates.into_iter().filter(is_match).collect();
 
         let mut page =
-            Page { to: after.offset, messages: Vec::new(), losses: Losses::default(), baseline: None };
+            Page { to: after.offset, messages: Vec::new(), losses: Losses::default(), replay: *replay };
+        let to = replay.map_or(end, |replay| replay.to.min(end));
         let since_start = match replay.map(|replay| replay.kind) {
+            Some(ReplayKind::Seek(seek)) => {
+                let range = (after.offset, replay.map(|replay| replay.to).filter(|to| *to <= end)?);
+                let (next, sought) =
+                    self.seek(name, (!is_wide).then_some(&topics[..]), seek, range, step, now);
+                let to = if next.kind == ReplayKind::Skip { next.to.max(after.offset) } else { after.offset };
+                return Some((Page { to, replay: Some(next), ..page }, examined + sought));
+            }
+            Some(ReplayKind::Skip) => return Some((Page { to: to.max(after.offset), ..page }, examined)),
+            Some(ReplayKind::Values) => unreachable!("values are read by read_values"),
             _ if mutations::on(Mutation::PageLossesHidden) => Some(Losses::default()),
             Some(ReplayKind::Last | ReplayKind::All(None)) => Some(Losses::default()),
             // On another replica than before, the losses since the start can't be told from earlier ones.
@@ -194,7 +222,6 @@ impl Logs {
             }
         };
 
-        let to = replay.map_or(end, |replay| replay.to.min(end));
         let mut collector = Collector { logs: self, request, page, bytes_left: 16 * step };
         if is_wide {
             examined += collector.scan(&self.partitions[&name.partition].topics, to, step);
@@ -202,11 +229,49 @@ impl Logs {
             collector.merge(&topics, to);
         }
         let mut page = collector.page;
-        if replay.is_some_and(|replay| replay.kind == ReplayKind::All(None) && page.to < replay.to) {
+        if let Some(Replay { to, kind: ReplayKind::All(baseline @ None) }) = &mut page.replay
+            && page.to < *to
+        {
             let slot = self.open_tracker(name)?;
-            page.baseline = self.trackers.get_mut(&slot).map(LossTracker::baseline);
+            *baseline = self.trackers.get_mut(&slot).map(LossTracker::baseline);
         }
         Some((page, examined))
+    }
+
+    /// As [`Logs::read_page`], if the request is for values.
+    pub(crate) fn read_values(
+        &self,
+        request: &PageRequest,
+        end: Offset,
+        step: u32,
+        now: Time,
+    ) -> Option<(Page, usize)> {
+        let PageRequest { name, after, replay } = request;
+        let to = replay.filter(|replay| replay.kind == ReplayKind::Values)?.to.min(end);
+        let (messages, to, examined) =
+            self.values.read((&name.text, name.partition), (after.offset, to), step as usize, now);
+        Some((Page { to, messages, losses: Losses::default(), replay: *replay }, examined))
+    }
+
+    /// Takes the next entries of the index of blocks as far as they belong to `block`, and puts those of their topics that a filter
+    /// matches into `topics`. Returns the number of entries.
+    pub(super) fn take_block(
+        &self,
+        name: &TopicLogName,
+        block: Block,
+        entries: &mut Peekable<impl Iterator<Item = (Block, LogSlot)>>,
+        topics: &mut Vec<LogSlot>,
+    ) -> usize {
+        topics.clear();
+        topics.extend(std::iter::from_fn(|| entries.next_if(|(of, _)| *of == block)).map(|(_, slot)| slot));
+        let count = topics.len();
+        let is_match = |log: &TopicLog| {
+            log.is_indexed && log.partition == name.partition && TopicFilter::selects(&name.text, &log.text)
+        };
+        topics.retain(|slot| self.at(*slot).is_some_and(is_match));
+        topics.sort_unstable();
+        topics.dedup();
+        count
     }
 
     /// Begins to track the losses of a filter unless that is done already, and returns the slot of its log. It ends with that log.
@@ -222,7 +287,8 @@ impl Logs {
         let slot = self.open_tracker(name)?;
         let tracker = self.trackers.get_mut(&slot)?;
         if let Some(from) = tracker.unexamined.take() {
-            let mut candidates = self.partitions[&name.partition].topics.candidates(&name.text, &from);
+            let mut candidates =
+                with_prefix_of(&self.partitions[&name.partition].topics.names, &name.text, &from);
             for (_, slot) in
                 candidates.by_ref().take(step).filter(|(topic, _)| TopicFilter::selects(&name.text, topic))
             {

@@ -12,8 +12,8 @@ use std::time::Duration;
 /// Interval between checks for expired messages, in microseconds. Retention ages are at least 1 s.
 const TICK_US: u64 = 100_000;
 
-/// Longest frame of a message without its topic and body.
-const FRAME_OVERHEAD_MAX: usize = 4 + 5 + 1 + 10 + 10 + 10 + 3;
+/// Longest frame of a message without its topic, sender, headers and body.
+const FRAME_OVERHEAD_MAX: usize = 4 + 5 + 1 + 10 + 10 + 10 + 10 + 3 + 2 + 2;
 
 impl Logs {
     /// The pool that a log's memory is charged to: that of its class, or the one for all filters.
@@ -34,7 +34,7 @@ impl Logs {
     /// logs of similar size from constantly taking memory from each other.
     fn ensure_capacity(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
         let topic_log = &self[slot];
-        let bytes = arrival.entry.body.len()
+        let bytes = arrival.entry.content_bytes()
             + if topic_log.filter { arrival.entry.topic.len() } else { 0 }
             + FRAME_OVERHEAD_MAX;
         let (memory, pool) = (topic_log.memory(), Self::pool(topic_log));
@@ -89,13 +89,14 @@ impl Logs {
         };
         let Some(first) = topic_log.frames().and_then(|frames| frames.first()) else { return };
         let Some(age) = age(&self.classes.class(topic_log.partition.class).retain) else { return };
-        let tick = (first.ingress + age).0.div_ceil(TICK_US);
+        let tick = first.ingress.at_age(age).0.div_ceil(TICK_US);
         topic_log.expires = u32::try_from(tick).unwrap_or(u32::MAX).max(1);
         self.expiry.insert((topic_log.expires, slot));
     }
 
-    /// Evicts messages that exceed the age limit of their class.
+    /// Evicts messages that exceed the age limit of their class, and values whose time to live is over.
     pub(crate) fn expire(&mut self, now: Time) {
+        self.values.expire(now);
         while let Some((tick, slot)) = self.expiry.first().copied()
             && u64::from(tick) * TICK_US <= now.0
         {
@@ -105,7 +106,7 @@ impl Logs {
                 let Some(age) = age(retain) else { return 0 };
                 let mut evicted = 0;
                 while let Some(first) = topic_log.frames().and_then(|frames| frames.first())
-                    && first.ingress + age <= now
+                    && first.ingress.at_age(age) <= now
                     && topic_log.evict()
                 {
                     evicted += 1;
@@ -119,7 +120,10 @@ impl Logs {
 
     /// When [`Logs::expire`] has to be called.
     pub(crate) fn next_expiry(&self) -> Option<Time> {
-        self.expiry.first().map(|(tick, _)| Time(u64::from(*tick) * TICK_US))
+        Time::earliest(
+            self.expiry.first().map(|(tick, _)| Time(u64::from(*tick) * TICK_US)),
+            self.values.next_expiry(),
+        )
     }
 
     /// Evicts messages until their memory is within the budget, see [`super::memory`].

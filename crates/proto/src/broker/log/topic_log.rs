@@ -274,9 +274,10 @@ impl TopicLog {
             skipped: false,
             // The subscribers of a topic know its name.
             topic: self.filter.then_some(&entry.topic),
+            metadata: entry.metadata(),
             body: &entry.body,
         };
-        self.frames.get_or_insert_default().push(&delivery, entry.ingress, entry.ttl_ms);
+        self.frames.get_or_insert_default().push(&delivery, entry.ingress, entry.properties.ttl_ms);
         self.invariants();
     }
 

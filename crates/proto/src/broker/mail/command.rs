@@ -16,7 +16,7 @@
 
 use super::query::{Query, QueryResult};
 use crate::broker::base::ClientSlot;
-use crate::broker::base::entry::Entry;
+use crate::broker::base::entry::{Entry, Properties};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::prefetch::CACHE_LINE_BYTES;
 use crate::broker::base::routes::{Proposal, Routes};
@@ -265,7 +265,7 @@ pub struct PeerMessages {
 pub const PEER_PREFIX_BYTES: usize = 8;
 
 /// Maximum size of one message between home shards, without its prefix.
-pub const PEER_MESSAGE_BYTES_MAX: usize = 2 << 20;
+pub const PEER_MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// A publish on its way to the home shard of its partition, or of the partitions of its keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -282,8 +282,7 @@ pub struct PublishRequest {
     pub number: u64,
     /// Set on a retry: generation of the first attempt.
     pub retry_of: Option<Generation>,
-    /// Time to live in milliseconds; 0 for no limit.
-    pub ttl_ms: u32,
+    pub properties: Properties,
     /// At most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes. The home shard may take it, and leave another buffer here.
     pub body: Vec<u8>,
     /// When the publisher's shard read the request. `None` for the admin server.

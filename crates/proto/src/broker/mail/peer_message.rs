@@ -129,11 +129,10 @@ impl PeerMessage {
     pub(crate) fn decode(bytes: &[u8], now: Time, pool: &mut EntryPool) -> Option<Self> {
         let Incoming { now: theirs, message } = postcard::from_bytes(bytes).ok()?;
         let mut entry = |received: ReceivedEntry<'_>| {
-            let ReceivedEntry { producer, number, topic, ttl_ms, ingress, body } = received;
-            let ingress = Time(now.0.saturating_sub(theirs.0.saturating_sub(ingress.0)));
+            let ReceivedEntry { producer, number, topic, ingress, time_ms, properties, body } = received;
             pool.fill(|entry| {
-                (entry.producer, entry.number, entry.ttl_ms, entry.ingress) =
-                    (producer, number, ttl_ms, ingress);
+                (entry.producer, entry.number, entry.properties) = (producer, number, properties);
+                (entry.ingress, entry.time_ms) = (ingress.converted(theirs, now), time_ms);
                 entry.topic = topic.into();
                 entry.body.extend_from_slice(body);
             })
@@ -176,7 +175,8 @@ mod tests {
 
     #[test]
     fn message_survives_encoding_with_its_age() {
-        let entry = Entry { topic: "a".into(), ingress: Time(900), body: vec![7; 300], ..Entry::default() };
+        let entry =
+            Entry { topic: "a".into(), ingress: Time(900).into(), body: vec![7; 300], ..Entry::default() };
         let publish = ForwardedPublish { number: 3, retry_of: None, entry: Arc::new(entry.clone()) };
         let partition = PartitionId { class: ClassId(1), index: 2 };
         let mut bytes = vec![];
@@ -187,7 +187,12 @@ mod tests {
         let Some(PeerMessage::Publish(decoded)) = PeerMessage::decode(message, Time(5000), &mut pool) else {
             panic!("{message:?}")
         };
-        assert_eq!(*decoded.entry, Entry { ingress: Time(4900), ..entry });
+        assert_eq!(*decoded.entry, Entry { ingress: Time(4900).into(), ..entry });
+        let Some(PeerMessage::Publish(old)) = PeerMessage::decode(message, Time(30), &mut pool) else {
+            panic!("{message:?}")
+        };
+        let at_age = old.entry.ingress.at_age(std::time::Duration::from_micros(200));
+        assert_eq!(at_age, Time(130), "the message is older than the clock of its receiver");
         assert!(
             split_first(&bytes[..20]).is_none()
                 && PeerMessage::decode(&message[..9], Time(0), &mut pool).is_none()

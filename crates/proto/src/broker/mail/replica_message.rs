@@ -3,8 +3,7 @@
 //! Messages arrive in order. Those that a replica has not read when the link ends are lost, so a message of an old link is never
 //! read after one of the next link.
 
-use crate::broker::base::entry::Entry;
-use crate::time::Time;
+use crate::broker::base::entry::{Entry, Ingress, Properties};
 use multibeam_wire::{Generation, Offset, ProducerId};
 use std::sync::Arc;
 
@@ -14,8 +13,9 @@ pub(crate) struct ReceivedEntry<'a> {
     pub(crate) producer: ProducerId,
     pub(crate) number: u64,
     pub(crate) topic: &'a str,
-    pub(crate) ttl_ms: u32,
-    pub(crate) ingress: Time,
+    pub(crate) ingress: Ingress,
+    pub(crate) time_ms: u64,
+    pub(crate) properties: Properties,
     pub(crate) body: &'a [u8],
 }
 
@@ -45,6 +45,12 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub numbers: Vec<(ProducerId, u64, Offset)>,
     /// Whether producers were evicted from the deduplication table, so that `numbers` is incomplete.
     pub has_evicted_producers: bool,
+    /// The last values that were set after `from`, sorted by offset.
+    pub values: Vec<(Offset, E)>,
+    /// Set if values were deleted since `from`: the offsets of all values up to `to`, each as the distance from the one before.
+    pub kept_values: Option<Vec<u64>>,
+    /// The time of the leader's last committed message.
+    pub time_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -72,16 +78,37 @@ impl<E> ReplicaMessage<E> {
             Self::Ask { generation, leader_epoch } => ReplicaMessage::Ask { generation, leader_epoch },
             Self::Have { generation, commit } => ReplicaMessage::Have { generation, commit },
             Self::Snapshot { generation, leader_epoch, chunk } => {
-                let SnapshotChunk { from, to, retained, emptied, evicted_to, numbers, has_evicted_producers } =
-                    chunk;
+                let SnapshotChunk {
+                    from,
+                    to,
+                    retained,
+                    emptied,
+                    evicted_to,
+                    numbers,
+                    has_evicted_producers,
+                    values,
+                    kept_values,
+                    time_ms,
+                } = chunk;
                 let retained = retained.into_iter().map(|known| Retained {
                     offset: known.offset,
                     prev: known.prev,
                     entry: entry(known.entry),
                 });
                 let retained = retained.collect();
-                let chunk =
-                    SnapshotChunk { from, to, retained, emptied, evicted_to, numbers, has_evicted_producers };
+                let values = values.into_iter().map(|(offset, value)| (offset, entry(value))).collect();
+                let chunk = SnapshotChunk {
+                    from,
+                    to,
+                    retained,
+                    emptied,
+                    evicted_to,
+                    numbers,
+                    has_evicted_producers,
+                    values,
+                    kept_values,
+                    time_ms,
+                };
                 ReplicaMessage::Snapshot { generation, leader_epoch, chunk }
             }
             Self::Open { generation, leader_epoch, commit, entries } => {

@@ -20,7 +20,6 @@ use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Generation, Offset, Position};
-use std::sync::Arc;
 use std::time::Duration;
 
 /// A publish waits this long for a leader that can take it, as during a takeover. Then it is refused.
@@ -65,15 +64,14 @@ impl Partitions<'_> {
     pub(crate) fn advance(&mut self, partition: PartitionId, now: Time) -> Advance {
         let known = self.state.known(partition);
         let Some(publish) = known.next_waiting() else { return Advance::Idle };
-        let (entry, retry_of, waited) =
-            (Arc::clone(&publish.entry), publish.retry_of, now.since(publish.received_at));
+        let (retry_of, waited) = (publish.retry_of, now.since(publish.received_at));
         self.logs.hint_next(publish.topic_log);
         let leads = known.replication.leader_epoch().is_some();
         let is_late = known.is_offline || waited >= LEADER_WAIT_MAX;
         // Those for another node that leads are sent at the end of the turn.
         let is_full = self.state.publish_bytes > WAITING_BYTES_MAX
             && (leads || waited >= REPLY_SLOT_MAX || !self.has_leader(partition));
-        match if leads { self.append(partition, entry, retry_of, now) } else { Ok(None) } {
+        match if leads { self.append(partition, retry_of, now) } else { Ok(None) } {
             Ok(Some(offset)) => {
                 self.state.known(partition).progressed(Progress::Appended(offset), now);
                 Advance::Appended
@@ -107,16 +105,17 @@ impl Partitions<'_> {
         Advance::Refused(self.finish(partition, publish, Err(PublishRefusal::of_attempt(code, is_retry))))
     }
 
-    /// Appends a message to the tail unless an earlier attempt is there, and returns its offset. What clients can notice
+    /// Appends the next waiting message to the tail unless an earlier attempt is there, and returns its offset. What clients can notice
     /// changes only when it is committed. `None`: the leader can't take it now.
     fn append(
         &mut self,
         partition: PartitionId,
-        entry: Arc<Entry>,
         retry_of: Option<Generation>,
         now: Time,
     ) -> Result<Option<Offset>, ErrorCode> {
         let known = self.state.known(partition);
+        let hides_sender = self.turn.config.classes.class(partition.class).hide_sender;
+        let entry = known.stamp_next(self.turn.wall_ms(now), hides_sender);
         if retry_of.is_some_and(|first| first < known.generation())
             && !mutations::on(Mutation::FirstGenerationIgnored)
         {
@@ -140,6 +139,11 @@ impl Partitions<'_> {
             (Verdict::Fresh, InTail::Other) | (Verdict::Reused, _) => return Err(ErrorCode::NumberReused),
             (Verdict::Fresh, InTail::Passed) | (Verdict::Passed, _) => return Err(ErrorCode::NumberPassed),
             (Verdict::Expired, _) => return Err(ErrorCode::DedupExpired),
+        }
+        if entry.properties.is_last_value
+            && !self.logs.values.has_capacity(partition, &entry, self.turn.config.values_bytes_max)
+        {
+            return Err(ErrorCode::ValuesFull);
         }
         if self.logs.find_known(&entry.topic).is_none() {
             let topic = TopicLogName { text: entry.topic.clone(), partition, filter: false };
@@ -169,6 +173,12 @@ impl Partitions<'_> {
         match &committed {
             Committed::Entry(offset, entry) => {
                 known.committed(entry.producer, entry.number);
+                known.times.push(entry.time_ms, *offset);
+                if entry.properties.is_last_value
+                    && self.turn.config.classes.partition_of(&entry.topic) == partition
+                {
+                    self.logs.values.apply(partition, *offset, entry);
+                }
                 let history = known.history(partition);
                 self.state.producers.stored(
                     history,
@@ -221,7 +231,7 @@ impl Partitions<'_> {
         entry: &Entry,
     ) -> bool {
         let log = &self.logs[slot];
-        self.turn.work += work::of_bytes(entry.body.len()) + work::of_subscribers(log.subscribers.len());
+        self.turn.work += work::of_bytes(entry.content_bytes()) + work::of_subscribers(log.subscribers.len());
         let head = log.head();
         if offset <= head.offset {
             return false;
@@ -297,7 +307,8 @@ impl Partitions<'_> {
         let state = &mut *self.state;
         assert_eq!(state.uncommitted.pop_front(), Some(partition));
         let known = state.table.get_mut(partition).expect("the partition is open");
-        let may_hand_over = state.handing_over.len() < HAND_OVERS_MAX;
+        let may_hand_over =
+            state.handing_over.len() < HAND_OVERS_MAX && !self.turn.routes().postpones_hand_overs;
         if let Some(proposal) = known.replication.poll_proposal(may_hand_over, &mut state.slow_replicas, now)
         {
             state.handing_over.extend(known.replication.is_handing_over().then_some(partition));

@@ -115,7 +115,7 @@ impl Replication {
     }
 
     /// Entries that are not committed yet.
-    pub fn tail(&self) -> impl Iterator<Item = &Arc<Entry>> {
+    pub fn tail(&self) -> impl DoubleEndedIterator<Item = &Arc<Entry>> {
         self.tail.iter()
     }
 
@@ -264,6 +264,7 @@ impl Replication {
         }
         chunk.from = chunk.from.max(self.applied);
         chunk.retained.retain(|retained| retained.offset > self.applied);
+        chunk.values.retain(|(offset, _)| *offset > self.applied);
         chunk.numbers.retain(|(_, _, offset)| *offset > self.applied);
         while self.applied < chunk.to {
             self.pop_tail();

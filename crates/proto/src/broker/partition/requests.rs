@@ -2,7 +2,7 @@
 
 use super::commit::WAITING_BYTES_MAX;
 use super::{Origin, Partitions};
-use crate::broker::base::entry::Entry;
+use crate::broker::base::entry::{Entry, Properties};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::work;
 use crate::broker::mail::command::{Command, PublishRefusal, PublishRequest, PublishResult};
@@ -53,15 +53,15 @@ impl Partitions<'_> {
     pub(crate) fn store(
         &mut self,
         target: Target,
-        producer: ProducerId,
+        (producer, properties): (ProducerId, Properties),
         publish: &Publish<'_>,
         origin: Origin,
         now: Time,
     ) {
         self.turn.work += work::of_bytes(publish.body.len());
         let entry = self.outbox.entries().fill(|entry| {
-            (entry.producer, entry.number, entry.ingress) = (producer, publish.number, now);
-            (entry.topic, entry.ttl_ms) = (target.topic, publish.ttl_ms.unwrap_or(0));
+            (entry.producer, entry.number, entry.ingress) = (producer, publish.number, now.into());
+            (entry.topic, entry.properties) = (target.topic, properties);
             entry.body.extend_from_slice(publish.body);
         });
         self.store_entry(target.partition, entry, publish.retry_of, origin, (now, now));
@@ -94,7 +94,7 @@ impl Partitions<'_> {
         request
             .results
             .resize(missing, Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown }));
-        let PublishRequest { producer, retry_of, ttl_ms, ref mut body, .. } = *request;
+        let PublishRequest { producer, retry_of, ref properties, ref mut body, .. } = *request;
         let times = (request.accepted_at.unwrap_or(now), now);
         // Messages whose topic has another home shard by the classes of this one.
         let mut moved = Vec::new();
@@ -105,8 +105,8 @@ impl Partitions<'_> {
             }
             self.turn.work += work::of_bytes(body.len());
             let entry = self.outbox.entries().fill(|entry| {
-                (entry.producer, entry.number, entry.ingress) = (producer, number, now);
-                (entry.topic, entry.ttl_ms) = (target.topic, ttl_ms);
+                (entry.producer, entry.number, entry.ingress) = (producer, number, now.into());
+                (entry.topic, entry.properties) = (target.topic, properties.clone());
                 if missing == 1 { entry.take_body(body) } else { entry.body.extend_from_slice(body) }
             });
             self.store_entry(target.partition, entry, retry_of, Origin::Request { slot, index }, times);

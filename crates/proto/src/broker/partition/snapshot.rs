@@ -102,7 +102,10 @@ impl Partitions<'_> {
         let before = self.turn.work;
         let chunk = self.read_chunk(partition, from);
         let took = work::UNIT * u32::try_from(self.turn.work - before).unwrap_or(u32::MAX);
-        let bytes: usize = chunk.retained.iter().map(|retained| retained.entry.bytes()).sum();
+        let retained = chunk.retained.iter().map(|retained| &retained.entry);
+        let bytes: usize =
+            retained.chain(chunk.values.iter().map(|(_, value)| value)).map(|entry| entry.bytes()).sum();
+        let bytes = bytes + chunk.kept_values.as_ref().map_or(0, Vec::len);
         self.state.catch_up.next_at = now + (BYTE_INTERVAL * bytes as u32).max(took * TIME_SHARE);
         Some(chunk)
     }
@@ -110,6 +113,7 @@ impl Partitions<'_> {
     fn read_chunk(&mut self, partition: PartitionId, from: Offset) -> SnapshotChunk {
         let known = self.state.known(partition);
         let (mut to, history) = (known.last(), known.history(partition));
+        let time_ms = known.times.last_ms();
         let evicted_to = self.logs.evicted_to(partition, known.generation());
         let (mut looked_at, mut found, mut emptied) = (self.state.producers.len(), Vec::new(), Vec::new());
         let end = Offset(from.0 + CHUNK_OFFSETS);
@@ -139,6 +143,7 @@ impl Partitions<'_> {
         }
         cut(&mut numbers, NUMBERS_MAX, |(_, _, offset)| *offset, &mut to);
         cut(&mut emptied, EMPTIED_MAX, |(_, head)| *head, &mut to);
+        let mut values = self.read_values(partition, from, &mut to, bytes_max);
         found.sort_unstable();
         let (mut retained, mut bytes) = (Vec::new(), 0);
         for (offset, slot, index) in found {
@@ -148,15 +153,17 @@ impl Partitions<'_> {
             }
             let log = &self.logs[slot];
             let (stored, delivery) = log.message(index).expect("the index is in the log");
-            let (topic, body) = (log.text.clone(), delivery.body.to_vec());
-            let entry =
-                Entry { topic, ttl_ms: stored.ttl_ms(), ingress: stored.ingress, body, ..Entry::default() };
+            let mut entry = Entry { topic: log.text.clone(), ingress: stored.ingress, ..Entry::default() };
+            entry.copy_content(&delivery, stored.ttl_ms());
             bytes += entry.bytes();
             self.turn.work += work::FRAME + work::of_bytes(entry.body.len());
             retained.push(Retained { offset, prev: delivery.prev, entry: Arc::new(entry) });
         }
         emptied.retain(|(_, head)| *head <= to);
         numbers.retain(|(_, _, offset)| *offset <= to);
+        values.retain(|(offset, _)| *offset <= to);
+        let kept_values = self.logs.values.kept(partition, from, to);
+        self.turn.work += kept_values.as_ref().map_or(0, Vec::len) as u64;
         let has_evicted_producers = self.state.producers.has_evicted(history);
         SnapshotChunk {
             from,
@@ -166,7 +173,31 @@ impl Partitions<'_> {
             evicted_to: evicted_to.min(to),
             numbers,
             has_evicted_producers,
+            values,
+            kept_values,
+            time_ms,
         }
+    }
+
+    /// The values for a chunk, up to about `bytes_max`. The chunk then ends at `to`.
+    fn read_values(
+        &mut self,
+        partition: PartitionId,
+        from: Offset,
+        to: &mut Offset,
+        bytes_max: usize,
+    ) -> Vec<(Offset, Arc<Entry>)> {
+        let (mut values, mut bytes) = (Vec::new(), 0);
+        for (offset, value) in self.logs.values.after(partition, from) {
+            if offset > *to || bytes >= bytes_max {
+                *to = (*to).min(Offset(offset.0 - 1));
+                break;
+            }
+            bytes += value.bytes();
+            self.turn.work += work::FRAME + work::of_bytes(value.body.len());
+            values.push((offset, Arc::clone(value)));
+        }
+        values
     }
 
     /// Begins to apply a chunk, and remembers its sequence numbers. Returns the logs that have missed messages which the leader
@@ -220,8 +251,19 @@ impl Partitions<'_> {
         losses
     }
 
-    /// Records up to where the topics that have no log here may have had messages.
+    /// Applies the values of a chunk, and records up to where the topics that have no log here may have had messages.
     pub(crate) fn end_chunk(&mut self, partition: PartitionId, chunk: &SnapshotChunk) {
+        self.state.known(partition).times.push(chunk.time_ms, chunk.to);
+        if let Some(kept) = &chunk.kept_values {
+            self.turn.work += kept.len() as u64;
+            self.logs.values.keep_only(partition, kept, chunk.to);
+        }
+        for (offset, value) in chunk.values.iter().filter(|_| !mutations::on(Mutation::ValuesNotInSnapshot)) {
+            self.turn.work += work::FRAME + work::of_bytes(value.body.len());
+            if self.turn.config.classes.partition_of(&value.topic) == partition {
+                self.logs.values.apply(partition, *offset, value);
+            }
+        }
         let offset = chunk.emptied.iter().map(|(_, head)| *head).fold(chunk.evicted_to, Offset::max);
         self.logs.note_evicted(
             partition,

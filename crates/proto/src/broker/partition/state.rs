@@ -10,6 +10,7 @@
 
 use super::dedup::History;
 use super::replication::{Entry, PartitionInfo, Replication};
+use super::times::TimeIndex;
 use crate::broker::base::LogSlot;
 use crate::broker::base::numbers::RequestNumber;
 use crate::class::PartitionId;
@@ -98,6 +99,7 @@ pub(super) struct Partition {
     /// Whether no in-sync replica is a member of the cluster.
     pub(super) is_offline: bool,
     pub(super) applied_snapshot: AppliedSnapshot,
+    pub(super) times: TimeIndex,
     /// Publishes without a result, in order of arrival.
     publishes: VecDeque<Publish>,
     next_number: u64,
@@ -126,6 +128,7 @@ impl Partition {
             leader: None,
             is_offline: false,
             applied_snapshot: AppliedSnapshot::default(),
+            times: TimeIndex::default(),
             publishes: VecDeque::new(),
             next_number: 0,
             in_progress: 0,
@@ -196,6 +199,7 @@ impl Partition {
     /// Starts a new generation.
     pub(super) fn reset(&mut self) {
         self.applied_snapshot = AppliedSnapshot::default();
+        self.times = TimeIndex::default();
         self.resets = self.resets.wrapping_add(1);
     }
 
@@ -208,9 +212,7 @@ impl Partition {
                 // It may have been committed without this replica, which then got it in a snapshot from the new leader.
                 let Some(index) = offset.0.checked_sub(self.last().0 + 1) else { return InTail::Passed };
                 match self.replication.tail().nth(index as usize) {
-                    Some(known) if known.topic == sought.topic && known.body == sought.body => {
-                        InTail::At(offset)
-                    }
+                    Some(known) if known.identity() == sought.identity() => InTail::At(offset),
                     Some(_) | None => InTail::Other,
                 }
             }
@@ -256,6 +258,18 @@ impl Partition {
     /// The next publish that was neither appended nor forwarded.
     pub(super) fn next_waiting(&self) -> Option<&Publish> {
         self.publishes.get(self.in_progress)
+    }
+
+    /// Gives [`Partition::next_waiting`] its time, which is not earlier than that of the last entry, and returns it for appending.
+    pub(super) fn stamp_next(&mut self, wall_ms: u64, hides_sender: bool) -> Arc<Entry> {
+        let last_ms = self.replication.tail().next_back().map_or(self.times.last_ms(), |last| last.time_ms);
+        let shared = &mut self.publishes[self.in_progress].entry;
+        let entry = Arc::make_mut(shared);
+        entry.time_ms = if mutations::on(Mutation::TimeGoesBack) { wall_ms } else { wall_ms.max(last_ms) };
+        if hides_sender {
+            entry.properties.sender = None;
+        }
+        Arc::clone(shared)
     }
 
     /// Slots of the requests whose publishes have begun to wait for a leader since the last call.

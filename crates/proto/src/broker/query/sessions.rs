@@ -130,7 +130,7 @@ impl Queries<'_> {
         for log in self.logs_of(topic).map(|slot| &self.shard.logs[slot]) {
             let retained = (0..log.next_index()).rev().take(last.min(MESSAGES_MAX));
             let entries = retained.map_while(|index| log.entry(index));
-            messages.extend(entries.map(|entry| (log.position(entry.offset), now.ms_since(entry.ingress))));
+            messages.extend(entries.map(|entry| (log.position(entry.offset), entry.ingress.age_ms(now))));
         }
         let sessions = drafts.into_values().map(|draft| draft.report).collect();
         let mut report = Report::default();

@@ -8,6 +8,8 @@
 //!  $.GROUP.cursor.PARTITION   progress: members have acknowledged everything up to this position
 //! ```
 //!
+//! Progress is a last value, so it is never evicted. Its time to live is renewed while the partition is claimed.
+//!
 //! A record is valid while its node's incarnation is in the cluster metadata, so no heartbeats are needed. Each shard computes
 //! the same assignment from the records. A partition moves to another member in these steps:
 //!
@@ -30,11 +32,12 @@ use crate::broker::base::{ClientSlot, work};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Client, ClientsState};
 use crate::broker::subscription::partitions_of;
-use crate::class::{PartitionId, stable_hash};
+use crate::class::{ClassSet, PartitionId, stable_hash};
 use crate::ids::{ConnectionId, Replica, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use claim::Claim;
+use multibeam_wire::limits::GROUP_BYTES_MAX;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{ErrorCode, SubscriptionId, TopicName};
 use serde::{Deserialize, Serialize};
@@ -85,6 +88,9 @@ struct Group {
     /// `None` if it has to be computed again.
     assigned: Option<BTreeMap<PartitionId, u64>>,
     claims: BTreeMap<PartitionId, Claim>,
+    /// The partitions that the group is known to have had, and the watch that still reads them from its progress.
+    partitions: BTreeSet<PartitionId>,
+    partitions_watch: Option<SubscriptionId>,
     due_at: Option<Time>,
 }
 
@@ -206,6 +212,30 @@ impl Groups {
     }
 }
 
+fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
+    // The records of a group on internal topics would be messages of that group.
+    if text.starts_with("$.") {
+        return Err(ErrorCode::TopicReserved);
+    }
+    if name.contains('.') || name.len() > GROUP_BYTES_MAX || TopicName::check(name).is_err() {
+        return Err(ErrorCode::GroupInvalid);
+    }
+    Ok(format_smolstr!("$.{name}-{:016x}", stable_hash(text.as_bytes())))
+}
+
+fn progress_topic(key: &GroupKey, partition: PartitionId) -> SmolStr {
+    format_smolstr!("{key}.cursor.{}", partition.number())
+}
+
+/// The topics whose last values are the progress of the group `name` on a topic or filter. Deleting these values deletes the group.
+///
+/// # Errors
+/// If the name, topic or filter is invalid for a group.
+pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec<SmolStr>, ErrorCode> {
+    let key = key_of(name, text)?;
+    Ok(partitions_of(classes, text)?.into_iter().map(|partition| progress_topic(&key, partition)).collect())
+}
+
 /// The topic that a member needs permission to subscribe to.
 fn right_of(name: &str) -> SmolStr {
     format_smolstr!("$group.{name}")
@@ -246,21 +276,14 @@ impl Services<'_> {
         name: &str,
         text: &str,
     ) -> Result<(), ErrorCode> {
-        // The records of a group on internal topics would be messages of that group.
-        if text.starts_with("$.") {
-            return Err(ErrorCode::TopicReserved);
-        }
-        if name.contains('.') || TopicName::check(name).is_err() {
-            return Err(ErrorCode::GroupInvalid);
-        }
+        let key = key_of(name, text)?;
         partitions_of(&self.turn.config.classes, text)?;
         self.clients().check_subscribe(connection, text)?;
         self.clients().check_subscribe(connection, &right_of(name))?;
-        if !self.turn.config.classes.has_internal_class() {
+        if self.turn.config.classes.internal_class().is_none() {
             return Err(ErrorCode::GroupsUnavailable);
         }
         let (groups, now) = (&mut self.state.groups, self.turn.now);
-        let key = format_smolstr!("$.{name}-{:016x}", stable_hash(text.as_bytes()));
         let has_capacity = match groups.all.get(&key) {
             // Permissions were checked for this text only, so reject a different text with the same hash.
             Some(group) => group.text == text && group.members.len() < MEMBERS_MAX,
@@ -281,6 +304,10 @@ impl Services<'_> {
             must_repeat: false,
             assigned: None,
             claims: BTreeMap::new(),
+            partitions: BTreeSet::new(),
+            partitions_watch: Some(
+                self.state.topics.watch(format_smolstr!("{key}.cursor.*"), Watcher::Partitions(key.clone())),
+            ),
             due_at: None,
         });
         group.members.insert(
@@ -337,6 +364,21 @@ impl Services<'_> {
         self.state.groups.schedule(key, now);
     }
 
+    /// Handles what the watch on the progress of all partitions has received.
+    pub(super) fn handle_known_partition(&mut self, key: &GroupKey, watched: Watched<'_>, now: Time) {
+        let group = self.state.groups.known(key);
+        match watched {
+            Watched::Message(body) => {
+                group.partitions.extend(claim::decode_progress(body).map(|(partition, _)| partition))
+            }
+            Watched::Current => {
+                group.partitions_watch.take().into_iter().for_each(|watch| self.state.topics.unwatch(watch));
+                self.state.groups.schedule(key, now);
+            }
+            Watched::Skipped | Watched::Lost => {}
+        }
+    }
+
     /// Checks the groups that are due, within the work limit of this iteration.
     pub(super) fn advance_groups(&mut self, now: Time) {
         let work_max = self.turn.end_of_share();
@@ -381,7 +423,7 @@ impl Services<'_> {
         if !topics.is_stored(&topic) {
             return Some(SAVE_EACH);
         }
-        topics.unwatch(group.watch);
+        group.partitions_watch.into_iter().chain([group.watch]).for_each(|watch| topics.unwatch(watch));
         self.state.groups.all.remove(key);
         None
     }
@@ -405,6 +447,7 @@ impl Services<'_> {
                 .entry(*partition)
                 .or_insert_with(|| Claim::new(key, *partition, group.own.version + 1));
         }
+        group.partitions.extend(partitions);
         group.assigned = Some(assigned);
         self.turn.stats.add(Stat::GroupAssignments, 1);
     }

@@ -61,7 +61,7 @@ impl Services<'_> {
     pub(crate) fn begin_probe(&mut self, id: u64, now: Time) -> Option<Probed> {
         self.end_probe();
         let (routes, classes) = (self.turn.routes(), &self.turn.config.classes);
-        if !classes.has_internal_class() {
+        if classes.internal_class().is_none() {
             return Some(Probed::Unavailable);
         }
         let (own, mut leaders, mut paths) = (routes.own.node, Vec::new(), Vec::new());

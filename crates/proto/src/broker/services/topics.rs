@@ -7,9 +7,9 @@
 use super::groups::GroupKey;
 use crate::class::PartitionId;
 use crate::time::Time;
-use multibeam_wire::{Position, SubscriptionId};
+use multibeam_wire::{Cursors, Position, Replay, Start, SubscriptionId};
 use smol_str::SmolStr;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// Pause before a refused request is repeated.
@@ -20,6 +20,8 @@ const RETRY: Duration = Duration::from_millis(200);
 pub(crate) enum Watcher {
     Members(GroupKey),
     Progress(GroupKey, PartitionId),
+    /// The progress of a group in all partitions, which is read once.
+    Partitions(GroupKey),
     Probe,
 }
 
@@ -61,6 +63,8 @@ enum Progress {
 #[derive(Debug)]
 struct Value {
     body: Vec<u8>,
+    /// Set if it is published as the last value of its topic: the time to live of that.
+    ttl_ms: Option<u32>,
     /// The body has changed since it was last published.
     is_newer: bool,
 }
@@ -70,6 +74,8 @@ struct Value {
 pub(crate) struct ServiceTopics {
     /// Values that are not stored yet. Each has one task, which is queued, in progress, or waits for a retry.
     values: BTreeMap<SmolStr, Value>,
+    /// Topics whose last values were given up because there is no capacity for them, until their service has noticed that.
+    refused: BTreeSet<SmolStr>,
     watches: BTreeMap<SubscriptionId, Watch>,
     last_watch: u32,
     queued: VecDeque<Task>,
@@ -79,7 +85,13 @@ pub(crate) struct ServiceTopics {
 /// For the services.
 impl ServiceTopics {
     pub(super) fn put(&mut self, topic: &SmolStr, body: Vec<u8>) {
-        if self.values.insert(topic.clone(), Value { body, is_newer: true }).is_none() {
+        self.put_value(topic, body, None);
+    }
+
+    /// As [`ServiceTopics::put`]. With a time to live, the message becomes the last value of the topic, so that it is never evicted.
+    pub(super) fn put_value(&mut self, topic: &SmolStr, body: Vec<u8>, ttl: Option<Duration>) {
+        let ttl_ms = ttl.map(|ttl| u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX));
+        if self.values.insert(topic.clone(), Value { body, ttl_ms, is_newer: true }).is_none() {
             self.queued.push_back(Task::Publish(topic.clone()));
         }
     }
@@ -87,6 +99,11 @@ impl ServiceTopics {
     /// Whether the last value that was put there is stored.
     pub(super) fn is_stored(&self, topic: &str) -> bool {
         !self.values.contains_key(topic)
+    }
+
+    /// Whether a last value was refused since the last call, because there is no capacity for it.
+    pub(super) fn take_refusal(&mut self, topic: &str) -> bool {
+        self.refused.remove(topic)
     }
 
     /// Number of values that are not stored yet.
@@ -147,14 +164,21 @@ impl ServiceTopics {
         }
     }
 
-    /// The value that a publish has to store.
-    pub(crate) fn value(&self, topic: &str) -> Vec<u8> {
-        self.values[topic].body.clone()
+    /// The value that a publish has to store, and its time to live if it is a last value.
+    pub(crate) fn value(&self, topic: &str) -> (Vec<u8>, Option<u32>) {
+        (self.values[topic].body.clone(), self.values[topic].ttl_ms)
     }
 
-    /// The topic or filter of a watch, unless that has ended.
-    pub(crate) fn watched_text(&self, id: SubscriptionId) -> Option<SmolStr> {
-        self.watches.get(&id).map(|watch| watch.text.clone())
+    /// The topic or filter of a watch and its start, unless it has ended.
+    pub(crate) fn watched(&self, id: SubscriptionId) -> Option<(SmolStr, Start<'static>)> {
+        let watch = self.watches.get(&id)?;
+        let start = match watch.watcher {
+            Watcher::Progress(..) | Watcher::Partitions(_) => {
+                Start::Replay(Replay::Values, Cursors::new(&[]))
+            }
+            Watcher::Members(_) | Watcher::Probe => Start::First,
+        };
+        Some((watch.text.clone(), start))
     }
 
     pub(crate) fn handle_stored(&mut self, topic: SmolStr) {
@@ -163,6 +187,12 @@ impl ServiceTopics {
         } else {
             self.values.remove(&topic);
         }
+    }
+
+    /// There is no capacity for a last value. It is not repeated.
+    pub(crate) fn handle_full(&mut self, topic: SmolStr) {
+        self.values.remove(&topic);
+        self.refused.insert(topic);
     }
 
     /// A task was refused, and is repeated after a pause.

@@ -1,4 +1,5 @@
-//! Catch-up: a subscription to a filter reads pages while it is before the log of the filter (R14).
+//! Catch-up: a subscription to a filter reads pages while it is before the log of the filter (R14). A subscription to a topic only
+//! does so during a replay.
 //!
 //! ```text
 //!             ┌── no replica can serve it ◄──┐
@@ -15,7 +16,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, SubIndex, work};
 use crate::broker::clients::cursors::{Reads, SubState};
 use crate::broker::log::losses::Losses;
-use crate::broker::log::pages::{Replay, ReplayKind};
+use crate::broker::log::pages::Replay;
 use crate::broker::log::topic_log::{Arrival, SubscriberRef, TopicLog};
 use crate::broker::log::{Page, PageRequest, TopicLogState};
 use crate::ids::TopicLogId;
@@ -55,7 +56,7 @@ pub(super) struct CatchUps {
 
 #[derive(Debug)]
 pub(super) struct CatchUp {
-    replay: Option<Replay>,
+    pub(super) replay: Option<Replay>,
     /// Gaps up to here were there before the subscription began, so they do not mean that the client is too slow.
     pub(super) began_at: Offset,
     /// A gap that begins at the cursor, and goes on beyond the pages that were read so far. It is reported in one piece with a later page.
@@ -78,7 +79,7 @@ pub(super) struct HeldPage {
     pub(super) log: TopicLog,
     pub(super) to: Offset,
     pub(super) losses: Losses,
-    /// It has only the last message of each topic, so retained ones may lie between its messages.
+    /// It has only the last message or value of each topic, so retained ones may lie between its messages.
     pub(super) omits_messages: bool,
     /// Becomes [`CatchUp::open_gap`] once the page is sent.
     open_gap: Losses,
@@ -110,7 +111,7 @@ impl HeldPage {
     /// Stores the messages of a page for a subscription to `filter` at `cursor`. Returns `None` if another node has sent an invalid page.
     fn new(filter: &TopicLog, cursor: Position, page: &Page, catch_up: &CatchUp) -> Option<Self> {
         let open_gap = catch_up.open_gap;
-        let omits_messages = catch_up.replay.is_some_and(|replay| replay.kind == ReplayKind::Last);
+        let omits_messages = catch_up.replay.is_some_and(Replay::omits_messages);
         let (Position { generation, offset: mut last }, losses) = (cursor, page.losses.including(open_gap));
         let state = TopicLogState {
             generation,
@@ -256,12 +257,13 @@ impl CatchUps {
 
 /// Whether a subscription to a filter has to read a page next, because the filter's log does not continue at its cursor.
 pub(super) fn is_before(log: &TopicLog, cursor: Position, next_index: u64, now: Time) -> bool {
-    cursor.generation == log.generation()
+    log.filter
+        && cursor.generation == log.generation()
         && log.next_step(cursor, next_index, now).is_some_and(|step| step.gap.is_some())
 }
 
 impl Subscriptions<'_> {
-    /// Lets a subscription to a filter read pages from its cursor on.
+    /// Lets a subscription read pages from its cursor on.
     pub(super) fn begin_catch_up(&mut self, subscriber: SubscriberRef, replay: Option<Replay>) {
         let sub = &mut self.clients[subscriber.client].cursors[subscriber.sub];
         let SubState::Active { reads, has_delivered, .. } = &mut sub.state else {
@@ -329,11 +331,13 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Decides where a subscription to a filter gets its next messages from. It may have ended, or got a page, since it ran out.
+    /// Decides where a subscription that may read pages gets its next messages from. It may have ended, or got a page, since it ran out.
     fn continue_reading(&mut self, subscriber: SubscriberRef) {
         self.turn.work += work::SUBSCRIPTION;
-        let Some(sub) =
-            self.clients.sub(subscriber).filter(|sub| !sub.is_waiting() && self.logs[sub.log].filter)
+        let Some(sub) = self
+            .clients
+            .sub(subscriber)
+            .filter(|sub| sub.reads_pages() || (!sub.is_waiting() && self.logs[sub.log].filter))
         else {
             return;
         };
@@ -362,7 +366,7 @@ impl Subscriptions<'_> {
         if let SubState::Active { reads, next_index, .. } =
             &mut self.clients[subscriber.client].cursors[subscriber.sub].state
         {
-            (*reads, *next_index) = (Reads::Filter, index);
+            (*reads, *next_index) = (if log.filter { Reads::Filter } else { Reads::Topic }, index);
         }
         self.clients.wake(subscriber);
     }
@@ -389,11 +393,8 @@ impl Subscriptions<'_> {
             self.turn.work += work::MATCH + work::of_bytes(entry.body.len());
             self.outbox.entries().release(entry);
         }
-        if let Some(CatchUp { replay: Some(Replay { kind: ReplayKind::All(baseline @ None), .. }), .. }) =
-            catch_ups.all.get_mut(&first)
-        {
-            *baseline = page.baseline;
-        }
+        // A request with a replay is not shared.
+        catch_ups.all.entry(first).and_modify(|catch_up| catch_up.replay = page.replay);
         for subscriber in subscribers {
             catch_ups.set_phase(subscriber, Phase::Held(number, Arc::clone(&held)));
             self.clients.wake(subscriber);

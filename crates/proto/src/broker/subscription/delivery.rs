@@ -93,9 +93,9 @@ pub(crate) struct Batch {
 /// Where a subscription has started in one partition.
 pub(crate) struct Started {
     pub(crate) from: Position,
-    /// The last message at present.
+    /// The last message at present, or the end of a replay of values.
     pub(crate) head: Position,
-    /// Number of retained messages up to there. For a filter it is not known in advance, and 0.
+    /// Number of retained messages up to there. For a filter or a replay by pages it is not known in advance, and 0.
     pub(crate) count: u64,
     /// Whether a gap comes first.
     pub(crate) has_gap: bool,
@@ -292,8 +292,17 @@ impl<'a> Outgoing<'a> {
         let ahead = self.lookahead(index)?;
         let (from, has_gap) = (ahead.cursor, ahead.step().is_some_and(|step| step.gap.is_some()));
         let log = &self.logs[self.client.cursors[index].log];
-        let count = if log.filter { 0 } else { log.next_index() - log.index_after(from) };
-        Some(Started { from, head: log.head().max(from), count, has_gap })
+        let count = if ahead.reads != Reads::Topic { 0 } else { log.next_index() - log.index_after(from) };
+        // A client tells values from later messages by the head, so that must not include what was stored since the start.
+        let head = match self.client.cursors[index].state {
+            SubState::Active { wants_values: true, reads, .. } => {
+                let replay =
+                    (reads == Reads::Pages).then(|| self.catch_ups.get(self.subscriber(index)).replay);
+                replay.flatten().map_or(from, |replay| Position { offset: replay.to, ..from })
+            }
+            SubState::Active { .. } | SubState::Waiting(_) => log.head(),
+        };
+        Some(Started { from, head: head.max(from), count, has_gap })
     }
 
     /// Counts an event, unless this is the internal client.

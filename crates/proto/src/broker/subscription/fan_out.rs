@@ -61,14 +61,14 @@ impl Subscriptions<'_> {
             {
                 continue;
             }
-            let Some(rest) = bytes_left.checked_sub(ENTRY_BYTES + entry.topic.len() + entry.body.len())
+            let Some(rest) = bytes_left.checked_sub(ENTRY_BYTES + entry.topic.len() + entry.content_bytes())
             else {
                 self.logs.lose(filter, offset);
                 self.notify_lost(filter);
                 continue;
             };
             bytes_left = rest;
-            self.turn.work += work::MATCH + work::of_bytes(entry.body.len());
+            self.turn.work += work::MATCH + work::of_bytes(entry.content_bytes());
             self.logs
                 .append(filter, &Arrival { position: Position { offset, ..last }, prev: last.offset, entry });
             self.notify(filter, entry);

@@ -28,7 +28,11 @@ pub(crate) struct Part {
     name: TopicLogName,
     start: StartKind,
     cursor: Position,
+    replay: Option<RequestedReplay>,
 }
+
+/// The replay that a client has asked for, and its last offset if that is not the head.
+pub(super) type RequestedReplay = (multibeam_wire::Replay, Option<Offset>);
 
 impl Part {
     /// A part that resumes after `cursor`, or starts as `otherwise` says if there is none.
@@ -37,6 +41,7 @@ impl Part {
             name,
             start: if cursor.is_some() { StartKind::After } else { otherwise },
             cursor: cursor.unwrap_or_default(),
+            replay: None,
         }
     }
 }
@@ -64,30 +69,40 @@ impl Subscriptions<'_> {
         earlier: &[Cursor],
     ) -> Result<Vec<Part>, ErrorCode> {
         let partitions = partitions_of(&self.turn.config.classes, subscribe.topic)?;
-        let last_cursors = if let Start::AfterEach(cursors) = subscribe.start { Some(cursors) } else { None };
+        let last_cursors = if let Start::AfterEach(cursors) | Start::Replay(_, cursors) = subscribe.start {
+            Some(cursors)
+        } else {
+            None
+        };
         let cursors = earlier.iter().copied().chain(last_cursors.iter().flat_map(Cursors::iter));
-        let cursors: BTreeMap<u32, Position> =
-            cursors.map(|cursor| (cursor.partition, cursor.position)).collect();
+        let cursors: BTreeMap<u32, Cursor> = cursors.map(|cursor| (cursor.partition, cursor)).collect();
         let filter = TopicFilter::has_wildcard(subscribe.topic);
         // A long name is shared with the log of its topic.
         let known = self.logs.find_topic(subscribe.topic);
         let text = known.map_or_else(|| SmolStr::new(subscribe.topic), |slot| self.logs[slot].text.clone());
         let part = |partition: PartitionId| {
+            let name = TopicLogName { text: text.clone(), partition, filter };
+            let known = if filter { cursors.get(&partition.number()) } else { cursors.values().next() };
             let (start, cursor) = match subscribe.start {
+                Start::Replay(replay, _) if filter || cursors.len() <= 1 => {
+                    let to = known.map_or(Some(None), |cursor| cursor.replay_to.map(Some));
+                    let part = Part::resuming(name, known.map(|cursor| cursor.position), StartKind::First);
+                    return Ok(Part { replay: to.map(|to| (replay, to)), ..part });
+                }
                 Start::New => (StartKind::New, Position::default()),
                 Start::Last => (StartKind::Last, Position::default()),
                 Start::First => (StartKind::First, Position::default()),
                 Start::After(position) if !filter => (StartKind::After, position),
                 Start::AfterEach(_) if filter => {
-                    let mut cursor = cursors.get(&partition.number()).copied().unwrap_or_default();
+                    let mut cursor = known.map(|cursor| cursor.position).unwrap_or_default();
                     cursor.offset.0 += u64::from(mutations::on(Mutation::FilterCursorAhead));
                     (StartKind::After, cursor)
                 }
-                Start::After(_) | Start::AfterEach(_) | Start::Group(_) => {
+                Start::After(_) | Start::AfterEach(_) | Start::Group(_) | Start::Replay(..) => {
                     return Err(ErrorCode::CursorMismatch);
                 }
             };
-            Ok(Part { name: TopicLogName { text: text.clone(), partition, filter }, start, cursor })
+            Ok(Part { name, start, cursor, replay: None })
         };
         partitions.into_iter().map(part).collect()
     }
@@ -173,7 +188,7 @@ impl Subscriptions<'_> {
         let sub = Sub::new(subscription, (slot, log.subscribers.len() as u32), part.cursor, waiting);
         let subscriber = SubscriberRef { client: id.slot, sub: client.cursors.add(from, sub) };
         log.subscribers.push(subscriber);
-        self.state.waiting.insert((slot, subscriber));
+        self.state.waiting.insert((slot, subscriber), part.replay);
         self.turn.stats.add(Stat::Subscriptions, u64::from(!id.is_internal()));
         self.observer.handle_presence(self.turn, log, (id, client), subscription, true);
         let replies_needed = self.feeds().follow(slot, sub.resumes_at());
@@ -251,18 +266,22 @@ impl Subscriptions<'_> {
         let cursors = &mut self.clients[id.slot].cursors;
         let (sub, log) = (cursors[index], &self.logs[cursors[index].log]);
         let start = sub.waiting().expect("the subscription has not started").start;
-        // A filter replays what its topics retain, which its own log does not know.
-        let replay = match start {
-            _ if !log.filter || log.head().offset == Offset(0) || mutations::on(Mutation::FilterNotPaged) => {
-                None
+        let subscriber = SubscriberRef { client: id.slot, sub: index };
+        let requested = self.state.waiting.remove(&(sub.log, subscriber)).flatten();
+        let (head, after) = (log.head(), sub.resumes_at().unwrap_or(log.position(Offset(0))));
+        let replay = match (requested, start) {
+            (Some((replay, to)), _) => {
+                Some(Replay::requested(replay, to.map_or(head.offset, |to| to.min(head.offset))))
             }
-            StartKind::Last => Some(ReplayKind::Last),
-            StartKind::First => Some(ReplayKind::All(None)),
-            StartKind::New | StartKind::After => None,
+            _ if !log.filter || mutations::on(Mutation::FilterNotPaged) => None,
+            // A filter replays what its topics retain, which its own log does not know.
+            (None, StartKind::Last) => Some(Replay { to: head.offset, kind: ReplayKind::Last }),
+            (None, StartKind::First) => Some(Replay { to: head.offset, kind: ReplayKind::All(None) }),
+            (None, StartKind::New | StartKind::After) => None,
         };
-        let replay = replay.map(|kind| Replay { to: log.head().offset, kind });
+        let replay = replay.filter(|replay| after.generation == head.generation && after.offset < replay.to);
         let cursor = match start {
-            _ if replay.is_some() => log.position(Offset(0)),
+            _ if replay.is_some() => after,
             StartKind::New => log.head(),
             StartKind::Last => log.before_last(),
             StartKind::First => log.first_prev(),
@@ -278,17 +297,29 @@ impl Subscriptions<'_> {
             channel,
             cursor,
             log.index_after(cursor),
-            if log.filter { Reads::Filter } else { Reads::Topic },
+            (
+                if log.filter { Reads::Filter } else { Reads::Topic },
+                matches!(requested, Some((multibeam_wire::Replay::Values, _))),
+            ),
         );
         cursors.push_pending(index);
-        let subscriber = SubscriberRef { client: id.slot, sub: index };
-        self.state.waiting.remove(&(sub.log, subscriber));
-        // A replay of the last messages omits others before its end, and the delivery history must not count those as sent.
-        let from = if start == StartKind::Last && replay.is_some() { log.head() } else { cursor };
+        // The delivery history must not count the messages that a replay omits as sent.
+        let from =
+            replay.filter(|replay| replay.omits_messages()).map_or(cursor, |replay| log.position(replay.to));
         if replay.is_some() {
             self.begin_catch_up(subscriber, replay);
         }
         self.trace.record_event(id, self.turn.now, Event::Began { sub: index, from });
+    }
+
+    /// Ends the subscription of a member of a group with an error.
+    pub(crate) fn refuse(
+        &mut self,
+        (id, subscription, request): (ConnectionId, SubscriptionId, RequestNumber),
+        code: ErrorCode,
+    ) {
+        self.end(id, subscription);
+        self.report_refusal(id, Some(request), code);
     }
 
     /// Tells a client that a subscription could not start. The system subscription starts with new messages instead.
@@ -304,8 +335,12 @@ impl Subscriptions<'_> {
 
     /// The subscriptions that wait for the state of a topic log.
     fn waiting(&mut self, slot: LogSlot) -> Vec<SubscriberRef> {
-        let waiting =
-            self.state.waiting.range((slot, SubscriberRef::default())..).take_while(|(of, _)| *of == slot);
+        let waiting = self
+            .state
+            .waiting
+            .range((slot, SubscriberRef::default())..)
+            .map(|(key, _)| key)
+            .take_while(|(of, _)| *of == slot);
         let subscribers: Vec<_> = waiting.map(|(_, subscriber)| *subscriber).collect();
         self.turn.work += work::of_subscribers(subscribers.len());
         subscribers
@@ -447,8 +482,8 @@ impl Subscriptions<'_> {
                 SubState::Active { next_index, .. } => *next_index = log.index_after(sub.cursor),
                 SubState::Waiting(waiting) => {
                     waiting.replies_needed = 1 + u8::from(log.pending_replies > 0);
-                    self.state.waiting.remove(&(from, subscriber));
-                    self.state.waiting.insert((to, subscriber));
+                    let replay = self.state.waiting.remove(&(from, subscriber)).flatten();
+                    self.state.waiting.insert((to, subscriber), replay);
                 }
             }
         }

@@ -252,6 +252,7 @@ impl ClusterMetadata {
                 check_in_sync(*leader, &in_sync)?;
                 let mut record = PartitionRecord {
                     generation: Generation(self.epoch),
+                    is_renewed: self.has_lost_progress,
                     partition_epoch: 1,
                     leader_epoch: 1,
                     leader: Some(*leader),
@@ -396,6 +397,10 @@ impl ClusterMetadata {
         if self.classes.as_deref() == Some(&set) {
             return Ok(false);
         }
+        self.has_lost_progress |= self
+            .classes
+            .as_ref()
+            .is_some_and(|before| before.internal_class().is_some_and(|id| set.internal_class() != Some(id)));
         self.records.retain(|partition, _| set.contains(*partition));
         for (partition, record) in &mut self.records {
             record.min_in_sync = record.min_in_sync.min(set.class(partition.class).min_in_sync);
@@ -553,7 +558,7 @@ impl ClusterMetadata {
         check_in_sync(leader, &in_sync)?;
         let (generation, min_in_sync) = (Generation(self.epoch), self.min_in_sync(partition));
         let record = self.records.get_mut(&partition).ok_or(Refusal::NoSuchPartition)?;
-        record.generation = generation;
+        (record.generation, record.is_renewed) = (generation, true);
         record.partition_epoch += 1;
         record.set_leader(Some(leader));
         record.min_in_sync = 1;

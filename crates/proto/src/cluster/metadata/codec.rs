@@ -9,7 +9,7 @@ use multibeam_token::REVOCATIONS_MAX;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-const VERSION: u8 = 6;
+const VERSION: u8 = 7;
 
 /// Most bytes of an encoded batch, far below the limit of a Raft message. 4,096 records with three replicas
 /// each have 37 KB.

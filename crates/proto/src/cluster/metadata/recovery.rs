@@ -179,6 +179,7 @@ impl ClusterMetadata {
         backup.verify()?;
         Ok(Self {
             epoch: backup.epoch + 1,
+            has_lost_progress: true,
             classes: Some(Arc::new(ClassSet::complete(backup.classes.clone())?)),
             revoked: Arc::new(backup.revocations.clone()),
             ..Self::default()

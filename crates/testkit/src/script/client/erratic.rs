@@ -5,7 +5,10 @@
 use super::Client;
 use crate::raw_client::subscribe;
 use crate::script::bytes::Bytes;
-use multibeam_wire::{Cursor, Cursors, Generation, Keys, Payload, Position, Publish, Start, SubscriptionId};
+use multibeam_wire::{
+    Cursor, Cursors, Generation, Headers, Keys, Offset, Payload, Position, Publish, Replay, Start,
+    SubscriptionId,
+};
 
 /// Topics of a class with gaps, one that conflates, one of the system, and an invalid name.
 const TOPICS: [&str; 6] = ["alarm.smoke", "other.a", "user.1.msg", "device.1.telem", "sys.news", "a..b"];
@@ -38,7 +41,9 @@ impl Client {
             keys: Keys::new(keys),
             retry_of: (number < self.next_number).then(|| Generation(script.of(&[1, 2]))),
             ttl_ms: script.of(&[None, None, Some(10), Some(1000)]),
-            body: b"erratic",
+            headers: Headers::from_encoded(script.of(&[&b""[..], b"", b"\x01a\x01b", b"\x01$\x00"])),
+            is_last_value: script.pick(3) == 0,
+            body: script.of(&[&b"erratic"[..], b"erratic", b""]),
         };
         self.next_number = self.next_number.max(number + publish.numbers());
         self.send(&Payload::Publish(publish));
@@ -47,9 +52,16 @@ impl Client {
     fn subscribe_erratic(&mut self, script: &mut Bytes) {
         let text = if script.pick(2) == 0 { script.of(&TOPICS) } else { script.of(&FILTERS) };
         let position = Position::new(script.of(&[1, 1, 0, 2]), script.pick(8) as u64);
-        let cursors = [Cursor { partition: 0, position }];
+        let cursors = [Cursor {
+            partition: 0,
+            position,
+            replay_to: script.of(&[None, Some(Offset(0)), Some(Offset(5))]),
+        }];
+        let replay =
+            script.of(&[Replay::Values, Replay::Since(0), Replay::Since(u64::MAX), Replay::Recent(2)]);
+        let replay = Start::Replay(replay, Cursors::new(&cursors[..script.pick(2)]));
         let each = Start::AfterEach(Cursors::new(&cursors));
-        let start = script.of(&[Start::First, Start::New, Start::Last, Start::After(position), each]);
+        let start = script.of(&[Start::First, Start::New, Start::Last, Start::After(position), each, replay]);
         self.send(&subscribe(script.of(&[0, 1, 2, u32::MAX]), text, start));
     }
 }

@@ -1,16 +1,16 @@
 //! Claim of a shard on one partition of a group: its progress, and the member that reads it.
 
-use super::{GroupKey, HAND_OVER_EACH, Member, SAVE_EACH};
+use super::{GroupKey, HAND_OVER_EACH, Member, SAVE_EACH, progress_topic};
 use crate::broker::base::numbers::DeliveryNumber;
-use crate::broker::base::work;
+use crate::broker::base::{Turn, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::services::Services;
 use crate::broker::services::topics::{Watched, Watcher};
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{Position, SubscriptionId, TopicFilter};
-use smol_str::{SmolStr, format_smolstr};
+use multibeam_wire::{ErrorCode, Offset, Position, SubscriptionId, TopicFilter};
+use smol_str::SmolStr;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -21,6 +21,9 @@ const REVOKED_MAX: Duration = Duration::from_secs(5);
 /// messages, but gaps use no credit.
 const SENDS_MAX: usize = 4096;
 
+/// The progress is published at least this often within its time to live.
+const RENEWALS: u32 = 16;
+
 #[derive(Debug)]
 pub(super) struct Claim {
     /// The topic in which the progress is stored.
@@ -30,10 +33,14 @@ pub(super) struct Claim {
     watch: Option<SubscriptionId>,
     /// Whether the stored progress has been read.
     is_loaded: bool,
+    /// The group has not read the partition before, so it begins with the oldest message and without a gap.
+    is_new: bool,
     /// The highest position that any member is known to have acknowledged.
     progress: Option<Position>,
     /// The highest position that was read from the progress topic or published to it.
     stored: Option<Position>,
+    /// When the progress has to be published again, so that it does not expire.
+    renew_at: Time,
     consumer: Option<Consumer>,
 }
 
@@ -49,10 +56,32 @@ struct Consumer {
     revoked_until: Option<Time>,
 }
 
+/// The length is fixed, so that a full budget for values does not refuse later progress.
+fn encode_progress(partition: PartitionId, position: Position) -> Vec<u8> {
+    [partition.number().into(), position.generation.0, position.offset.0].map(u64::to_be_bytes).concat()
+}
+
+pub(super) fn decode_progress(body: &[u8]) -> Option<(PartitionId, Position)> {
+    let ([partition, generation, offset], []) = body.as_chunks() else { return None };
+    let [partition, generation, offset] =
+        [partition, generation, offset].map(|word| u64::from_be_bytes(*word));
+    Some((PartitionId::from_number(partition.try_into().ok()?), Position::new(generation, offset)))
+}
+
 impl Claim {
     pub(super) fn new(key: &GroupKey, partition: PartitionId, version: u64) -> Self {
-        let topic = format_smolstr!("{key}.cursor.{}", partition.number());
-        Self { topic, version, watch: None, is_loaded: false, progress: None, stored: None, consumer: None }
+        let topic = progress_topic(key, partition);
+        Self {
+            topic,
+            version,
+            watch: None,
+            is_loaded: false,
+            is_new: false,
+            progress: None,
+            stored: None,
+            renew_at: Time(0),
+            consumer: None,
+        }
     }
 
     pub(super) fn note_sent(&mut self, number: DeliveryNumber, cursor: Position) {
@@ -83,16 +112,32 @@ impl Claim {
         }
     }
 
+    /// Gives a partition without stored progress its first one, so that the group gets a gap for whatever it misses from now on.
+    ///
+    /// If the partition that stores the progress has ever lost its messages, a new group can't be told from one that has lost its
+    /// progress. The group then resumes at the very beginning, and also gets a gap for what it may have missed before. So does a group
+    /// that `has_moved`, because a change of the classes has replaced some of its partitions.
+    fn begin_progress(&mut self, turn: &Turn, partition: PartitionId, has_moved: bool) {
+        let of_progress = turn.routes().partition(turn.config.classes.partition_of(&self.topic));
+        let of_messages = turn.routes().partition(partition);
+        self.is_new = !(of_progress.is_renewed || has_moved) || mutations::on(Mutation::LostProgressLooksNew);
+        let has_lost_generation = !self.is_new && (of_messages.is_renewed || has_moved);
+        let first = Position { generation: of_messages.generation, offset: Offset(0) };
+        self.progress = Some(if has_lost_generation { Position::default() } else { first });
+    }
+
     /// Returns whether the claim has to be checked.
     pub(super) fn handle_watched(&mut self, watched: Watched<'_>) -> bool {
         match watched {
             Watched::Current => self.is_loaded = true,
             Watched::Skipped => return false,
-            Watched::Lost => self.stored = None,
+            // An empty message deletes the progress, but the group still has members.
+            Watched::Lost | Watched::Message([]) => self.stored = None,
             Watched::Message(body) => {
-                let read = postcard::from_bytes(body).ok();
+                let read = decode_progress(body).map(|(_, position)| position);
                 let is_news = read > self.progress;
                 (self.progress, self.stored) = (self.progress.max(read), self.stored.max(read));
+                self.is_new &= !is_news;
                 return is_news;
             }
         }
@@ -124,18 +169,28 @@ impl Services<'_> {
         if self.turn.work >= work_max {
             return Some(Duration::ZERO);
         }
-        if let Some(progress) = claim.progress.filter(|_| claim.progress > claim.stored) {
+        if self.state.topics.take_refusal(&claim.topic) {
+            (claim.progress, claim.stored) = (None, None);
+            if let Some(Member { connection, subscription, request }) =
+                claim.consumer.as_ref().map(|consumer| consumer.member).or(next)
+            {
+                self.subscriptions().refuse((connection, subscription, request), ErrorCode::ValuesFull);
+                return Some(Duration::ZERO);
+            }
+        }
+        if let Some(progress) =
+            claim.progress.filter(|_| claim.progress > claim.stored || claim.renew_at <= now)
+        {
             self.turn.work += work::MATCH;
-            claim.stored = claim.progress;
-            self.state
-                .topics
-                .put(&claim.topic, postcard::to_extend(&progress, Vec::new()).unwrap_or_default());
+            let (body, expiry) = (encode_progress(partition, progress), self.turn.config.group_expiry);
+            (claim.stored, claim.renew_at) = (claim.progress, now + expiry / RENEWALS);
+            self.state.topics.put_value(&claim.topic, body, Some(expiry));
         }
         match (&mut claim.consumer, next) {
             (Some(Consumer { revoked_until: Some(_), .. }), _) => Some(HAND_OVER_EACH),
             // The progress is ahead of the cursor if another member has read the partition in the meantime.
             (Some(consumer), _) if Some(consumer.member) == next && consumer.cursor >= claim.progress => {
-                (!consumer.sends.is_empty()).then_some(SAVE_EACH)
+                Some(if consumer.sends.is_empty() { claim.renew_at.since(now) } else { SAVE_EACH })
             }
             (Some(consumer), _) => {
                 consumer.revoked_until = Some(now + REVOKED_MAX);
@@ -145,10 +200,7 @@ impl Services<'_> {
                 }
                 Some(Duration::ZERO)
             }
-            (None, Some(member)) => {
-                self.begin_consumer(key, partition, member);
-                None
-            }
+            (None, Some(member)) => self.begin_consumer(key, partition, member),
             (None, None) if self.state.topics.is_stored(&claim.topic) => {
                 claim.watch.into_iter().for_each(|watch| self.state.topics.unwatch(watch));
                 group.claims.remove(&partition);
@@ -158,32 +210,50 @@ impl Services<'_> {
         }
     }
 
-    /// Gives the partition to a member once no other shard claims it, and its progress is known.
-    fn begin_consumer(&mut self, key: &GroupKey, partition: PartitionId, member: Member) {
+    /// Gives the partition to a member once no other shard claims it, and its progress is known. Returns when it has to be
+    /// checked again.
+    fn begin_consumer(&mut self, key: &GroupKey, partition: PartitionId, member: Member) -> Option<Duration> {
         let group = self.state.groups.known(key);
         self.turn.work += work::of_subscribers(group.records.len());
         let is_alone = group.read_back >= Some(group.claims[&partition].version)
             && !group.live_records(self.turn.routes()).any(|record| record.has_claim(partition));
         if !is_alone && !mutations::on(Mutation::ClaimsIgnored) {
-            return;
+            return None;
         }
         let claim = group.claims.get_mut(&partition).expect("the partition is claimed");
         claim.watch.get_or_insert_with(|| {
             self.state.topics.watch(claim.topic.clone(), Watcher::Progress(key.clone(), partition))
         });
-        if claim.is_loaded {
-            let cursor = claim.progress;
-            claim.consumer = Some(Consumer { member, cursor, sends: VecDeque::new(), revoked_until: None });
-            let name = TopicLogName {
-                text: group.text.clone(),
-                partition,
-                filter: TopicFilter::has_wildcard(&group.text),
-            };
-            self.subscriptions().add_partition(
-                (member.connection, member.subscription, member.request),
-                name,
-                cursor,
-            );
+        if !claim.is_loaded {
+            return None;
         }
+        if claim.progress.is_none() {
+            // The watch schedules the group when it is done.
+            let current = group.assigned.as_ref().filter(|_| group.partitions_watch.is_none())?;
+            claim.begin_progress(
+                self.turn,
+                partition,
+                group.partitions.iter().any(|known| !current.contains_key(known)),
+            );
+            return Some(Duration::ZERO);
+        }
+        if claim.is_new && !self.state.topics.is_stored(&claim.topic) {
+            return Some(HAND_OVER_EACH);
+        }
+        let cursor = if std::mem::take(&mut claim.is_new) { None } else { claim.progress };
+        claim.consumer =
+            Some(Consumer { member, cursor: claim.progress, sends: VecDeque::new(), revoked_until: None });
+        let name = TopicLogName {
+            text: group.text.clone(),
+            partition,
+            filter: TopicFilter::has_wildcard(&group.text),
+        };
+        self.subscriptions().add_partition(
+            (member.connection, member.subscription, member.request),
+            name,
+            cursor,
+        );
+        // The next check schedules the renewal of the progress.
+        Some(SAVE_EACH)
     }
 }

@@ -14,6 +14,30 @@ fn replica_keeps_quiet_topics_although_the_leader_has_evicted_others() {
     catch_up(Offset(19_000));
 }
 
+/// The replica has all values of the leader, misses changes of them, and then catches up again.
+#[test]
+fn replica_that_catches_up_has_the_values_of_the_leader() {
+    fn history() -> Vec<u64> {
+        let (mut nodes, (partition, topics)) = (Nodes::new(2), partition());
+        let (topics, mut numbers): (Vec<String>, _) = (topics.take(3).collect(), 1..);
+        let mut set = |nodes: &mut Nodes, topic: usize, body: &[u8]| {
+            let mut value = Entry { body: body.to_vec(), ..entry(&topics[topic], numbers.next().unwrap()) };
+            value.properties.is_last_value = true;
+            nodes.store(1, value);
+            nodes.run();
+        };
+        nodes.set_replicas(1, 1, &[1, 2]);
+        (0..3).for_each(|topic| set(&mut nodes, topic, b"first"));
+        nodes.set_in_sync(2, 1, &[1], &[1]);
+        set(&mut nodes, 0, b"");
+        set(&mut nodes, 1, b"second");
+        nodes.set_in_sync(3, 1, &[1], &[1, 2]);
+        nodes.shard(2).logs.values.after(partition, Offset(0)).map(|(offset, _)| offset.0).collect()
+    }
+    check(history, &vec![3, 5], Mutation::DeletedValueKept);
+    check(history, &vec![3, 5], Mutation::ValuesNotInSnapshot);
+}
+
 /// The leader has evicted a topic whose last message was at that offset.
 fn catch_up(evicted: Offset) {
     const MESSAGES: u64 = 20_000;

@@ -1,0 +1,117 @@
+//! Seeking: finds where a subscription begins that asks for the messages since a time, or for a number of recent ones.
+//!
+//! The search goes backwards through the messages of the matching topics. It takes a limited amount of work for each page, and its
+//! state is the [`Replay`] of the next request.
+
+use super::Logs;
+use super::blocks::Block;
+use super::pages::{Replay, ReplayKind};
+use super::topic_log::TopicLogName;
+use crate::broker::base::LogSlot;
+use crate::time::Time;
+use multibeam_wire::Offset;
+use serde::{Deserialize, Serialize};
+use std::collections::BinaryHeap;
+
+/// What a search looks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum Seek {
+    /// The last message before this time, in milliseconds since 1970.
+    Since(u64),
+    /// `count` more messages that have not expired. The oldest one that was found so far comes after `start`.
+    Recent { count: u32, start: Offset },
+}
+
+struct Search<'a> {
+    logs: &'a Logs,
+    seek: Seek,
+    /// The messages after this offset have been examined.
+    to: Offset,
+    is_found: bool,
+    examined: usize,
+    step: usize,
+    now: Time,
+}
+
+impl Search<'_> {
+    /// Examines the messages of these topics back to an offset. Returns false if it stops before it gets there.
+    fn walk(&mut self, topics: &[LogSlot], after: Offset) -> bool {
+        let logs = self.logs;
+        let before = |slot: LogSlot, index: u64| {
+            let index = index.checked_sub(1)?;
+            Some((logs[slot].offset(index).filter(|offset| *offset > after)?, slot, index))
+        };
+        let last = |slot: &LogSlot| before(*slot, logs[*slot].index_after(logs[*slot].position(self.to)));
+        let mut heap: BinaryHeap<_> = topics.iter().filter_map(last).collect();
+        while let Some((offset, slot, index)) = heap.pop() {
+            self.examined += 1;
+            self.to = Offset(offset.0 - 1);
+            match &mut self.seek {
+                Seek::Since(time_ms) => {
+                    let (_, delivery) = logs[slot].message(index).expect("the index is in the log");
+                    self.is_found = delivery.metadata.time_ms < *time_ms;
+                    self.to = if self.is_found { offset } else { self.to };
+                }
+                Seek::Recent { .. }
+                    if logs[slot].entry(index).is_some_and(|entry| entry.expired(self.now)) => {}
+                Seek::Recent { count, start } => {
+                    (*count, *start) = (count.saturating_sub(1), self.to);
+                    self.is_found = *count == 0;
+                }
+            }
+            if self.is_found || self.examined >= self.step {
+                return false;
+            }
+            heap.extend(before(slot, index));
+        }
+        self.to = after;
+        true
+    }
+
+    /// Examines the messages of a wide filter back to an offset, block by block.
+    fn scan(&mut self, name: &TopicLogName, after: Offset) {
+        let logs = self.logs;
+        let mut entries =
+            logs.partitions[&name.partition].topics.blocks.back_from(Block::of(self.to)).peekable();
+        let mut topics = Vec::new();
+        while let Some((block, _)) = entries.peek().copied().filter(|(block, _)| block.end() > after) {
+            let listed = logs.take_block(name, block, &mut entries, &mut topics);
+            if !self.walk(&topics, block.after().max(after)) {
+                return;
+            }
+            self.examined += listed;
+            if self.examined >= self.step {
+                return;
+            }
+        }
+        self.to = after;
+    }
+}
+
+impl Logs {
+    /// Continues a search between two offsets for about `step` messages. `topics` are the matching topics, or `None` for a wide filter.
+    /// Returns how the replay goes on, and the number of messages and topics that were examined.
+    pub(super) fn seek(
+        &self,
+        name: &TopicLogName,
+        topics: Option<&[LogSlot]>,
+        seek: Seek,
+        (after, to): (Offset, Offset),
+        step: usize,
+        now: Time,
+    ) -> (Replay, usize) {
+        let mut search = Search { logs: self, seek, to, is_found: false, examined: 0, step, now };
+        match topics {
+            Some(topics) => _ = search.walk(topics, after),
+            None => search.scan(name, after),
+        }
+        let replay = match search.seek {
+            seek if !search.is_found && search.to > after => {
+                Replay { to: search.to, kind: ReplayKind::Seek(seek) }
+            }
+            Seek::Since(_) => Replay { to: search.to, kind: ReplayKind::Skip },
+            Seek::Recent { start, .. } => Replay { to: start, kind: ReplayKind::Skip },
+        };
+        (replay, search.examined)
+    }
+}

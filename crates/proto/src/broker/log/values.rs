@@ -1,0 +1,301 @@
+//! Last values: for each topic, the latest message that was published as its value.
+//!
+//! Values are part of the committed state of a partition, like its topic logs, but retention does not apply to them. A value ends when
+//! it is replaced or deleted, when its time to live is over, or with its generation. To keep their memory within a budget, the leader
+//! refuses new ones.
+
+use super::pages::with_prefix_of;
+use crate::broker::base::entry::Entry;
+use crate::class::PartitionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{Offset, TopicFilter};
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// Maximum number of values in a partition. The list of their offsets has to fit into a snapshot chunk.
+const PARTITION_VALUES_MAX: usize = 1 << 18;
+
+/// Memory of the index entries of a value.
+const INDEX_BYTES: usize = 128;
+
+/// The values of internal topics, which hold the progress of groups, have their own budget, an eighth of that for clients.
+const INTERNAL_SHARE: usize = 8;
+
+/// Values that expire in one turn.
+const EXPIRED_MAX: usize = 1024;
+
+/// The last values of the replicas on a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Values {
+    partitions: BTreeMap<PartitionId, PartitionValues>,
+    expiry: BTreeSet<(Time, PartitionId, Offset)>,
+    /// Memory of the values of clients, and of the internal ones.
+    bytes: [usize; 2],
+}
+
+#[derive(Debug, Default)]
+struct PartitionValues {
+    by_offset: BTreeMap<Offset, Arc<Entry>>,
+    by_topic: BTreeMap<SmolStr, Offset>,
+    /// The highest offset of a deletion or of an expired value. A replica that has not reached it may still have values
+    /// that are gone here.
+    removed_to: Offset,
+}
+
+/// The index of the budget that a value is charged to.
+fn budget_of(entry: &Entry) -> usize {
+    usize::from(entry.topic.starts_with('$'))
+}
+
+fn memory_of(entry: &Entry) -> usize {
+    entry.bytes() + INDEX_BYTES
+}
+
+impl Values {
+    /// Whether a leader may accept this message as a value. It may always delete a value, or replace it by one that is not larger.
+    pub(crate) fn has_capacity(&self, partition: PartitionId, entry: &Entry, bytes_max: usize) -> bool {
+        let values = self.partitions.get(&partition);
+        let replaced = values.and_then(|values| values.by_offset.get(values.by_topic.get(&entry.topic)?));
+        let growth = memory_of(entry).saturating_sub(replaced.map_or(0, |replaced| memory_of(replaced)));
+        let bytes_max = [bytes_max, bytes_max / INTERNAL_SHARE][budget_of(entry)];
+        let has_slot =
+            replaced.is_some() || values.is_none_or(|values| values.by_topic.len() < PARTITION_VALUES_MAX);
+        entry.body.is_empty()
+            || growth == 0
+            || (has_slot && self.bytes[budget_of(entry)] + growth <= bytes_max)
+    }
+
+    /// Applies a committed message that sets or deletes the value of its topic.
+    pub(crate) fn apply(&mut self, partition: PartitionId, offset: Offset, entry: &Entry) {
+        if let Some(replaced) =
+            self.partitions.entry(partition).or_default().by_topic.get(&entry.topic).copied()
+        {
+            self.remove(partition, replaced);
+        }
+        let values = self.partitions.entry(partition).or_default();
+        if entry.body.is_empty() {
+            values.removed_to = offset.max(values.removed_to);
+            return;
+        }
+        // The buffers of a copy have no unused capacity.
+        let value = Entry { producer: Default::default(), number: 0, ..entry.clone() };
+        self.bytes[budget_of(entry)] += memory_of(entry);
+        self.expiry.extend(entry.expires_at().map(|at| (at, partition, offset)));
+        values.by_topic.insert(entry.topic.clone(), offset);
+        values.by_offset.insert(offset, Arc::new(value));
+    }
+
+    fn remove(&mut self, partition: PartitionId, offset: Offset) {
+        let values = self.partitions.get_mut(&partition).expect("the partition has the value");
+        let value = values.by_offset.remove(&offset).expect("the partition has the value");
+        values.by_topic.remove(&value.topic);
+        self.bytes[budget_of(&value)] -= memory_of(&value);
+        if let Some(at) = value.expires_at() {
+            self.expiry.remove(&(at, partition, offset));
+        }
+    }
+
+    fn remove_if(&mut self, partition: PartitionId, is_gone: impl Fn(Offset, &Entry) -> bool) {
+        let gone = self.after(partition, Offset(0)).filter(|(offset, value)| is_gone(*offset, value));
+        for offset in gone.map(|(offset, _)| offset).collect::<Vec<_>>() {
+            self.remove(partition, offset);
+        }
+    }
+
+    /// Removes the values of a partition that begins a new generation.
+    pub(super) fn clear(&mut self, partition: PartitionId) {
+        self.remove_if(partition, |_, _| true);
+        self.partitions.remove(&partition);
+    }
+
+    /// Removes the values whose topics belong to another partition after a change of the classes.
+    pub(super) fn remove_moved(&mut self, partition_of: impl Fn(&str) -> PartitionId) {
+        for partition in self.partitions.keys().copied().collect::<Vec<_>>() {
+            self.remove_if(partition, |_, value| partition_of(&value.topic) != partition);
+        }
+    }
+
+    /// Removes some of the values whose time to live is over.
+    pub(super) fn expire(&mut self, now: Time) {
+        for _ in 0..EXPIRED_MAX {
+            let Some((_, partition, offset)) = self.expiry.first().copied().filter(|(at, ..)| *at <= now)
+            else {
+                break;
+            };
+            self.remove(partition, offset);
+            // A replica that misses this value would keep the one that it has replaced.
+            self.partitions
+                .entry(partition)
+                .and_modify(|values| values.removed_to = offset.max(values.removed_to));
+        }
+    }
+
+    pub(super) fn next_expiry(&self) -> Option<Time> {
+        self.expiry.first().map(|(at, ..)| *at)
+    }
+
+    /// The values of a partition after an offset, in order.
+    pub(crate) fn after(
+        &self,
+        partition: PartitionId,
+        after: Offset,
+    ) -> impl Iterator<Item = (Offset, &Arc<Entry>)> {
+        let range = (Bound::Excluded(after), Bound::Unbounded);
+        let values =
+            self.partitions.get(&partition).into_iter().flat_map(move |values| values.by_offset.range(range));
+        values.map(|(offset, value)| (*offset, value))
+    }
+
+    /// Reads the values that match a topic or filter, after one offset and up to another. It examines at most `step` values, and reads
+    /// about 16 bytes for each. Returns them with the offset that it has reached, and the number of values that it has examined.
+    pub(super) fn read(
+        &self,
+        (text, partition): (&str, PartitionId),
+        (after, to): (Offset, Offset),
+        step: usize,
+        now: Time,
+    ) -> (Vec<(Offset, Arc<Entry>)>, Offset, usize) {
+        let Some(values) = self.partitions.get(&partition) else { return (Vec::new(), to, 0) };
+        // If few topics have the literal beginning of the filter, only those are examined.
+        let mut offsets: Vec<Offset> = if TopicFilter::has_wildcard(text) {
+            with_prefix_of(&values.by_topic, text, "")
+                .map(|(_, offset)| *offset)
+                .take(step / 16 + 2)
+                .collect()
+        } else {
+            values.by_topic.get(text).copied().into_iter().collect()
+        };
+        let is_narrow = offsets.len() < step / 16 + 2;
+        offsets.retain(|offset| is_narrow && *offset > after);
+        offsets.sort_unstable();
+        let named = offsets.into_iter().map(|offset| (offset, &values.by_offset[&offset]));
+        let candidates = named.chain(self.after(partition, after).take_while(|_| !is_narrow));
+        let (mut found, mut examined, mut bytes) = (Vec::new(), 0, 0);
+        for (offset, value) in candidates.take_while(|(offset, _)| *offset <= to) {
+            if examined == step || bytes >= 16 * step {
+                return (found, Offset(offset.0 - 1), examined);
+            }
+            examined += 1;
+            if TopicFilter::selects(text, &value.topic) && value.expires_at().is_none_or(|at| now < at) {
+                bytes += value.bytes();
+                found.push((offset, Arc::clone(value)));
+            }
+        }
+        (found, to, examined)
+    }
+
+    /// For the snapshot chunk from one offset to another: the offsets of all values up to its end, each as the distance from the one
+    /// before. `None` if a replica at its start can't have a value that is gone.
+    pub(crate) fn kept(&self, partition: PartitionId, from: Offset, to: Offset) -> Option<Vec<u64>> {
+        let values = self.partitions.get(&partition).filter(|values| values.removed_to > from)?;
+        let offsets = values.by_offset.range(..=to).map(|(offset, _)| offset.0);
+        Some(offsets.scan(0, |before, offset| Some(offset - std::mem::replace(before, offset))).collect())
+    }
+
+    /// Removes the values that are not in a list of [`Values::kept`], which has come with the chunk that ends at `to`.
+    pub(crate) fn keep_only(&mut self, partition: PartitionId, kept: &[u64], to: Offset) {
+        let mut last = Offset(0);
+        let next = |distance: &u64| {
+            last.0 = last.0.saturating_add(*distance);
+            last
+        };
+        let kept: Vec<Offset> = kept.iter().map(next).collect();
+        self.remove_if(partition, |offset, _| {
+            kept.binary_search(&offset).is_err() && !mutations::on(Mutation::DeletedValueKept)
+        });
+        let values = self.partitions.entry(partition).or_default();
+        values.removed_to = to.max(values.removed_to);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.partitions.values().map(|values| values.by_offset.len()).sum()
+    }
+
+    /// Memory of the values and their indexes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.iter().sum()
+    }
+
+    pub(super) fn invariants(&self) {
+        let all = || self.partitions.values().flat_map(|values| values.by_offset.values());
+        assert_eq!(
+            all().map(|value| memory_of(value)).sum::<usize>(),
+            self.bytes(),
+            "the memory of values is miscounted"
+        );
+        assert_eq!(
+            all().filter_map(|value| value.expires_at()).count(),
+            self.expiry.len(),
+            "a value never expires"
+        );
+        assert!(self.partitions.values().all(|values| values.by_topic.len() == values.by_offset.len()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::base::entry::Properties;
+    use proptest::prelude::*;
+
+    const PARTITION: PartitionId = PartitionId::from_number(0);
+
+    fn value(topic: &str, body: &[u8], ttl_ms: u32) -> Entry {
+        let properties = Properties { ttl_ms, is_last_value: true, ..Properties::default() };
+        Entry { topic: topic.into(), body: body.to_vec(), properties, ..Entry::default() }
+    }
+
+    #[test]
+    fn full_budget_refuses_only_growth() {
+        let (mut values, first) = (Values::default(), value("a", b"12", 0));
+        values.apply(PARTITION, Offset(1), &first);
+        let fits = |topic, body| values.has_capacity(PARTITION, &value(topic, body, 0), memory_of(&first));
+        assert!(fits("a", &b"34"[..]) && fits("a", b"") && fits("b", b""));
+        assert!(!fits("a", b"345") && !fits("b", b"1"));
+        values.apply(PARTITION, Offset(2), &value("b", &[0; 4000], 0));
+        assert!(
+            values.has_capacity(PARTITION, &value("$.group", b"1", 0), 4000),
+            "groups have their own budget"
+        );
+    }
+
+    proptest! {
+        /// A replica misses the second part of the messages, and then gets the leader's values as a snapshot would bring them.
+        #[test]
+        fn lagging_replica_and_pages_have_the_values_of_a_map(
+            messages in proptest::collection::vec(("[ab]\\.[0-9]", 0usize..3, 0u32..2), 0..60),
+            applied in 0usize..60,
+            step in 1usize..200,
+            filter in "a\\.\\*|\\*\\.3|>|b\\.1",
+        ) {
+            let (mut leader, mut replica, mut model) = (Values::default(), Values::default(), BTreeMap::new());
+            for (at, (topic, length, ttl_ms)) in messages.iter().enumerate() {
+                let (offset, entry) = (Offset(at as u64 + 1), value(topic, &vec![1; *length], *ttl_ms));
+                leader.apply(PARTITION, offset, &entry);
+                if at < applied {
+                    replica.apply(PARTITION, offset, &entry);
+                }
+                model.insert(topic, (*length > 0 && *ttl_ms == 0 && TopicFilter::selects(&filter, topic)).then_some(offset));
+            }
+            let (from, end, now) = (Offset(applied as u64), Offset(60), Time(1000));
+            leader.expire(now);
+            leader.kept(PARTITION, from, end).into_iter().for_each(|kept| replica.keep_only(PARTITION, &kept, end));
+            leader.after(PARTITION, from).for_each(|(offset, value)| replica.apply(PARTITION, offset, value));
+            let expected: BTreeSet<Offset> = model.into_values().flatten().collect();
+            for values in [leader, replica] {
+                values.invariants();
+                let (mut read, mut after) = (Vec::new(), Offset(0));
+                while after < end {
+                    let (page, to, _) = values.read((&filter, PARTITION), (after, end), step, now);
+                    prop_assert!(to > after);
+                    read.extend(page.into_iter().map(|(offset, _)| offset));
+                    after = to;
+                }
+                prop_assert!(read.iter().eq(&expected), "{read:?} instead of {expected:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! [`TimeIndex`]: the times of some of a partition's messages, also of evicted ones.
+//!
+//! A subscription that starts at a time gets a gap for evicted messages unless they are known to be older. The index is precise to a
+//! second for the recent past. It is coarser for the distant past, and does not cover the messages that a replica has got in a snapshot.
+
+use multibeam_wire::Offset;
+
+/// At this length, every other entry of the older half is dropped.
+const ENTRIES_MAX: usize = 64;
+
+/// For each second that had messages, the time in milliseconds since 1970 and the offset of its last one.
+#[derive(Debug, Default)]
+pub(super) struct TimeIndex(Vec<(u64, Offset)>);
+
+impl TimeIndex {
+    /// Records a committed message.
+    pub(super) fn push(&mut self, time_ms: u64, offset: Offset) {
+        self.0.pop_if(|(last_ms, _)| *last_ms / 1000 == time_ms / 1000);
+        if self.0.len() == ENTRIES_MAX {
+            let mut indexes = 0..;
+            self.0.retain(|_| indexes.next().is_some_and(|at| at % 2 == 1 || at >= ENTRIES_MAX / 2));
+        }
+        self.0.reserve_exact(ENTRIES_MAX - self.0.len());
+        self.0.push((time_ms, offset));
+    }
+
+    /// The time of the last message; 0 if there is none.
+    pub(super) fn last_ms(&self) -> u64 {
+        self.0.last().map_or(0, |(time_ms, _)| *time_ms)
+    }
+
+    /// An offset up to which all messages are older than this time.
+    pub(super) fn before(&self, time_ms: u64) -> Offset {
+        self.0.iter().rfind(|(at_ms, _)| *at_ms < time_ms).map_or(Offset(0), |(_, offset)| *offset)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offset_is_never_too_late_and_exact_for_recent_seconds() {
+        let mut index = TimeIndex::default();
+        (1..=5000).for_each(|offset| index.push(offset * 100, Offset(offset)));
+        assert!(index.0.len() <= ENTRIES_MAX);
+        assert!((1..=5000).all(|offset| index.before(offset * 100) < Offset(offset)));
+        assert_eq!((index.before(480_000), index.last_ms()), (Offset(4799), 500_000));
+    }
+}
