@@ -217,7 +217,7 @@ pub(super) fn subscribed(json: bool, name: &str, parts: &[Part]) -> String {
     };
     let replay = match count {
         // The node does not know yet how many.
-        0 if parts.iter().any(|part| part.head > part.from) => "; replaying retained messages".to_owned(),
+        0 if parts.iter().any(|part| part.head > part.from) => "; stored messages come first".to_owned(),
         0 => String::new(),
         1 => "; replaying 1 retained message".to_owned(),
         count => format!("; replaying {count} retained messages"),
@@ -358,7 +358,7 @@ mod tests {
             (vec![part(4, 0, false)], "subscribed to x, starting after 1:4"),
             (
                 vec![part(9, 0, false)],
-                "subscribed to x, starting after 1:4, newest message at 1:9; replaying retained messages",
+                "subscribed to x, starting after 1:4, newest message at 1:9; stored messages come first",
             ),
             (
                 vec![part(5, 1, false)],

@@ -69,7 +69,7 @@ error_codes! {
     NumberReused = 15 "NUMBER_REUSED",
     /// A later number was stored first, so this message was not and will not be stored; it needs a new number.
     NumberPassed = 16 "NUMBER_PASSED",
-    /// Clients may not publish to topics of the system.
+    /// Clients may not publish to topics of the system, or use a filter for its internal ones.
     TopicReserved = 17 "TOPIC_RESERVED",
     /// No node can store messages of this partition now; try again later.
     Offline = 18 "OFFLINE",

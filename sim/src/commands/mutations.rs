@@ -55,8 +55,8 @@ const TOKENS: &[(Mutation, u64)] =
 
 const LEDGER: &[(Mutation, u64)] = &[
     (Mutation::ValuesNotInSnapshot, 10),
-    (Mutation::TimeGoesBack, 10),
-    (Mutation::LostProgressLooksNew, 10),
+    (Mutation::TimeGoesBack, 59),
+    (Mutation::LostProgressLooksNew, 73),
 ];
 
 const CLUSTERS: &[(Mutation, u64)] = &[

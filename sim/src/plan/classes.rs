@@ -30,6 +30,10 @@ pub enum OverflowPlan {
 }
 
 impl ClassPlan {
+    pub(crate) fn hides_sender(&self) -> bool {
+        self.pattern == "alarm.*"
+    }
+
     fn class(&self) -> Class {
         let Self { pattern, partitions, overflow, messages, bytes, age_ms, on_connect } = self;
         Class {
@@ -43,7 +47,7 @@ impl ClassPlan {
             retain: Retention { messages: *messages, bytes: *bytes, age: age_ms.map(Duration::from_millis) },
             on_connect: *on_connect,
             clients_publish: true,
-            hide_sender: false,
+            hide_sender: self.hides_sender(),
             replicas: 3,
             min_in_sync: 2,
         }

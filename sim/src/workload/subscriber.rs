@@ -227,11 +227,13 @@ impl Subscriber {
                     self.world
                         .fail("P2", format!("subscription {subscription} received a message of {name}"));
                 }
-                let has_tokens = self.world.plan.node.tokens.is_some();
-                let sender =
-                    publish.filter(|_| has_tokens).map(|publish| format!("client-{}", publish.publisher));
-                if topic.is_some() && publish.is_some() && message.sender.as_deref() != sender.as_deref() {
-                    self.world.fail("sender", format!("{message:?} was sent by {sender:?}"));
+                if let Some((topic, publish)) = topic.zip(publish) {
+                    let plan = &self.world.plan;
+                    let has_sender = plan.node.tokens.is_some() && !plan.class(topic).hides_sender();
+                    let sender = has_sender.then(|| format!("client-{}", publish.publisher));
+                    if message.sender.as_deref() != sender.as_deref() {
+                        self.world.fail("sender", format!("{message:?} should have the sender {sender:?}"));
+                    }
                 }
                 let partition = Place::from_number(message.partition.0);
                 if self.client.status().server.is_some_and(|it| !self.world.has_replica(&it, partition)) {

@@ -3,6 +3,7 @@
 use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
 use crate::time::Time;
 use foldhash::quality::FixedState;
+use multibeam_token::Authorization;
 use multibeam_wire::{Delivery, Headers, Metadata, ProducerId, Publish};
 use smol_str::SmolStr;
 use std::hash::BuildHasher;
@@ -28,8 +29,8 @@ pub struct Entry {
 pub struct Properties {
     /// Time to live in milliseconds; 0 for no limit.
     pub ttl_ms: u32,
-    /// The subject of the publisher's token.
-    pub sender: Option<SmolStr>,
+    /// The subject of the publisher's token; empty if there is none.
+    pub sender: String,
     /// As [`Headers::as_bytes`].
     #[serde(with = "serde_bytes")]
     pub headers: Vec<u8>,
@@ -64,10 +65,34 @@ impl Ingress {
     }
 }
 
+/// [`Properties`] that are borrowed from a frame or from a message of another node. Both have the same encoding.
+#[derive(Clone, Copy, Debug, serde::Deserialize)]
+pub(crate) struct PropertiesRef<'a> {
+    ttl_ms: u32,
+    sender: &'a str,
+    headers: &'a [u8],
+    is_last_value: bool,
+}
+
+impl<'a> PropertiesRef<'a> {
+    /// The sender comes from the verified token, so a client can't choose it.
+    pub(crate) fn of(publish: &Publish<'a>, token: Option<&'a Authorization>) -> Self {
+        let (ttl_ms, sender) = (publish.ttl_ms.unwrap_or(0), token.map_or("", |token| &token.subject));
+        Self { ttl_ms, sender, headers: publish.headers.as_bytes(), is_last_value: publish.is_last_value }
+    }
+}
+
 impl Properties {
-    pub(crate) fn new(publish: &Publish<'_>, sender: Option<SmolStr>) -> Self {
-        let (ttl_ms, headers) = (publish.ttl_ms.unwrap_or(0), publish.headers.as_bytes().to_vec());
-        Self { ttl_ms, sender, headers, is_last_value: publish.is_last_value }
+    pub(crate) fn borrowed(&self) -> PropertiesRef<'_> {
+        let Self { ttl_ms, sender, headers, is_last_value } = self;
+        PropertiesRef { ttl_ms: *ttl_ms, sender, headers, is_last_value: *is_last_value }
+    }
+
+    /// Replaces the properties, and reuses their buffers.
+    pub(crate) fn set(&mut self, new: PropertiesRef<'_>) {
+        (self.ttl_ms, self.is_last_value) = (new.ttl_ms, new.is_last_value);
+        new.sender.clone_into(&mut self.sender);
+        new.headers.clone_into(&mut self.headers);
     }
 }
 
@@ -80,9 +105,7 @@ impl Entry {
 
     /// Length of sender, headers and body.
     pub(crate) fn content_bytes(&self) -> usize {
-        self.properties.sender.as_ref().map_or(0, SmolStr::len)
-            + self.properties.headers.len()
-            + self.body.len()
+        self.properties.sender.len() + self.properties.headers.len() + self.body.len()
     }
 
     /// When its time to live is over.
@@ -93,15 +116,17 @@ impl Entry {
 
     pub(crate) fn metadata(&self) -> Metadata<'_> {
         let Properties { sender, headers, is_last_value, .. } = &self.properties;
-        let (sender, headers) = (sender.as_deref(), Headers::from_encoded(headers));
+        let (sender, headers) =
+            ((!sender.is_empty()).then_some(sender.as_str()), Headers::from_encoded(headers));
         Metadata { time_ms: self.time_ms, sender, headers, is_last_value: *is_last_value }
     }
 
     /// Copies time, properties and body from a stored frame. The body has to be empty before.
     pub(crate) fn copy_content(&mut self, delivery: &Delivery<'_>, ttl_ms: u32) {
         let Metadata { time_ms, sender, headers, is_last_value } = delivery.metadata;
-        let (sender, headers) = (sender.map(SmolStr::new), headers.as_bytes().to_vec());
-        (self.time_ms, self.properties) = (time_ms, Properties { ttl_ms, sender, headers, is_last_value });
+        let (sender, headers) = (sender.unwrap_or_default(), headers.as_bytes());
+        self.time_ms = time_ms;
+        self.properties.set(PropertiesRef { ttl_ms, sender, headers, is_last_value });
         self.body.extend_from_slice(delivery.body);
     }
 

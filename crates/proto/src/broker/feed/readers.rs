@@ -212,9 +212,11 @@ impl Feeds<'_> {
         }
     }
 
-    /// Sends the messages of queued topic logs to a shard, round-robin, while the ring has free slots.
+    /// Sends the messages of queued topic logs to a shard, round-robin, while the ring has free slots. Once the turn has done its
+    /// work, it only sends one.
     pub(crate) fn send_messages(&mut self, to: ShardId) {
         let queue = &mut self.state.lagging[usize::from(to.0)];
+        let mut has_sent = false;
         while let Some(lagging) = queue.pop() {
             // The reader may have left since it was queued.
             let Some((slot, at)) = lagging.find(self.logs) else { continue };
@@ -223,6 +225,10 @@ impl Feeds<'_> {
                 self.logs[slot].caught_up(at);
                 continue;
             };
+            if std::mem::replace(&mut has_sent, true) && self.turn.is_work_done() {
+                self.outbox.quotas_mut().postpone(to);
+                return queue.put_back(lagging);
+            }
             if !self.outbox.quotas_mut().take(to) {
                 self.turn.stats.add(Stat::RingFull, u64::from(matches!(next, NextSent::Message(_))));
                 return queue.put_back(lagging);

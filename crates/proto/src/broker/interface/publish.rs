@@ -1,13 +1,14 @@
 //! Publishes of clients: checks them, and passes them to the home shards of their topics.
 
 use super::{Broker, Halted};
-use crate::broker::base::entry::Properties;
+use crate::broker::base::entry::PropertiesRef;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
 use crate::broker::clients::Stall;
 use crate::broker::mail::command::{Command, PublishRefusal, PublishRequest};
-use crate::broker::partition::{Origin, Target};
+use crate::broker::partition::{Origin, Partitions, Target};
+use crate::broker::services::Services;
 use crate::broker::subscription::prefetch::GROUP;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, ShardId};
@@ -98,12 +99,6 @@ impl Broker<'_> {
         }
     }
 
-    /// The sender comes from the verified token, so a client can't choose it.
-    fn properties(&self, id: ConnectionId, publish: &Publish<'_>) -> Properties {
-        let authorization = self.0.clients[id.slot].authorization();
-        Properties::new(publish, authorization.map(|authorization| authorization.subject.clone()))
-    }
-
     fn open_publish(&mut self, id: ConnectionId, credit: u32, now: Time) -> RequestNumber {
         self.0.clients[id.slot].requests.open(credit, Some(now + self.0.turn.config.publish_deadline))
     }
@@ -122,13 +117,14 @@ impl Broker<'_> {
         }
         let number = self.open_publish(id, credit, now);
         if is_local {
-            let producer = self.0.clients[id.slot].producer();
-            let properties = self.properties(id, publish);
-            self.0.partitions().store(
+            let Services { partitions: state, turn, trace, logs, outbox, clients, .. } = &mut self.0;
+            let (client, origin) = (&clients[id.slot], Origin::Client(id, number));
+            Partitions { state, turn, trace, logs, outbox }.store(
                 target,
-                (producer, properties),
+                client.producer(),
+                client.authorization(),
                 publish,
-                Origin::Client(id, number),
+                origin,
                 now,
             );
             self.0.subscriptions().prefetch_expected(GROUP);
@@ -181,8 +177,8 @@ impl Broker<'_> {
         let mut request = self.0.outbox.spare_request();
         (request.connection, request.request, request.producer) =
             (id, number, self.0.clients[id.slot].producer());
-        (request.number, request.retry_of, request.properties) =
-            (publish.number, publish.retry_of, self.properties(id, publish));
+        (request.number, request.retry_of) = (publish.number, publish.retry_of);
+        request.properties.set(PropertiesRef::of(publish, self.0.clients[id.slot].authorization()));
         (request.topic, request.accepted_at) = (topic, Some(self.0.turn.now));
         request.keys.clear();
         request.results.clear();

@@ -3,7 +3,7 @@
 //! Messages arrive in order. Those that a replica has not read when the link ends are lost, so a message of an old link is never
 //! read after one of the next link.
 
-use crate::broker::base::entry::{Entry, Ingress, Properties};
+use crate::broker::base::entry::{Entry, Ingress, PropertiesRef};
 use multibeam_wire::{Generation, Offset, ProducerId};
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ pub(crate) struct ReceivedEntry<'a> {
     pub(crate) topic: &'a str,
     pub(crate) ingress: Ingress,
     pub(crate) time_ms: u64,
-    pub(crate) properties: Properties,
+    #[serde(borrow)]
+    pub(crate) properties: PropertiesRef<'a>,
     pub(crate) body: &'a [u8],
 }
 

@@ -68,6 +68,11 @@ impl RingQuotas {
         true
     }
 
+    /// Records that commands for `to` are left for the next turn.
+    pub(crate) fn postpone(&mut self, to: ShardId) {
+        self.to[usize::from(to.0)].wanted = true;
+    }
+
     /// As [`RingQuotas::take`], but may also use the slot that is kept for a waiting request.
     pub(crate) fn take_first(&mut self, to: ShardId) -> bool {
         let quota = &mut self.to[usize::from(to.0)];
@@ -118,7 +123,7 @@ impl RingQuotas {
         quota.wanted && quota.commands == 0
     }
 
-    /// Whether work waits although a slot is free, because that slot was kept for a request.
+    /// Whether work waits although a slot is free, because it was postponed or that slot was kept for a request.
     pub(crate) fn wants_turn(&self, to: ShardId) -> bool {
         let quota = &self.to[usize::from(to.0)];
         quota.wanted && quota.commands > 0

@@ -114,8 +114,7 @@ impl Partitions<'_> {
         now: Time,
     ) -> Result<Option<Offset>, ErrorCode> {
         let known = self.state.known(partition);
-        let hides_sender = self.turn.config.classes.class(partition.class).hide_sender;
-        let entry = known.stamp_next(self.turn.wall_ms(now), hides_sender);
+        let entry = known.stamp_next(self.turn.wall_ms(now));
         if retry_of.is_some_and(|first| first < known.generation())
             && !mutations::on(Mutation::FirstGenerationIgnored)
         {

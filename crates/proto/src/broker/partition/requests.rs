@@ -2,7 +2,7 @@
 
 use super::commit::WAITING_BYTES_MAX;
 use super::{Origin, Partitions};
-use crate::broker::base::entry::{Entry, Properties};
+use crate::broker::base::entry::{Entry, PropertiesRef};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::work;
 use crate::broker::mail::command::{Command, PublishRefusal, PublishRequest, PublishResult};
@@ -11,6 +11,7 @@ use crate::class::PartitionId;
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_token::Authorization;
 use multibeam_wire::{ErrorCode, Generation, Outcome, ProducerId, Publish, fill_template};
 use smol_str::SmolStr;
 use std::collections::VecDeque;
@@ -53,7 +54,8 @@ impl Partitions<'_> {
     pub(crate) fn store(
         &mut self,
         target: Target,
-        (producer, properties): (ProducerId, Properties),
+        producer: ProducerId,
+        token: Option<&Authorization>,
         publish: &Publish<'_>,
         origin: Origin,
         now: Time,
@@ -61,7 +63,8 @@ impl Partitions<'_> {
         self.turn.work += work::of_bytes(publish.body.len());
         let entry = self.outbox.entries().fill(|entry| {
             (entry.producer, entry.number, entry.ingress) = (producer, publish.number, now.into());
-            (entry.topic, entry.properties) = (target.topic, properties);
+            entry.topic = target.topic;
+            entry.properties.set(PropertiesRef::of(publish, token));
             entry.body.extend_from_slice(publish.body);
         });
         self.store_entry(target.partition, entry, publish.retry_of, origin, (now, now));
@@ -71,11 +74,15 @@ impl Partitions<'_> {
     pub(crate) fn store_entry(
         &mut self,
         partition: PartitionId,
-        entry: Arc<Entry>,
+        mut entry: Arc<Entry>,
         retry_of: Option<Generation>,
         origin: Origin,
         times: (Time, Time),
     ) {
+        if !entry.properties.sender.is_empty() && self.turn.config.classes.class(partition.class).hide_sender
+        {
+            Arc::make_mut(&mut entry).properties.sender.clear();
+        }
         self.state.publish_bytes += entry.bytes();
         let (epoch, log) = (Generation(self.turn.routes().epoch), self.logs.recent());
         if self.state.expected.last() != Some(&log) {
@@ -106,7 +113,8 @@ impl Partitions<'_> {
             self.turn.work += work::of_bytes(body.len());
             let entry = self.outbox.entries().fill(|entry| {
                 (entry.producer, entry.number, entry.ingress) = (producer, number, now.into());
-                (entry.topic, entry.properties) = (target.topic, properties.clone());
+                entry.topic = target.topic;
+                entry.properties.set(properties.borrowed());
                 if missing == 1 { entry.take_body(body) } else { entry.body.extend_from_slice(body) }
             });
             self.store_entry(target.partition, entry, retry_of, Origin::Request { slot, index }, times);

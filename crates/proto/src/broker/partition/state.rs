@@ -261,14 +261,11 @@ impl Partition {
     }
 
     /// Gives [`Partition::next_waiting`] its time, which is not earlier than that of the last entry, and returns it for appending.
-    pub(super) fn stamp_next(&mut self, wall_ms: u64, hides_sender: bool) -> Arc<Entry> {
+    pub(super) fn stamp_next(&mut self, wall_ms: u64) -> Arc<Entry> {
         let last_ms = self.replication.tail().next_back().map_or(self.times.last_ms(), |last| last.time_ms);
         let shared = &mut self.publishes[self.in_progress].entry;
         let entry = Arc::make_mut(shared);
         entry.time_ms = if mutations::on(Mutation::TimeGoesBack) { wall_ms } else { wall_ms.max(last_ms) };
-        if hides_sender {
-            entry.properties.sender = None;
-        }
         Arc::clone(shared)
     }
 
