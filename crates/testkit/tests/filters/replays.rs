@@ -1,6 +1,7 @@
 //! Subscriptions that begin with last values, with recent messages, at a time, or with the progress of a group.
 
 use super::{Subscriber, World, class};
+use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Access, Class, ClassSet, Overflow, ShardConfig, Stat, Time};
 use multibeam_random::Random;
 use multibeam_wire::{
@@ -138,6 +139,19 @@ fn expired_messages_do_not_count_as_recent_ones() {
     world.publish_value("a.1.1", false, Some(100));
     world.node.advance(Duration::from_millis(200));
     assert_eq!(world.read("a.1.1", replay(Replay::Recent(2))).numbers(), [2, 3]);
+}
+
+/// A replica that lags is in the same situation, and would send messages again that the client has got from another node.
+#[test]
+fn subscription_resumes_at_a_cursor_after_the_head_of_its_topic() {
+    let starts_at = |mutation| {
+        mutations::activate(mutation);
+        let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 4096);
+        world.publish(["a.1.1", "a.2.1", "a.2.1"]);
+        let end = world.read("a.2.1", Start::New).cursors.into_values().next().unwrap().position;
+        world.read("a.1.1", Start::After(end)).cursors.into_values().next().unwrap().position.offset.0
+    };
+    assert_eq!([Some(Mutation::CursorRewound), None].map(starts_at), [1, 3]);
 }
 
 /// Reads what a member of a group gets, and lets it leave.
