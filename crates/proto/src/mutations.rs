@@ -144,7 +144,7 @@ mutations! {
     AckOfEarlierIncarnation "ack-of-earlier-incarnation",
     /// A leader commits without a lease.
     CommitWithoutLease "commit-without-lease",
-    /// A leader still commits after it has proposed to hand over its leadership.
+    /// A leader that has proposed a successor commits however late the acknowledgements arrive.
     HandOverNotStopped "hand-over-not-stopped",
     /// A new leader treats the tail that it has as committed.
     InheritedTailCommitted "inherited-tail-committed",

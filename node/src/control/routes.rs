@@ -61,16 +61,13 @@ impl<P: Platform> Cluster<P> {
         let metadata = agent.metadata();
         let (voters, assignment) = (agent.voters().present.disks().len(), agent.assignment());
         let (version, now) = ((metadata.epoch(), voters, assignment.version()), self.now());
-        let (before, postpones_hand_overs) = (self.inner.control.routes(), agent.postpones_hand_overs(now));
+        let before = self.inner.control.routes();
         let agreed_offset_ms =
             self.agreed_ms().map(|agreed_ms| agreed_ms.cast_signed() - (now.0 / 1000).cast_signed());
         let has_time_moved = agreed_offset_ms.is_some_and(|offset_ms| {
             before.agreed_offset_ms.is_none_or(|before_ms| before_ms.abs_diff(offset_ms) > AGREED_STEP_MS)
         });
-        if self.inner.routed.replace(version) == version
-            && before.postpones_hand_overs == postpones_hand_overs
-            && !has_time_moved
-        {
+        if self.inner.routed.replace(version) == version && !has_time_moved {
             return;
         }
         let facts = |(id, record): (&PartitionId, &multibeam_proto::cluster::metadata::PartitionRecord)| {
@@ -106,7 +103,6 @@ impl<P: Platform> Cluster<P> {
         let replica =
             |(node, member): (&NodeId, &Member)| Replica { node: *node, incarnation: member.incarnation };
         routes.members = metadata.members().iter().map(replica).collect();
-        routes.postpones_hand_overs = postpones_hand_overs;
         routes.agreed_offset_ms = agreed_offset_ms.or(before.agreed_offset_ms);
         routes.removed = metadata.removed().collect();
         let others = client_addresses(metadata.members(), own.node);

@@ -108,7 +108,7 @@ impl PartitionsState {
         self.links.iter().for_each(|peer| partition.replication.connected(*peer));
         partition.update(turn.routes().partition(id), now);
         // Nothing was discarded: there are no messages yet.
-        while partition.replication.poll_commit(false).is_some() {}
+        while partition.replication.poll_commit(false, now).is_some() {}
         self.table.insert(id, partition);
     }
 

@@ -9,7 +9,6 @@ use super::handshake::{HandshakeVerdict, check_peer};
 use super::health::Health;
 use super::isolation::{Isolation, IsolationTimer};
 use super::lease::{DamagedFences, FenceRequest, FenceTarget, FenceVote, GrantBasis, Grantor, LeaseHolder};
-use super::metadata::MemberState;
 use super::peers::{Contact, PeerState, PeerStatus, Peers};
 use super::proof::{LinkCheck, PeerLink, check_link};
 use super::reachability::{LinkReport, REPORT_HEARTBEATS, Reachability};
@@ -515,19 +514,6 @@ impl Agent {
     pub fn voters(&self) -> Voters {
         let reported = self.holder.voters();
         if reported.index > self.raft.voters.index { reported } else { self.raft.voters }
-    }
-
-    /// Whether this node keeps its partitions for now, although other replicas should lead them. A leader commits nothing until its
-    /// hand-over is recorded, which can take seconds during a change of the voters. So it waits while such a change is under way, or
-    /// while a missing voter may be replaced at any moment. A node that stops does not wait.
-    #[must_use]
-    pub fn postpones_hand_overs(&self, now: Time) -> bool {
-        let (voters, metadata) = (self.voters(), self.metadata());
-        let is_changing = !voters.before.is_empty() || self.holder.has_pending_set(now);
-        let may_change = voters.all().any(|disk| metadata.member_with(disk).is_none())
-            && metadata.members().values().any(|member| !voters.contains(member.disk));
-        let stays = metadata.member_with(self.own.disk).is_some_and(|own| own.state == MemberState::Up);
-        stays && (is_changing || may_change)
     }
 
     #[must_use]

@@ -334,7 +334,7 @@ impl World {
         let Some(process) = &mut self.processes[at] else { return Ok(()) };
         let is_leader = process.replication.acked().is_some();
         self.reached.lease_missing += u64::from(is_leader && !has_lease);
-        while let Some(change) = process.replication.poll_commit(has_lease) {
+        while let Some(change) = process.replication.poll_commit(has_lease, self.now) {
             let generation = process.replication.generation();
             match change {
                 Committed::Reset(_) => process.state.clear(),

@@ -34,6 +34,13 @@ pub struct PartitionInfo {
     pub is_renewed: bool,
 }
 
+impl PartitionInfo {
+    /// Whether enough of the in-sync replicas are members of the cluster to acknowledge a publish.
+    pub(crate) const fn has_enough_replicas(&self) -> bool {
+        self.in_sync.len() - self.absent.len() >= self.min_in_sync
+    }
+}
+
 #[cfg(test)]
 impl PartitionInfo {
     /// A partition with two replicas, both in sync and required. The first one leads.
@@ -76,8 +83,6 @@ pub struct Routes {
     pub members: Vec<Replica>,
     /// Former members, each with the epoch in which it was removed.
     pub removed: BTreeMap<Replica, u64>,
-    /// See [`crate::cluster::Agent::postpones_hand_overs`].
-    pub postpones_hand_overs: bool,
     /// The time that the voters agree on minus the monotonic clock of this node, in milliseconds. It is accurate to about a second.
     pub agreed_offset_ms: Option<i64>,
     partitions: BTreeMap<PartitionId, PartitionInfo>,

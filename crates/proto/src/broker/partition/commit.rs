@@ -28,7 +28,7 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// A partition that waits for something overdue is checked again after this time.
 const OVERDUE_RETRY: Duration = Duration::from_millis(100);
 
-/// Partitions whose leadership is handed over at the same time. Publishes to them wait for the new record.
+/// Partitions whose leadership is handed over at the same time. Publishes to them wait until all nodes have the new record.
 const HAND_OVERS_MAX: usize = 16;
 
 /// Bytes of publishes without a result at which a shard lets none wait for a leader any more.
@@ -168,7 +168,7 @@ impl Partitions<'_> {
     /// Takes the next change that is committed; as leader only with a lease. The caller applies it to the topic logs.
     pub(crate) fn poll_commit(&mut self, partition: PartitionId, has_lease: bool) -> Option<Committed> {
         let known = self.state.known(partition);
-        let committed = known.replication.poll_commit(has_lease)?;
+        let committed = known.replication.poll_commit(has_lease, self.turn.now)?;
         match &committed {
             Committed::Entry(offset, entry) => {
                 known.committed(entry.producer, entry.number);
@@ -306,8 +306,7 @@ impl Partitions<'_> {
         let state = &mut *self.state;
         assert_eq!(state.uncommitted.pop_front(), Some(partition));
         let known = state.table.get_mut(partition).expect("the partition is open");
-        let may_hand_over =
-            state.handing_over.len() < HAND_OVERS_MAX && !self.turn.routes().postpones_hand_overs;
+        let may_hand_over = state.handing_over.len() < HAND_OVERS_MAX;
         if let Some(proposal) = known.replication.poll_proposal(may_hand_over, &mut state.slow_replicas, now)
         {
             state.handing_over.extend(known.replication.is_handing_over().then_some(partition));

@@ -17,6 +17,7 @@
 //! [`Replication::poll_commit`], and [`Replication::poll_message`] for each connected node while there is space for
 //! its messages. The rules, and the history that breaks each one if it is missing, are in `docs/REPLICATION.md`.
 
+mod hand_over;
 mod leader;
 mod pace;
 
@@ -141,6 +142,8 @@ impl Replication {
             debug_assert!(!self.changes.iter().any(is_chunk), "a replica that misses state can't lead");
             self.accepted_epoch = info.leader_epoch;
             self.source = None;
+            // An acknowledgement that is sent after `now` would let the former leader commit for too long, see `HandOver`.
+            self.answers.clear();
             self.begin(info.generation);
             if mutations::on(Mutation::InheritedTailCommitted) {
                 self.commit = self.end();
@@ -345,8 +348,8 @@ impl Replication {
     }
 
     /// Returns the next change to apply to the committed state. A leader commits only with a lease, and the caller must read
-    /// `has_lease` after handling all messages.
-    pub fn poll_commit(&mut self, has_lease: bool) -> Option<Committed> {
+    /// `has_lease` and `now` after handling all messages.
+    pub fn poll_commit(&mut self, has_lease: bool, now: Time) -> Option<Committed> {
         if let Some(change) = self.changes.pop_front() {
             return Some(change);
         }
@@ -356,7 +359,7 @@ impl Replication {
             && !leader.awaits_join()
         {
             let end = Offset(self.applied.0 + self.tail.len() as u64);
-            self.commit = self.commit.max(leader.commit_offset(end).unwrap_or_default());
+            self.commit = self.commit.max(leader.commit_offset(end, now).unwrap_or_default());
             if self.applied == self.commit {
                 leader.settle_acks(self.applied);
             }

@@ -149,13 +149,6 @@ impl LeaseHolder {
         untils.get(set.disks().len() / 2).copied()
     }
 
-    /// Whether the latest grant of a voter is in force and has a pending set.
-    #[must_use]
-    pub fn has_pending_set(&self, now: Time) -> bool {
-        let mut grants = self.voters.values().filter_map(|voter| voter.grants.back());
-        grants.any(|grant| !grant.pending.is_empty() && now < grant.until)
-    }
-
     /// The newest set of voters that a connected peer or a grant in force names; empty if there is none.
     #[must_use]
     pub fn voters(&self) -> Voters {

@@ -9,6 +9,7 @@
 //! A proposal is settled only by a later partition_epoch in the metadata: a time-out or a rejection does not show
 //! that an earlier attempt will not be applied. Until then, the replicas that it would add are required too.
 
+use super::hand_over::HandOver;
 use super::pace::{Probe, Sample, SlowReplicas};
 use super::{Entry, PartitionInfo, Proposal, ReplicaMessage, Replication, SnapshotChunk};
 use crate::ids::Replica;
@@ -27,7 +28,7 @@ pub const REPLICA_STALL_MAX: Duration = Duration::from_millis(1500);
 pub const PROPOSAL_RETRY: Duration = Duration::from_millis(1000);
 
 /// The preferred replica gets the leadership back once the record has not changed for this long. Each hand-over delays publishes
-/// by some tens of milliseconds.
+/// until all nodes have applied it.
 pub const HAND_OVER_AFTER: Duration = Duration::from_secs(5);
 
 /// Commits wait for a replica that has almost caught up, so that it can join the in-sync set under continuous load. This is the
@@ -57,8 +58,6 @@ pub enum PublishStop {
     TooFewReplicas,
     /// The other replicas are behind.
     TailFull,
-    /// Leadership is being handed over.
-    HandOver,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,8 +117,8 @@ pub(super) struct Leader {
     proposed: Vec<Replica>,
     /// The member that leadership is handed to.
     successor: Option<NodeId>,
-    /// Whether the hand-over was proposed. Then nothing may be committed until the record changes.
-    is_stopped: bool,
+    /// Set from the proposal of a successor until the record changes.
+    hand_over: Option<HandOver>,
     /// When the last unsettled proposal was made.
     proposed_at: Option<Time>,
     /// The replica that commits wait for, and until when.
@@ -144,7 +143,7 @@ impl Leader {
             followers: Vec::new(),
             proposed: Vec::new(),
             successor: None,
-            is_stopped: false,
+            hand_over: None,
             proposed_at: None,
             joining: None,
             join_wait: JOIN_WAIT_MIN,
@@ -168,7 +167,7 @@ impl Leader {
         if info.partition_epoch > self.info.partition_epoch {
             self.proposed.clear();
             self.proposed_at = None;
-            self.is_stopped = false;
+            self.hand_over = None;
             self.successor = None;
             self.end_join(|_, _| true);
             (self.changed_at, self.join_wait) = (now, JOIN_WAIT_MIN);
@@ -271,6 +270,9 @@ impl Leader {
 
     /// Records that an entry was appended, so replicas that had caught up are now behind.
     fn appended(&mut self, offset: Offset, now: Time) {
+        if let Some(hand_over) = &mut self.hand_over {
+            hand_over.handle_appended(offset, now);
+        }
         for follower in &mut self.followers {
             follower.behind_since.get_or_insert(now);
             // A new replica that is still copying the snapshot is expected to be late.
@@ -338,12 +340,15 @@ impl Leader {
         required.filter(move |replica| *replica != self.own && !is_dropped(replica))
     }
 
-    /// The lowest acknowledgement of the required replicas; `None` until all have acknowledged an OPEN of this
-    /// leader_epoch, and while leadership is handed over.
-    pub(super) fn commit_offset(&self, end: Offset) -> Option<Offset> {
-        if self.is_stopped && !mutations::on(Mutation::HandOverNotStopped) {
-            return None;
-        }
+    /// The offset up to which the leader may commit now; `None` if it may commit nothing.
+    pub(super) fn commit_offset(&mut self, end: Offset, now: Time) -> Option<Offset> {
+        let acked = self.lowest_ack(end)?;
+        let may_commit = self.hand_over.as_mut().is_none_or(|hand_over| hand_over.may_commit(acked, now));
+        (may_commit || mutations::on(Mutation::HandOverNotStopped)).then_some(acked)
+    }
+
+    /// The lowest acknowledgement of the required replicas; `None` until all have acknowledged an OPEN of this leader_epoch.
+    fn lowest_ack(&self, end: Offset) -> Option<Offset> {
         let acked = |replica: Replica| {
             self.followers.iter().find(|follower| follower.replica == replica).and_then(|known| known.acked)
         };
@@ -434,7 +439,9 @@ impl Leader {
     /// Whether a replica of the in-sync set is neither absent, stalled nor left out.
     fn stays(&self, replica: Replica, now: Time) -> bool {
         let is_wanted = || !self.is_surplus(replica, now) && !self.is_left_out(replica, now);
-        replica == self.own || (self.is_present(replica, now) && is_wanted())
+        // It may be the former leader, which still commits for a while, see `HandOver`.
+        let may_lead = || self.known(replica).is_some_and(|known| known.acked.is_none());
+        replica == self.own || (self.is_present(replica, now) && (is_wanted() || may_lead()))
     }
 
     fn is_present(&self, replica: Replica, now: Time) -> bool {
@@ -547,7 +554,9 @@ impl Leader {
         if is_same && self.proposed_at.is_none() {
             return None;
         }
-        self.is_stopped |= leader != self.own.node;
+        if leader != self.own.node {
+            self.hand_over.get_or_insert_with(|| HandOver::new(now));
+        }
         let new = in_sync.iter().filter(|replica| !self.info.in_sync.contains(replica));
         let new: Vec<Replica> = new.filter(|replica| !self.proposed.contains(replica)).copied().collect();
         self.proposed.extend(new);
@@ -602,9 +611,6 @@ impl Replication {
     /// If this replica cannot take it now.
     pub fn append(&mut self, entry: Arc<Entry>, now: Time) -> Result<Offset, PublishStop> {
         let Some(leader) = &mut self.leader else { return Err(PublishStop::NotLeader) };
-        if leader.is_stopped && !mutations::on(Mutation::HandOverNotStopped) {
-            return Err(PublishStop::HandOver);
-        }
         if !leader.has_enough_replicas() {
             return Err(PublishStop::TooFewReplicas);
         }
@@ -636,10 +642,11 @@ impl Replication {
     }
 
     /// Whether this is a leader that knows everything that was ever committed: all required replicas have
-    /// acknowledged an OPEN of its leader_epoch.
+    /// acknowledged an OPEN of its leader_epoch, and it has not proposed a successor.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.leader.as_ref().is_some_and(|leader| leader.commit_offset(self.end()).is_some())
+        !self.is_handing_over()
+            && self.leader.as_ref().is_some_and(|leader| leader.lowest_ack(self.end()).is_some())
     }
 
     /// As leader: hands the partition over to another replica of the in-sync set with the next proposal.
@@ -653,10 +660,10 @@ impl Replication {
         }
     }
 
-    /// Whether this leader has proposed another one, and commits nothing until that is decided.
+    /// Whether this leader has proposed a successor, and does not know the result yet.
     #[must_use]
     pub fn is_handing_over(&self) -> bool {
-        self.leader.as_ref().is_some_and(|leader| leader.is_stopped)
+        self.leader.as_ref().is_some_and(|leader| leader.hand_over.is_some())
     }
 
     /// As leader: returns a change of the partition record to propose, if one is needed. A change that was not
@@ -695,9 +702,9 @@ mod tests {
     use multibeam_wire::link::Incarnation;
 
     #[test]
-    fn surplus_replica_is_dropped_once_the_others_are_in_sync() {
+    fn surplus_replica_is_dropped_once_the_others_are_in_sync_and_it_follows() {
         let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
-        let proposed = |placed: &[u64]| {
+        let proposed = |placed: &[u64], follows: bool| {
             let info = PartitionInfo {
                 in_sync: [1, 2, 3].map(replica).into(),
                 placed: placed.iter().copied().map(replica).collect(),
@@ -705,10 +712,37 @@ mod tests {
             };
             let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
             leader.update(info, now);
+            if follows {
+                leader.handle(replica(3), ReplicaMessage::Ack { leader_epoch: 1, last: Offset(0) }, now);
+            }
             leader.poll_proposal(true, &mut SlowReplicas::default(), now).map(|proposal| proposal.in_sync)
         };
-        assert_eq!(proposed(&[1, 2, 4]), None);
-        assert_eq!(proposed(&[1, 2]), Some([1, 2].map(replica).into()));
+        assert_eq!(proposed(&[1, 2, 4], true), None);
+        assert_eq!(proposed(&[1, 2], false), None, "it may be the former leader");
+        assert_eq!(proposed(&[1, 2], true), Some([1, 2].map(replica).into()));
+    }
+
+    #[test]
+    fn leader_commits_during_a_hand_over_while_its_successor_follows() {
+        let [own, next] = [1, 2].map(|node| Replica { node: NodeId(node), incarnation: Incarnation(1) });
+        let (mut leader, mut now) = (Replication::new(own), Time(1_000_000));
+        let ack = |last| ReplicaMessage::Ack { leader_epoch: 1, last };
+        leader.update(PartitionInfo::of_two([own, next]), now);
+        leader.connected(next);
+        leader.poll_message(next.node, |_| unreachable!("it is in sync"));
+        leader.handle(next, ack(Offset(0)), now);
+        while leader.poll_commit(true, now).is_some() {}
+        leader.hand_over(next.node);
+        leader.poll_proposal(true, &mut SlowReplicas::default(), now);
+        assert!(leader.is_handing_over());
+        let mut is_committed = |round_trip| {
+            let offset = leader.append(Arc::default(), now).unwrap();
+            now = now + round_trip;
+            leader.handle(next, ack(offset), now);
+            leader.poll_commit(true, now).is_some()
+        };
+        assert!((0..10).all(|_| is_committed(REPLICA_STALL_MAX / 2)));
+        assert!(!is_committed(REPLICA_STALL_MAX));
     }
 
     /// The leader cannot drop the earlier incarnation, since too few replicas would be left.
@@ -722,7 +756,7 @@ mod tests {
             PartitionInfo { in_sync: vec![own], min_in_sync: 1, ..PartitionInfo::of_two([own, earlier]) };
         leader.update(alone, now);
         leader.append(Arc::default(), now).unwrap();
-        while leader.poll_commit(true).is_some() {}
+        while leader.poll_commit(true, now).is_some() {}
         let placed = vec![own, restarted];
         let info = PartitionInfo { placed, partition_epoch: 2, ..PartitionInfo::of_two([own, earlier]) };
         leader.update(info, now);

@@ -93,13 +93,13 @@ impl Group {
             while let Some((_, message)) = self.wires[node][from].pop_front_if(|(at_ms, _)| *at_ms <= now_ms)
             {
                 own.handle(replica(from), message, now);
-                while own.poll_commit(false).is_some() {}
+                while own.poll_commit(false, now).is_some() {}
             }
         }
         if now_ms.is_multiple_of(10) && own.append(Arc::default(), now).is_ok() {
             self.appended_ms.push_back(now_ms);
         }
-        while own.poll_commit(true).is_some() {}
+        while own.poll_commit(true, now).is_some() {}
         while node == LEADER && self.appended_ms.len() > own.tail().count() {
             self.commit_ms_max = self.commit_ms_max.max(now_ms - self.appended_ms.pop_front().unwrap());
         }
