@@ -300,7 +300,7 @@ const fn undelivered(probed: Option<Probed>) -> Option<&'static str> {
             Some("messages are not delivered through partitions of other nodes")
         }
         Some(Probed::NotThroughOwn) => Some("messages are not delivered through partitions of this node"),
-        Some(Probed::NoLeader) => Some("the partitions of the probe have no leader"),
+        Some(Probed::NoLeader) => Some("no partition has a leader"),
         None => Some("shards not responding"),
     }
 }

@@ -185,10 +185,10 @@ impl Plan {
             age_ms: None,
             on_connect: false,
         };
-        let node = &mut self.node;
+        let (node, internal) = (&mut self.node, if self.seed.is_multiple_of(2) { 1 } else { 8 });
         let last = node.classes.len() - 1;
         let classes =
-            [class(OWN_PATTERN, 8, 1), class(FILTER, random.pick(&[1, 2]), random.pick(&[1, 3, 50]))];
+            [class(OWN_PATTERN, internal, 1), class(FILTER, random.pick(&[1, 2]), random.pick(&[1, 3, 50]))];
         node.classes.splice(last..last, classes);
         // Its clients and their topics come in addition to those that the limits were drawn for.
         node.connections_max += 8;

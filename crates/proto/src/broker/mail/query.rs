@@ -70,7 +70,7 @@ impl Query {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Probed {
     Delivered,
-    /// The cluster has no class for internal topics yet, as during an upgrade.
+    /// No partition of internal topics can take a message, so there is nothing to probe.
     Unavailable,
     NotThroughOthers,
     NotThroughOwn,

@@ -60,14 +60,18 @@ impl Services<'_> {
     /// Begins a probe in place of any earlier one. Returns the result if it is known at once.
     pub(crate) fn begin_probe(&mut self, id: u64, now: Time) -> Option<Probed> {
         self.end_probe();
+        self.turn.work += work::SUBSCRIPTION * u64::from(PROBED_NAMES);
         let (routes, classes) = (self.turn.routes(), &self.turn.config.classes);
         if classes.internal_class().is_none() {
             return Some(Probed::Unavailable);
         }
+        let serving_leader = |partition| {
+            routes.leader(partition).filter(|_| routes.partition(partition).has_enough_replicas())
+        };
         let (own, mut leaders, mut paths) = (routes.own.node, Vec::new(), Vec::new());
         for number in 0..PROBED_NAMES {
             let topic = format_smolstr!("$.probe{number}.{:x}-{}", own.0, self.turn.setup.id.0);
-            let Some(leader) = routes.leader(classes.partition_of(&topic)) else { continue };
+            let Some(leader) = serving_leader(classes.partition_of(&topic)) else { continue };
             let (is_local, others) = (leader == own, leaders.iter().filter(|known| **known != own).count());
             let is_wanted =
                 is_local || (others < PROBED_LEADERS && !mutations::on(Mutation::ProbeStaysLocal));
@@ -82,13 +86,10 @@ impl Services<'_> {
                 });
             }
         }
-        self.turn.work += work::SUBSCRIPTION * u64::from(PROBED_NAMES);
         if paths.is_empty() {
-            return Some(if mutations::on(Mutation::ProbeStaysLocal) {
-                Probed::Delivered
-            } else {
-                Probed::NoLeader
-            });
+            // The internal partitions may be the only ones that are offline, and the node has to serve the others then (P12).
+            let has_leader = routes.ids().any(|partition| routes.leader(partition).is_some());
+            return Some(if has_leader { Probed::Unavailable } else { Probed::NoLeader });
         }
         self.state.probe = Some(Probe { id, deadline: now + PROBE_MAX, paths });
         None
