@@ -7,7 +7,7 @@
 use super::groups::GroupKey;
 use crate::class::PartitionId;
 use crate::time::Time;
-use multibeam_wire::{Cursors, Position, Replay, Start, SubscriptionId};
+use multibeam_wire::{Cursors, Generation, Position, Replay, Start, SubscriptionId};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -50,6 +50,8 @@ struct Watch {
     text: SmolStr,
     watcher: Watcher,
     progress: Progress,
+    /// The generation that it reads.
+    generation: Generation,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,7 +121,8 @@ impl ServiceTopics {
                 break SubscriptionId(self.last_watch);
             }
         };
-        self.watches.insert(id, Watch { text, watcher, progress: Progress::Starting });
+        self.watches
+            .insert(id, Watch { text, watcher, progress: Progress::Starting, generation: Generation(0) });
         self.queued.push_back(Task::Subscribe(id));
         id
     }
@@ -127,6 +130,11 @@ impl ServiceTopics {
     /// Whether the watch has delivered all messages that were retained when it began.
     pub(super) fn is_current(&self, id: SubscriptionId) -> bool {
         self.watches[&id].progress == Progress::Current
+    }
+
+    /// The generation of the partition that a watch reads. The routes of this node may be older or newer than that.
+    pub(super) fn generation(&self, id: SubscriptionId) -> Generation {
+        self.watches[&id].generation
     }
 
     pub(super) fn unwatch(&mut self, id: SubscriptionId) {
@@ -210,6 +218,7 @@ impl ServiceTopics {
 
     /// A watch has got everything up to a position. Returns whether that has made it current.
     pub(crate) fn advance(&mut self, id: SubscriptionId, position: Position) -> bool {
+        self.watches.entry(id).and_modify(|watch| watch.generation = position.generation);
         let is_replayed =
             |watch: &&mut Watch| matches!(watch.progress, Progress::Replaying(head) if head <= position);
         self.watches

@@ -286,6 +286,29 @@ fn record_of_two_nodes_is_outdated_once_there_are_three() {
     assert_eq!(state(&metadata), (2, false));
 }
 
+/// A group without stored progress gets a gap if the partition of its progress is renewed.
+#[test]
+fn partitions_count_as_renewed_once_the_progress_of_groups_was_lost() {
+    let creates_renewed = |mut metadata: ClusterMetadata| {
+        let partition =
+            PartitionId { class: metadata.classes().unwrap().internal_class().unwrap(), index: 0 };
+        assert_eq!(apply(&mut metadata, join(1, 1, 11)), None);
+        assert_eq!(
+            apply(&mut metadata, Op::Create { partition, leader: node(1), in_sync: vec![replica(1, 1)] }),
+            None
+        );
+        metadata.records[&partition].is_renewed
+    };
+    let (mut metadata, mut classes) = (ClusterMetadata::default(), built_in());
+    assert_eq!(apply(&mut metadata, Op::SetClasses { classes: classes.clone() }), None);
+    assert!(!creates_renewed(metadata.clone()));
+    let backup = metadata.backup(multibeam_wire::link::ClusterId::new(1)).unwrap();
+    assert!(creates_renewed(ClusterMetadata::restored(&backup).unwrap()));
+    classes.iter_mut().for_each(|class| class.partitions += u16::from(!class.on_connect));
+    assert_eq!(apply(&mut metadata, Op::SetClasses { classes }), None);
+    assert!(creates_renewed(metadata));
+}
+
 #[test]
 fn partitions_of_removed_classes_lose_their_records() {
     let everything = built_in().pop().unwrap();

@@ -221,13 +221,18 @@ impl Services<'_> {
             return None;
         }
         let claim = group.claims.get_mut(&partition).expect("the partition is claimed");
-        claim.watch.get_or_insert_with(|| {
+        let watch = *claim.watch.get_or_insert_with(|| {
             self.state.topics.watch(claim.topic.clone(), Watcher::Progress(key.clone(), partition))
         });
         if !claim.is_loaded {
             return None;
         }
         if claim.progress.is_none() {
+            // Only the record of the generation that the watch has read tells whether progress may have been lost.
+            let record = self.turn.routes().partition(self.turn.config.classes.partition_of(&claim.topic));
+            if record.generation != self.state.topics.generation(watch) {
+                return Some(HAND_OVER_EACH);
+            }
             // The watch schedules the group when it is done.
             let current = group.assigned.as_ref().filter(|_| group.partitions_watch.is_none())?;
             claim.begin_progress(
