@@ -2,7 +2,8 @@
 //! `min_in_sync` in-sync replicas on connected nodes.
 //!
 //! The oracle acts as a load balancer and its users would. It asks `/readyz`, and then subscribes and publishes at each node
-//! that is ready. The *connected* nodes are the ready ones, and those that no fault has touched, which must be ready.
+//! that is ready. The *connected* nodes are the ready ones, and those that no fault has touched, which must be ready. A node
+//! that keeps standing still is ready only now and then. It does not count as connected if the cluster removes it during the check.
 
 use crate::plan::{CLIENT_PORT, PROBE_PARTITIONS, PROBE_PATTERN};
 use crate::workload::get;
@@ -60,7 +61,8 @@ async fn check(world: &Rc<World>, untouched: &BTreeSet<usize>) -> Result<u64, St
     let mut checks = JoinSet::new();
     for &node in &ready {
         let Some(cluster) = world.nodes[node].cluster.borrow().clone() else { continue };
-        let topics = servable_topics(world, &cluster.metadata(), &ready, node);
+        let before = cluster.metadata();
+        let topics = servable_topics(world, &before, &ready, node);
         let seed = world.nodes[node].seed;
         let client = Client::connect(
             Config { system_messages: false, ..Config::new("node", seed) },
@@ -69,17 +71,36 @@ async fn check(world: &Rc<World>, untouched: &BTreeSet<usize>) -> Result<u64, St
         for topic in topics {
             let (client, name) = (client.clone(), world.name(node));
             let is_touched = !untouched.contains(&node);
+            let (world, cluster, before) = (Rc::clone(world), cluster.clone(), before.clone());
+            let (ready, untouched) = (ready.clone(), untouched.clone());
+            let is_still_servable = move |topic: &String| {
+                let stayed = |other: &usize| {
+                    untouched.contains(other) || has_stayed(&world, *other, [&before, &cluster.metadata()])
+                };
+                servable_topics(&world, &before, &ready.into_iter().filter(stayed).collect(), node)
+                    .contains(topic)
+            };
             checks.spawn_local(async move {
                 match deliver(&client, &topic).await {
                     Ok(()) => Ok(1),
-                    // A node that keeps standing still is ready only now and then.
                     Err(_) if is_touched && readiness(name).await.is_err() => Ok(0),
-                    Err(why) => Err(format!("{name} is ready, and does not serve {topic}: {why}")),
+                    Err(why) => match is_still_servable(&topic) {
+                        true => Err(format!("{name} is ready, and does not serve {topic}: {why}")),
+                        false => Ok(0),
+                    },
                 }
             });
         }
     }
     checks.join_all().await.into_iter().sum()
+}
+
+/// Whether a node was a member all the time between two versions of the metadata.
+fn has_stayed(world: &World, node: usize, versions: [&ClusterMetadata; 2]) -> bool {
+    let Some(cluster) = world.nodes[node].cluster.borrow().clone() else { return false };
+    let [before, after] =
+        versions.map(|it| it.members().get(&cluster.own().node).map(|member| member.joined));
+    before.is_some() && before == after
 }
 
 /// The nodes that are ready. They are at least one, and include the untouched ones.
