@@ -128,9 +128,11 @@ impl Page {
     fn new(range: &HistoryRange, limit: usize, has_one_partition: bool, parts: &[Part]) -> Self {
         let end = |part: &Part| match range {
             // A partition that the cursor does not have was added later, so it has no older messages.
-            HistoryRange::Before(bound) => {
-                bound.position_in(part.partition).unwrap_or(part.from).min(part.head)
-            }
+            HistoryRange::Before(bound) => match bound.position_in(part.partition) {
+                // The head of a lagging node may be before the bound. The node sends the rest when it has caught up.
+                Some(bound) if bound.generation == part.head.generation => bound,
+                bound => bound.unwrap_or(part.from).min(part.head),
+            },
             HistoryRange::Newest | HistoryRange::Oldest | HistoryRange::Since(_) | HistoryRange::After(_) => {
                 part.head.max(part.from)
             }

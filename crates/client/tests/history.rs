@@ -285,3 +285,16 @@ async fn history_fails_if_it_is_invalid_refused_or_closed() {
     assert_eq!(reading.await.unwrap(), Err(HistoryError::Closed));
     assert_eq!(client.history("a.b", HistoryRange::Oldest, 1).await, Err(HistoryError::Closed));
 }
+
+#[tokio::test(start_paused = true)]
+async fn page_before_a_cursor_waits_for_a_lagging_node() {
+    let (client, mut accepted) = client(config());
+    let mut server = accept(&mut accepted).await;
+    let reading = read(&client, "a.b", HistoryRange::Before(after(7)), 2);
+    let (id, ..) = request(&mut server).await;
+    subscribed(&mut server, id, &[(4, 0, 3)]).await;
+    for offset in [3, 5, 7] {
+        send(&mut server, message(4, offset, 10 * offset, b"")).await;
+    }
+    assert_eq!(names(&reading.await.unwrap().unwrap()), ["4/5", "4/7"]);
+}

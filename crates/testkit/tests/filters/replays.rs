@@ -154,6 +154,22 @@ fn subscription_resumes_at_a_cursor_after_the_head_of_its_topic() {
     assert_eq!([Some(Mutation::CursorRewound), None].map(starts_at), [1, 3]);
 }
 
+/// The head of a topic is before the end of its partition, as that of a lagging replica can be.
+#[test]
+fn recent_messages_are_replayed_up_to_a_bound_after_the_head_but_not_after_the_partition() {
+    let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 4096);
+    world.publish(["a.1.1", "a.1.1", "a.2.1", "a.2.1"]);
+    let head = world.read("a.1.1", Start::New).cursors.into_values().next().unwrap();
+    let mut read_to = |to| {
+        let position = Position { offset: Offset(0), ..head.position };
+        let before = [Cursor { position, replay_to: Some(Offset(to)), ..head }];
+        let reader = world.read("a.1.1", Start::Replay(Replay::Recent(1), Cursors::new(&before)));
+        (reader.numbers(), reader.cursors.values().next().map(|it| it.position.offset.0), reader.refusal)
+    };
+    assert_eq!(read_to(4), (vec![2], Some(4), None));
+    assert_eq!(read_to(5), (vec![], None, Some(ErrorCode::CursorAhead as u16)));
+}
+
 /// Reads what a member of a group gets, and lets it leave.
 fn read_group(world: &mut World) -> Subscriber {
     let mut member = world.subscribe("a.1.1", Start::Group("g"));

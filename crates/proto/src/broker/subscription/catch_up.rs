@@ -59,6 +59,8 @@ pub(super) struct CatchUp {
     pub(super) replay: Option<Replay>,
     /// Gaps up to here were there before the subscription began, so they do not mean that the client is too slow.
     pub(super) began_at: Offset,
+    /// The end of a replay that lies beyond the head of the log. Pages are read up to here, so that the client learns when it has all.
+    reads_to: Offset,
     /// A gap that begins at the cursor, and goes on beyond the pages that were read so far. It is reported in one piece with a later page.
     open_gap: Losses,
     phase: Phase,
@@ -270,10 +272,12 @@ impl Subscriptions<'_> {
             unreachable!("a waiting subscription catches up")
         };
         *reads = Reads::Pages;
-        let began_at = if *has_delivered { Offset(0) } else { self.logs[sub.log].head().offset };
+        let head = self.logs[sub.log].head().offset;
+        let began_at = if *has_delivered { Offset(0) } else { head };
+        let reads_to = replay.map(|replay| replay.to).filter(|to| *to > head).unwrap_or_default();
         self.state.catch_ups.all.insert(
             subscriber,
-            CatchUp { replay, began_at, open_gap: Losses::default(), phase: Phase::Idle },
+            CatchUp { replay, began_at, reads_to, open_gap: Losses::default(), phase: Phase::Idle },
         );
         self.state.catch_ups.set_phase(subscriber, Phase::Queued);
     }
@@ -359,7 +363,8 @@ impl Subscriptions<'_> {
         }
         let scanned_to = cursor.offset.max(catch_up.open_gap.to);
         catch_up.replay.take_if(|replay| replay.to <= scanned_to || cursor.generation < log.generation());
-        if is_before || catch_up.replay.is_some() {
+        let is_unfinished = scanned_to < catch_up.reads_to && cursor.generation == log.generation();
+        if is_before || is_unfinished || catch_up.replay.is_some() {
             return self.state.catch_ups.set_phase(subscriber, Phase::Queued);
         }
         self.state.catch_ups.remove(subscriber);

@@ -31,8 +31,14 @@ pub(crate) struct Part {
     replay: Option<RequestedReplay>,
 }
 
-/// The replay that a client has asked for, and its last offset if that is not the head.
-pub(super) type RequestedReplay = (multibeam_wire::Replay, Option<Offset>);
+/// The replay that a client has asked for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RequestedReplay {
+    kind: multibeam_wire::Replay,
+    /// Set if it ends before the head: the offset after which it begins. The subscription then waits with its cursor at the end of
+    /// the replay, so that an end which the partition does not have is refused like any other cursor.
+    after: Option<Offset>,
+}
 
 impl Part {
     /// A part that resumes after `cursor`, or starts as `otherwise` says if there is none.
@@ -42,6 +48,19 @@ impl Part {
             start: if cursor.is_some() { StartKind::After } else { otherwise },
             cursor: cursor.unwrap_or_default(),
             replay: None,
+        }
+    }
+
+    fn replaying(name: TopicLogName, kind: multibeam_wire::Replay, cursor: Option<&Cursor>) -> Self {
+        let part = Self::resuming(name, cursor.map(|cursor| cursor.position), StartKind::First);
+        match cursor.map(|cursor| cursor.replay_to) {
+            None => Self { replay: Some(RequestedReplay { kind, after: None }), ..part },
+            Some(Some(to)) if to > part.cursor.offset => Self {
+                replay: Some(RequestedReplay { kind, after: Some(part.cursor.offset) }),
+                cursor: Position { offset: to, ..part.cursor },
+                ..part
+            },
+            Some(_) => part,
         }
     }
 }
@@ -85,9 +104,7 @@ impl Subscriptions<'_> {
             let known = if filter { cursors.get(&partition.number()) } else { cursors.values().next() };
             let (start, cursor) = match subscribe.start {
                 Start::Replay(replay, _) if filter || cursors.len() <= 1 => {
-                    let to = known.map_or(Some(None), |cursor| cursor.replay_to.map(Some));
-                    let part = Part::resuming(name, known.map(|cursor| cursor.position), StartKind::First);
-                    return Ok(Part { replay: to.map(|to| (replay, to)), ..part });
+                    return Ok(Part::replaying(name, replay, known));
                 }
                 Start::New => (StartKind::New, Position::default()),
                 Start::Last => (StartKind::Last, Position::default()),
@@ -264,13 +281,19 @@ impl Subscriptions<'_> {
 
     fn place_cursor(&mut self, id: ConnectionId, index: SubIndex, channel: ChannelId) {
         let cursors = &mut self.clients[id.slot].cursors;
-        let (sub, log) = (cursors[index], &self.logs[cursors[index].log]);
+        let (mut sub, log) = (cursors[index], &self.logs[cursors[index].log]);
         let start = sub.waiting().expect("the subscription has not started").start;
         let subscriber = SubscriberRef { client: id.slot, sub: index };
         let requested = self.state.waiting.remove(&(sub.log, subscriber)).flatten();
+        let to = requested.and_then(|replay| Some(std::mem::replace(&mut sub.cursor.offset, replay.after?)));
+        let requested = requested.map(|replay| replay.kind);
         let (head, after) = (log.head(), sub.resumes_at().unwrap_or(log.position(Offset(0))));
         let replay = match (requested, start) {
-            (Some((replay, to)), _) => {
+            // The client has seen the messages up to there, so a replica that lacks some of them must not skip them.
+            (Some(replay @ multibeam_wire::Replay::Recent(_)), _) => {
+                Some(Replay::requested(replay, to.unwrap_or(head.offset)))
+            }
+            (Some(replay), _) => {
                 Some(Replay::requested(replay, to.map_or(head.offset, |to| to.min(head.offset))))
             }
             _ if !log.filter || mutations::on(Mutation::FilterNotPaged) => None,
@@ -299,7 +322,7 @@ impl Subscriptions<'_> {
             log.index_after(cursor),
             (
                 if log.filter { Reads::Filter } else { Reads::Topic },
-                matches!(requested, Some((multibeam_wire::Replay::Values, _))),
+                matches!(requested, Some(multibeam_wire::Replay::Values)),
             ),
         );
         cursors.push_pending(index);
