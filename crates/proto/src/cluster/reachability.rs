@@ -98,6 +98,10 @@ impl Reachability {
             self.lacks_majority_since = None;
         }
         self.update_outages(input, now);
+        // Peers close their links to a process that keeps standing still. It must not report them as the unstable ones.
+        if let Some(end) = input.peers.standstill.end_of_long(config.silent_after / 2, now) {
+            self.outages.values_mut().for_each(|outage| outage.began = outage.began.max(end));
+        }
         self.lacks_majority_since = (!reaches_majority).then(|| self.lacks_majority_since.unwrap_or(now));
 
         let patience = if is_excluded { Duration::ZERO } else { config.exclude_after };

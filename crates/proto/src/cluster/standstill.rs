@@ -35,6 +35,12 @@ impl Standstill {
         self.tick_due.filter(|due| now.since(*due) > self.tolerance).map_or(self.last, |due| (due, now))
     }
 
+    /// The end of the last standstill, if it has lasted at least this long.
+    pub(super) fn end_of_long(&self, length_min: Duration, now: Time) -> Option<Time> {
+        let (begin, end) = self.latest(now);
+        (end.since(begin) >= length_min).then_some(end)
+    }
+
     /// The time from which silence counts, for a peer that was last heard at `heard`.
     pub(super) fn silent_since(&self, heard: Time, now: Time) -> Time {
         let (begin, end) = self.latest(now);

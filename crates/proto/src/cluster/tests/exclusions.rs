@@ -154,6 +154,17 @@ fn link_that_keeps_failing_is_reported_as_unstable() {
 }
 
 #[test]
+fn node_that_keeps_standing_still_does_not_report_the_links_that_its_peers_close() {
+    let mut agent = controller_of(5, &[1, 2, 3], &[]);
+    for now in (0..10_000).step_by(1000) {
+        agent.handle_data_link_closed(process(4), ms(now));
+        agent.handle_data_link_opened(process(4));
+        run(&mut agent, &[], now..now + 700);
+        assert!(agent.link_report().is_clean(), "at {now} ms");
+    }
+}
+
+#[test]
 fn excluded_node_redirects_its_clients_at_once_and_closes_them_later() {
     let mut agent = controller_of(3, &[1, 2, 3], &[exclude(1)]);
     assert_eq!(agent.isolation(), Isolation::Excluded);
