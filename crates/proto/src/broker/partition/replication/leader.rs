@@ -119,6 +119,7 @@ pub(super) struct Leader {
     successor: Option<NodeId>,
     /// Set from the proposal of a successor until the record changes.
     hand_over: Option<HandOver>,
+    last_appended: Option<(Offset, Time)>,
     /// When the last unsettled proposal was made.
     proposed_at: Option<Time>,
     /// The replica that commits wait for, and until when.
@@ -144,6 +145,7 @@ impl Leader {
             proposed: Vec::new(),
             successor: None,
             hand_over: None,
+            last_appended: None,
             proposed_at: None,
             joining: None,
             join_wait: JOIN_WAIT_MIN,
@@ -270,6 +272,7 @@ impl Leader {
 
     /// Records that an entry was appended, so replicas that had caught up are now behind.
     fn appended(&mut self, offset: Offset, now: Time) {
+        self.last_appended = Some((offset, now));
         if let Some(hand_over) = &mut self.hand_over {
             hand_over.handle_appended(offset, now);
         }
@@ -555,7 +558,7 @@ impl Leader {
             return None;
         }
         if leader != self.own.node {
-            self.hand_over.get_or_insert_with(|| HandOver::new(now));
+            self.hand_over.get_or_insert_with(|| HandOver::new(self.last_appended));
         }
         let new = in_sync.iter().filter(|replica| !self.info.in_sync.contains(replica));
         let new: Vec<Replica> = new.filter(|replica| !self.proposed.contains(replica)).copied().collect();
