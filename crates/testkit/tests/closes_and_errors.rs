@@ -173,7 +173,7 @@ const CLOSES: &[(CloseCode, Action)] = &[
     (CloseCode::TopicsMoved, |node| {
         let mut peer = node.client();
         peer.send(node, &subscribe(1, "a", Start::New));
-        node.set_classes(ClassSet::complete(vec![built_in().pop().unwrap()]).unwrap());
+        node.set_classes(ClassSet::complete(vec![built_in().pop().unwrap()]).unwrap(), 4);
         peer
     }),
 ];
@@ -280,7 +280,7 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
         (1..=17).for_each(|id| peer.send(node, &subscribe(id, "a", Start::Group("g"))));
     }),
     (ErrorCode::GroupsUnavailable, |node, peer| {
-        node.set_classes(ClassSet::complete(vec![built_in().pop().unwrap()]).unwrap());
+        node.set_classes(ClassSet::complete(vec![built_in().pop().unwrap()]).unwrap(), 4);
         *peer = node.client();
         peer.send(node, &subscribe(1, "a", Start::Group("g")));
     }),

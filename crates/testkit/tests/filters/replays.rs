@@ -200,7 +200,8 @@ fn group_gets_a_gap_for_messages_that_a_change_of_the_classes_has_discarded() {
     let before = ClassSet::new(classes).unwrap();
     let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
     classes.insert(0, class("a.1.*", 1, Overflow::Gap, 1));
-    world.node.set_classes(before.replaced_by(classes).unwrap());
+    // The partition of the progress goes on in its generation.
+    world.node.set_classes(before.replaced_by(classes).unwrap(), 3);
     assert_eq!(read_group(&mut world).gaps, [(0, 0, GapReason::Generation)]);
 }
 

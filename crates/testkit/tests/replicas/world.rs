@@ -646,6 +646,10 @@ impl World {
             self.check()?;
             if round >= 30 && published.is_none() {
                 for at in 0..nodes {
+                    // A node would publish the message again at the next leader, which this model does not.
+                    if self.processes[at].as_ref().unwrap().replication.is_handing_over() {
+                        continue;
+                    }
                     let before = self.published;
                     self.publish(at);
                     if self.published > before {

@@ -166,8 +166,8 @@ impl Node {
         self.command(Command::Stop);
     }
 
-    pub(crate) fn set_classes(&mut self, classes: ClassSet) {
-        let mut routes = Routes::alone(Replica::default(), Generation(4));
+    pub(crate) fn set_classes(&mut self, classes: ClassSet, generation: u64) {
+        let mut routes = Routes::alone(Replica::default(), Generation(generation));
         routes.classes = Some(Arc::new(classes));
         self.command(Command::Routes(Arc::new(routes)));
     }

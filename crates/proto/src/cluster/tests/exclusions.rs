@@ -160,6 +160,7 @@ fn node_that_keeps_standing_still_does_not_report_the_links_that_its_peers_close
         agent.handle_data_link_closed(process(4), ms(now));
         agent.handle_data_link_opened(process(4));
         run(&mut agent, &[], now..now + 700);
+        _ = agent.next_tick(ms(now + 600));
         assert!(agent.link_report().is_clean(), "at {now} ms");
     }
 }
