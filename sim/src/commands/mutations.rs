@@ -54,7 +54,7 @@ const TOKENS: &[(Mutation, u64)] =
     &[(Mutation::RightsIgnored, 12), (Mutation::RevokedSessionsKept, 12), (Mutation::ExpiryIgnored, 57)];
 
 const LEDGER: &[(Mutation, u64)] = &[
-    (Mutation::ValuesNotInSnapshot, 10),
+    (Mutation::ValuesNotInSnapshot, 31),
     (Mutation::TimeGoesBack, 59),
     (Mutation::LostProgressLooksNew, 73),
 ];
@@ -77,7 +77,7 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::LaterClassIgnored, 164),
     (Mutation::ClassIdKept, 13),
     (Mutation::EvictedOnAppend, 1),
-    (Mutation::TailNotDeduplicated, 5),
+    (Mutation::TailNotDeduplicated, 2),
     (Mutation::GenerationWithoutGap, 5),
     (Mutation::RetryRefusedAsDefinite, 2),
     (Mutation::AttemptForgotten, 2),
