@@ -90,7 +90,12 @@ export class History {
       // A partition that the cursor lacks was added later, so it has no older messages.
       const before = this.#before && (this.#before.positionIn(partition) ?? from);
       // The head of a lagging node may be before the bound. The node sends the rest when it has caught up.
-      const end = before && (before.generation === head.generation || head.isAfter(before)) ? before : from.isAfter(head) ? from : head;
+      const end =
+        before && (before.generation === head.generation || head.isAfter(before))
+          ? before
+          : from.isAfter(head)
+            ? from
+            : head;
       this.#scans.set(this.#keyOf(partition), { end, timeMs: 0 });
     }
   }
