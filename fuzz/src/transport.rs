@@ -1,9 +1,12 @@
 //! Fuzz targets of the transports.
 
+use multibeam_proto::{
+    ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, StreamRules, Time,
+};
 use multibeam_transport::client::{self, Client, REQUEST};
 use multibeam_transport::tls::{Resumption, Tickets, server_config};
 use multibeam_transport::{HELD_BYTES_MAX, Kind, Output, Settings, Transport};
-use multibeam_wire::CloseCode;
+use multibeam_wire::{CloseCode, Generation};
 use rustls::time_provider::DefaultTimeProvider;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +15,7 @@ use std::time::Duration;
 struct Server {
     settings: Settings,
     transport: Transport,
+    has_event_request: bool,
     held: Vec<u8>,
     frames: Vec<u8>,
     output: Vec<u8>,
@@ -20,7 +24,14 @@ struct Server {
 impl Server {
     fn new(kind: Kind, settings: Settings) -> Self {
         let transport = Transport::new(kind, &settings);
-        Self { settings, transport, held: Vec::new(), frames: Vec::new(), output: Vec::new() }
+        Self {
+            settings,
+            transport,
+            has_event_request: false,
+            held: Vec::new(),
+            frames: Vec::new(),
+            output: Vec::new(),
+        }
     }
 
     fn receive(&mut self, bytes: &[u8]) {
@@ -28,6 +39,7 @@ impl Server {
         let mut output = Output { bytes: &mut self.output, scratch: &mut Vec::new() };
         let decoded = self.transport.decode(&mut input, &self.settings, &mut output);
         assert!(decoded.held <= HELD_BYTES_MAX, "{decoded:?}");
+        self.has_event_request |= decoded.event_request.is_some();
         self.frames.extend_from_slice(&input[..decoded.frames]);
         self.held = input[decoded.frames..][..decoded.held].to_vec();
     }
@@ -43,7 +55,8 @@ impl Server {
     }
 }
 
-/// The first byte chooses the length of reads, and whether a valid request precedes the stream.
+/// The first byte chooses the length of reads, and whether a valid request for WebSocket precedes the stream. Otherwise the
+/// stream completes a request, which may ask for server-sent events.
 ///
 /// # Panics
 /// If the result depends on how the stream is cut, or the node's answer is not valid.
@@ -54,14 +67,45 @@ pub fn websocket(bytes: &[u8]) {
         let mut server = Server::new(Kind::Http, Settings::default());
         stream.chunks(piece).for_each(|bytes| server.receive(bytes));
         server.close();
-        (server.frames, server.transport.end(), server.output)
+        (server.frames, server.transport.end(), server.output, server.has_event_request)
     });
     assert_eq!(whole, cut);
+    if whole.3 {
+        return answer_event_request(&whole.0);
+    }
     let mut client = Client::new(None, true);
     match client.receive(&whole.2, &mut Vec::new()) {
         Ok(()) => assert!(client.close_status.is_some(), "no close frame"),
         Err(response) => assert!(first & 1 == 1 && response.starts_with("HTTP/1.1 "), "{response}"),
     }
+}
+
+/// Lets a shard answer a request for server-sent events, and then closes the stream.
+fn answer_event_request(request: &[u8]) {
+    let routes = Arc::new(Routes::alone(Replica::default(), Generation(1)));
+    let mut shard =
+        Shard::new(ShardConfig::default(), ShardSetup { id: ShardId(0), shards: 1, routes, seed: 1 });
+    let (id, now, mut response) = (ConnectionId { slot: 0, generation: 1 }, Time(1), Vec::new());
+    shard.turn_started(now);
+    shard.opened(id, now);
+    shard.open_stream(id, StreamRules { takes_cookie: true, needs_token: false }, now);
+    assert_eq!(shard.received(id, request, now).used, request.len());
+    shard.commit_publishes(true, now);
+    shard.stage(id, 1 << 20, false, &mut response, &mut Vec::new(), now);
+    shard.close(id, CloseCode::Shutdown);
+    shard.stage(id, 1 << 20, false, &mut response, &mut Vec::new(), now);
+    let response = str::from_utf8(&response).expect("the response is text");
+    let (head, body) = response.split_once("\r\n\r\n").expect("the response has a head");
+    assert!(head.starts_with("HTTP/1.1 ") && shard.bye_sent(id), "{response}");
+    if head.starts_with("HTTP/1.1 200 ") {
+        let is_field = |line: &str| {
+            ["retry: ", "event: ", "data: {", "id: "].iter().any(|field| line.starts_with(field))
+        };
+        assert!(body.split(['\r', '\n']).all(|line| line.is_empty() || is_field(line)), "{body}");
+    } else {
+        assert!(head.ends_with(&format!("Content-Length: {}", body.len())), "{response}");
+    }
+    shard.check();
 }
 
 /// A script for a TLS client, the node, and an attacker between them. The first byte chooses WebSocket, early data and

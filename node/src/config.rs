@@ -14,7 +14,6 @@ mod keys;
 mod layers;
 mod limits;
 mod loop_limits;
-mod network;
 mod pem;
 mod reload;
 mod self_signed;
@@ -29,14 +28,13 @@ pub use keys::{Key, keys};
 pub use layers::{Origin, Overrides, unknown_variables};
 pub use limits::{Limit, LimitsFile};
 pub use loop_limits::LoopLimits;
-pub use network::{Network, NetworkError};
+pub use multibeam_transport::{Network, NetworkError};
 pub(crate) use pem::{Pem, read_pem};
 pub use reload::{Change, Reload};
 pub use self_signed::self_signed;
 pub use transports::{CertificateSource, TlsSettings};
 
 use multibeam_proto::ShardConfig;
-use multibeam_rings::mpsc::CAPACITY_MAX;
 use multibeam_transport::websocket::Origins;
 use multibeam_wire::limits::BODY_BYTES_MAX;
 use std::collections::BTreeMap;
@@ -78,12 +76,20 @@ pub struct NodeConfig {
     pub messages_bytes_max: usize,
     /// Memory for last values of the node, which is divided in the same way.
     pub values_bytes_max: usize,
+    /// Memory for all that is charged to users, which is divided in the same way.
+    pub users_bytes_max: usize,
+    /// Memory for topics without subscribers, which is divided in the same way.
+    pub topics_bytes_max: usize,
     /// Settings of sessions and topics.
     pub shard: ShardConfig,
     /// Limits of the event loops.
     pub limits: LoopLimits,
+    /// HTTP proxies in front of the admin server. A load balancer for TCP passes on any header, so `trusted_proxies` do not count there.
+    pub admin_proxies: Vec<Network>,
     /// Connections of the admin server and the HTTP API.
     pub http_connections_max: usize,
+    /// The memory that the default sizes were chosen for, if it is known.
+    pub memory_bytes: Option<usize>,
     pub monitor: MonitorSettings,
     pub auth: Auth,
     /// TLS for clients.
@@ -132,11 +138,6 @@ pub enum ConfigError {
     #[error("{origin}: {detail}")]
     Invalid { origin: Origin, detail: String },
     #[error(
-        "{shards} shards with ring_commands = {commands} and ring_replies = {replies} need rings of {slots} \
-         slots, but the limit is {CAPACITY_MAX}; reduce one of the three"
-    )]
-    RingsTooLarge { shards: usize, commands: usize, replies: usize, slots: usize },
-    #[error(
         "messages_bytes_max = {bytes} is too small for {shards} shards, each of which needs \
          {MESSAGES_BYTES_PER_SHARD_MIN}; choose at least {}, or fewer shards",
         shards * MESSAGES_BYTES_PER_SHARD_MIN
@@ -150,6 +151,11 @@ pub enum ConfigError {
          open to every caller; set keys in [auth], or choose an address such as {ADMIN_DEFAULT} (--admin, or the key admin)"
     )]
     AdminNotLoopback(SocketAddr),
+    #[error(
+        "anybody who reaches the admin address {0} could revoke tokens or change the cluster; remove admin and revoke from \
+         anonymous in [auth], and use a token with that right ('multibeam token --manage')"
+    )]
+    AdminOpen(SocketAddr),
     #[error(
         "clients of other machines can connect to {0}, and no rights are configured; set keys in [auth] \
          (--token-key), or say what anybody may do, such as anonymous = \"all\" in [auth] (--anonymous)"
@@ -179,18 +185,15 @@ impl NodeConfig {
         config.check()?;
         config.shard.messages_bytes_max = config.messages_bytes_max / config.shards;
         config.shard.values_bytes_max = config.values_bytes_max / config.shards;
+        config.shard.users_bytes_max = config.users_bytes_max / config.shards;
+        config.shard.topics_bytes_max = config.topics_bytes_max / config.shards;
+        config.shard.connection_bytes = capacity::bare_connection_bytes(&config);
         Ok(config)
     }
 
     /// Checks what depends on several settings.
     fn check(&self) -> Result<(), ConfigError> {
-        let (shards, commands, replies) = (self.shards, self.ring_commands, self.shard.ring_replies);
-        // Every thread, the runtime and the link thread included, has its quota in each ring.
-        let slots = (shards + 2) * (commands + replies);
-        if slots > CAPACITY_MAX {
-            return Err(ConfigError::RingsTooLarge { shards, commands, replies, slots });
-        }
-        let bytes = self.messages_bytes_max;
+        let (shards, bytes) = (self.shards, self.messages_bytes_max);
         if bytes / shards < MESSAGES_BYTES_PER_SHARD_MIN {
             return Err(ConfigError::MessagesTooFew { shards, bytes });
         }
@@ -220,9 +223,13 @@ impl NodeConfig {
             ring_commands: 256,
             messages_bytes_max: MESSAGES_BYTES_DEFAULT,
             values_bytes_max: VALUES_BYTES_DEFAULT,
+            users_bytes_max: ShardConfig::default().users_bytes_max,
+            topics_bytes_max: ShardConfig::default().topics_bytes_max,
             shard: ShardConfig::default(),
             limits: LoopLimits::default(),
-            http_connections_max: 4096,
+            admin_proxies: Vec::new(),
+            http_connections_max: capacity::HTTP_CONNECTIONS,
+            memory_bytes: None,
             monitor: MonitorSettings::default(),
             auth: Auth::default(),
             tls: None,
@@ -300,12 +307,11 @@ mod tests {
     }
 
     #[test]
-    fn rings_too_large_are_rejected() {
-        let mut config = NodeConfig::with_data_dir("x".into());
-        config.shards = *SHARDS.end();
-        assert!(config.check().is_ok());
-        config.ring_commands = 65_536;
-        assert!(matches!(config.check(), Err(ConfigError::RingsTooLarge { .. })));
+    fn rings_hold_the_quotas_of_the_most_shards() {
+        let config = NodeConfig::with_data_dir("x".into());
+        // Every thread, also the runtime, the link thread and the admin thread, has its quota in each ring.
+        let slots = (SHARDS.end() + 3) * (config.ring_commands + config.shard.ring_replies);
+        assert!(slots <= multibeam_rings::mpsc::CAPACITY_MAX);
     }
 
     #[test]

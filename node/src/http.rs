@@ -20,10 +20,12 @@ mod problem;
 mod recovery;
 mod reload;
 mod server;
+mod shares;
+mod top;
 mod trace;
 mod why;
 
-pub use api::Api;
+pub use api::Calls;
 pub use audit::TARGET as AUDIT_TARGET;
 pub use console::Console;
 pub use exposition::Exposition;
@@ -32,6 +34,8 @@ use crate::config::CurrentReader;
 use crate::control::runtime::{Control, Health, PROBE_TIMEOUT};
 use crate::control::{ClusterControl, ControlError, LeaseStatus, Request};
 use crate::linux::monitor::Monitor;
+use crate::platform::MonotonicClock;
+use crate::shard::lease::LeaseCell;
 use crate::shard::refusal_log::RefusalLog;
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -56,7 +60,7 @@ const INDEX: &str = "Multibeam node
 
 /                   in a browser: the console, which also publishes and follows topics
 /multibeam.min.js   the JavaScript SDK, as a module that any page may import
-/v1/openapi.json    the HTTP API: publish, history, server-sent events, presence, and the end of a client's connections
+/v1/openapi.json    the HTTP API: publish, history, presence, and the end of a client's connections
 /healthz            200 if all shards respond, otherwise 503; JSON lists the shards that do not
 /readyz             200 if the node accepts clients and delivers messages, otherwise 503; JSON gives the reason
 /metrics            metrics for Prometheus
@@ -65,6 +69,7 @@ const INDEX: &str = "Multibeam node
 /why/message        ?partition=…&position=…: the trace of one message, like 'multibeam why --message'
 /why/slowest        the slowest messages of each second, like 'multibeam why --slowest'
 /connections        the connections of this node as the kernel sees them, like 'multibeam connections'
+/top                the users that take the most of this node, like 'multibeam top'
 /flame              the flame graph of the slowest turns, as JSON, like 'multibeam flame'
 /console            the topic on which this node publishes the state of the cluster for the next 30 s
 /reload             POST: read the settings again, like 'multibeam reload'
@@ -98,18 +103,27 @@ pub struct Admin {
     pub clients: String,
     /// Number of shards over which partitions are spread.
     pub shards: u16,
-    pub api: Arc<Api>,
+    pub calls: Calls,
     pub monitor: Option<Monitor>,
     pub console: Arc<Console>,
     /// Held during work that would stall the server.
     pub(crate) background: Arc<tokio::sync::Mutex<()>>,
+    /// Held during work for the HTTP API that takes milliseconds.
+    pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) checked: Arc<tokio::sync::Mutex<LastCheck>>,
     pub(crate) probed: Arc<tokio::sync::Mutex<LastProbe>>,
     /// The server has a loopback address.
     pub is_local: bool,
     /// For the expiry of tokens.
     pub clock: Arc<dyn TimeProvider>,
+    /// Tells whether the revocations are current, by `monotonic_clock`.
+    pub lease: LeaseCell,
+    pub monotonic_clock: Arc<dyn MonotonicClock>,
     pub(crate) refusals: Arc<Mutex<RefusalLog>>,
 }
+
+/// When the last check of health began, and its result.
+type LastCheck = Option<(Instant, Option<Health>)>;
 
 /// When the last probe of readiness ended, and its result.
 type LastProbe = Option<(Instant, Option<Probed>)>;
@@ -118,6 +132,24 @@ type LastProbe = Option<(Instant, Option<Probed>)>;
 const PROBE_KEPT: Duration = Duration::from_millis(250);
 
 impl Admin {
+    /// Requests that wait together share one check, so that no number of them is too many. `None` if the node is ending.
+    async fn health(&self) -> Option<Health> {
+        let asked_at = Instant::now();
+        let mut last = self.checked.lock().await;
+        if last.as_ref().is_none_or(|(began_at, _)| *began_at < asked_at) {
+            *last = Some((Instant::now(), self.control.health().await));
+        }
+        last.as_ref().and_then(|(_, health)| health.clone())
+    }
+
+    /// Runs `work` on this thread, and lets all other connections go on before the next such work.
+    async fn in_turn<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _turn = self.turn.lock().await;
+        let result = work();
+        tokio::task::yield_now().await;
+        result
+    }
+
     /// `None` if a shard did not answer.
     async fn probe(&self) -> Option<Probed> {
         let mut last = self.probed.lock().await;
@@ -175,6 +207,7 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route("/why/message", get(trace::message))
         .route("/why/slowest", get(trace::slowest))
         .route("/connections", get(connections::list))
+        .route("/top", get(top::list))
         .route("/flame", get(flame::flame))
         .route("/console", get(console::request))
         .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Monitor), caller::require));
@@ -192,8 +225,11 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route("/reload", post(reload::reload))
         .route_layer(middleware::from_fn(origin::check_command))
         .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Admin), audit::record));
-    let limits =
-        server::Limits { connections: settings.load().config.http_connections_max, ..server::LIMITS };
+    let limits = server::Limits {
+        connections: settings.load().config.http_connections_max,
+        bytes: crate::config::capacity::api_bytes(&settings.load().config),
+        ..server::LIMITS
+    };
     let router = page::routes()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
@@ -240,7 +276,7 @@ const fn ok_if(ok: bool) -> StatusCode {
 }
 
 async fn healthz(State(admin): State<Admin>) -> Response {
-    let health = admin.control.health().await;
+    let health = admin.health().await;
     json(ok_if(health.as_ref().is_some_and(Health::is_good)), &health_json(health.as_ref()))
 }
 
@@ -248,7 +284,7 @@ fn health_json(health: Option<&Health>) -> serde_json::Value {
     let Some(health) = health else {
         return serde_json::json!({
             "status": "unknown",
-            "detail": "too many health requests, or the node is stopping",
+            "detail": "the node is stopping",
         });
     };
     serde_json::json!({
@@ -268,7 +304,7 @@ fn health_trouble(health: &Health) -> Option<&'static str> {
 }
 
 async fn readyz(State(admin): State<Admin>) -> Response {
-    let health = admin.control.health().await;
+    let health = admin.health().await;
     let mut lease = admin.cluster.ask(Request::LeaseStatus).await.ok();
     let mut trouble = unready(health.as_ref(), lease.as_ref());
     if trouble.is_none() {

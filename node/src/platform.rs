@@ -7,7 +7,6 @@
 use crate::linux::monitor::{Monitor, MonitorSetup};
 use crate::shard::event_loop::Loop;
 use crate::shard::kernel::{Kernel, Mailbox};
-use multibeam_client::Connector;
 use multibeam_consensus::Disk;
 use multibeam_proto::Time;
 use rustls::time_provider::TimeProvider;
@@ -35,13 +34,20 @@ pub struct ShardsSetup {
 pub struct Started<M, E> {
     /// The bound client address.
     pub listening: SocketAddr,
-    /// The runtime's mailbox. Threads are numbered: shards from 0 to `shards - 1`, then the runtime, then the link
-    /// thread.
+    /// The runtime's mailbox. Threads are numbered: shards from 0 to `shards - 1`, then the runtime, the link thread
+    /// and the admin thread.
     pub mailbox: M,
     /// The link thread's mailbox.
     pub links_mailbox: M,
+    /// The admin thread's mailbox, for the HTTP API.
+    pub admin_mailbox: M,
     /// Completes when all shards have ended, or as soon as one failed.
     pub ended: E,
+}
+
+/// The clock of [`Platform::now`], for any thread.
+pub trait MonotonicClock: std::fmt::Debug + Send + Sync {
+    fn now(&self) -> Time;
 }
 
 /// Mailbox of an async task.
@@ -83,6 +89,8 @@ pub trait Platform: Clone + 'static {
 
     /// The monotonic clock. It continues while the machine is suspended, so that leases expire then.
     fn now(&self) -> Time;
+
+    fn monotonic_clock(&self) -> Arc<dyn MonotonicClock>;
 
     /// Milliseconds since 1970. Numbers incarnations, tells the age of tokens, and is displayed. It reaches the metadata
     /// only as part of the median of the clocks of all voters.
@@ -168,16 +176,18 @@ pub trait Platform: Clone + 'static {
     /// Names the address.
     fn bind_admin(&self, address: SocketAddr) -> impl Future<Output = io::Result<Self::AdminListener>>;
 
-    /// Connects the HTTP API to the client port of this node.
-    fn connector(&self) -> impl Connector + Clone + use<Self>;
-
     /// Runs the admin server, where its requests delay no heartbeat and no lease.
     ///
     /// # Errors
     /// The system has no room for another thread.
-    fn spawn_admin<F>(&self, listener: Self::AdminListener, serve: F) -> io::Result<()>
+    fn spawn_admin<F>(
+        &self,
+        listener: Self::AdminListener,
+        mailbox: Self::RuntimeMailbox,
+        serve: F,
+    ) -> io::Result<()>
     where
-        F: AsyncFnOnce(Self::AdminListener) + Send + 'static;
+        F: AsyncFnOnce(Self::AdminListener, Self::RuntimeMailbox) + Send + 'static;
 
     /// Runs the link thread, where messages between nodes delay no heartbeat and no lease.
     ///

@@ -12,12 +12,11 @@ use crate::config::{Current, CurrentReaders, NodeConfig};
 use crate::control::certificates::Certificates;
 use crate::control::runtime::{self, Control, Proposals};
 use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
-use crate::http::{self, Admin, Api, Console, Exposition};
+use crate::http::{self, Admin, Calls, Console, Exposition};
 use crate::linux::monitor::MonitorSetup;
 use crate::peer::link_thread::{self, DataLinks, LinkSetup};
 use crate::platform::{Platform, ShardsSetup, Started};
 use crate::shard::event_loop::Loop;
-use crate::shard::gateway::GatewaySecret;
 use crate::shard::lease::LeaseCell;
 use crate::shard::metrics::ShardMetrics;
 use axum::serve::Listener;
@@ -107,7 +106,6 @@ pub async fn run<P: Platform>(
     let (current, settings) = Current::cell(config.clone(), certificates.transports(&config));
     let mut secret = [0; 16];
     platform.entropy(&mut secret);
-    let gateway = GatewaySecret(u128::from_le_bytes(secret));
     let admin_listener = platform.bind_admin(config.admin).await.map_err(RunError::Admin)?;
     let admin = admin_listener.local_addr().map_err(RunError::Admin)?;
     let links = match config.cluster.listen {
@@ -117,8 +115,8 @@ pub async fn run<P: Platform>(
     let opened = control::open(&platform, &config.cluster).map_err(|error| open_error(&config, error))?;
     let metrics: Arc<[Arc<ShardMetrics>]> = (0..config.shards).map(|_| ShardMetrics::new()).collect();
     let lease = LeaseCell::none();
-    let Started { listening, mailbox, links_mailbox, ended } =
-        start(&platform, &config, opened.replica(), &metrics, &lease, (settings.clone(), gateway)).await?;
+    let Started { listening, mailbox, links_mailbox, admin_mailbox, ended } =
+        start(&platform, &config, opened.replica(), &metrics, &lease, settings.clone()).await?;
     let data_links =
         spawn_links(&platform, &config, opened.node(), links_mailbox).map_err(RunError::Links)?;
     let (control, requests, proposals) = runtime::control();
@@ -133,7 +131,7 @@ pub async fn run<P: Platform>(
     let monitor = platform.start_monitor(watched).map_err(RunError::Admin)?;
     let threads = OtherThreads {
         monitor: monitor.clone(),
-        lease,
+        lease: lease.clone(),
         data_links,
         control: control.clone(),
         metrics: Arc::clone(&metrics),
@@ -141,6 +139,7 @@ pub async fn run<P: Platform>(
     };
     let cluster =
         join(&platform, &config, opened, (links, certificates, proposals), threads, listening).await?;
+    let (calls, call_task) = Calls::new(config.shards);
     let admin_state = Admin {
         control: control.clone(),
         cluster: cluster.serve_requests(),
@@ -151,26 +150,26 @@ pub async fn run<P: Platform>(
         }),
         clients: cluster.own().clients.to_string(),
         shards: shard_count(&config),
-        api: Arc::new(Api::new(
-            platform.connector(),
-            reachable(listening),
-            gateway,
-            config.http_connections_max,
-        )),
+        calls,
         monitor,
-        console: Arc::new(Console::new(gateway)),
+        console: Arc::new(Console::new(secret)),
         background: Arc::default(),
+        turn: Arc::default(),
+        checked: Arc::default(),
         probed: Arc::default(),
         is_local: admin.ip().is_loopback(),
         clock: platform.certificate_clock(),
+        lease,
+        monotonic_clock: platform.monotonic_clock(),
         refusals: Arc::default(),
     };
     let ((stop_admin, admin_stopped), (end_admin, admin_ended)) = (oneshot::channel(), oneshot::channel());
-    let serve_admin = async move |listener| {
+    let serve_admin = async move |listener, mailbox| {
+        tokio::task::spawn_local(call_task.serve(mailbox));
         http::serve(listener, admin_state, settings.register(), admin_stopped).await;
         let _ = end_admin.send(());
     };
-    platform.spawn_admin(admin_listener, serve_admin).map_err(RunError::Admin)?;
+    platform.spawn_admin(admin_listener, admin_mailbox, serve_admin).map_err(RunError::Admin)?;
     let own = cluster.own();
     let node = crate::peer::hex(own.node.0);
     tracing::info!(%node, address = %listening, %admin, "node started");
@@ -242,7 +241,7 @@ async fn start<P: Platform>(
     own: Replica,
     metrics: &Arc<[Arc<ShardMetrics>]>,
     lease: &LeaseCell,
-    (settings, gateway): (CurrentReaders, GatewaySecret),
+    settings: CurrentReaders,
 ) -> Result<Started<P::RuntimeMailbox, P::Ended>, RunError> {
     let mut entropy = [0; 8];
     platform.entropy(&mut entropy);
@@ -264,9 +263,7 @@ async fn start<P: Platform>(
         let reader = settings.register();
         let NodeConfig { shard, limits, .. } = reader.load().config.clone();
         let shard = Shard::new(shard, ShardSetup { id, shards, routes, seed });
-        Loop::new(kernel, shard, limits, Arc::clone(&metrics[index]), lease.clone())
-            .with_settings(reader)
-            .with_gateway(gateway)
+        Loop::new(kernel, shard, limits, Arc::clone(&metrics[index]), lease.clone()).with_settings(reader)
     };
     platform.start_shards(&setup, make).await.map_err(RunError::Listen)
 }

@@ -3,7 +3,6 @@
 
 pub mod close;
 pub mod event_loop;
-pub mod gateway;
 pub mod kernel;
 pub mod lease;
 pub mod metrics;

@@ -38,9 +38,10 @@ fn idle_connection() -> Vec<Term> {
             "`connections_max`; allocated when all are queued at once",
         ),
         ("session, with two subscriptions", shard.session, "`connections_max`"),
+        ("entry in the ledger", shard.link, "`connections_max`"),
         ("member of the topic log of `sys.>`", shard.subscriber, "`connections_max`"),
-        ("topic log of `user.{id}.msg`, with name and member", shard.topic_log, "`topics_max`"),
-        ("entry in the hash table of names", shard.name_slot, "`topics_max`"),
+        ("topic log of `user.{id}.msg`, with name and member", shard.topic_log, "`users_bytes_max`"),
+        ("entry in the hash table of names", shard.name_slot, "`users_bytes_max`"),
     ]
 }
 
@@ -62,20 +63,25 @@ fn others() -> Vec<Term> {
             "one for a topic in 64 offsets, and as many outdated ones",
         ),
         ("message: frame without the body", frame_overhead(), "retention, `messages_bytes_max`"),
-        ("topic or filter name of more than 23 bytes: header", shard.name_head, "`topics_max`"),
-        ("topic with messages: frame store", rounded(shard.log), "`topics_max`"),
-        ("subscription beyond two", shard.subscription + shard.subscriber, "`subscriptions_max`"),
+        (
+            "topic or filter name of more than 23 bytes: header",
+            shard.name_head,
+            "`users_bytes_max`, `topics_bytes_max`",
+        ),
+        ("topic with messages: frame store", rounded(shard.log), "`messages_bytes_max`"),
+        ("subscription beyond two", shard.subscription + shard.subscriber, "`users_bytes_max`"),
+        ("account of a user", shard.account, "`users_bytes_max`"),
         ("slow reader: in-flight frames of equal size", shard.run, "64 per client, 1 KiB"),
         ("slow reader: half-written frame, without its bytes", event_loop.tail, "one per connection"),
         (
             "partial frame, without its buffer",
             event_loop.partial,
-            "`partial_bytes_max`, together with the buffers",
+            "`users_bytes_max`, together with the buffers",
         ),
         ("WebSocket or TLS, without the state of rustls", event_loop.transport, "`connections_max`"),
         ("close in progress, or a send to be repeated", event_loop.rare, "one per connection"),
         ("publisher: tables of requests and receipts", shard.tables, "freed at the first heartbeat"),
-        ("publisher: unanswered request", shard.request, "`requests_in_flight_max`"),
+        ("publisher: unanswered request", shard.request, "256"),
         ("publisher: unsent receipt", shard.receipt, "256"),
         ("producer of a partition", shard.producer, "`dedup_bytes_max`"),
         ("producer: deduplication window", shard.producer_numbers, "256 sequence numbers"),
@@ -126,7 +132,8 @@ fn default_sizes_match_the_document() {
         choose_sizes(&mut config, mib << 20);
         let (shards, messages_mib) = (config.shards, config.messages_bytes_max >> 20);
         let [connections, topics] =
-            [config.limits.connections_max, config.shard.topics_max].map(|each| each * shards / 1000);
+            [config.limits.connections_max * shards, config.topics_bytes_max / footprint().idle_topic]
+                .map(|count| count / 1000);
         format!("| {mib} | {cores} | {shards} | {connections} | {topics} | {messages_mib} |")
     };
     let machines = [(512, 2), (2048, 64), (8192, 2), (65_536, 16), (524_288, 128)];
@@ -212,4 +219,20 @@ fn measured_memory_of_connections_matches_the_sum() {
     println!("{each} bytes per connection; expected {sum} and up to {} unused", reserve());
     let lists = event_loop::footprint().lists;
     assert!((sum - lists..=sum + reserve()).contains(&each), "{each} bytes, not {sum}");
+}
+
+/// Shows that the ledger charges at least what subscriptions take, including their logs on other shards and the index of filters.
+#[test]
+fn measured_memory_of_subscriptions_is_charged() {
+    for tail in [String::new(), ".a".repeat(12) + ".*", format!(".{}.*", "a".repeat(200))] {
+        let mut node = Node::new(2, &ShardConfig::default());
+        let mut clients: Vec<_> = (0..32).map(|_| node.client(0, Features::COMPACT, 1 << 12)).collect();
+        let (live, charged) = (node.live_bytes, node.stat(Stat::UsersBytes));
+        let count = if tail.is_empty() { 512 } else { 32 };
+        for (number, client) in clients.iter_mut().enumerate() {
+            (1..=count).for_each(|id| client.subscribe(&mut node, id, &format!("news.{number}-{id}{tail}")));
+        }
+        let (live, charged) = ((node.live_bytes - live) as u64, node.stat(Stat::UsersBytes) - charged);
+        assert!((live..3 * live).contains(&charged), "{live} bytes are charged as {charged} for {tail:?}");
+    }
 }

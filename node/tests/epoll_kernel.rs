@@ -302,9 +302,23 @@ fn accepted_sockets_inherit_options() {
     let options = socket2::SockRef::from(&sock);
     assert!(options.tcp_nodelay().unwrap());
     assert_eq!(options.tcp_user_timeout().unwrap(), Some(Duration::from_secs(30)));
+    assert_eq!(options.tcp_notsent_lowat().unwrap(), 32 << 10);
     assert!(options.nonblocking().unwrap());
     let flags = rustix::io::fcntl_getfd(&sock).unwrap();
     assert!(flags.contains(rustix::io::FdFlags::CLOEXEC));
+}
+
+#[test]
+fn socket_holds_little_for_a_peer_that_does_not_read_and_nothing_after_a_reset() {
+    let mut fixture = Fixture::new();
+    let (sock, mut client) = fixture.pair(SENDER);
+    assert_eq!(fixture.kernel.buffered_bytes(&sock), 0);
+    while fixture.send(&sock, &[7; 8192], b"").is_ok() {}
+    // Bytes in flight count too, up to the window of the peer.
+    let held = fixture.kernel.buffered_bytes(&sock);
+    assert!((16 << 10..512 << 10).contains(&held), "{held} bytes");
+    fixture.kernel.reset(sock);
+    assert_eq!(client.read_to_end(&mut Vec::new()).unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
 #[test]

@@ -64,8 +64,11 @@ fn lower_layers_use_no_async_runtime_and_no_system_calls() {
 #[test]
 fn proto_and_consensus_have_only_the_listed_dependencies() {
     let proto = [
+        "base64",
         "consistent_hash_ring",
         "foldhash",
+        "form_urlencoded",
+        "httparse",
         "prefetch-index",
         "hashbrown",
         "multibeam-random",
@@ -78,6 +81,7 @@ fn proto_and_consensus_have_only_the_listed_dependencies() {
         "smallvec",
         "smol_str",
         "thiserror",
+        "time",
     ];
     assert_eq!(direct("multibeam-proto"), proto.map(str::to_owned).into());
     // rand_core: openraft takes its random numbers from a trait of it.
@@ -102,6 +106,11 @@ fn client_and_simulator_do_not_depend_on_the_layers_below_the_node() {
     for package in ["multibeam-proto", "multibeam-rings"] {
         assert!(!direct("multibeam-sim").contains(package), "the simulator depends on {package}");
     }
+}
+
+#[test]
+fn node_does_not_use_an_sdk_to_reach_its_shards() {
+    assert!(!all("multibeam-node").contains("multibeam-client"), "the node depends on multibeam-client");
 }
 
 /// The simulator and the fuzz targets have command lines of their own.
@@ -166,8 +175,10 @@ fn unsafe_code_is_only_in_the_listed_files() {
         "loom-tests/src/",
         "loom-tests/snapshot/src/",
         "node/src/linux/heap.rs",
+        "node/src/linux/epoll/io.rs",
         "node/src/linux/epoll/listen.rs",
         "sim/src/entropy.rs",
+        "sim/src/heap.rs",
     ];
     for folder in ["crates", "node", "sim", "loom-tests", "fuzz"] {
         for path in sources(folder) {
@@ -335,7 +346,7 @@ fn modules_of_the_node_import_in_one_direction() {
 
 /// The owners in `crates/proto/src/broker`. Each one imports only itself and those that are listed before it, except those after its
 /// name.
-const OWNERS: [(&str, &[&str]); 15] = [
+const OWNERS: [(&str, &[&str]); 17] = [
     ("base", &[]),
     ("trace", &[]),
     ("log", &["trace"]),
@@ -347,8 +358,10 @@ const OWNERS: [(&str, &[&str]); 15] = [
     ("services", &[]),
     ("interface", &[]),
     ("native", &["partition", "feed", "services"]),
-    ("internal", &["partition", "feed", "native"]),
-    ("query", &["native", "internal"]),
+    ("sse", &["partition", "feed", "services"]),
+    ("internal", &["partition", "feed", "native", "sse"]),
+    ("api", &["partition", "feed", "services", "native", "sse", "internal"]),
+    ("query", &["native", "sse", "internal", "api"]),
     ("shard", &[]),
     ("footprint", &[]),
 ];
@@ -380,7 +393,7 @@ fn owners_of_a_shard_import_in_one_direction() {
                         && !OWNERS[owner].1.contains(&other)
                 }
                 // The root of the crate exports items of all owners.
-                (module, _) => ["class", "ids", "mutations", "time"].contains(&module),
+                (module, _) => ["class", "http", "ids", "mutations", "time"].contains(&module),
             };
             assert!(is_allowed, "{name} imports crate::{}", import.lines().next().unwrap());
         }

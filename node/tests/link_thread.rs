@@ -49,7 +49,7 @@ const LINK_THREAD: usize = 2;
 
 impl Node {
     fn start(id: u64) -> Self {
-        let Mailboxes { mut shards, runtime, links: mailbox } =
+        let Mailboxes { mut shards, runtime, links: mailbox, .. } =
             Mailboxes::new(vec![Doorbell::new().unwrap()], 16, 16);
         let setup = LinkSetup {
             node: id.to_string(),

@@ -44,8 +44,8 @@ impl Node {
         Self { ready, stop, thread: Some(thread) }
     }
 
-    fn client(&self, seed: u64) -> Client {
-        Client::connect(Config::new(self.ready.listening.to_string(), seed), TcpConnector)
+    fn client(&self) -> Client {
+        Client::connect(Config::new(self.ready.listening.to_string()), TcpConnector)
     }
 
     fn get(&self, path: &str) -> (u16, String) {
@@ -131,7 +131,7 @@ fn messages_cross_shards_in_order() {
     let dir = scratch("shards");
     let node = Node::start(&dir, 4);
     block_on(async {
-        let clients: Vec<Client> = (1..=CLIENTS).map(|seed| node.client(seed)).collect();
+        let clients: Vec<Client> = (1..=CLIENTS).map(|_| node.client()).collect();
         let mut all = Vec::new();
         for (index, client) in clients.iter().enumerate() {
             let own = subscribed(client, &format!("own.{index}"), Start::New).await;
@@ -169,7 +169,7 @@ fn resuming_after_a_restart_reports_a_new_generation() {
         let generation = node.generation();
         assert!(generation > before, "{generation:?} after {before:?}");
         block_on(async {
-            let client = node.client(incarnation);
+            let client = node.client();
             let cursor = Position::new(before.0, 1);
             let start = if incarnation == 1 { Start::New } else { Start::from(cursor) };
             let mut news = subscribed(&client, "some.news", start).await;
@@ -195,7 +195,7 @@ fn stopping_node_sends_bye_to_all_clients() {
     let dir = scratch("stop");
     let node = Node::start(&dir, 2);
     block_on(async {
-        let clients: Vec<Client> = (1..=8).map(|seed| node.client(seed)).collect();
+        let clients: Vec<Client> = (1..=8).map(|_| node.client()).collect();
         for client in &clients {
             client.wait_connected().await.unwrap();
         }
@@ -221,7 +221,7 @@ fn one_message_reaches_a_thousand_connections() {
     let dir = scratch("thousand");
     let node = Node::start(&dir, 2);
     block_on(async {
-        let clients: Vec<Client> = (1..=CONNECTIONS).map(|seed| node.client(seed)).collect();
+        let clients: Vec<Client> = (1..=CONNECTIONS).map(|_| node.client()).collect();
         let mut news = Vec::new();
         for client in &clients {
             news.push(subscribed(client, "alarm.news", Start::New).await);
@@ -280,7 +280,7 @@ fn notice_reaches_all_connected_clients() {
     let dir = scratch("notice");
     let node = Node::start(&dir, 4);
     block_on(async {
-        let clients: Vec<Client> = (1..=8).map(|seed| node.client(seed)).collect();
+        let clients: Vec<Client> = (1..=8).map(|_| node.client()).collect();
         let mut notices: Vec<_> = clients.iter().map(|client| client.subscribe_system().unwrap()).collect();
         for system in &mut notices {
             let first = system.next().await.unwrap();
@@ -324,7 +324,7 @@ fn reload_reaches_sleeping_shards_and_the_admin_server() {
     config.shard.hello_timeout = Duration::from_secs(600);
     let node = reloading_node(config, |config| config.auth.policy.anonymous = None);
     block_on(async {
-        let clients: Vec<Client> = (1..=32).map(|seed| node.client(seed)).collect();
+        let clients: Vec<Client> = (1..=32).map(|_| node.client()).collect();
         for client in &clients {
             client.wait_connected().await.unwrap();
         }

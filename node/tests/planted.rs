@@ -95,7 +95,7 @@ async fn planted_delays_and_a_leaked_descriptor_are_found() {
         multibeam_node::linux::os::serve(config, Box::new(move |node| drop(started.send(node.clone()))))
     });
     let node = ready.recv().unwrap();
-    let client = Client::connect(Config::new(node.listening.to_string(), 1), TcpConnector);
+    let client = Client::connect(Config::new(node.listening.to_string()), TcpConnector);
     let load = async |publishes| {
         for _ in 0..publishes {
             client.publish("a.b", "x").await.unwrap();

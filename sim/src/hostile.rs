@@ -1,5 +1,7 @@
 //! Hostile clients: they break the protocol, or use it to its limits. The result of each connection goes into
 //! the history for P9.
+//!
+//! They are one user. In plans with tokens they share a subject and have many addresses; in other plans they share an address.
 
 mod churn;
 mod crowd;
@@ -8,6 +10,7 @@ mod kinds;
 mod raw;
 mod silent;
 mod tokens;
+mod user;
 mod window;
 
 use crate::history::What;
@@ -15,8 +18,25 @@ use crate::plan::{HOSTILE_HOST, HostileKind, HostilePlan, TransportKind};
 use crate::random::Random;
 use crate::world::World;
 use raw::Raw;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
+
+/// Addresses of the hostile user in plans with tokens.
+const ADDRESSES: u16 = 8;
+
+/// A token of the hostile user, if the plan has tokens.
+fn token(world: &World) -> Option<String> {
+    world.plan.node.tokens.as_ref().map(|_| crate::plan::tokens::token("hostile", 3600).0)
+}
+
+/// The address of a peer as a node sees it. A simulated host has only one, so those of the hostile user are made up here.
+pub(crate) fn apparent_address(has_tokens: bool, peer: SocketAddr) -> SocketAddr {
+    if !has_tokens || peer.ip() != turmoil::lookup(crate::run::CLIENTS[HOSTILE_HOST]) {
+        return peer;
+    }
+    (Ipv4Addr::new(10, 66, (peer.port() % ADDRESSES) as u8, 1), peer.port()).into()
+}
 
 /// Runs the host of hostile clients until it is killed.
 pub async fn run_host(world: Rc<World>) {
@@ -42,6 +62,12 @@ async fn attack(world: Rc<World>, index: usize, plan: HostilePlan) {
     let node = random.length(0..=world.plan.cluster.nodes - 1);
     if let HostileKind::Crowd(crowd) = plan.kind {
         return crowd::act(&world, node, crowd, &mut random).await;
+    }
+    if let HostileKind::Flood(flood) = plan.kind {
+        return user::act(&world, flood, &mut random).await;
+    }
+    if plan.kind == HostileKind::HttpTokenAbuse {
+        return tokens::act_over_http(&world, node, &mut random).await;
     }
     // A client that shuts down its socket would not finish a handshake.
     let is_plain = world.plan.node.tls.is_none()

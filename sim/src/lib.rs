@@ -19,6 +19,7 @@ pub mod cluster;
 pub mod commands;
 pub mod entropy;
 pub mod frames;
+pub mod heap;
 pub mod history;
 pub mod hostile;
 pub mod log;

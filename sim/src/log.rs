@@ -77,6 +77,21 @@ impl RunLog {
         lines
     }
 
+    fn add(&self, event: &Event<'_>) {
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        let mut state = self.state();
+        if state.lines.len() == LINES_MAX {
+            return;
+        }
+        let now_ms = turmoil::sim_elapsed().map(|elapsed| elapsed.as_millis() as u64);
+        let last_ms = state.lines.last().map_or(0, |line| line.at_ms);
+        let at_ms = fields.at_ms.or(now_ms).unwrap_or(last_ms);
+        let is_simulator = event.metadata().target().starts_with(SIMULATOR);
+        let origin = (!is_simulator).then(|| state.origin(fields.node.take()));
+        state.lines.push(Line { at_ms, level: *event.metadata().level(), origin, fields });
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -125,18 +140,8 @@ impl Subscriber for RunLog {
     }
 
     fn event(&self, event: &Event<'_>) {
-        let mut fields = Fields::default();
-        event.record(&mut fields);
-        let mut state = self.state();
-        if state.lines.len() == LINES_MAX {
-            return;
-        }
-        let now_ms = turmoil::sim_elapsed().map(|elapsed| elapsed.as_millis() as u64);
-        let last_ms = state.lines.last().map_or(0, |line| line.at_ms);
-        let at_ms = fields.at_ms.or(now_ms).unwrap_or(last_ms);
-        let is_simulator = event.metadata().target().starts_with(SIMULATOR);
-        let origin = (!is_simulator).then(|| state.origin(fields.node.take()));
-        state.lines.push(Line { at_ms, level: *event.metadata().level(), origin, fields });
+        // The lines are not memory of the shard that logs them.
+        crate::heap::uncounted(|| self.add(event));
     }
 
     fn enter(&self, _: &span::Id) {}

@@ -188,7 +188,7 @@ impl Node {
     pub(crate) fn revoke(&self, subject: &str) {
         let subject = subject.to_owned();
         // It may fail because of other faults.
-        self.command(async move |cluster| drop(cluster.revoke(&subject).await));
+        self.command(async move |cluster| drop(cluster.revoke(&subject, None).await));
     }
 
     /// The process is about to exit by itself, and restarts `for_ms` after that.
@@ -231,9 +231,14 @@ impl World {
         self.nodes[node].name
     }
 
-    /// Whether the node at a client address has an in-sync replica of a partition.
-    #[must_use]
-    pub fn has_replica(&self, server: &str, partition: PartitionId) -> bool {
+    /// Counts a delivery if the node at this client address has no in-sync replica of the partition.
+    pub(crate) fn count_proxied(&self, server: &str, partition: u32) {
+        self.proxied.update(|count| {
+            count + u64::from(!self.has_replica(server, PartitionId::from_number(partition)))
+        });
+    }
+
+    fn has_replica(&self, server: &str, partition: PartitionId) -> bool {
         let node = self.nodes.iter().find(|node| server.split(':').next() == Some(node.name));
         let Some(cluster) = node.and_then(|node| node.cluster.borrow().clone()) else { return true };
         let (metadata, own) = (cluster.metadata(), cluster.own());

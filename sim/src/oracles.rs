@@ -3,10 +3,12 @@
 pub mod p10_recovery;
 pub mod p11_fairness;
 pub(crate) mod p12_availability;
+pub(crate) mod p13_access;
 pub mod p2_order;
 pub mod p3_gaps;
 pub mod p4_duplicates;
 pub mod p7_credit;
+pub mod p7_memory;
 pub mod p8_dead_peers;
 pub mod p9_hostile_input;
 pub mod r13_generations;

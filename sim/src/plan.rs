@@ -4,6 +4,7 @@
 mod classes;
 mod draw;
 mod faults;
+mod http;
 mod lasting;
 mod node;
 pub(crate) mod tokens;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub use classes::{ClassPlan, OverflowPlan, class_of, matches};
 pub use faults::{ClientFault, Disaster, FaultEvent, NodeFault};
+pub use http::Interface;
 pub use lasting::{LastingFault, LastingKind};
 pub(crate) use lasting::{PROBE_PARTITIONS, PROBE_PATTERN};
 pub use node::NodeKnobs;
@@ -45,7 +47,7 @@ pub struct Plan {
     pub cluster: ClusterPlan,
     pub scenario: Option<Scenario>,
     /// Whether last values, history and a group are checked beside the workload.
-    pub has_ledger: bool,
+    pub has_journal: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,6 +107,18 @@ pub struct Workload {
     pub subscribers: Vec<SubscriberPlan>,
     /// Share of the clients' reads and writes that are cut short, in percent.
     pub short_percent: u64,
+}
+
+impl Workload {
+    /// The topic or filter of a subscription; empty for the system subscription.
+    #[must_use]
+    pub fn name_of(&self, target: &Target) -> String {
+        match target {
+            Target::Topic(topic) => self.topics[*topic].clone(),
+            Target::Filter(filter) => filter.clone(),
+            Target::System => String::new(),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -173,6 +187,7 @@ pub enum StartPlan {
 pub struct ClientKnobs {
     /// Index of the node that it tries first.
     pub server: usize,
+    pub interface: Interface,
     pub transport: TransportKind,
     pub window_bytes: u32,
     pub window_unit_log2: u8,
@@ -279,10 +294,14 @@ pub enum HostileKind {
     FilterFlood,
     /// Has many connections, or uses another port.
     Crowd(Crowd),
+    /// Takes as much as it can of one resource, with many connections.
+    Flood(Flood),
     /// Damaged handshakes or frames of TLS and WebSocket.
     BrokenTransport,
     /// Uses a token beyond its rights, its expiry or its revocation.
     TokenAbuse,
+    /// The same with requests to the HTTP API.
+    HttpTokenAbuse,
 }
 
 /// Attacks with many connections, or on another port than that of clients.
@@ -312,6 +331,40 @@ impl Crowd {
         Self::ForgedLink,
     ];
 }
+
+/// What the hostile user floods a node with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Flood {
+    Publishes,
+    /// Filters with many segments.
+    Filters,
+    /// New topics, half of them with a subscriber.
+    Topics,
+    Groups,
+    SilentConnections,
+    /// Event streams that it never reads.
+    UnreadStreams,
+    /// HTTP requests that announce a long body and send only its beginning.
+    HeldBodies,
+}
+
+impl Flood {
+    pub const ALL: &[Self] = &[
+        Self::Publishes,
+        Self::Filters,
+        Self::Topics,
+        Self::Groups,
+        Self::SilentConnections,
+        Self::UnreadStreams,
+        Self::HeldBodies,
+    ];
+}
+
+/// A budget for users that floods exhaust.
+pub(crate) const USERS_BYTES_SCARCE: usize = 400_000;
+
+/// How long a [`Flood`] lasts.
+pub(crate) const FLOOD_MS: u64 = 3_000;
 
 impl HostileKind {
     /// Those with one connection to the port of clients.

@@ -24,10 +24,11 @@ pub use mailbox::SimMailbox;
 
 use crate::node_monitor::NodeMonitor;
 use crate::nodes::Node;
+use crate::oracles::p7_memory::Memory;
 use crate::random::Random;
 use crate::world::World;
 use multibeam_consensus::OpenMemoryDisk;
-use multibeam_node::platform::{LinkThread, Platform, ShardsSetup, Started};
+use multibeam_node::platform::{LinkThread, MonotonicClock, Platform, ShardsSetup, Started};
 use multibeam_node::shard::event_loop::Loop;
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_testkit::core::Time;
@@ -61,6 +62,7 @@ pub struct Incarnation {
     pub sockets: RefCell<Vec<Rc<RefCell<Sockets>>>>,
     /// Statistics of each shard at its last turn.
     pub stats: RefCell<Vec<Vec<u64>>>,
+    pub memory: Memory,
     /// Set once the node serves.
     pub lease: RefCell<Option<LeaseCell>>,
     /// Monitor of its client connections.
@@ -117,6 +119,7 @@ impl SimPlatform {
             mailboxes: RefCell::default(),
             sockets: RefCell::default(),
             stats: RefCell::default(),
+            memory: Memory::default(),
             lease: RefCell::default(),
             monitor: RefCell::default(),
             sent_bytes: RefCell::default(),
@@ -175,6 +178,12 @@ impl LinkThread for SimPlatform {
 
     fn adopt(&self, _: &mut SimLink) -> io::Result<()> {
         Ok(())
+    }
+}
+
+impl MonotonicClock for crate::plan::HostKnobs {
+    fn now(&self) -> Time {
+        self.clock(turmoil::sim_elapsed().map_or(0, |elapsed| elapsed.as_micros() as u64))
     }
 }
 
@@ -240,6 +249,10 @@ impl Platform for SimPlatform {
         Ok(disk.open())
     }
 
+    fn monotonic_clock(&self) -> Arc<dyn MonotonicClock> {
+        Arc::new(self.node().host.clone())
+    }
+
     fn certificate_clock(&self) -> Arc<dyn TimeProvider> {
         Arc::new(links::WallClock)
     }
@@ -259,18 +272,14 @@ impl Platform for SimPlatform {
     }
 
     async fn bind_admin(&self, address: SocketAddr) -> io::Result<SimAdminListener> {
-        SimAdminListener::bind(address).await
+        SimAdminListener::bind(address, self.world.plan.node.tokens.is_some()).await
     }
 
-    fn connector(&self) -> impl multibeam_client::Connector + Clone + use<> {
-        admin::OwnNode
-    }
-
-    fn spawn_admin<F>(&self, listener: SimAdminListener, serve: F) -> io::Result<()>
+    fn spawn_admin<F>(&self, listener: SimAdminListener, mailbox: SimMailbox, serve: F) -> io::Result<()>
     where
-        F: AsyncFnOnce(SimAdminListener) + Send + 'static,
+        F: AsyncFnOnce(SimAdminListener, SimMailbox) + Send + 'static,
     {
-        tokio::task::spawn_local(async move { serve(listener).await });
+        tokio::task::spawn_local(async move { serve(listener, mailbox).await });
         Ok(())
     }
 
@@ -294,7 +303,7 @@ impl Platform for SimPlatform {
         let listener = turmoil::net::TcpListener::bind(setup.listen).await?;
         let listening = listener.local_addr()?;
         let chooser = Rc::clone(&self.incarnation.chooser);
-        let mailboxes = Mailboxes::new(setup.shards + 2, setup.ring_commands, setup.ring_replies, chooser);
+        let mailboxes = Mailboxes::new(setup.shards + 3, setup.ring_commands, setup.ring_replies, chooser);
         *self.incarnation.mailboxes.borrow_mut() = Some(Rc::clone(&mailboxes));
         let knobs = &self.world.plan.host;
         let caps = Caps {
@@ -346,7 +355,8 @@ impl Platform for SimPlatform {
         });
         let mailbox = SimMailbox::new(&mailboxes, setup.shards);
         let links_mailbox = SimMailbox::new(&mailboxes, setup.shards + 1);
-        Ok(Started { listening, mailbox, links_mailbox, ended })
+        let admin_mailbox = SimMailbox::new(&mailboxes, setup.shards + 2);
+        Ok(Started { listening, mailbox, links_mailbox, admin_mailbox, ended })
     }
 
     fn shutdown(&self) -> impl Future<Output = ()> {

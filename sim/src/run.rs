@@ -13,7 +13,7 @@ use crate::cluster::timeline::Recorder;
 use crate::entropy;
 use crate::history::{Failure, What};
 use crate::log::RunLog;
-use crate::oracles::{self, p7_credit, p10_recovery, p11_fairness, p12_availability, r13_generations};
+use crate::oracles::{self, p10_recovery, p11_fairness, p12_availability, r13_generations};
 use crate::plan::{GOOD_HOSTS, Plan};
 use crate::platform::Incarnation;
 use crate::report::Outcome;
@@ -184,7 +184,7 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
             }
         });
     }
-    if world.plan.scenario.is_some() || world.plan.has_ledger {
+    if world.plan.scenario.is_some() || world.plan.has_journal {
         let shared = Rc::clone(world);
         sim.host(scenarios::HOST, move || {
             let world = Rc::clone(&shared);
@@ -217,7 +217,6 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
 fn check_step(world: &World, now_us: u64) {
     let mut found = world.monitor.check(now_us);
     for node in &world.nodes {
-        p7_credit::check_memory(world, node);
         p11_fairness::check_work(world, node);
         let is_running =
             |incarnation: &Rc<Incarnation>| !incarnation.killed.get() && !incarnation.exit_expected.get();

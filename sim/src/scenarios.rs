@@ -1,12 +1,14 @@
 //! Scenarios: stories with clients and an oracle of their own, on a further host beside the usual workload.
 //!
 //! One of 39 seeds has one. Its cluster has no hostile clients and few faults, so that the oracle can demand more: no repeated
-//! message, or no second refusal. With `is_rough` a node is killed meanwhile.
+//! message, or no second refusal. With `is_rough` a node is killed meanwhile. Another one of 39 has the story of the `neighbour`,
+//! whose only hostile clients are its floods.
 //!
-//! The story of the `ledger` is different: it runs in ordinary plans, with all their faults.
+//! The story of the `journal` is different: it runs in ordinary plans, with all their faults.
 
 mod groups;
-mod ledger;
+mod journal;
+mod neighbour;
 mod presence;
 mod readiness;
 mod reload;
@@ -56,6 +58,7 @@ pub enum Story {
     Reload,
     Readiness,
     Stations,
+    Neighbour,
 }
 
 impl Scenario {
@@ -64,6 +67,9 @@ impl Scenario {
     pub fn of(seed: u64) -> Option<Self> {
         let stories = [Story::Storm, Story::Groups, Story::Presence, Story::Reload, Story::Readiness];
         let number = seed / SEEDS_EACH;
+        if seed % SEEDS_EACH == SEEDS_EACH / 2 {
+            return Some(Self { story: Story::Neighbour, is_rough: number % 2 == 1 });
+        }
         let scenario = match (stories[number as usize % stories.len()], number % 2 == 1) {
             // These two have no rough form.
             (Story::Readiness, true) => Self { story: Story::Stations, is_rough: false },
@@ -106,7 +112,7 @@ impl Scenario {
         plan.network.latency_ms_min = plan.network.latency_ms_min.min(plan.network.latency_ms_max);
         let node = &mut plan.node;
         node.keep_messages();
-        (node.connections_max, node.partial_bytes_max, node.hello_timeout_ms) = (1000, 1 << 20, 4_000);
+        (node.connections_max, node.hello_timeout_ms) = (1000, 4_000);
         (node.heartbeat_ms, node.ack_timeout_ms) =
             (node.heartbeat_ms.max(2_000), node.ack_timeout_ms.max(5_000));
         let class = |pattern: &str, partitions, messages| ClassPlan {
@@ -134,12 +140,18 @@ impl Scenario {
             Story::Groups | Story::Presence | Story::Reload if self.is_rough => {
                 NodeFault::Kill { node: random.length(0..=2), for_ms: 2_500 }
             }
-            Story::Storm | Story::Groups | Story::Presence | Story::Reload | Story::Stations => {
-                NodeFault::SlowLink { a: 0, b: 1, latency_ms: 20, for_ms: 1_000 }
-            }
+            Story::Storm
+            | Story::Groups
+            | Story::Presence
+            | Story::Reload
+            | Story::Stations
+            | Story::Neighbour => NodeFault::SlowLink { a: 0, b: 1, latency_ms: 20, for_ms: 1_000 },
         };
         plan.faults = vec![(BEGIN_MS + random.range(1_500..=2_500), FaultEvent::Node(fault))];
         (plan.heal_at_ms, plan.scenario) = (BEGIN_MS + 6_000, Some(self));
+        if self.story == Story::Neighbour {
+            neighbour::adapt(plan, self.is_rough, &mut random);
+        }
     }
 
     pub(crate) fn configure(self, config: &mut NodeConfig) {
@@ -150,12 +162,12 @@ impl Scenario {
             Story::Presence => config.shard.presence = [presence::TOPIC.into()].into(),
             Story::Reload => reload::add_source(config),
             Story::Stations => config.shard.history_entries = 65_536,
-            Story::Groups | Story::Readiness => {}
+            Story::Groups | Story::Readiness | Story::Neighbour => {}
         }
     }
 }
 
-/// Runs the story of the plan's scenario, or else the ledger. The plan's recovery waits for it.
+/// Runs the story of the plan's scenario, or else the journal. The plan's recovery waits for it.
 pub(crate) async fn run_host(world: Rc<World>) {
     *world.story_awaits.borrow_mut() = Some("the story is not over".to_owned());
     let random = RefCell::new(Random::new(world.plan.seed, "story"));
@@ -167,7 +179,7 @@ pub(crate) async fn run_host(world: Rc<World>) {
         permits,
     });
     let Some(scenario) = world.plan.scenario else {
-        ledger::run(stage).await;
+        journal::run(stage).await;
         return std::future::pending().await;
     };
     tokio::time::sleep(Duration::from_millis(BEGIN_MS)).await;
@@ -178,6 +190,7 @@ pub(crate) async fn run_host(world: Rc<World>) {
         Story::Reload => ("reload", reload::run(stage).await),
         Story::Readiness => ("readiness", readiness::run(stage).await),
         Story::Stations => ("stations", stations::run(stage).await),
+        Story::Neighbour => (crate::oracles::p11_fairness::ORACLE, neighbour::run(stage).await),
     };
     if let Err(detail) = result {
         world.fail(oracle, detail);
@@ -232,8 +245,13 @@ impl Stage {
         let servers = (0..nodes).map(|at| format!("{}:{CLIENT_PORT}", self.world.name((node + at) % nodes)));
         let seed = self.random.borrow_mut().number();
         let (backoff_max, system_messages) = (Duration::from_millis(500), false);
-        let config =
-            Config { servers: servers.collect(), backoff_max, system_messages, ..Config::new("", seed) };
+        let config = Config {
+            servers: servers.collect(),
+            backoff_max,
+            system_messages,
+            simulation_seed: Some(seed),
+            ..Config::new("")
+        };
         let attempts = Attempts { count: Arc::default(), permits: Arc::clone(&self.permits) };
         (Client::connect(config, attempts.clone()), attempts)
     }

@@ -31,6 +31,11 @@ impl Transports {
         }
     }
 
+    #[must_use]
+    pub fn without_websocket(&self) -> Self {
+        Self { tls: self.tls.clone(), has_websocket: false }
+    }
+
     /// `seed` decides the masks and fragments of WebSocket.
     pub fn open<S>(&self, stream: S, seed: u64) -> TransportStream<S> {
         let is_plain = self.tls.is_none() && !self.has_websocket;

@@ -1,6 +1,7 @@
-//! Workload: well-behaved publishers and subscribers, built on the real client.
+//! Workload: well-behaved publishers and subscribers, built on the real client or on HTTP.
 
 pub mod connector;
+pub(crate) mod http;
 mod protocol_errors;
 mod publisher;
 pub mod restart;
@@ -9,12 +10,14 @@ mod subscriber;
 pub use publisher::{body, publish_of};
 
 use crate::plan::tokens::token;
-use crate::plan::{ClientKnobs, TokenKnobs};
+use crate::plan::{ClientKnobs, Interface, TokenKnobs};
 use crate::random::Random;
 use crate::world::{Phase, World};
 use connector::{MonitorConfig, SimConnector, Streams};
+use http::HttpClient;
 use multibeam_client::{Client, Config, TokenSource};
 use multibeam_wire::WindowUnit;
+use publisher::Sender;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -51,11 +54,14 @@ pub async fn run_host(world: Rc<World>, host: usize) {
     let network = Network { streams: Streams::default(), permits: Arc::new(Semaphore::new(CONNECTS_MAX)) };
     world.streams_of.borrow_mut()[host] = network.streams.clone();
     let _last = DropStreams(network.streams.clone());
-    let publishers = world.plan.workload.publishers.len();
     for (index, plan) in world.plan.workload.publishers.iter().enumerate() {
         if plan.host == host {
-            let client = connect(&world, &plan.client, index, process, &network);
-            tokio::task::spawn_local(publisher::run(Rc::clone(&world), client, index, process));
+            let sender = if world.plan.posts(index) {
+                Sender::Http(Box::new(http_client(&world, &plan.client, index, process, &network)))
+            } else {
+                Sender::Sdk(connect(&world, &plan.client, index, process, &network))
+            };
+            tokio::task::spawn_local(publisher::run(Rc::clone(&world), sender, index, process));
         }
     }
     for (index, plan) in world.plan.workload.subscribers.iter().enumerate() {
@@ -65,11 +71,7 @@ pub async fn run_host(world: Rc<World>, host: usize) {
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(Duration::from_millis(late)).await;
                 loop {
-                    let client = connect(&world, &plan.client, publishers + index, process, &network);
-                    let tasks = subscriber::run(&world, &client, index);
-                    world.restarts[index].wait_for_request().await;
-                    tasks.iter().for_each(tokio::task::JoinHandle::abort);
-                    world.restarts[index].close_client(&client, &world.kills[publishers + index]).await;
+                    run_subscriber(&world, &plan.client, index, process, &network).await;
                 }
             });
         }
@@ -80,6 +82,72 @@ pub async fn run_host(world: Rc<World>, host: usize) {
     std::future::pending().await
 }
 
+/// Runs the application of a subscriber until a fault restarts it.
+async fn run_subscriber(
+    world: &Rc<World>,
+    knobs: &ClientKnobs,
+    subscriber: usize,
+    process: usize,
+    network: &Network,
+) {
+    let (index, restart) = (world.plan.workload.publishers.len() + subscriber, &world.restarts[subscriber]);
+    let http_client = || http_client(world, knobs, index, process, network);
+    let task = match knobs.interface {
+        Interface::Http => tokio::task::spawn_local(http::read_history(http_client(), subscriber)),
+        Interface::EventStream => tokio::task::spawn_local(http::follow_stream(http_client(), subscriber)),
+        Interface::Sdk => {
+            let client = connect(world, knobs, index, process, network);
+            let tasks = subscriber::run(world, &client, subscriber);
+            restart.wait_for_request().await;
+            tasks.iter().for_each(tokio::task::JoinHandle::abort);
+            return restart.close_client(&client, &world.kills[index]).await;
+        }
+    };
+    restart.wait_for_request().await;
+    task.abort();
+}
+
+fn http_client(
+    world: &Rc<World>,
+    knobs: &ClientKnobs,
+    index: usize,
+    process: usize,
+    network: &Network,
+) -> HttpClient {
+    let random = |purpose: &str| Random::new(world.plan.seed, &format!("{purpose} {index} {process}"));
+    HttpClient::new(
+        world,
+        connector(world, knobs, index, network, random("client")),
+        knobs,
+        index,
+        random("http"),
+    )
+}
+
+fn connector(
+    world: &World,
+    knobs: &ClientKnobs,
+    index: usize,
+    network: &Network,
+    random: Random,
+) -> SimConnector {
+    let Network { streams, permits } = network.clone();
+    let watch = MonitorConfig {
+        monitor: world.monitor.clone(),
+        name: format!("client {index}"),
+        handshake_ms: knobs.connect_timeout_ms,
+    };
+    SimConnector::new(
+        &world.plan,
+        knobs.transport,
+        world.kills[index].clone(),
+        streams,
+        watch,
+        permits,
+        random,
+    )
+}
+
 fn connect(
     world: &Rc<World>,
     knobs: &ClientKnobs,
@@ -88,7 +156,7 @@ fn connect(
     network: &Network,
 ) -> Client {
     let mut random = Random::new(world.plan.seed, &format!("client {index} {process}"));
-    let mut config = Config::new("", random.number());
+    let mut config = Config { simulation_seed: Some(random.number()), ..Config::new("") };
     let nodes = world.plan.cluster.nodes;
     config.servers = (0..nodes).map(|at| world.name((knobs.server + at) % nodes).to_owned()).collect();
     config.window_bytes = knobs.window_bytes;
@@ -107,15 +175,7 @@ fn connect(
             Ok::<_, Infallible>(token(&format!("client-{index}"), lifetime_s).0)
         })
     });
-    let Network { streams, permits } = network.clone();
-    let watch = MonitorConfig {
-        monitor: world.monitor.clone(),
-        name: format!("client {index}"),
-        handshake_ms: knobs.connect_timeout_ms,
-    };
-    let kill = world.kills[index].clone();
-    let connector = SimConnector::new(&world.plan, knobs.transport, kill, streams, watch, permits, random);
-    let client = Client::connect(config, connector);
+    let client = Client::connect(config, connector(world, knobs, index, network, random));
     world.clients.borrow_mut()[index] = Some(client.clone());
     tokio::task::spawn_local(protocol_errors::watch(Rc::clone(world), client.clone(), index));
     client

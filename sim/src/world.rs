@@ -41,6 +41,8 @@ pub struct SubscriptionState {
     pub wants: Vec<usize>,
     /// Last positions that the application has handled, from which the next process resumes.
     pub cursor: Option<Places>,
+    /// The same for a client of HTTP: the cursor of its last page, or the id of its last event.
+    pub cursor_text: Option<String>,
     /// Last positions received.
     pub seen: Places,
     /// Received a message that was published after the last fault.

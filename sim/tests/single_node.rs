@@ -31,5 +31,5 @@ pub(crate) fn client(world: &World, seed: u64) -> Client {
     let (permits, random) = (Arc::new(Semaphore::new(1)), Random::new(seed, "client"));
     let connector =
         SimConnector::new(&world.plan, TransportKind::Plain, faults, streams, monitor, permits, random);
-    Client::connect(Config::new("node", seed), connector)
+    Client::connect(Config { simulation_seed: Some(seed), ..Config::new("node") }, connector)
 }

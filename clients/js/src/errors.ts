@@ -101,6 +101,9 @@ const RETRYABLE: number[] = [
   ErrorCode.GROUPS_MAX,
   ErrorCode.GROUPS_UNAVAILABLE,
   ErrorCode.VALUES_FULL,
+  ErrorCode.PUBLISH_RATE,
+  ErrorCode.USERS_BYTES_MAX,
+  ErrorCode.TOKEN_LIMIT,
 ];
 
 /** The arguments of an error for a request that the node has refused. */

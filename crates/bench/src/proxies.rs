@@ -114,7 +114,7 @@ async fn start(layout: &Layout, nodes: &mut Nodes<'_>) -> Result<(), String> {
 /// Index of the node that leads a topic.
 async fn leader(layout: &Layout, topic: &str) -> Result<usize, String> {
     let place = &layout.places[0];
-    let client = Client::connect(Config::new(place.clients.to_string(), 1), TcpConnector);
+    let client = Client::connect(Config::new(place.clients.to_string()), TcpConnector);
     let id = partition_of(&client, topic).await?;
     client.close().await;
     let status = Asking::open(place.admin).await?.ask(&Question::Look("/cluster")).await?;

@@ -143,7 +143,7 @@ pub(crate) fn servers_of(places: &[Place]) -> Vec<String> {
     places.iter().map(|place| place.clients.to_string()).collect()
 }
 
-/// A client with the seed of an earlier one would have its producer id, and nodes would take its messages for repeated ones.
+/// A number that differs from those of earlier runs, for producer ids and the names of topics.
 pub(crate) fn fresh_seed() -> u64 {
     let mut seed = [0; 8];
     let drawn = rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty());
@@ -153,7 +153,7 @@ pub(crate) fn fresh_seed() -> u64 {
 
 pub(crate) fn connect(servers: Vec<String>) -> Client {
     let token = multibeam::token::from_environment().map(TokenSource::fixed);
-    Client::connect(Config { servers, token, ..Config::new("", fresh_seed()) }, TcpConnector)
+    Client::connect(Config { servers, token, ..Config::new("") }, TcpConnector)
 }
 
 /// Publishes an empty message, and returns its partition as the status of a cluster names it.

@@ -102,7 +102,7 @@ async fn kill_one(args: &StormArgs, layout: &Layout, nodes: &mut Nodes<'_>) -> R
         progress.pair(batch as usize, args.clients.div_ceil(args.rate.div_ceil(20)) as usize);
         for _ in 0..args.rate.div_ceil(20).min(args.clients - clients.len() as u32) {
             let connector = Counting { victim: servers[0].as_str().into(), connections: Arc::default() };
-            let mut config = Config { servers: servers.clone(), ..Config::new("", fresh_seed()) };
+            let mut config = Config { servers: servers.clone(), ..Config::new("") };
             config.servers[1..].rotate_left(clients.len() % 2);
             clients.push((Client::connect(config, connector.clone()), connector.connections));
         }
@@ -166,7 +166,7 @@ async fn staying_client(
     status: &ClusterStatus,
 ) -> Result<(String, String), String> {
     let victim = status.members.iter().find(|member| member.clients == victim).map(|member| &member.node);
-    let client = Client::connect(Config::new(server, fresh_seed()), TcpConnector);
+    let client = Client::connect(Config::new(server), TcpConnector);
     for topic in (0..100).map(|number| format!("stay.{number}-{}", fresh_seed())) {
         let partition = partition_of(&client, &topic).await?;
         if status.records.iter().any(|record| record.partition == partition && Some(&record.leader) != victim)
@@ -180,7 +180,7 @@ async fn staying_client(
 /// Round trips from the time at which each message was due, until `stopped` ends.
 fn ping(clients: [(String, String); 2], stopped: &mpsc::Receiver<()>) -> Result<Vec<Duration>, String> {
     let one = async |(server, topic): (String, String)| {
-        let client = Client::connect(Config::new(server, fresh_seed()), TcpConnector);
+        let client = Client::connect(Config::new(server), TcpConnector);
         let mut subscription = client.subscribe(&topic, Start::New).map_err(|error| error.to_string())?;
         subscription.next().await;
         let (watch, mut ticks) = (Stopwatch::start(), tokio::time::interval(PING_EACH));

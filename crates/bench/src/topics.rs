@@ -15,7 +15,7 @@ use serde::Serialize;
 const OUTSTANDING: usize = 16;
 
 /// So that the node evicts nothing.
-const LIMITS: [(&str, u64); 2] = [("topics_per_shard_max", 1 << 24), ("messages_bytes_max", 16 << 30)];
+const LIMITS: [(&str, u64); 2] = [("topics_bytes_max", 16 << 30), ("messages_bytes_max", 16 << 30)];
 
 #[derive(Debug, Args)]
 pub(super) struct TopicsArgs {
@@ -54,8 +54,8 @@ pub(crate) fn topics(args: &TopicsArgs) -> Result<(), String> {
     // Loading eBPF takes memory some time after the start.
     let server = Server::node(&cores, 1, &[&LIMITS[..], &[("trouble_after_ms", 0)]].concat())?;
     let runtime = crate::runtime()?;
-    let client = runtime
-        .block_on(async { Client::connect(Config::new(server.address().to_string(), 1), TcpConnector) });
+    let client =
+        runtime.block_on(async { Client::connect(Config::new(server.address().to_string()), TcpConnector) });
     let read = || Ok::<_, String>((server.accounts().resident_bytes()?, server.accounts().cpu_ns()?));
     let (mut steps, mut published) = (Vec::new(), 0);
     for (step, goal) in goals.iter().copied().enumerate() {

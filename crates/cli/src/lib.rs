@@ -28,6 +28,7 @@ pub mod stop;
 mod subscribe;
 mod table;
 pub mod token;
+mod top;
 mod values;
 mod why;
 
@@ -91,6 +92,8 @@ enum Command {
     Presence(why::PresenceArgs),
     /// List and filter the connections of a node, as its kernel sees them.
     Connections(connections::ConnectionsArgs),
+    /// List the users that take the most memory, connections and work of a node.
+    Top(top::TopArgs),
     /// Write a flame graph of the slowest 1 % of a node's work.
     Flame(flame::FlameArgs),
     /// Print the settings that a node would start with and where each comes from, and warn of risky ones.
@@ -164,6 +167,7 @@ pub fn run() -> ExitCode {
         Some(Command::Why(args)) => why::why(&args),
         Some(Command::Presence(args)) => why::presence(&args),
         Some(Command::Connections(args)) => connections::connections(&args),
+        Some(Command::Top(args)) => top::top(&args),
         Some(Command::Flame(args)) => flame::flame(&args),
         Some(Command::CheckConfig(args)) => settings::check_config(&args),
         Some(Command::Reload(args)) => settings::reload(&args),
@@ -222,10 +226,7 @@ fn connect(args: &ClientArgs, config: Config) -> Client {
 }
 
 fn config(args: &ClientArgs) -> Config {
-    let mut seed = [0; 8];
-    // If this fails, the only effect is that the jitter of reconnects is the same as in other processes.
-    let _ = rustix::rand::getrandom(&mut seed[..], rustix::rand::GetRandomFlags::empty());
-    let mut config = Config::new("", u64::from_le_bytes(seed));
+    let mut config = Config::new("");
     config.servers.clone_from(&args.server);
     config.agent = concat!("multibeam-cli/", env!("CARGO_PKG_VERSION")).to_owned();
     config.token = token::from_environment().map(TokenSource::fixed);

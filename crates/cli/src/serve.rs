@@ -18,11 +18,11 @@ use std::sync::Arc;
 
 #[derive(Debug, Args)]
 pub(super) struct ServeArgs {
-    /// Configuration file (TOML); variables such as MULTIBEAM_LIMITS_LINGER_MS and the options here
+    /// Configuration file (TOML); variables such as MULTIBEAM_LIMITS_STOP_DEADLINE_MS and the options here
     /// override it [default: $MULTIBEAM_CONFIG].
     #[arg(long, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
-    /// Set any key of the configuration file, such as limits.linger_ms=500. May be repeated.
+    /// Set any key of the configuration file, such as limits.stop_deadline_ms=500. May be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = assignment)]
     set: Vec<(String, String)>,
     /// Where clients connect; port 0 lets the system choose [default: 127.0.0.1:7400].
@@ -65,7 +65,8 @@ fn shards(text: &str) -> Result<usize, String> {
 }
 
 fn assignment(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as limits.linger_ms=500")?;
+    let (key, value) =
+        text.split_once('=').ok_or("expected KEY=VALUE, such as limits.stop_deadline_ms=500")?;
     Overrides::default().set("--set", key, value)?;
     Ok((key.to_owned(), value.to_owned()))
 }

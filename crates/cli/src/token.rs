@@ -2,9 +2,10 @@
 
 use super::{Failure, values};
 use clap::Args;
-use multibeam_token::{Audience, Claims, Manage, SigningKey};
+use multibeam_token::{Audience, Claims, Limits, Manage, SigningKey};
 use std::fs::OpenOptions;
 use std::io::{self, Write};
+use std::num::{NonZeroU32, NonZeroU64};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -38,6 +39,15 @@ pub(super) struct TokenArgs {
     /// Rights on the admin server: monitor, revoke or admin.
     #[arg(long, value_name = "RIGHT")]
     manage: Vec<Manage>,
+    /// Messages that the user may publish in a second, on each shard of a node.
+    #[arg(long, value_name = "COUNT")]
+    publishes_per_second: Option<NonZeroU32>,
+    /// Bytes of memory that the user may take on each shard of a node.
+    #[arg(long, value_name = "BYTES")]
+    bytes: Option<NonZeroU64>,
+    /// Connections that the user may have on each shard of a node.
+    #[arg(long, value_name = "COUNT")]
+    connections: Option<NonZeroU32>,
     /// Time until the token expires, such as 30s or 5m.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = values::span)]
     lifetime: Duration,
@@ -75,6 +85,11 @@ pub(super) fn token(args: TokenArgs) -> Result<(), Failure> {
         subscribe: args.subscribe,
         topics: args.topic,
         manage: args.manage,
+        limits: Limits {
+            publishes_per_second: args.publishes_per_second,
+            bytes: args.bytes,
+            connections: args.connections,
+        },
     };
     let token = key.sign(args.kid.as_deref(), &claims);
     Ok(writeln!(io::stdout(), "{token}").map_err(|error| format!("can't print the token: {error}"))?)

@@ -253,8 +253,9 @@ fn node_serves_with_each_limit_at_its_bounds() {
     };
     // Publisher and subscriber may share a shard; and each of the two shards needs its part.
     let low = at(|limit| match limit.key {
-        "connections_per_shard_max" | "address_connections_per_shard_max" => 2,
+        "connections_per_shard_max" => 2,
         "admissions_per_second" => 4,
+        "publishes_per_second" => 100,
         "messages_bytes_max" => 2 * limit.low,
         _ => limit.low,
     });

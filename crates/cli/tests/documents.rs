@@ -197,6 +197,7 @@ fn readme_commands_parse_and_cover_all_subcommands() {
         "reload",
         "serve",
         "sub",
+        "top",
         "why",
     ];
     assert_eq!(shown, all.map(str::to_owned).into());

@@ -65,7 +65,7 @@ fn each_message_is_handled_although_members_and_a_leader_are_killed() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let mut stored = BTreeSet::new();
     runtime.block_on(async {
-        let client = Client::connect(Config::new(&addresses[0], 1), TcpConnector);
+        let client = Client::connect(Config::new(&addresses[0]), TcpConnector);
         let mut open = VecDeque::new();
         for number in 0..MESSAGES {
             open.push_back((

@@ -156,7 +156,7 @@ async fn never_reads(node: &NodeProcess) {
     let mut stream = TcpStream::connect(node.clients()).await.unwrap();
     let out = hello_and_subscribe(u16::MAX, 8, "flood.hostile").concat();
     stream.write_all(&out).await.unwrap();
-    let publisher = Client::connect(Config::new(node.clients().to_string(), 3), TcpConnector);
+    let publisher = Client::connect(Config::new(node.clients().to_string()), TcpConnector);
     let flood = tokio::spawn(async move {
         while publisher.publish("flood.hostile", vec![b'x'; FLOOD_BODY_BYTES]).await.is_ok() {}
     });
@@ -174,7 +174,7 @@ async fn never_reads(node: &NodeProcess) {
 
 /// Publishes and subscribes until `stopped`: each message must come back in time and in order, on one connection.
 async fn well_behaved(server: SocketAddr, mut stopped: oneshot::Receiver<()>) -> u64 {
-    let client = Client::connect(Config::new(server.to_string(), 5), TcpConnector);
+    let client = Client::connect(Config::new(server.to_string()), TcpConnector);
     let mut events = client.subscribe("neighbour.news", Start::New).unwrap();
     assert!(matches!(events.next().await, Some(Event::Subscribed { .. })));
     let mut number = 0;

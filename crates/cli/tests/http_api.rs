@@ -2,7 +2,8 @@
 
 use crate::command_line::{PROGRAM, client, fails, multibeam, output, output_of, scratch, wait_until};
 use crate::node_process::NodeProcess;
-use crate::processes::three;
+use crate::ports::free_addresses;
+use crate::processes::{self, three};
 use crate::tls::issue;
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -20,7 +21,8 @@ fn curl(node: &NodeProcess, path: &str, token: &str, args: &[&str]) -> Command {
         curl.args(["--oauth2-bearer", token]);
     }
     let scheme = if args.contains(&"--cacert") { "https" } else { "http" };
-    curl.arg(format!("{scheme}://{}{path}", node.admin())).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let server = if path.starts_with("/v1/subscribe") { node.clients() } else { node.admin() };
+    curl.arg(format!("{scheme}://{server}{path}")).stdout(Stdio::piped()).stderr(Stdio::piped());
     curl
 }
 
@@ -321,6 +323,20 @@ fn repeated_request_is_stored_once_and_stream_resumes_at_another_node() {
 }
 
 #[test]
+fn callers_behind_a_trusted_proxy_have_their_own_idempotency_keys() {
+    let proxies = "admin_proxies = ['127.0.0.1']\ntrusted_proxies = ['127.0.0.2']\n";
+    let node = NodeProcess::start(Command::new(PROGRAM), proxies);
+    let publish = |from: &str, client: &str, body: &str| {
+        let forwarded = format!("X-Forwarded-For: {client}");
+        let args = ["--interface", from, "-H", &forwarded, "-H", "Idempotency-Key: a", "-d", body];
+        ask(&node, "/v1/publish/a", "", &args).0
+    };
+    let behind_proxy = [("192.0.2.1", "a"), ("192.0.2.2", "b"), ("192.0.2.3, 192.0.2.1", "c")];
+    assert_eq!(behind_proxy.map(|(client, body)| publish("127.0.0.1", client, body)), [200, 200, 409]);
+    assert_eq!(behind_proxy.map(|(client, body)| publish("127.0.0.2", client, body)), [200, 409, 409]);
+}
+
+#[test]
 fn each_refusal_has_a_number_and_a_line_in_the_log() {
     let (key, auth) = secret("api-refusals");
     let (log, mut command) = (key.with_file_name("log"), Command::new(PROGRAM));
@@ -391,7 +407,7 @@ fn each_refusal_has_a_number_and_a_line_in_the_log() {
 #[test]
 fn revocation_and_removal_of_a_key_end_streams_on_all_nodes() {
     let (key, auth) = secret("api-revocation");
-    let nodes = three(&format!("{auth}anonymous = 'manage admin'"));
+    let nodes = three(&format!("{auth}anonymous = 'manage admin'\nclock_skew_max_ms = 1000"));
     let [first, second] = ["42", "43"].map(|subject| token(&key, &[subject, "--topic", "user.${sub}.msg"]));
     let mut streams = [
         Events::open(&nodes[1], "", &first, &[]),
@@ -407,6 +423,13 @@ fn revocation_and_removal_of_a_key_end_streams_on_all_nodes() {
     assert_eq!(refusal(ask(&nodes[1], "/v1/subscribe", &first, &[])), (401, 603));
     let history = |token: &str| ask(&nodes[1], "/v1/history?topic=a", token, &[]).0;
     wait_until("a new token is accepted", || history(&token(&key, &["42", "--subscribe", "a"])) == 200);
+    let revoke = |up_to: u64| {
+        let body = json!({"sub": "42", "issued_up_to": up_to}).to_string();
+        ask(&nodes[1], "/v1/disconnect", "", &["-d", &body])
+    };
+    let ban_s = OffsetDateTime::now_utc().unix_timestamp().cast_unsigned() + 3600;
+    assert_eq!((revoke(ban_s * 1000).0, revoke(ban_s).1["issued_up_to"].as_u64()), (400, Some(ban_s)));
+    assert_eq!(history(&token(&key, &["42", "--subscribe", "a"])), 401);
 
     fs::remove_file(&key).unwrap();
     let rotated = token(&key, &["43", "--subscribe", "a"]);
@@ -415,15 +438,48 @@ fn revocation_and_removal_of_a_key_end_streams_on_all_nodes() {
 }
 
 #[test]
-fn api_works_over_tls_and_one_client_gets_half_of_the_streams() {
+fn node_without_current_metadata_accepts_tokens_only_for_repairs() {
+    let (key, auth) = secret("api-not-ready");
+    let [operator, thief] =
+        ["operator", "thief"].map(|subject| token(&key, &[subject, "--manage", "admin", "--subscribe", "a"]));
+    let command =
+        |node: &NodeProcess, path: &str, body: &str| ask(node, path, &operator, &["--json", body]).0;
+    let history = |node: &NodeProcess, token: &str| ask(node, "/v1/history?topic=a", token, &[]);
+    let voters = free_addresses(3);
+    let mut nodes: Vec<NodeProcess> =
+        voters.iter().map(|own| processes::start(*own, &voters, &auth)).collect();
+    assert_eq!(refusal(history(&nodes[0], &operator)), (503, 504));
+    assert_eq!(ask(&nodes[0], "/cluster", &operator, &[]).0, 200);
+    wait_until("the cluster is created", || command(&nodes[0], "/cluster/bootstrap", "{}") == 200);
+    processes::all_ready(&nodes);
+    wait_until("it is revoked", || command(&nodes[0], "/v1/disconnect", r#"{"sub": "thief"}"#) == 200);
+    assert_eq!(refusal(history(&nodes[0], &thief)), (401, 603));
+
+    // One node starts again, and finds no quorum.
+    let data_dir = nodes.remove(0).kill();
+    drop(nodes);
+    let node =
+        NodeProcess::start_in(Command::new(PROGRAM), &processes::config(voters[0], &voters, &auth), data_dir);
+    wait_until("the operator can inspect it", || {
+        assert_eq!([&thief, &operator].map(|token| refusal(history(&node, token))), [(503, 504); 2]);
+        ask(&node, "/cluster", &operator, &[]).0 == 200
+    });
+    assert_eq!(refusal(ask(&node, "/cluster", &thief, &[])), (401, 603));
+    assert_eq!(command(&node, "/classes", "[]"), 503);
+    wait_until("it is recovered", || command(&node, "/cluster/recover", r#"{"dry_run": false}"#) == 200);
+    wait_until("it accepts tokens again", || history(&node, &operator).0 == 200);
+    assert_eq!(refusal(history(&node, &thief)), (401, 603));
+}
+
+#[test]
+fn api_and_streams_work_over_tls() {
     let folder = scratch("api-tls");
-    let settings = format!("{}[limits]\nhttp_connections_max = 32\n", issue(&folder, 90));
+    let settings = issue(&folder, 90);
     let (node, trusted) = (NodeProcess::start(Command::new(PROGRAM), &settings), folder.join("tls.pem"));
     let tls = ["--cacert", trusted.to_str().unwrap()];
     let mut streams: Vec<Events> = (0..8).map(|_| Events::open(&node, "topic=a", "", &tls)).collect();
     streams.iter_mut().for_each(|events| drop(events.next("subscribed")));
-    assert_eq!(ask(&node, "/v1/subscribe?topic=a", "", &tls).0, 429);
-    Events::open(&node, "topic=a", "", &["--interface", "127.0.0.2"]).next("subscribed");
+    assert_eq!(refusal(ask(&node, "/v1/subscribe?topic=a", "", &[])), (403, 204));
     assert_eq!(ask(&node, "/v1/publish/a", "", &[&tls[..], &["-d", "secret"]].concat()).0, 200);
     assert!(streams.iter_mut().all(|events| events.next("message")["text"] == "secret"));
     let status = ["cluster", "status", "--admin", &node.admin().to_string(), "--tls-ca"];

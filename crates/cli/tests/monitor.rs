@@ -1,9 +1,9 @@
-//! Connection tracking and `multibeam connections` with real sockets: with two capabilities, and with none.
+//! Connection tracking and `multibeam connections` with real sockets: with two capabilities, and with none. Also `multibeam top`.
 
 use crate::command_line::{PROGRAM, multibeam, output, wait_until};
 use crate::node_process::NodeProcess;
 use crate::wire_client::hello_and_subscribe;
-use multibeam_proto::ClientId;
+use multibeam_proto::{ClientId, bound_producer};
 use multibeam_wire::ProducerId;
 use rustix::thread::CapabilitySet;
 use serde_json::Value;
@@ -28,7 +28,7 @@ fn client(node: &NodeProcess, producer: u8, topic: &str) -> (Socket, String) {
     let bytes = hello_and_subscribe(u16::MAX, producer.into(), topic).concat();
     (&socket).write_all(&bytes).unwrap();
     wait_until("it has subscribed", || connections(node, &["--topic", topic]).len() == 1);
-    (socket, ClientId::from(ProducerId(producer.into())).to_string())
+    (socket, ClientId::from(bound_producer(None, ProducerId(producer.into()))).to_string())
 }
 
 fn run(node: &NodeProcess, arguments: &[&str]) -> String {
@@ -103,6 +103,19 @@ fn clients_in_trouble_are_named(capabilities: &str, source: &str) {
         assert!(node.metric("multibeam_tcp_lifetime_seconds_count", "") >= 2, "those of the publishers");
     }
     std::fs::remove_file(log).unwrap();
+}
+
+#[test]
+fn top_lists_a_user_with_the_sums_of_all_shards() {
+    let node = NodeProcess::start(Command::new(PROGRAM), CONFIG);
+    let _sockets = ["a.1", "a.2", "a.3"].map(|topic| client(&node, 7, topic));
+    let clients = node.clients().to_string();
+    output(multibeam(&["pub", "--server", &clients, "b", "x", "--count", "5000"])).good();
+    let top = || serde_json::from_str::<Value>(&run(&node, &["top", "--json"])).unwrap()["users"].take();
+    wait_until("the publisher has left", || top()[0]["connections"] == 3);
+    let user = &top()[0];
+    assert!(user["bytes"].as_u64() > Some(3 * 4096) && user["work_us"].as_u64() > Some(0), "{user}");
+    assert!(run(&node, &["top"]).lines().nth(1).unwrap().contains("127.0.0.1"));
 }
 
 #[test]

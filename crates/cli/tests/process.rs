@@ -78,8 +78,7 @@ fn sigterm_closes_connections_and_exits_with_0() {
 
 #[test]
 fn second_signal_stops_at_once() {
-    let node =
-        NodeProcess::start(Command::new(PROGRAM), "[limits]\nstop_deadline_ms = 600000\nlinger_ms = 60000\n");
+    let node = NodeProcess::start(Command::new(PROGRAM), "[limits]\nstop_deadline_ms = 600000\n");
     // This client gets BYE and does not close, so that the node has to wait for it.
     let mut stubborn = greet(&node);
     assert_eq!(first_frame(&mut stubborn), Ok(()));
@@ -93,7 +92,7 @@ fn second_signal_stops_at_once() {
 #[test]
 fn health_checks_are_answered_while_clients_use_all_connections() {
     let mut command = Command::new("sh");
-    command.args(["-c", "ulimit -n 200; exec \"$0\" \"$@\"", PROGRAM]);
+    command.args(["-c", "ulimit -n 168; exec \"$0\" \"$@\"", PROGRAM]);
     let node = NodeProcess::start(command, "shards = 2\n");
     let (mut served, mut rejected) = (Vec::new(), 0);
     for _ in 0..120 {
@@ -106,7 +105,7 @@ fn health_checks_are_answered_while_clients_use_all_connections() {
             }
         }
     }
-    // Of 200 files, 138 are reserved. Each shard has 31 sockets, 3 of them to reject others.
+    // Of 168 files, 106 are reserved. Each shard has 31 sockets, 3 of them to reject others.
     assert_eq!((served.len(), rejected), (56, 64));
     node.get("/healthz");
     assert_eq!(node.metric("multibeam_out_of_descriptors_total", ""), 0);

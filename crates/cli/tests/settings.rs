@@ -23,8 +23,11 @@ fn reload(node: &NodeProcess, text: &str) -> String {
 #[test]
 fn check_config_prints_values_sources_and_warnings() {
     let file = scratch("check-config").join("node.toml");
-    std::fs::write(&file, "listen = '0.0.0.0:1'\n[auth]\nanonymous = 'all'\n[limits]\nlinger_ms = 5\n")
-        .unwrap();
+    std::fs::write(
+        &file,
+        "listen = '0.0.0.0:1'\n[auth]\nanonymous = 'all'\n[limits]\nstop_deadline_ms = 5\n",
+    )
+    .unwrap();
     let mut command = multibeam(&[
         "check-config",
         "--config",
@@ -32,12 +35,12 @@ fn check_config_prints_values_sources_and_warnings() {
         "--set",
         "limits.ack_timeout_ms=1000",
     ]);
-    command.env("MULTIBEAM_LIMITS_LINGER_MS", "7");
+    command.env("MULTIBEAM_LIMITS_STOP_DEADLINE_MS", "7");
     let printed = output(command).good().stdout;
     for parts in [
-        &["limits.linger_ms ", " 7 ", "reload", "MULTIBEAM_LIMITS_LINGER_MS"][..],
+        &["limits.stop_deadline_ms ", " 7 ", "reload", "MULTIBEAM_LIMITS_STOP_DEADLINE_MS"][..],
         &["listen ", "restart", "node.toml, line 1"],
-        &["limits.ring_commands ", "256", "default"],
+        &["limits.publish_window_bytes ", "65536", "default"],
         &["warning: anybody"],
         &["warning: ", "limits.ack_timeout_ms"],
     ] {
@@ -53,12 +56,12 @@ fn check_config_prints_values_sources_and_warnings() {
 fn changed(key: &str, secret: &str) -> String {
     let limit = LimitsFile::ALL.iter().find(|limit| key.strip_prefix("limits.") == Some(limit.key));
     let value = match key {
-        "trusted_proxies" => "['10.0.0.0/8']".to_owned(),
+        "trusted_proxies" | "admin_proxies" => "['10.0.0.0/8']".to_owned(),
         "presence" => "['load']".to_owned(),
         "auth.keys" => format!("['{secret}']"),
         "auth.anonymous" => "'publish load, subscribe load, manage admin'".to_owned(),
         "auth.issuer" | "auth.audience" => "'x'".to_owned(),
-        "auth.lifetime_max_ms" => "60000".to_owned(),
+        "auth.lifetime_max_ms" | "auth.clock_skew_max_ms" => "60000".to_owned(),
         "websocket.origins" => "['https://example.org']".to_owned(),
         _ => (limit.expect(key).value(&NodeConfig::with_data_dir("x".into())) / 10 * 9).to_string(),
     };

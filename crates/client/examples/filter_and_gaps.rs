@@ -13,8 +13,7 @@ const FILTER: &str = "alarm.*";
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let server = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".to_owned());
-    let seed = getrandom::u64().expect("the system has random numbers");
-    let client = Client::connect(Config::new(server, seed), TcpConnector);
+    let client = Client::connect(Config::new(server), TcpConnector);
     client.wait_connected().await?;
 
     let cursor = print_events(&client, Start::New).await?.ok_or("no partition")?;

@@ -18,8 +18,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
     let directory = args.next().unwrap_or_else(|| "cursors".to_owned());
     let server = args.next().unwrap_or_else(|| "127.0.0.1:7400".to_owned());
-    let seed = getrandom::u64().expect("the system has random numbers");
-    let client = Client::connect(Config::new(server, seed), TcpConnector);
+    let client = Client::connect(Config::new(server), TcpConnector);
     client.wait_connected().await?;
     for text in ["one", "two", "three"] {
         client.publish(TOPIC, text).await?;

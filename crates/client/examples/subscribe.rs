@@ -12,8 +12,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
     let topic = args.next().unwrap_or_else(|| "alarm.fire".to_owned());
     let server = args.next().unwrap_or_else(|| "127.0.0.1:7400".to_owned());
-    let seed = getrandom::u64().expect("the system has random numbers");
-    let client = Client::connect(Config::new(server, seed), TcpConnector);
+    let client = Client::connect(Config::new(server), TcpConnector);
     client.wait_connected().await?;
 
     let mut events = client.subscribe(&topic, Start::First)?;

@@ -13,10 +13,7 @@ const USERS: [&str; 3] = ["41", "42", "43"];
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let server = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".to_owned());
-    let connect = || {
-        let seed = getrandom::u64().expect("the system has random numbers");
-        Client::connect(Config::new(&server, seed), TcpConnector)
-    };
+    let connect = || Client::connect(Config::new(&server), TcpConnector);
     // One connection for each user. Further devices of a user would subscribe to the same topic.
     let mut devices = Vec::new();
     for user in USERS {

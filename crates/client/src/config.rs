@@ -1,8 +1,8 @@
-//! Settings of a client. All have defaults except the server and the seed.
+//! Settings of a client. All have defaults except the server.
 
 use crate::token::TokenSource;
 use multibeam_wire::limits::{AGENT_BYTES_MAX, DEDUP_WINDOW, PAYLOAD_BYTES_MAX};
-use multibeam_wire::{Features, ProducerId, WindowUnit};
+use multibeam_wire::{Features, WindowUnit};
 use std::time::Duration;
 
 /// Settings of a [`crate::Client`].
@@ -24,11 +24,10 @@ pub struct Config {
     pub window_unit: WindowUnit,
     /// Whether to use compact frame headers if the node supports them.
     pub compact: bool,
-    /// Seed for all jitter and, unless [`Self::producer`] is set, for the producer id. Use a random number
-    /// from the operating system, so that no two clients have the same seed.
-    pub seed: u64,
-    /// Producer id for deduplication. Two clients must not share one: each numbers its messages from 1.
-    pub producer: Option<ProducerId>,
+    /// For simulations and tests only: derives the producer id and all jitter from this number, so that a run can be
+    /// repeated. Two clients with the same seed lose each other's messages as duplicates. By default each client gets
+    /// random numbers from the operating system.
+    pub simulation_seed: Option<u64>,
     /// Shortest pause before another attempt to connect.
     pub backoff_min: Duration,
     /// Longest pause before another attempt to connect.
@@ -68,7 +67,7 @@ pub struct Config {
 impl Config {
     /// Creates the default settings for one server.
     #[must_use]
-    pub fn new(server: impl Into<String>, seed: u64) -> Self {
+    pub fn new(server: impl Into<String>) -> Self {
         Self {
             servers: vec![server.into()],
             token: None,
@@ -77,8 +76,7 @@ impl Config {
             window_bytes: 256 * 1024,
             window_unit: WindowUnit::DEFAULT,
             compact: true,
-            seed,
-            producer: None,
+            simulation_seed: None,
             backoff_min: Duration::from_millis(100),
             backoff_max: Duration::from_secs(15),
             connect_timeout: Duration::from_secs(5),

@@ -6,9 +6,7 @@
 //! ```
 
 use crate::ids::PartitionId;
-use multibeam_wire::limits::PARTITIONS_MAX;
-use multibeam_wire::{self as wire, Offset, Position};
-use std::collections::BTreeMap;
+use multibeam_wire::{CursorError, Position, SavedCursor};
 use std::fmt;
 use std::str::FromStr;
 use std::time::SystemTime;
@@ -52,37 +50,13 @@ impl From<Position> for Start {
 /// The text form (`Display` and `FromStr`) has no white space, and at most 54 bytes for each partition. It contains everything
 /// needed to resume, so an application can store it with its own data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cursor(Positions);
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Positions {
-    Topic(Position),
-    /// 1 to [`PARTITIONS_MAX`] entries.
-    Filter(BTreeMap<PartitionId, Position>),
-}
-
-/// Why a text or a list of positions is not a valid cursor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CursorError {
-    /// The text is neither of the form `1:42` nor `0/3=1:42,0/4=1:7`.
-    #[error("invalid cursor; expected the form 1:42 for a topic, or 0/3=1:42,0/4=1:7 for a filter")]
-    Malformed,
-    /// The cursor of a filter has no partition.
-    #[error("the cursor of a filter needs at least one partition")]
-    Empty,
-    /// The cursor of a filter has more partitions than a filter can cover.
-    #[error("the cursor of a filter has at most {PARTITIONS_MAX} partitions")]
-    TooManyPartitions,
-    /// A partition is listed more than once.
-    #[error("duplicate partition {0} in the cursor")]
-    DuplicatePartition(PartitionId),
-}
+pub struct Cursor(SavedCursor);
 
 impl Cursor {
     /// Creates the cursor of a topic.
     #[must_use]
     pub const fn of_topic(position: Position) -> Self {
-        Self(Positions::Topic(position))
+        Self(SavedCursor::Topic(position))
     }
 
     /// Creates the cursor of a filter.
@@ -90,32 +64,23 @@ impl Cursor {
     /// # Errors
     /// [`CursorError::Empty`], [`CursorError::TooManyPartitions`] or [`CursorError::DuplicatePartition`].
     pub fn of_filter(parts: impl IntoIterator<Item = (PartitionId, Position)>) -> Result<Self, CursorError> {
-        let mut positions = BTreeMap::new();
-        for (partition, position) in parts {
-            if positions.insert(partition, position).is_some() {
-                return Err(CursorError::DuplicatePartition(partition));
-            }
-            if positions.len() > PARTITIONS_MAX {
-                return Err(CursorError::TooManyPartitions);
-            }
-        }
-        if positions.is_empty() { Err(CursorError::Empty) } else { Ok(Self(Positions::Filter(positions))) }
+        SavedCursor::of_filter(parts).map(Self)
     }
 
     /// The position of a topic; `None` for the cursor of a filter.
     #[must_use]
     pub const fn position(&self) -> Option<Position> {
         match &self.0 {
-            Positions::Topic(position) => Some(*position),
-            Positions::Filter(_) => None,
+            SavedCursor::Topic(position) => Some(*position),
+            SavedCursor::Filter(_) => None,
         }
     }
 
     /// The positions of a filter by partition; empty for the cursor of a topic.
     pub fn parts(&self) -> impl Iterator<Item = (PartitionId, Position)> + '_ {
         let positions = match &self.0 {
-            Positions::Topic(_) => None,
-            Positions::Filter(positions) => Some(positions),
+            SavedCursor::Topic(_) => None,
+            SavedCursor::Filter(positions) => Some(positions),
         };
         positions.into_iter().flatten().map(|(&partition, &position)| (partition, position))
     }
@@ -140,16 +105,16 @@ impl Cursor {
     /// The position in `partition`. A topic has only one partition, so its position is returned for any.
     pub(crate) fn position_in(&self, partition: PartitionId) -> Option<Position> {
         match &self.0 {
-            Positions::Topic(position) => Some(*position),
-            Positions::Filter(positions) => positions.get(&partition).copied(),
+            SavedCursor::Topic(position) => Some(*position),
+            SavedCursor::Filter(positions) => positions.get(&partition).copied(),
         }
     }
 
     /// Moves forward in one partition.
     pub(crate) fn advance(&mut self, partition: PartitionId, to: Position) {
         let position = match &mut self.0 {
-            Positions::Topic(position) => position,
-            Positions::Filter(positions) => positions.entry(partition).or_insert(to),
+            SavedCursor::Topic(position) => position,
+            SavedCursor::Filter(positions) => positions.entry(partition).or_insert(to),
         };
         assert!(*position <= to, "cursor moved backwards from {position} to {to}");
         *position = to;
@@ -158,7 +123,7 @@ impl Cursor {
     /// Removes the partitions of a filter for which `keep` returns false. If none would remain, it removes nothing and
     /// returns false.
     pub(crate) fn retain(&mut self, keep: impl Fn(PartitionId) -> bool) -> bool {
-        let Positions::Filter(positions) = &mut self.0 else { return true };
+        let SavedCursor::Filter(positions) = &mut self.0 else { return true };
         let has_kept = positions.keys().any(|&partition| keep(partition));
         if has_kept {
             positions.retain(|&partition, _| keep(partition));
@@ -169,13 +134,12 @@ impl Cursor {
     /// Whether no position is after that of `other` in the same partition.
     pub(crate) fn is_within(&self, other: &Self) -> bool {
         match (&self.0, &other.0) {
-            (Positions::Topic(own), Positions::Topic(other)) => own <= other,
-            (Positions::Filter(own), Positions::Filter(other)) => own
+            (SavedCursor::Topic(own), SavedCursor::Topic(other)) => own <= other,
+            (SavedCursor::Filter(own), SavedCursor::Filter(other)) => own
                 .iter()
                 .all(|(partition, position)| other.get(partition).is_none_or(|other| position <= other)),
-            (Positions::Topic(_), Positions::Filter(_)) | (Positions::Filter(_), Positions::Topic(_)) => {
-                false
-            }
+            (SavedCursor::Topic(_), SavedCursor::Filter(_))
+            | (SavedCursor::Filter(_), SavedCursor::Topic(_)) => false,
         }
     }
 }
@@ -188,15 +152,7 @@ impl From<Position> for Cursor {
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Positions::Topic(position) => position.fmt(f),
-            Positions::Filter(positions) => {
-                positions.iter().enumerate().try_for_each(|(at, (partition, position))| {
-                    let comma = if at > 0 { "," } else { "" };
-                    write!(f, "{comma}{partition}={position}")
-                })
-            }
-        }
+        self.0.fmt(f)
     }
 }
 
@@ -204,30 +160,6 @@ impl FromStr for Cursor {
     type Err = CursorError;
 
     fn from_str(text: &str) -> Result<Self, CursorError> {
-        if !text.contains('=') {
-            return position(text).map(Self::of_topic).ok_or(CursorError::Malformed);
-        }
-        let part = |part: &str| {
-            let (partition_text, position_text) = part.split_once('=')?;
-            Some((partition(partition_text)?, position(position_text)?))
-        };
-        let parts: Option<Vec<_>> = text.split(',').map(part).collect();
-        Self::of_filter(parts.ok_or(CursorError::Malformed)?)
+        text.parse().map(Self)
     }
-}
-
-fn position(text: &str) -> Option<Position> {
-    let (generation, offset) = text.split_once(':')?;
-    Some(Position { generation: wire::Generation(number(generation)?), offset: Offset(number(offset)?) })
-}
-
-fn partition(text: &str) -> Option<PartitionId> {
-    let (class, index) = text.split_once('/')?;
-    let (class, index) = (u16::try_from(number(class)?).ok()?, u16::try_from(number(index)?).ok()?);
-    Some(PartitionId(u32::from(class) << 16 | u32::from(index)))
-}
-
-/// Accepts digits only, without a sign.
-fn number(text: &str) -> Option<u64> {
-    if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
 }

@@ -46,8 +46,11 @@ impl RefusalError {
                 | ErrorCode::TopicsMax
                 | ErrorCode::SubscriptionsMax
                 | ErrorCode::GroupsMax
+                | ErrorCode::UsersBytesMax
+                | ErrorCode::TokenLimit
                 | ErrorCode::GroupsUnavailable
                 | ErrorCode::ValuesFull
+                | ErrorCode::PublishRate
                 | ErrorCode::Deadline
                 | ErrorCode::NumberReused
                 | ErrorCode::NumberPassed

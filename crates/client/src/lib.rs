@@ -4,7 +4,7 @@
 //! use multibeam_client::{Client, Config, Event, Start, TcpConnector};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let client = Client::connect(Config::new("127.0.0.1:7400", 42), TcpConnector);
+//! let client = Client::connect(Config::new("127.0.0.1:7400"), TcpConnector);
 //! client.wait_connected().await?;
 //! let mut alarms = client.subscribe("alarm.fire", Start::New)?;
 //! client.publish("alarm.fire", "roof").await?;
@@ -66,7 +66,7 @@
 //! # async fn ask_backend() -> std::io::Result<String> { Ok(String::new()) }
 //! # async fn example() {
 //! let token = Some(TokenSource::from_fn(ask_backend));
-//! let client = Client::connect(Config { token, ..Config::new("127.0.0.1:7400", 42) }, TcpConnector);
+//! let client = Client::connect(Config { token, ..Config::new("127.0.0.1:7400") }, TcpConnector);
 //! // One subscription for each entry of the token's claim `topics`. No cursors were saved here, so each
 //! // begins with its oldest retained message.
 //! let mut subscriptions = client.token_subscriptions([], Start::First).expect("the arguments are valid");
@@ -124,7 +124,7 @@ mod token_subscriptions;
 pub use client::Client;
 pub use config::Config;
 pub use connector::{Connector, TcpConnector};
-pub use cursor::{Cursor, CursorError, Start};
+pub use cursor::{Cursor, Start};
 pub use error::{
     ConnectionError, CursorStoreError, HistoryError, KeysError, PublishError, RefusalError, SubscribeError,
 };
@@ -133,9 +133,10 @@ pub use group::check_group_name;
 pub use headers::Headers;
 pub use history::{HistoryPage, HistoryRange};
 pub use ids::PartitionId;
+pub use multibeam_wire::CursorError;
 pub use multibeam_wire::{
     CloseClass, CloseCode, ErrorCode, FilterError, Generation, HeadersError, Offset, Outcome, Position,
-    ProducerId, TemplateError, TopicError, TopicName, WindowUnit,
+    TemplateError, TopicError, TopicName, WindowUnit,
 };
 pub use publish::{Publish, Published, QueueFull};
 pub use publishing::Publishing;

@@ -1,6 +1,6 @@
 //! State machine of a client over all its connections, without I/O or clock.
 //!
-//! [`crate::Client`] drives it; tests and simulations can do the same. Equal calls with equal times and seed
+//! [`crate::Client`] drives it; tests and simulations can do the same. Equal calls with equal times and `simulation_seed`
 //! produce equal bytes. A driver
 //!
 //! 1. asks [`Session::poll_dial`] whether to open a connection, and reports the result with
@@ -89,13 +89,19 @@ pub struct Session {
 impl Session {
     /// Creates a session that is not connected. Values of `config` outside their range are moved to the
     /// nearest limit.
+    ///
+    /// # Panics
+    /// If the operating system has no random numbers.
     #[must_use]
     pub fn new(config: Config) -> Self {
         let config = config.in_range();
-        let mut random = Random::new(config.seed);
-        let drawn = ProducerId(u128::from(random.next_u64()) << 64 | u128::from(random.next_u64()));
+        let from_system = || getrandom::u64().expect("the operating system has random numbers");
+        let mut random = Random::new(config.simulation_seed.unwrap_or_else(from_system));
+        // The producer id is a secret, and the jitter reveals the state of `random`.
+        let mut half = || if config.simulation_seed.is_some() { random.next_u64() } else { from_system() };
+        let producer = ProducerId(u128::from(half()) << 64 | u128::from(half()));
         let mut session = Self {
-            producer: config.producer.unwrap_or(drawn),
+            producer,
             state: SessionState {
                 publishes: Publishes::new(&config),
                 subscriptions: Subscriptions::new(),

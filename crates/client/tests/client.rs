@@ -188,7 +188,7 @@ async fn refused_tcp_connection_is_reported_with_address() {
     let taken = tokio::net::TcpSocket::new_v4().unwrap();
     taken.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let server = taken.local_addr().unwrap().to_string();
-    let client = Client::connect(Config::new(server.clone(), 1), multibeam_client::TcpConnector);
+    let client = Client::connect(Config::new(server.clone()), multibeam_client::TcpConnector);
     let error = client.wait_connected().await.unwrap_err().to_string();
     assert!(error.starts_with(&format!("can't reach {server}: Connection refused")), "{error}");
 }

@@ -61,7 +61,7 @@ struct Runner {
 impl Runner {
     fn new(line: &Line) -> Self {
         let servers: Vec<_> = line.all("server").into_iter().map(str::to_owned).collect();
-        let defaults = Config::new("node:1", 1);
+        let defaults = Config { simulation_seed: Some(1), ..Config::new("node:1") };
         let config = Config {
             servers: if servers.is_empty() { defaults.servers.clone() } else { servers },
             window_bytes: line.number_or("window_bytes", defaults.window_bytes),

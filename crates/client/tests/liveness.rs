@@ -29,7 +29,7 @@ fn connection_is_closed_after_three_silent_intervals() {
 
 /// A client of a node with the default heartbeat interval, which got `count` messages, `gap_ms` apart.
 fn subscriber(seed: u64, count: u64, gap_ms: u64) -> Rig {
-    let mut rig = Rig::new(Config { seed, ..config() });
+    let mut rig = Rig::new(Config { simulation_seed: Some(seed), ..config() });
     rig.open();
     (rig.node.others, rig.node.interval_ms) = (vec!["b:9"], 20_000);
     rig.welcome();
@@ -112,7 +112,7 @@ fn connect_and_handshake_time_out() {
 }
 
 fn pauses(seed: u64) -> Vec<u64> {
-    let mut session = Session::new(Config { seed, ..config() });
+    let mut session = Session::new(Config { simulation_seed: Some(seed), ..config() });
     let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
     let mut now_ms = 0;
     (0..30)
@@ -141,7 +141,7 @@ fn backoff_is_limited_and_depends_on_seed_only() {
 fn backoff_is_reset_only_after_stable_connection() {
     for (held_ms, short) in [(10, false), (10_000, true)] {
         // A long backoff, so that a reset shows.
-        let config = Config { backoff_max: Duration::from_secs(3600), seed: 11, ..config() };
+        let config = Config { backoff_max: Duration::from_secs(3600), simulation_seed: Some(11), ..config() };
         let mut rig = Rig::new(config);
         let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
         let mut pause_ms = 0;

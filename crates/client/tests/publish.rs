@@ -1,7 +1,22 @@
 //! Publishes: cancelling, closing, invalid acknowledgements. The conformance scripts have the rest.
 
 use crate::support::{ClientFrame, Rig, config, stored};
+use multibeam_client::session::{Dial, Session};
 use multibeam_client::{Config, PublishError};
+
+#[test]
+fn clients_with_the_same_settings_have_different_producer_ids() {
+    let hello = |config: &Config| {
+        let (mut session, mut bytes) = (Session::new(config.clone()), Vec::new());
+        assert!(matches!(session.poll_dial(0), Dial::Now(_)));
+        session.handle_connected(0);
+        let _ = session.poll_output(0, &mut bytes);
+        bytes
+    };
+    let (ordinary, simulated) = (Config::new("node:1"), config());
+    assert_ne!(hello(&ordinary), hello(&ordinary));
+    assert_eq!(hello(&simulated), hello(&simulated));
+}
 
 #[test]
 fn only_publish_not_yet_accepted_can_be_cancelled() {

@@ -16,13 +16,16 @@
 //! | `services` | consumer groups, presence, the readiness probe |
 //! | `interface` | nothing; it is what protocols call |
 //! | `native` | the native wire protocol |
+//! | `sse` | server-sent events |
 //! | `internal` | the client through which the services publish and subscribe |
+//! | `api` | the clients that run the requests of the HTTP API |
 //! | `query` | the answers for `why`, `connections` and presence lists |
 //! | `shard` | the owners, and the order of a turn |
 //!
 //! An owner that works on others has two types, as the streams of quinn have: `FeedsState` is its state, and `Feeds<'_>` borrows that
 //! state together with the owners that it may use.
 
+mod api;
 mod base;
 mod clients;
 mod feed;
@@ -36,33 +39,41 @@ mod partition;
 mod query;
 mod services;
 mod shard;
+mod sse;
 mod subscription;
 mod trace;
 
 pub use base::ShardSetup;
 pub use base::columns::{Column, Table};
-pub use base::config::{Access, CONNECTIONS_UNCOUNTED, ShardConfig};
+pub use base::config::{Access, ShardConfig};
 pub use base::entry::Properties;
-pub use base::identity::{ClientAddress, ClientId, ClientInfo, ClientName};
+pub use base::fair_queue::UserKey;
+pub use base::identity::{ClientAddress, ClientId, ClientInfo, ClientName, User, UserId, bound_producer};
 pub use base::numbers::{DeliveryNumber, RequestNumber};
 pub use base::prefetch::CACHE_LINE_BYTES;
 pub use base::round_robin::RoundRobin;
 pub use base::routes::Routes;
+pub use base::scheduler::Scheduler;
 pub use base::stats::{Stat, StatKind, Stats};
-pub use clients::{CONSOLE_PREFIX, Denial, Stall};
+pub use clients::{CONSOLE_PREFIX, Denial, RESERVE_PART, Stall};
 pub use footprint::{Footprint, footprint};
 pub use log::{Page, PageRequest, TopicLogName, TopicLogState};
+pub use mail::call::{
+    CALL_MAX, Call, CallMessage, CallRequest, CallResult, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest,
+};
 pub use mail::command::{
     Command, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PublishRefusal, PublishRequest,
     Redirect, SpareCapacity, Stored,
 };
 pub use mail::query::{
     ConnectionFilter, ConnectionList, ConnectionRow, Probed, Query, QueryResult, SocketId, Subscriber,
+    UserRow,
 };
 pub use native::{FrameRange, Needs, Output, Received, Staged};
 pub use partition::replication;
 pub use query::LISTED_MAX;
 pub use services::{PROBE_MAX, progress_topics};
-pub use shard::Shard;
+pub use shard::{Memory, Shard};
+pub use sse::StreamRules;
 pub use trace::history::HISTORY_ENTRY_BYTES;
 pub use trace::{latency, trace_event, why};

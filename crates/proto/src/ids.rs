@@ -22,7 +22,7 @@ pub struct TopicLogId {
     pub generation: u32,
 }
 
-/// A thread of this node: the shards from 0, then the runtime, then the link thread.
+/// A thread of this node: the shards from 0, then the runtime, the link thread and the admin thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u16);
 

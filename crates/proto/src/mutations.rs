@@ -252,12 +252,42 @@ mutations! {
     HeldInputDropped "held-input-dropped",
     /// A close frame or close_notify closes the session while frames before it wait.
     CloseOvertakesFrames "close-overtakes-frames",
+    /// The ClientHello after a HelloRetryRequest does not wait in the queue of handshakes.
+    RetrySkipsQueue "retry-skips-queue",
+    /// Connections are read and written in the order of their arrival, whoever their users are.
+    SharesByConnection "shares-by-connection",
+    /// Clients get the slots of a full ring in the order of their arrival, whoever their users are.
+    RingSlotsByConnection "ring-slots-by-connection",
+    /// Requests to follow topic logs may take all reply slots of a ring, so that publishes wait for them.
+    FollowsTakeAllSlots "follows-take-all-slots",
+    /// A publish with many keys counts as one message for the publish rate.
+    KeysNotCounted "keys-not-counted",
+    /// Connections that are not admitted keep their slots and sockets while others need them.
+    PendingKept "pending-kept",
+    /// Partial frames are not charged to their users.
+    PartialFramesFree "partial-frames-free",
+    /// What waits in the buffers of sockets is not charged to their users.
+    SocketBuffersFree "socket-buffers-free",
+    /// A socket with much unsent output is closed without a reset, so that the system keeps the output.
+    FullSocketAbandoned "full-socket-abandoned",
     /// A session continues after its token has expired.
     ExpiryIgnored "expiry-ignored",
     /// A revocation refuses new connections, and leaves open ones alone.
     RevokedSessionsKept "revoked-sessions-kept",
     /// A client may publish and subscribe to all topics.
     RightsIgnored "rights-ignored",
+    /// A revocation misses the tokens of an issuer whose clock is ahead.
+    SkewNotRevoked "skew-not-revoked",
+    /// A node accepts tokens while it is starting or cut off.
+    OldRevocationsBelieved "old-revocations-believed",
+    /// Subscriptions continue when the settings take their right away.
+    ReducedRightsKept "reduced-rights-kept",
+    /// The right to subscribe to all topics includes groups and presence.
+    WildcardGrantsAll "wildcard-grants-all",
+    /// The topics of a group are named by a hash for which collisions can be computed.
+    GroupHashWeak "group-hash-weak",
+    /// Clients of different subjects can use the same producer.
+    ProducerNotBound "producer-not-bound",
     /// A leader stores a first attempt from a node that was removed before its generation began.
     RemovedNodeBelieved "removed-node-believed",
     /// Each HELLO is admitted at once.
@@ -272,6 +302,18 @@ mutations! {
     ClaimsIgnored "claims-ignored",
     /// A member still gets the messages of a partition that it has lost.
     RevokedPartKept "revoked-part-kept",
+    /// An event stream that is not read stays open.
+    UnreadStreamKept "unread-stream-kept",
+    /// A web page whose name resolves to a loopback address gets an event stream.
+    StreamHostIgnored "stream-host-ignored",
+    /// A request for an event stream gets an error status in a surge, so `EventSource` gives up.
+    TemporaryStatusSent "temporary-status-sent",
+    /// The id of an event lists all partitions, however long it gets.
+    EventIdUnlimited "event-id-unlimited",
+    /// A long body is escaped as a whole for a stream that is not read.
+    LongEventWhole "long-event-whole",
+    /// Event streams stay on a node that drains.
+    StreamNotDrained "stream-not-drained",
     /// The stream of presence lacks those that leave.
     LeaveOmitted "leave-omitted",
     /// A leave that follows its join within one message is dropped, and the join is not.
@@ -280,6 +322,32 @@ mutations! {
     UnstoredChangesReplaced "unstored-changes-replaced",
     /// The probe of readiness uses no partition of another node.
     ProbeStaysLocal "probe-stays-local",
+    /// `X-Forwarded-For` is believed although no trusted proxy has sent it.
+    ForwardedByAnybody "forwarded-by-anybody",
+    /// The largest user may also take the part of a budget that is kept for smaller users.
+    ReserveForAnyUser "reserve-for-any-user",
+    /// One user may fill a budget from which nothing is evicted, such as that for last values.
+    OneUserKeepsAll "one-user-keeps-all",
+    /// The entries of a filter in the index are charged to nobody.
+    FilterIndexFree "filter-index-free",
+    /// New topics evict those of the largest class, although their own class has its share.
+    TopicsNotByClass "topics-not-by-class",
+    /// Topics and their messages are evicted regardless of their users.
+    TopicsNotByUser "topics-not-by-user",
+    /// The largest user keeps its connections when smaller users need their memory or their slots.
+    LargestUserStays "largest-user-stays",
+    /// A page of history for the HTTP API has no limit in bytes.
+    HistoryUnbounded "history-unbounded",
+    /// The HTTP API repeats a topic for each key of a message, however long it is.
+    TopicExpandedUnchecked "topic-expanded-unchecked",
+    /// HTTP requests and responses in progress have no budget.
+    HttpBytesUnlimited "http-bytes-unlimited",
+    /// Callers without a token can displace the HTTP connections of those with one.
+    AnonymousCallersEqual "anonymous-callers-equal",
+    /// All users have the same producer for the same idempotency key.
+    KeyOfAnyUser "key-of-any-user",
+    /// The least recently used producer is evicted, however many another user has.
+    ProducersOfOthersEvicted "producers-of-others-evicted",
     /// Shards keep their settings after a reload.
     ReloadIgnored "reload-ignored",
     /// A message counts as sent to the subscribers of other topics of its partition.

@@ -53,12 +53,20 @@ impl Io for ModelIo {
         self.0.borrow_mut().send(batch);
     }
 
+    fn buffered_bytes(&self, sock: &ModelSock) -> usize {
+        self.0.borrow().buffered_bytes(sock)
+    }
+
     fn shutdown(&mut self, sock: &ModelSock) {
         self.0.borrow_mut().shutdown(sock);
     }
 
     fn close(&mut self, sock: ModelSock) {
         self.0.borrow_mut().close(sock);
+    }
+
+    fn reset(&mut self, sock: ModelSock) {
+        self.0.borrow_mut().close_with_reset(sock);
     }
 
     fn stop_listening(&mut self) {

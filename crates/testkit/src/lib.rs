@@ -26,7 +26,7 @@ pub use kernel::{ModelIo, ModelKernel};
 /// Types of `multibeam-proto` that the simulator needs, which does not depend on that crate.
 pub mod core {
     pub use multibeam_proto::mutations;
-    pub use multibeam_proto::{Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention};
+    pub use multibeam_proto::{Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, footprint};
     pub use multibeam_proto::{Command, Replica, Shard, Stat, StatKind, Time};
     pub use multibeam_proto::{NodeId, PartitionId, cluster::NotRecoverable, cluster::metadata, replication};
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) const ADMISSION_CODES: [CloseCode; 3] =
-    [CloseCode::Surge, CloseCode::AddressMax, CloseCode::SubjectMax];
+    [CloseCode::Surge, CloseCode::UsersBytesMax, CloseCode::TokenLimit];
 
 fn arrive(node: &mut Node, host: u8) -> Peer {
     let mut peer = node.connect_from(IpAddr::from([10, 0, 0, host]));
@@ -133,15 +133,4 @@ fn returning_clients_are_admitted_although_all_reach_the_same_shard() {
         }
         assert!(node.admitted >= RATE * 19, "only {} are admitted", node.admitted);
     }
-}
-
-#[test]
-fn address_has_a_limit_of_connections() {
-    let config = ShardConfig { address_connections_max: 2, ..ShardConfig::default() };
-    let mut node = Node::new(config, LoopLimits::default(), Caps::default());
-    let [first, ..] = [1, 1, 2].map(|host| node.client_from(IpAddr::from([10, 0, 0, host])));
-    assert_eq!(arrive(&mut node, 1).reject(&mut node).unwrap().0, CloseCode::AddressMax as u16);
-    node.sockets.borrow_mut().reset(first.socket);
-    node.run();
-    node.client_from(IpAddr::from([10, 0, 0, 1]));
 }

@@ -21,11 +21,10 @@ fn small() -> Node {
     let config = ShardConfig {
         publish_window_bytes: 64,
         subscriptions_max: 2,
-        topics_max: 3,
         heartbeat_interval: Duration::from_secs(10),
         ..ShardConfig::default()
     };
-    let limits = LoopLimits { connections_max: 3, partial_bytes_max: 1000, ..LoopLimits::default() };
+    let limits = LoopLimits { connections_max: 3, ..LoopLimits::default() };
     Node::new(config, limits, Caps { descriptors: 8, ..Caps::default() })
 }
 
@@ -133,12 +132,6 @@ const CLOSES: &[(CloseCode, Action)] = &[
         node.advance(Duration::from_millis(1100));
         peer
     }),
-    (CloseCode::MemoryMax, |node| {
-        let mut peer = node.client();
-        let bytes = peer.raw.encode(&publish(1, "a", &[0; 4000]));
-        peer.send_raw(node, &bytes[..2000]);
-        peer
-    }),
     (CloseCode::TooSlow, |node| {
         let classes = built_in().into_iter().map(|mut class| {
             (class.overflow, class.retain.messages) = (Overflow::Disconnect, 1);
@@ -229,14 +222,6 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
         let other = Some(Generation(2));
         peer.send(node, &Payload::Publish(Publish { retry_of: other, ..Publish::new(1, "a", b"") }));
     }),
-    (ErrorCode::TopicsMax, |node, peer| {
-        for (subscription, topic) in [(1, "a"), (2, "b")] {
-            peer.send(node, &subscribe(subscription, topic, Start::New));
-        }
-        let mut other = node.client();
-        other.send(node, &subscribe(1, "c", Start::New));
-        peer.send(node, &publish(1, "d", b""));
-    }),
     (ErrorCode::SubscriptionsMax, |node, peer| {
         for (subscription, topic) in [(1, "a"), (2, "b"), (3, "c")] {
             peer.send(node, &subscribe(subscription, topic, Start::New));
@@ -291,6 +276,12 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
     (ErrorCode::ValuesFull, |node, peer| {
         peer.send(node, &Payload::Publish(Publish { is_last_value: true, ..Publish::new(1, "a", b"x") }));
     }),
+    (ErrorCode::PublishRate, |node, peer| {
+        let config = ShardConfig { publishes_per_second: 1, ..ShardConfig::default() };
+        *node = Node::new(config, LoopLimits::default(), Caps::default());
+        *peer = node.client();
+        (1..=2).for_each(|number| peer.send(node, &publish(number, "a", b"")));
+    }),
     (ErrorCode::Offline, |node, peer| {
         // Without a lease nothing is committed. When the tail is full, further publishes wait for a while.
         node.lease.set(Time(0));
@@ -307,12 +298,7 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     let mut seen = BTreeSet::new();
     for (code, request) in REQUESTS {
         let mut node = Node::new(
-            ShardConfig {
-                subscriptions_max: 2,
-                topics_max: 3,
-                values_bytes_max: 0,
-                ..ShardConfig::default()
-            },
+            ShardConfig { subscriptions_max: 2, values_bytes_max: 0, ..ShardConfig::default() },
             LoopLimits::default(),
             Caps { rx_bytes: 100_000, ..Caps::default() },
         );
@@ -330,6 +316,8 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     }
     // Needs a shard that never answers; see `publish_without_answer_times_out_with_unknown_outcome`.
     seen.insert(ErrorCode::Deadline);
+    // The first needs another node, see `refusal_of_the_upstream_reaches_the_readers`. The others are tested with the ledger.
+    seen.extend([ErrorCode::TopicsMax, ErrorCode::UsersBytesMax, ErrorCode::TokenLimit]);
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), ErrorCode::ALL);
 }
 

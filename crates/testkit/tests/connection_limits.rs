@@ -1,17 +1,20 @@
 //! One client floods the node; its neighbours notice nothing.
 
-use crate::support::{Node, Peer, hello, publish};
+use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{ShardConfig, Stat};
+use multibeam_proto::mutations::Mutation;
+use multibeam_proto::{ConnectionId, ShardConfig, Stat};
+use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
-use multibeam_wire::CloseCode;
+use multibeam_transport::Settings;
+use multibeam_transport::client::REQUEST;
+use multibeam_wire::{CloseCode, Payload, Start};
 use std::net::IpAddr;
+use std::time::Duration;
 
 const LOAD_BALANCER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
 
-/// The node has memory for 28 half-received frames of the flood.
-const PARTIAL_BYTES_MAX: usize = 64 << 10;
-const FLOOD: usize = 100;
+const HOSTILE: [u8; 4] = [192, 0, 2, 66];
 
 type Connect = fn(&mut Node, IpAddr) -> Peer;
 
@@ -29,6 +32,29 @@ fn through_load_balancer(node: &mut Node, client: IpAddr) -> Peer {
     peer
 }
 
+#[test]
+fn forwarded_address_counts_only_from_a_trusted_proxy() {
+    detects(Mutation::ForwardedByAnybody, || {
+        let other = IpAddr::from([192, 0, 2, 66]);
+        for (connect, from, expected) in [
+            (directly as Connect, LOAD_BALANCER, "192.0.2.7"),
+            (directly, other, "192.0.2.66"),
+            (through_load_balancer, other, "192.0.2.66"),
+            (through_load_balancer, LOAD_BALANCER, "192.0.2.7"),
+        ] {
+            let trusted_proxies = vec![LOAD_BALANCER.into()];
+            let limits = LoopLimits { trusted_proxies: trusted_proxies.clone(), ..LoopLimits::default() };
+            let mut node = Node::new(ShardConfig::default(), limits, Caps::default())
+                .with_transports(Settings { trusted_proxies, ..Settings::default() });
+            let request = REQUEST.replace("\r\n\r\n", "\r\nX-Forwarded-For: 1.1.1.1, 192.0.2.7\r\n\r\n");
+            connect(&mut node, from).send_raw(&mut node, request.as_bytes());
+            node.run();
+            let address = node.shard.shard().address(ConnectionId { slot: 0, generation: 1 });
+            assert_eq!((node.stat(Stat::WebSockets), address.to_string().as_str()), (1, expected));
+        }
+    });
+}
+
 /// The two halves of a publish of 3 kB.
 fn halves(peer: &mut Peer) -> (Vec<u8>, Vec<u8>) {
     let mut first = peer.raw.encode(&publish(1, "alarm.fire", &[7; 3000]));
@@ -36,39 +62,101 @@ fn halves(peer: &mut Peer) -> (Vec<u8>, Vec<u8>) {
     (first, second)
 }
 
-/// Sends a publish in two pieces, between which another address begins [`FLOOD`] frames. Returns the frames that the
-/// publisher and the first connection of the flood received then.
-fn publish_during_flood(connect: Connect) -> [Vec<String>; 2] {
-    let limits = LoopLimits {
-        partial_bytes_max: PARTIAL_BYTES_MAX,
-        trusted_proxies: vec![LOAD_BALANCER.into()],
-        ..LoopLimits::default()
-    };
-    let mut node = Node::new(ShardConfig::default(), limits, Caps::default());
-    let client = |node: &mut Node, address: [u8; 4]| {
-        let mut peer = connect(node, address.into());
-        peer.send(node, &hello());
-        assert!(peer.receive(node)[0].starts_with("Welcome"));
-        let (first, second) = halves(&mut peer);
-        peer.send_raw(node, &first);
-        (peer, second)
-    };
-    let (mut publisher, rest) = client(&mut node, [192, 0, 2, 1]);
-    let mut flood: Vec<Peer> = (0..FLOOD).map(|_| client(&mut node, [192, 0, 2, 66]).0).collect();
-    let parked = node.stat(Stat::PartialFrameBytes);
-    assert!(parked > PARTIAL_BYTES_MAX as u64 / 2 && parked <= PARTIAL_BYTES_MAX as u64, "{parked} bytes");
-    publisher.send_raw(&mut node, &rest);
-    [publisher.receive(&mut node), flood[0].receive(&mut node)]
+/// A node whose users may take this many bytes, of which a connection takes few.
+fn node_with_budget(users_bytes_max: usize, caps: Caps) -> Node {
+    let limits = LoopLimits { trusted_proxies: vec![LOAD_BALANCER.into()], ..LoopLimits::default() };
+    Node::new(ShardConfig { users_bytes_max, connection_bytes: 512, ..ShardConfig::default() }, limits, caps)
 }
 
 #[test]
-fn publish_in_two_pieces_succeeds_while_another_address_begins_frames() {
-    let memory_max = format!("Bye(Bye {{ code: {}", CloseCode::MemoryMax as u16);
-    for connect in [directly as Connect, through_load_balancer] {
-        let [publisher, flood] = publish_during_flood(connect);
-        assert_eq!(publisher, ["Ack"]);
-        assert!(flood[0].starts_with(&memory_max), "{flood:?}");
+fn publish_in_two_pieces_succeeds_while_another_user_begins_frames() {
+    detects(Mutation::PartialFramesFree, || {
+        for connect in [directly as Connect, through_load_balancer] {
+            let mut node = node_with_budget(200 << 10, Caps::default());
+            let mut client = |address: [u8; 4]| {
+                let mut peer = connect(&mut node, address.into());
+                peer.send(&mut node, &hello());
+                assert!(peer.receive(&mut node)[0].starts_with("Welcome"));
+                peer
+            };
+            let mut publisher = client([192, 0, 2, 1]);
+            let mut flood: Vec<Peer> = (0..100).map(|_| client(HOSTILE)).collect();
+            for peer in &mut flood {
+                let (first, _) = halves(peer);
+                peer.send_raw(&mut node, &first);
+            }
+            let (first, second) = halves(&mut publisher);
+            publisher.send_raw(&mut node, &first);
+            let held = node.stat(Stat::PartialFrameBytes);
+            assert!((50 << 10..200 << 10).contains(&held), "{held} bytes");
+            publisher.send_raw(&mut node, &second);
+            assert_eq!(publisher.receive(&mut node), ["Ack"]);
+            assert_eq!(flood[99].bye(&mut node), Some(CloseCode::UsersBytesMax as u16));
+        }
+    });
+}
+
+/// One user has 60 kB sent to each of 40 connections that never read. Returns the bytes that their sockets hold a little later.
+fn held_by_sockets(users_bytes_max: usize, then: fn(&mut Node, &mut Peer)) -> usize {
+    let mut node = node_with_budget(users_bytes_max, Caps { tx_bytes: 1 << 20, ..Caps::default() });
+    let mut neighbour = node.client();
+    neighbour.send(&mut node, &publish(1, "a", &[7; 60_000]));
+    let mut flood: Vec<Peer> = (0..40).map(|_| node.client_from(HOSTILE.into())).collect();
+    for peer in &mut flood {
+        peer.raw.window = u16::MAX;
+        peer.send(&mut node, &subscribe(1, "a", Start::First));
+        assert!(node.sockets.borrow().waiting(peer.socket) > 60_000);
+        then(&mut node, peer);
     }
+    node.advance(Duration::from_secs(6));
+    neighbour.send(&mut node, &publish(2, "b", b"x"));
+    assert_eq!(neighbour.receive(&mut node), ["Ack", "Ack"]);
+    flood.iter().map(|peer| node.sockets.borrow().waiting(peer.socket)).sum()
+}
+
+#[test]
+fn unsent_output_in_sockets_is_charged_to_its_user() {
+    detects(Mutation::SocketBuffersFree, || {
+        let held = held_by_sockets(1 << 20, |_, _| {});
+        assert!((1 << 19..1 << 20).contains(&held), "{held} bytes");
+    });
+}
+
+#[test]
+fn unsent_output_does_not_outlast_its_connection() {
+    detects(Mutation::FullSocketAbandoned, || {
+        assert_eq!(held_by_sockets(1 << 30, |node, peer| node.sockets.borrow_mut().end(peer.socket)), 0);
+        assert_eq!(
+            held_by_sockets(1 << 30, |node, peer| peer.send(node, &Payload::bye(CloseCode::Normal))),
+            0
+        );
+    });
+}
+
+#[test]
+fn connections_that_never_say_hello_give_way_to_others() {
+    detects(Mutation::PendingKept, || {
+        // They come from one address, or from so many that each has only one, in which case they get a second.
+        for (addresses, pause_ms) in [(1, 0), (200, 1100)] {
+            let mut node = Node::new(
+                ShardConfig::default(),
+                LoopLimits::default(),
+                Caps { descriptors: 64, ..Caps::default() },
+            );
+            let mut slow = node.connect();
+            let mut crowd: Vec<Peer> =
+                (0..80).map(|at| node.connect_from([192, 0, 2, at % addresses].into())).collect();
+            node.advance(Duration::from_millis(pause_ms));
+            for at in 0..30 {
+                node.client_from([198, 51, 100, at].into());
+            }
+            assert_eq!(crowd[0].bye(&mut node), Some(CloseCode::HandshakesMax as u16));
+            if addresses == 1 {
+                slow.send(&mut node, &hello());
+                assert!(slow.receive(&mut node)[0].starts_with("Welcome"));
+            }
+        }
+    });
 }
 
 #[test]
@@ -77,14 +165,13 @@ fn connections_beyond_the_descriptors_for_clients_are_rejected_with_a_reason() {
     let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), caps);
     // Two sockets are for rejections.
     let mut served: Vec<Peer> = (0..14).map(|_| node.client()).collect();
+    // A rejected client that keeps its connection open does not make the next one wait.
     for _ in 0..20 {
         let mut rejected = node.connect();
         rejected.send(&mut node, &crate::support::hello());
         assert_eq!(rejected.reject(&mut node).unwrap().0, CloseCode::ConnectionsMax as u16);
-        node.sockets.borrow_mut().end(rejected.socket);
-        node.run();
     }
-    // Clients that do not read the reason keep both sockets for a while; the others wait.
+    // Silent clients keep both sockets for a while; the others wait.
     for _ in 0..20 {
         node.connect();
         assert!(node.sockets.borrow().held() <= 16);

@@ -11,7 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 fn node(retain: u32) -> Node {
-    let config = ShardConfig { classes: classes_keeping(retain), topics_max: 5, ..ShardConfig::default() };
+    let config = ShardConfig {
+        classes: classes_keeping(retain),
+        topics_bytes_max: 4 * multibeam_proto::footprint().idle_topic,
+        ..ShardConfig::default()
+    };
     Node::new(config, LoopLimits::default(), Caps { tx_bytes: 1 << 20, ..Caps::default() })
 }
 
@@ -115,8 +119,7 @@ fn cursor_of_evicted_topic_causes_uncertain_gap() {
     assert_eq!(node.stat(Stat::TopicsEvicted), 1);
     let mut subscriber = node.client();
     subscriber.send(&mut node, &subscribe(1, "alarm.a", Start::After(Position::new(3, 0))));
-    // To add this topic again, the shard had to forget the next one: `alarm.b` at 2.
-    assert_eq!(summary(&mut subscriber, &mut node), ["s 3:0..3:2", "g 3:0..3:2 uncertain"]);
+    assert_eq!(summary(&mut subscriber, &mut node), ["s 3:0..3:1", "g 3:0..3:1 uncertain"]);
     fill(&mut node, &mut publisher, "alarm.a", 6, 1);
     assert_eq!(summary(&mut subscriber, &mut node), ["d 3:6"]);
 }
@@ -154,8 +157,11 @@ fn channels_of_a_session_are_distinct() {
 /// certain. A follower must report this like the home shard.
 #[test]
 fn eviction_makes_gap_certain_for_followers() {
-    // Four topics, and the log for the system messages.
-    let config = ShardConfig { classes: classes_keeping(2), topics_max: 5, ..ShardConfig::default() };
+    let config = ShardConfig {
+        classes: classes_keeping(2),
+        topics_bytes_max: 4 * multibeam_proto::footprint().idle_topic,
+        ..ShardConfig::default()
+    };
     let mut node = Node::with_idle_shards(1, config, LoopLimits::default(), Caps::default());
     // All in one partition, which remembers only the last evicted position.
     let names = (0..).map(|n| format!("t{n}"));
@@ -174,8 +180,15 @@ fn eviction_makes_gap_certain_for_followers() {
     let mut state_after = |node: &mut Node, publisher: &mut Peer, first, count| {
         fill(node, publisher, &topics[0], first, count);
         let name = TopicLogName { text: topics[0].as_str().into(), partition, filter: false };
-        follower
-            .push(0, Command::Follow { topic_log: TopicLogId { slot: 0, generation: 0 }, name, client: 0 });
+        follower.push(
+            0,
+            Command::Follow {
+                topic_log: TopicLogId { slot: 0, generation: 0 },
+                name,
+                client: 0,
+                user_bytes: 0,
+            },
+        );
         follower.flush();
         follower.arm();
         node.run();
@@ -190,8 +203,12 @@ fn eviction_makes_gap_certain_for_followers() {
         let state = followed.unwrap();
         (state.start.0, state.uncertain_to.0)
     };
-    assert_eq!(state_after(&mut node, &mut publisher, 6, 2), (2, 2), "the second topic was evicted last");
-    assert_eq!(state_after(&mut node, &mut publisher, 8, 2), (7, 2));
+    assert_eq!(
+        state_after(&mut node, &mut publisher, 6, 2),
+        (1, 1),
+        "the topic was evicted with its first message"
+    );
+    assert_eq!(state_after(&mut node, &mut publisher, 8, 2), (7, 1));
 }
 
 #[test]
@@ -290,7 +307,7 @@ fn topics_without_subscribers_are_replaced() {
     }
     client.receive(&mut node);
     client.send(&mut node, &publish(1, "e", b"x"));
-    assert!(client.receive(&mut node)[0].starts_with("Error"), "all topics are in use");
+    assert_eq!(client.receive(&mut node), ["Ack"], "topics with subscribers are charged to their users");
     for subscription in 1..=4 {
         client.send(&mut node, &Payload::Unsubscribe(SubscriptionId(subscription)));
     }

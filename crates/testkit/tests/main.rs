@@ -4,16 +4,19 @@
 
 mod admission;
 mod agents;
+mod api;
 mod closes_and_errors;
 mod conformance;
 mod connection_limits;
 mod crowd;
 mod delivery;
+mod event_streams;
 mod fairness;
 mod filters;
 mod handshake;
 mod late_answers;
 mod lease;
+mod ledger;
 mod mutations;
 mod out_of_reach;
 mod partitions;
@@ -24,3 +27,4 @@ mod support;
 mod tokens;
 mod transports;
 mod why;
+mod work;

@@ -173,7 +173,11 @@ impl Nodes {
     fn history(&mut self, at: usize) -> Vec<String> {
         let name =
             TopicLogName { text: self.topic.as_str().into(), partition: self.partition, filter: false };
-        self.command(at, CLIENTS, Command::Follow { topic_log: TopicLogId::default(), name, client: 0 });
+        self.command(
+            at,
+            CLIENTS,
+            Command::Follow { topic_log: TopicLogId::default(), name, client: 0, user_bytes: 0 },
+        );
         std::mem::take(&mut self.homes[at].delivered)
     }
 }

@@ -2,48 +2,52 @@
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{Access, Command, Replica, Routes, ShardConfig, Stat, Time};
+use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::{
+    Access, CONSOLE_PREFIX, Class, ClassSet, Command, Replica, Routes, ShardConfig, Stat, Time, built_in,
+    progress_topics,
+};
 use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
-use multibeam_token::{Claims, Key, Policy, Revocation, Revocations, SigningKey};
-use multibeam_wire::{CloseCode, Features, Generation, Hello, Keys, Payload, Publish, Seq, Start};
+use multibeam_token::{Claims, Key, Limits, Manage, Policy, Revocation, Revocations, SigningKey};
+use multibeam_wire::{
+    CloseCode, ErrorCode, Features, Generation, Hello, Keys, Payload, Publish, Seq, Start, SystemStart,
+};
+use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 use std::time::Duration;
 
-const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
+pub(crate) const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
 
 /// The wall clock when a node starts, in seconds.
-const START_S: u64 = 1_800_000_000;
+pub(crate) const START_S: u64 = 1_800_000_000;
 
 /// Close codes that only these tests cause.
 pub(crate) const TOKEN_CODES: &[CloseCode] = &[
     CloseCode::HandshakesMax,
     CloseCode::RightsReduced,
+    CloseCode::NotReady,
     CloseCode::TokenMissing,
     CloseCode::TokenInvalid,
     CloseCode::TokenExpired,
     CloseCode::TokenRevoked,
 ];
 
-fn access(secret: &[u8], wall_s: u64) -> Access {
+pub(crate) fn access(secret: &[u8], wall_s: u64) -> Access {
     let policy = Policy { keys: Key::parse("a", secret).unwrap(), anonymous: None, ..Policy::default() };
     Access::new(Arc::new(policy), wall_s * 1000, Time(1_000_000))
 }
 
 fn node_with(limits: LoopLimits) -> Node {
-    let config = ShardConfig {
-        access: access(SECRET, START_S),
-        subject_connections_max: 4096,
-        ..ShardConfig::default()
-    };
+    let config = ShardConfig { access: access(SECRET, START_S), ..ShardConfig::default() };
     Node::new(config, limits, Caps { backlog: 4096, descriptors: 4096, ..Caps::default() })
 }
 
-fn node() -> Node {
+pub(crate) fn node() -> Node {
     node_with(LoopLimits::default())
 }
 
-fn claims(subject: &str) -> Claims {
+pub(crate) fn claims(subject: &str) -> Claims {
     let list = |filter: &str| vec![filter.to_owned()];
     let (publish, subscribe, topics) = (list("chat.${sub}.*"), list("chat.>"), list("user.${sub}.msg"));
     Claims {
@@ -57,7 +61,7 @@ fn claims(subject: &str) -> Claims {
     }
 }
 
-fn sign(claims: &Claims) -> String {
+pub(crate) fn sign(claims: &Claims) -> String {
     SigningKey::parse(SECRET).unwrap().sign(None, claims)
 }
 
@@ -77,10 +81,10 @@ fn client(node: &mut Node, claims: &Claims) -> Peer {
     peer
 }
 
-fn revoke(node: &mut Node, subject: &str) {
+pub(crate) fn revoke(node: &mut Node, subject: &str) {
     let (mut routes, mut revoked) =
         (Routes::alone(Replica::default(), Generation(3)), Revocations::default());
-    revoked.add(&Revocation::new(subject, START_S * 1000, Duration::from_secs(60)));
+    revoked.add(&Revocation::new(subject, START_S, START_S, Duration::from_secs(60)));
     routes.revoked = Arc::new(revoked);
     node.command(Command::Routes(Arc::new(routes)));
 }
@@ -219,16 +223,60 @@ fn address_with_the_most_waiting_connections_is_refused_at_the_limit() {
 }
 
 #[test]
-fn subject_has_a_limit_of_connections() {
-    let config =
-        ShardConfig { access: access(SECRET, START_S), subject_connections_max: 1, ..ShardConfig::default() };
-    let mut node = Node::new(config, LoopLimits::default(), Caps::default());
-    let [first, _] = ["1", "2"].map(|subject| client(&mut node, &claims(subject)));
-    let refused = connect(&mut node, &sign(&claims("1"))).reject(&mut node);
-    assert_eq!(refused.unwrap().0, CloseCode::SubjectMax as u16);
+fn token_limits_the_publish_rate_and_the_partial_frames_of_its_subject() {
+    let mut node = node();
+    let limits = Limits {
+        publishes_per_second: NonZeroU32::new(2),
+        bytes: 20_000.try_into().ok(),
+        ..Limits::default()
+    };
+    let mut peer = client(&mut node, &Claims { limits, ..claims("1") });
+    (1..=5).for_each(|number| peer.send(&mut node, &publish(number, "chat.1.a", b"")));
+    assert_eq!([Stat::Stored, Stat::RateLimited].map(|stat| node.stat(stat)), [2, 3]);
+    let bytes = peer.raw.encode(&publish(6, "chat.1.a", &[7; 60_000]));
+    peer.send_raw(&mut node, &bytes[..30_000]);
+    assert_eq!(peer.bye(&mut node), Some(CloseCode::TokenLimit as u16));
+}
+
+#[test]
+fn token_limits_the_connections_of_its_subject() {
+    let mut node = node();
+    let limits = Limits { connections: NonZeroU32::new(1), ..Limits::default() };
+    let limited = |subject| Claims { limits, ..claims(subject) };
+    let [first, _] = ["1", "2"].map(|subject| client(&mut node, &limited(subject)));
+    let refused = connect(&mut node, &sign(&limited("1"))).reject(&mut node);
+    assert_eq!(refused.unwrap().0, CloseCode::TokenLimit as u16);
     node.sockets.borrow_mut().reset(first.socket);
     node.run();
-    assert_eq!(connect(&mut node, &sign(&claims("1"))).reject(&mut node), None);
+    assert_eq!(connect(&mut node, &sign(&limited("1"))).reject(&mut node), None);
+}
+
+#[test]
+fn renewed_token_limits_the_connections_of_its_subject() {
+    let mut node = node();
+    let limits = Limits { connections: NonZeroU32::new(1), ..Limits::default() };
+    let limited = sign(&Claims { limits, ..claims("1") });
+    let byes = ["1", "1"].map(|subject| client(&mut node, &claims(subject))).map(|mut peer| {
+        peer.send(&mut node, &Payload::Token(&limited));
+        peer.bye(&mut node)
+    });
+    assert_eq!(byes, [Some(CloseCode::TokenLimit as u16), None]);
+}
+
+#[test]
+fn token_limits_the_bytes_of_its_subject() {
+    let mut node = node();
+    let limits = Limits { bytes: NonZeroU64::new(8 << 10), ..Limits::default() };
+    let limited = Claims { limits, subscribe: vec!["chat.>".to_owned()], ..claims("1") };
+    let mut peer = client(&mut node, &limited);
+    peer.send(&mut node, &subscribe(1, "chat.1", Start::New));
+    assert!(peer.receive(&mut node)[0].starts_with("Subscribed"));
+    peer.send(&mut node, &subscribe(2, "chat.*", Start::New));
+    assert!(peer.receive(&mut node)[0].contains(&format!("code: {},", ErrorCode::TokenLimit as u16)));
+    assert_eq!(
+        connect(&mut node, &sign(&limited)).reject(&mut node).unwrap().0,
+        CloseCode::TokenLimit as u16
+    );
 }
 
 #[test]
@@ -244,4 +292,116 @@ fn member_of_a_group_needs_the_right_to_its_name() {
     }
     peer.send(&mut node, &Payload::Token(&sign(&claims("1"))));
     assert_eq!(peer.bye(&mut node), Some(CloseCode::RightsReduced as u16));
+}
+
+/// Checks that something holds, and that it does not with the mutation.
+#[track_caller]
+fn assert_holds_unless(mutation: Mutation, holds: impl Fn() -> bool) {
+    assert!(holds());
+    mutations::activate(Some(mutation));
+    let is_unnoticed = holds();
+    mutations::activate(None);
+    assert!(!is_unnoticed, "{mutation:?} is not noticed");
+}
+
+#[test]
+fn node_without_current_metadata_accepts_no_token_and_asks_to_retry() {
+    assert_holds_unless(Mutation::OldRevocationsBelieved, || {
+        let (mut node, token) = (node(), sign(&claims("42")));
+        node.lease.set_metadata_current_until(Time(0));
+        let at_start = connect(&mut node, &token).bye(&mut node);
+        node.lease.set_metadata_current_until(node.now + Duration::from_secs(1));
+        let [mut quiet, mut renewing] = [0, 1].map(|_| client(&mut node, &claims("42")));
+        node.advance(Duration::from_secs(1));
+        let when_isolated = connect(&mut node, &token).bye(&mut node);
+        renewing.send(&mut node, &Payload::Token(&token));
+        assert_eq!(quiet.bye(&mut node), None);
+        [at_start, when_isolated, renewing.bye(&mut node)] == [Some(CloseCode::NotReady as u16); 3]
+    });
+}
+
+const REDUCED: Option<u16> = Some(CloseCode::RightsReduced as u16);
+
+#[test]
+fn client_with_a_token_loses_what_only_anonymous_rights_allowed() {
+    let with_anonymous = |rights: &str| {
+        let before = access(SECRET, START_S);
+        let policy = Policy { anonymous: rights.parse().ok(), ..Policy::clone(&before.policy) };
+        Access { policy: Arc::new(policy), ..before }
+    };
+    let console = format!("{CONSOLE_PREFIX}1.cluster");
+    for (topic, start) in
+        [("news.a", Start::New), ("chat.a", Start::Group("a")), (console.as_str(), Start::New)]
+    {
+        assert_holds_unless(Mutation::ReducedRightsKept, || {
+            let mut node = node();
+            node.set_access(with_anonymous("subscribe news.> $group.a, manage monitor"));
+            let [mut peer, mut other] = ["1", "2"].map(|subject| client(&mut node, &claims(subject)));
+            peer.send(&mut node, &subscribe(1, topic, start));
+            other.send(&mut node, &subscribe(1, "chat.a", Start::New));
+            node.set_access(with_anonymous("subscribe news.* $group.*, manage monitor"));
+            assert_eq!(peer.bye(&mut node), None, "{topic}");
+            node.set_access(with_anonymous("subscribe other"));
+            [peer.bye(&mut node), other.bye(&mut node)] == [REDUCED, None]
+        });
+    }
+}
+
+#[test]
+fn renewal_without_the_right_to_monitor_ends_the_console() {
+    let mut node = node();
+    let monitor = Claims { manage: vec![Manage::Monitor], ..claims("1") };
+    let mut peer = client(&mut node, &monitor);
+    peer.send(&mut node, &subscribe(1, &format!("{CONSOLE_PREFIX}1.cluster"), Start::New));
+    peer.send(&mut node, &Payload::Token(&sign(&Claims { subscribe: Vec::new(), ..monitor })));
+    assert_eq!(peer.bye(&mut node), None);
+    peer.send(&mut node, &Payload::Token(&sign(&claims("1"))));
+    assert_eq!(peer.bye(&mut node), REDUCED);
+}
+
+#[test]
+fn system_subscription_ends_when_its_class_is_no_longer_for_everybody() {
+    let (mut node, token) = (node(), sign(&claims("1")));
+    let hello =
+        Hello { features: Features::TOKEN, token: &token, system: SystemStart::New, ..raw_client::hello(9) };
+    let mut peer = node.connect();
+    peer.send(&mut node, &Payload::Hello(hello));
+    let private = built_in().into_iter().map(|class| Class { on_connect: false, ..class });
+    node.set_classes(ClassSet::new(private.collect()).unwrap(), 4);
+    assert_eq!(peer.bye(&mut node), Some(CloseCode::TopicsMoved as u16));
+}
+
+#[test]
+fn right_to_all_topics_includes_neither_groups_nor_presence() {
+    for (topic, start) in
+        [("jobs.a", Start::Group("workers")), ("$presence.a", Start::New), ("$presence.>", Start::New)]
+    {
+        assert_holds_unless(Mutation::WildcardGrantsAll, || {
+            let mut node = node();
+            let mut peer = client(&mut node, &Claims { subscribe: vec![">".to_owned()], ..claims("1") });
+            peer.send(&mut node, &subscribe(1, topic, start));
+            peer.receive(&mut node)[0].contains("code: 19")
+        });
+    }
+}
+
+#[test]
+fn groups_on_topics_with_the_same_fnv_hash_have_their_own_progress() {
+    assert_holds_unless(Mutation::GroupHashWeak, || {
+        let progress = |topic| progress_topics(&ClassSet::default(), "workers", topic).unwrap();
+        progress("jobs.alice.in") != progress("jobs.evil.1664!N{!;f?9wY")
+    });
+}
+
+#[test]
+fn producer_id_of_one_subject_means_nothing_to_another() {
+    assert_holds_unless(Mutation::ProducerNotBound, || {
+        let mut node = node();
+        // All present the same producer id and sequence number, and the last one repeats the first.
+        for subject in ["1", "2", "1"] {
+            let mut peer = client(&mut node, &Claims { publish: vec!["a".to_owned()], ..claims(subject) });
+            peer.send(&mut node, &publish(1, "a", b""));
+        }
+        node.stat(Stat::Stored) == 2
+    });
 }

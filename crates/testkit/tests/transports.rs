@@ -281,3 +281,40 @@ fn storm_of_handshakes_delays_a_publish_by_few_turns() {
     node.run();
     assert_eq!(node.stat(Stat::TlsHandshakes), 600);
 }
+
+/// A ClientHello for X25519 and Ed25519. Without a key share, it gets a HelloRetryRequest.
+fn client_hello(has_key_share: bool) -> Vec<u8> {
+    let sized = |width: usize, bytes: &[u8]| {
+        [&bytes.len().to_be_bytes()[size_of::<usize>() - width..], bytes].concat()
+    };
+    let extension = |kind: u8, width, list: &[u8]| [&[0, kind][..], &sized(2, &sized(width, list))].concat();
+    let share = if has_key_share { [&[0, 29][..], &sized(2, &[9; 32])].concat() } else { Vec::new() };
+    let extensions = [
+        extension(43, 1, &[3, 4]),
+        extension(10, 2, &[0, 29]),
+        extension(13, 2, &[8, 7]),
+        extension(51, 2, &share),
+    ];
+    let body = [&[3, 3][..], &[0; 33], &[0, 2, 0x13, 1, 1, 0], &sized(2, &extensions.concat())].concat();
+    [&[22, 3, 3][..], &sized(2, &[&[1][..], &sized(3, &body)].concat())].concat()
+}
+
+#[test]
+fn client_hello_after_a_retry_request_waits_for_connected_clients() {
+    detects(Mutation::RetrySkipsQueue, || {
+        let mut node = node_with(with_tickets());
+        let mut publisher = node.client();
+        let mut strangers: Vec<Peer> = (0..60).map(|at| node.connect_from([192, 0, 2, at].into())).collect();
+        strangers.iter_mut().for_each(|peer| peer.send_raw(&mut node, &client_hello(false)));
+        assert_eq!(node.stat(Stat::TlsHandshakes), 0);
+        strangers.iter_mut().for_each(|peer| peer.push(&node, &client_hello(true)));
+        let bytes = publisher.raw.encode(&publish(1, "a.b", b"x"));
+        publisher.push(&node, &bytes);
+        while node.stat(Stat::Stored) == 0 {
+            node.turn();
+        }
+        assert!(node.stat(Stat::TlsHandshakes) <= 15, "{}", node.stat(Stat::TlsHandshakes));
+        node.run();
+        assert_eq!(node.stat(Stat::TlsHandshakes), 60);
+    });
+}

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-fn verdicts(node: &mut Node) -> Vec<Verdict> {
+pub(crate) fn verdicts(node: &mut Node) -> Vec<Verdict> {
     node.command(Command::Query(
         1,
         Arc::new(Query::Why { client: ClientName::new("10.0.0.1"), topic: "a".into(), last: 9 }),

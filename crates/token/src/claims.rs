@@ -2,6 +2,7 @@
 
 use crate::rights::Manage;
 use serde::{Deserialize, Deserializer, Serialize};
+use std::num::{NonZeroU32, NonZeroU64};
 
 /// Subject in bytes: it has to fit into topic names, and is part of log lines.
 pub const SUBJECT_BYTES_MAX: usize = 128;
@@ -30,6 +31,28 @@ pub struct Claims {
     pub topics: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub manage: Vec<Manage>,
+    #[serde(default, skip_serializing_if = "Limits::is_empty")]
+    pub limits: Limits,
+}
+
+/// Limits of one user on each shard of a node. The rate replaces the node's setting. An unknown name makes the token
+/// invalid, so that a misspelled limit is noticed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Limits {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub publishes_per_second: Option<NonZeroU32>,
+    /// Memory that the node holds for the user.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<NonZeroU64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connections: Option<NonZeroU32>,
+}
+
+impl Limits {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The services that a token is meant for.

@@ -1,7 +1,7 @@
 //! Keys that verify tokens, from a public key in PEM form, a JSON Web Key Set (RFC 7517) or a shared secret.
 
 use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use ring::{hmac, signature};
 use rustls_pki_types::SubjectPublicKeyInfoDer;
 use rustls_pki_types::pem::PemObject;
@@ -14,6 +14,9 @@ const SECRET_BYTES_MIN: usize = 32;
 
 /// Shorter keys are weak, and longer ones take longer to verify than other algorithms.
 const RSA_MODULUS_BYTES: RangeInclusive<usize> = 256..=512;
+
+/// How often a key may have been encoded and is still recognized, as a line of OpenSSH in a Kubernetes secret is.
+const ENCODINGS_MAX: u32 = 2;
 
 const ED25519: &[u64] = &[1, 3, 101, 112];
 const EC: &[u64] = &[1, 2, 840, 10045, 2, 1];
@@ -71,6 +74,13 @@ pub enum KeyError {
          'openssl rand -hex 32' makes one"
     )]
     Secret,
+    #[error(
+        "this is a public key or another part of a key pair, not a secret for HS256: anybody who knows it could sign tokens; \
+         use the PEM form of the public key (-----BEGIN PUBLIC KEY-----), or a JSON Web Key Set"
+    )]
+    NotSecret,
+    #[error("the key set has a private key (the member \"d\"); a node needs only the public one")]
+    PrivateInSet,
 }
 
 #[derive(Deserialize)]
@@ -91,6 +101,7 @@ struct WebKey {
     n: String,
     e: String,
     k: String,
+    d: String,
 }
 
 impl Key {
@@ -106,6 +117,12 @@ impl Key {
         if content.trim_ascii().starts_with(b"{") {
             let set: KeySet =
                 serde_json::from_slice(content).map_err(|error| KeyError::Set(error.to_string()))?;
+            if set.keys.iter().any(|key| !key.d.is_empty()) {
+                return Err(KeyError::PrivateInSet);
+            }
+            if set.keys.iter().any(|key| is_of_key_pair(key.k.as_bytes(), ENCODINGS_MAX)) {
+                return Err(KeyError::NotSecret);
+            }
             let keys: Vec<Self> = set.keys.iter().filter_map(Self::of_web_key).collect();
             return if keys.is_empty() { Err(KeyError::EmptySet) } else { Ok(keys) };
         }
@@ -164,6 +181,12 @@ impl Key {
         Self::new(&key.kid, algorithm, bytes, decode(&key.e)?).filter(|_| is_for_signatures)
     }
 
+    /// Whether it can also sign tokens.
+    #[must_use]
+    pub fn is_secret(&self) -> bool {
+        self.algorithm == Algorithm::Hs256
+    }
+
     pub(crate) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
         let public =
             |algorithm| signature::UnparsedPublicKey::new(algorithm, &self.bytes).verify(message, signature);
@@ -197,6 +220,9 @@ pub(crate) fn is_pem(content: &[u8]) -> bool {
 /// The secret in a file. A public key in another form, such as DER or that of OpenSSH, must not pass as a secret: anybody
 /// could sign with it.
 pub(crate) fn secret(content: &[u8]) -> Result<&[u8], KeyError> {
+    if is_of_key_pair(content, ENCODINGS_MAX) {
+        return Err(KeyError::NotSecret);
+    }
     let secret = content.trim_ascii_end();
     let is_secret = secret.len() >= SECRET_BYTES_MIN && secret.iter().all(u8::is_ascii_graphic);
     if is_secret && !secret.starts_with(b"{") && !secret.starts_with(b"[") {
@@ -204,4 +230,33 @@ pub(crate) fn secret(content: &[u8]) -> Result<&[u8], KeyError> {
     } else {
         Err(KeyError::Secret)
     }
+}
+
+/// Whether `bytes` are a key of a key pair or a certificate, after at most `encodings` rounds of base64 or hexadecimal digits. The
+/// 32 bare bytes of an Ed25519 key can't be told from a random secret.
+fn is_of_key_pair(bytes: &[u8], encodings: u32) -> bool {
+    let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+    let is_der = matches!(bytes, [0x30, ..])
+        && yasna::parse_der(bytes, |all| all.collect_sequence_of(|one| one.read_der()))
+            .is_ok_and(|fields| fields.len() > 1 && matches!(fields[0][..], [0x02 | 0x30, ..]));
+    let is_openssh = matches!(bytes, [0, 0, 0, ..]) && (contains(b"ssh") || contains(b"ecdsa-"));
+    let is_point = matches!(bytes, [4, rest @ ..] if rest.len() == 64);
+    if is_der || is_openssh || is_point || is_pem(bytes) || contains(b"\"kty\"") {
+        return true;
+    }
+    let Some(encodings) = encodings.checked_sub(1) else { return false };
+    // The key may be spread over several lines, or stand in quotes or between other words.
+    let joined: Vec<u8> = bytes.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
+    let words = bytes.split(|byte| !byte.is_ascii_alphanumeric() && !b"+/-_".contains(byte));
+    words.chain(joined.split(|byte| *byte == b'=').next()).filter(|word| word.len() >= SECRET_BYTES_MIN).any(
+        |word| {
+            let decoded =
+                [STANDARD_NO_PAD.decode(word).ok(), URL_SAFE_NO_PAD.decode(word).ok(), decode_hex(word)];
+            decoded.iter().flatten().any(|bytes| is_of_key_pair(bytes, encodings))
+        },
+    )
+}
+
+fn decode_hex(text: &[u8]) -> Option<Vec<u8>> {
+    text.chunks(2).map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok()).collect()
 }

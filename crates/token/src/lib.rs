@@ -18,15 +18,26 @@ mod revocations;
 mod rights;
 mod signing;
 
-pub use claims::{Audience, Claims, SUBJECT_BYTES_MAX};
+pub use claims::{Audience, Claims, Limits, SUBJECT_BYTES_MAX};
 pub use key::{Key, KeyError, KeyId};
 pub use policy::{Authorization, KEYS_MAX, Policy, Token, TokenError};
-pub use revocations::{REVOCATIONS_MAX, Revocation, Revocations};
+pub use revocations::{MERGED_REVOCATIONS_MAX, REVOCATIONS_MAX, Revocation, Revocations};
 pub use rights::{Filters, Manage, Rights, RightsError};
 pub use signing::SigningKey;
 
-/// The first 64 bits of the SHA-256 of `bytes`. An attacker can't find other bytes for a given result.
+/// The first 128 bits of the SHA-256 of `parts`, each with its length. An attacker can't find other parts with the same result, so it
+/// can identify something that is derived from the input of users.
+#[must_use]
+pub fn digest(parts: &[&[u8]]) -> u128 {
+    let mut context = ring::digest::Context::new(&ring::digest::SHA256);
+    for part in parts {
+        context.update(&(part.len() as u64).to_be_bytes());
+        context.update(part);
+    }
+    context.finish().as_ref().first_chunk().map_or(0, |first| u128::from_be_bytes(*first))
+}
+
+/// Half of a [`digest`], and never 0.
 fn fingerprint(bytes: &[u8]) -> u64 {
-    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
-    digest.as_ref().first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
+    (digest(&[bytes]) as u64).max(1)
 }

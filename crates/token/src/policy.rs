@@ -1,6 +1,6 @@
 //! Policy: which tokens a node accepts, and what clients without one may do.
 
-use crate::claims::{Claims, SUBJECT_BYTES_MAX};
+use crate::claims::{Claims, Limits, SUBJECT_BYTES_MAX};
 use crate::key::{Algorithm, Key, KeyId};
 use crate::revocations::Revocations;
 use crate::rights::{Filters, Manage, Rights};
@@ -15,9 +15,6 @@ use std::time::Duration;
 /// Keys of a node. A token without `kid` is tried with all that have its algorithm, which takes up to 2 ms.
 pub const KEYS_MAX: usize = 16;
 
-/// Seconds by which the clock of an issuer may be ahead.
-const CLOCK_SKEW_MAX_S: u64 = 60;
-
 /// See the module's documentation. The default has no keys, and lets anybody do anything.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Policy {
@@ -31,6 +28,8 @@ pub struct Policy {
     pub audience: Option<String>,
     /// Longest time from `iat` to `exp`. A revocation is remembered for so long.
     pub lifetime_max: Duration,
+    /// How far the clock of an issuer may be ahead. By default a revocation reaches so far into the future.
+    pub clock_skew_max: Duration,
 }
 
 impl Default for Policy {
@@ -41,6 +40,7 @@ impl Default for Policy {
             issuer: None,
             audience: None,
             lifetime_max: Duration::from_hours(24),
+            clock_skew_max: Duration::from_secs(10),
         }
     }
 }
@@ -52,11 +52,14 @@ pub struct Authorization {
     /// The rights of the token, including the right to subscribe to `topics`.
     pub rights: Rights,
     pub topics: Filters,
+    pub limits: Limits,
     /// Milliseconds since 1970.
     pub expires_ms: u64,
-    /// Seconds since 1970; not later than the verification.
-    pub(crate) issued_s: u64,
-    pub(crate) subject_id: u64,
+    /// Seconds from `iat` to `exp`.
+    lifetime_s: u32,
+    /// The issuer and the audience that were required when it was verified, see [`Policy::parties`].
+    parties: u32,
+    subject_id: u64,
     key: KeyId,
 }
 
@@ -69,10 +72,19 @@ pub enum TokenError {
     Invalid(String),
     #[error("the token of {subject:?} expired {ago_s} s ago")]
     Expired { subject: SmolStr, ago_s: u64 },
-    #[error("the token of {0:?} was revoked")]
-    Revoked(SmolStr),
+    #[error(
+        "the token of {subject:?} was revoked, like all of its tokens with an iat up to {issued_up_to_s}"
+    )]
+    Revoked { subject: SmolStr, issued_up_to_s: u64 },
     #[error("the key that signed the token of {0:?} was removed")]
     KeyRemoved(SmolStr),
+    #[error("the node requires another issuer or audience now; connect again")]
+    PartiesChanged,
+    /// The token itself may be good.
+    #[error(
+        "this node is starting or cut off from its cluster, and can't tell which tokens are revoked; retry, or use another node"
+    )]
+    NotReady,
 }
 
 impl TokenError {
@@ -82,7 +94,9 @@ impl TokenError {
             Self::Missing => CloseCode::TokenMissing,
             Self::Invalid(_) => CloseCode::TokenInvalid,
             Self::Expired { .. } => CloseCode::TokenExpired,
-            Self::Revoked(_) | Self::KeyRemoved(_) => CloseCode::TokenRevoked,
+            Self::Revoked { .. } | Self::KeyRemoved(_) => CloseCode::TokenRevoked,
+            Self::PartiesChanged => CloseCode::RightsReduced,
+            Self::NotReady => CloseCode::NotReady,
         }
     }
 }
@@ -137,10 +151,11 @@ impl Policy {
         self.keys.iter().filter(move |key| key.algorithm == *alg && is_named(key))
     }
 
-    /// Checks signature and claims at `wall_ms`, in milliseconds since 1970.
+    /// Checks signature and claims at `wall_ms`, in milliseconds since 1970. The caller has to make sure that `revoked` is
+    /// current, and otherwise answers with [`TokenError::NotReady`].
     ///
     /// # Errors
-    /// All but [`TokenError::Missing`].
+    /// The token is invalid, expired or revoked.
     pub fn verify(
         &self,
         token: &Token<'_>,
@@ -156,7 +171,8 @@ impl Policy {
         let claims: Claims = serde_json::from_slice(&token.claims)
             .map_err(|error| invalid(format_args!("claims: {error}")))?;
         self.check_recipient(&claims)?;
-        let authorization = authorization(&claims, key.id, self.issued_s(&claims, wall_ms / 1000)?)?;
+        let authorization =
+            authorization(&claims, key.id, self.parties(), self.lifetime_s(&claims, wall_ms)?)?;
         authorization.check_expiry(wall_ms)?;
         self.check_revocation(&authorization, revoked)?;
         Ok(authorization)
@@ -174,35 +190,62 @@ impl Policy {
         }
     }
 
-    /// A token without `iat` counts as old as it can be, so that no revocation misses it.
-    fn issued_s(&self, claims: &Claims, now_s: u64) -> Result<u64, TokenError> {
-        let lifetime_max_s = self.lifetime_max.as_secs();
-        let earliest_s = claims.exp.saturating_sub(lifetime_max_s);
-        let (issued_s, latest_s) = (claims.iat.unwrap_or(earliest_s), now_s + CLOCK_SKEW_MAX_S);
-        if issued_s < earliest_s || (claims.iat.is_none() && issued_s > latest_s) {
-            return Err(invalid(format_args!(
-                "it is valid for longer than {lifetime_max_s} s, the lifetime_max_ms in [auth]"
-            )));
+    /// A fingerprint of the required issuer and audience.
+    fn parties(&self) -> u32 {
+        if self.issuer.is_none() && self.audience.is_none() {
+            return 0;
         }
-        if issued_s.max(claims.nbf.unwrap_or(0)) > latest_s {
-            return Err(invalid("iat or nbf is in the future; are the clocks right?"));
-        }
-        Ok(issued_s.min(now_s))
+        let parties = [&self.issuer, &self.audience].map(|party| party.as_deref().unwrap_or("").as_bytes());
+        crate::digest(&parties) as u32
     }
 
+    /// The latest `iat` that a token can have at `wall_ms`.
+    #[must_use]
+    pub const fn issued_up_to_s(&self, wall_ms: u64) -> u64 {
+        wall_ms.saturating_add(self.clock_skew_max.as_millis() as u64) / 1000
+    }
+
+    /// Checks when a token was issued, and returns the seconds from then to its end.
+    fn lifetime_s(&self, claims: &Claims, wall_ms: u64) -> Result<u32, TokenError> {
+        // Without it, nothing tells whether the token was issued before or after a revocation.
+        let issued_s = claims.iat.ok_or_else(|| invalid("it has no iat, the time at which it was issued"))?;
+        if issued_s.max(claims.nbf.unwrap_or(0)) > self.issued_up_to_s(wall_ms) {
+            return Err(invalid(format_args!(
+                "iat or nbf is more than {} ms in the future, the clock_skew_max_ms in [auth]; are the clocks right?",
+                self.clock_skew_max.as_millis()
+            )));
+        }
+        let (lifetime_s, lifetime_max_s) = (claims.exp.saturating_sub(issued_s), self.lifetime_max.as_secs());
+        u32::try_from(lifetime_s).ok().filter(|_| lifetime_s <= lifetime_max_s).ok_or_else(|| {
+            invalid(format_args!(
+                "it is valid for longer than {lifetime_max_s} s, the lifetime_max_ms in [auth]"
+            ))
+        })
+    }
+
+    /// Checks a token that an earlier policy may have verified.
+    ///
     /// # Errors
-    /// The token or its key was revoked.
+    /// The token or its key was revoked, or this policy would not accept the token.
     pub fn check_revocation(
         &self,
         authorization: &Authorization,
         revoked: &Revocations,
     ) -> Result<(), TokenError> {
-        if revoked.contains(authorization) {
-            Err(TokenError::Revoked(authorization.subject.clone()))
-        } else if self.keys.iter().any(|key| key.id == authorization.key) {
+        let (subject, lifetime_s) = (&authorization.subject, u64::from(authorization.lifetime_s));
+        let issued_s = authorization.expires_ms / 1000 - lifetime_s;
+        if let Some(issued_up_to_s) =
+            revoked.time_of(authorization.subject_id).filter(|at_s| issued_s <= *at_s)
+        {
+            Err(TokenError::Revoked { subject: subject.clone(), issued_up_to_s })
+        } else if !self.keys.iter().any(|key| key.id == authorization.key) {
+            Err(TokenError::KeyRemoved(subject.clone()))
+        } else if lifetime_s > self.lifetime_max.as_secs() {
+            Err(invalid("it is valid for longer than the new lifetime_max_ms in [auth]"))
+        } else if authorization.parties == self.parties() {
             Ok(())
         } else {
-            Err(TokenError::KeyRemoved(authorization.subject.clone()))
+            Err(TokenError::PartiesChanged)
         }
     }
 
@@ -214,7 +257,12 @@ impl Policy {
     }
 }
 
-fn authorization(claims: &Claims, key: KeyId, issued_s: u64) -> Result<Authorization, TokenError> {
+fn authorization(
+    claims: &Claims,
+    key: KeyId,
+    parties: u32,
+    lifetime_s: u32,
+) -> Result<Authorization, TokenError> {
     if !(1..=SUBJECT_BYTES_MAX).contains(&claims.sub.len()) {
         return Err(invalid(format_args!("sub must have 1 to {SUBJECT_BYTES_MAX} bytes")));
     }
@@ -236,14 +284,22 @@ fn authorization(claims: &Claims, key: KeyId, issued_s: u64) -> Result<Authoriza
         subject: SmolStr::new(&claims.sub),
         rights,
         topics,
+        limits: claims.limits,
         expires_ms: claims.exp.saturating_mul(1000),
-        issued_s,
+        lifetime_s,
+        parties,
         subject_id: crate::fingerprint(claims.sub.as_bytes()),
         key,
     })
 }
 
 impl Authorization {
+    /// A cryptographic hash of the subject.
+    #[must_use]
+    pub const fn subject_id(&self) -> u64 {
+        self.subject_id
+    }
+
     /// # Errors
     /// [`TokenError::Expired`].
     pub fn check_expiry(&self, wall_ms: u64) -> Result<(), TokenError> {

@@ -40,7 +40,9 @@ pub enum RightsError {
     Filter { filter: String, error: FilterError },
     #[error("a right has more than {FILTERS_MAX} filters; use wildcards")]
     TooMany,
-    #[error("a filter has {SUBJECT}, so sub must be one segment of a topic: no dot, white space, '*' or '>'")]
+    #[error(
+        "a filter has {SUBJECT}, so sub must be one segment of a topic: no dot, white space, '*' or '>', and no '$' at its start"
+    )]
     Subject,
     #[error(
         "{0:?} is not a right; expected \"all\", or rights such as \"subscribe news.> chat.*, publish chat.*, manage monitor\""
@@ -49,11 +51,11 @@ pub enum RightsError {
 }
 
 impl Rights {
-    /// All topics, and no right on the node.
+    /// All topics, all consumer groups and all presence, but no right on the node.
     #[must_use]
     pub const fn all_topics() -> Self {
-        const ALL: Filters = Filters(SmolStr::new_static(">"));
-        Self { publish: ALL, subscribe: ALL, manage: 0 }
+        let subscribe = Filters(SmolStr::new_static("> $group.* $presence $presence.>"));
+        Self { publish: Filters(SmolStr::new_static(">")), subscribe, manage: 0 }
     }
 
     #[must_use]
@@ -114,8 +116,9 @@ impl Filters {
         filters: impl Iterator<Item = &'a str>,
         subject: Option<&str>,
     ) -> Result<Self, RightsError> {
-        // Otherwise a user who can choose a name such as ">" would choose the rights too.
-        let segment = subject.filter(|subject| !subject.contains(['.', '*', '>']));
+        // Otherwise a user who can choose a name such as ">" or "$presence" would choose the rights too.
+        let segment =
+            subject.filter(|subject| !subject.contains(['.', '*', '>']) && !subject.starts_with('$'));
         let mut checked = Vec::new();
         for filter in filters {
             if checked.len() == FILTERS_MAX {
@@ -144,10 +147,14 @@ impl Filters {
         self.0.len()
     }
 
-    /// Whether one of them matches all topics that `wanted`, a topic or filter, matches.
+    /// Whether one of them matches all topics that `wanted`, a topic or filter, matches. Names that begin with `$` stand for other
+    /// powers than reading, such as joining a group, so a wildcard in the first segment does not match them.
     #[must_use]
     #[inline]
     pub fn allow(&self, wanted: &str) -> bool {
+        if wanted.starts_with('$') {
+            return self.iter().any(|allowed| allowed.starts_with('$') && covers(allowed, wanted));
+        }
         self.0 == ">" || self.iter().any(|allowed| covers(allowed, wanted))
     }
 }
@@ -199,10 +206,21 @@ mod tests {
     }
 
     #[test]
+    fn names_with_a_dollar_sign_need_a_right_that_spells_it() {
+        let filters = |list: &str| Filters::new(list.split(' '), None).unwrap();
+        for wanted in ["$group.a", "$presence", "$presence.a", "$presence.>"] {
+            assert!(!filters(">").allow(wanted) && !filters("* *.* *.>").allow(wanted), "{wanted}");
+            assert!(Rights::all_topics().subscribe.allow(wanted), "{wanted}");
+        }
+        assert!(filters("$group.*").allow("$group.a") && !filters("$group.*").allow("$presence.a"));
+        assert!(!Rights::all_topics().subscribe.allow("$.a-1.cursor.2") && filters("a.*").allow("a.$b"));
+    }
+
+    #[test]
     fn subject_can_not_widen_a_filter() {
         let filters = |subject| Filters::new(["user.${sub}.>"].into_iter(), Some(subject));
         assert!(filters("42").unwrap().iter().eq(["user.42.>"]));
-        for subject in ["*", ">", "42.msg", "x >", "x admin"] {
+        for subject in ["*", ">", "42.msg", "x >", "x admin", "$presence"] {
             assert!(filters(subject).is_err(), "{subject}");
         }
         assert!(Filters::new(["news.>"].into_iter(), Some("a@example.org")).is_ok());

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use multibeam_token::{
     Audience, Authorization, Claims, Key, KeyError, Manage, Policy, Revocation, Revocations, SigningKey,
     Token, TokenError,
@@ -13,6 +13,7 @@ use ring::hmac;
 use serde_json::{Value, json};
 use std::io::Write;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
 const NOW_S: u64 = 1_800_000_000;
@@ -91,14 +92,40 @@ fn files_that_are_no_usable_key_do_not_become_secrets() {
     let (private, public) = key_pair("ed25519");
     for (content, error) in [
         (private, KeyError::NotPublic),
-        (openssl("pkey -pubin -outform DER", &public), KeyError::Secret),
-        (b"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ0123456789abcdef".to_vec(), KeyError::Secret),
+        (openssl("pkey -pubin -outform DER", &public), KeyError::NotSecret),
+        (br#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "d": "AA"}]}"#.to_vec(), KeyError::PrivateInSet),
         (SECRET[1..].to_vec(), KeyError::Secret),
         (key_pair("RSA -pkeyopt rsa_keygen_bits:1024").1, KeyError::Unsupported),
         (key_pair("EC -pkeyopt ec_paramgen_curve:secp256k1").1, KeyError::Unsupported),
         (br#"{"keys": []}"#.to_vec(), KeyError::EmptySet),
     ] {
         assert_eq!(Key::parse("a", &content), Err(error));
+    }
+}
+
+#[test]
+fn public_key_in_any_encoding_is_not_taken_for_a_secret() {
+    let ssh = [b"\0\0\0\x0bssh-ed25519\0\0\0\x20", SECRET].concat();
+    let line = format!("ssh-ed25519 {} me@example.org", STANDARD.encode(&ssh)).into_bytes();
+    let web_key = json!({"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(SECRET)});
+    let mut keys = vec![ssh, line, web_key.to_string().into_bytes(), [&[4], SECRET, SECRET].concat()];
+    for algorithm in ["ed25519", "EC -pkeyopt ec_paramgen_curve:P-256", "RSA"] {
+        let public = key_pair(algorithm).1;
+        keys.extend([openssl("pkey -pubin -outform DER", &public), public]);
+    }
+    keys.push(openssl("rsa -pubin -RSAPublicKey_out -outform DER", keys.last().unwrap()));
+    for key in keys {
+        let (base64, url) = (STANDARD.encode(&key), URL_SAFE_NO_PAD.encode(&key));
+        let hex = key.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
+        let set = json!({"keys": [{"kty": "oct", "k": url}]}).to_string();
+        let lines = String::from_utf8(openssl("base64", &key)).unwrap();
+        for text in
+            [format!("{base64}\n"), format!("\"{base64}\""), format!("KEY={base64}"), url, hex, set, lines]
+        {
+            assert_eq!(Key::parse("a", text.as_bytes()), Err(KeyError::NotSecret), "{text}");
+            assert_eq!(SigningKey::parse(text.as_bytes()).err(), Some(KeyError::NotSecret), "{text}");
+        }
+        assert!(key.starts_with(b"-----") || Key::parse("a", &key).is_err());
     }
 }
 
@@ -128,8 +155,8 @@ fn wrong_headers_and_claims_are_refused_with_the_reason() {
         (json!({"exp": "9999999999"}), "claims: "),
         (json!({"nbf": "9999999999"}), "claims: "),
         (json!({"exp": NOW_S + day + 1}), "lifetime_max_ms"),
-        (json!({"nbf": NOW_S + 61}), "future"),
-        (json!({"iat": NOW_S + 61, "exp": NOW_S + 120}), "future"),
+        (json!({"nbf": NOW_S + 11}), "future"),
+        (json!({"iat": NOW_S + 11}), "clock_skew_max_ms"),
         (json!({"sub": ""}), "sub must"),
         (json!({"aud": "another service"}), "no audience"),
         (json!({"publish": ["a..b"]}), "\"a..b\" is not a filter"),
@@ -161,7 +188,7 @@ fn issuer_and_audience_must_match_once_they_are_set() {
 #[test]
 fn authorization_has_the_rights_of_the_claims_and_of_anybody() {
     let policy = Policy { anonymous: Some("subscribe news.>".parse().unwrap()), ..policy("a", SECRET) };
-    let claims = json!({"sub": "42", "exp": NOW_S as f64 + 60.5, "publish": ["chat.*.${sub}"],
+    let claims = json!({"sub": "42", "iat": NOW_S, "exp": NOW_S as f64 + 60.5, "publish": ["chat.*.${sub}"],
         "topics": ["user.${sub}.msg"], "manage": ["revoke"], "other": {}});
     let authorization =
         verify(&policy, &forged(&json!({"alg": "HS256", "typ": "JWT"}), &claims, SECRET)).unwrap();
@@ -177,20 +204,65 @@ fn authorization_has_the_rights_of_the_claims_and_of_anybody() {
 }
 
 #[test]
-fn revocation_covers_the_tokens_issued_up_to_it() {
-    let policy = policy("a", SECRET);
-    let mut revoked = Revocations::default();
-    revoked.add(&Revocation::new("42", (NOW_S - 10) * 1000, policy.lifetime_max));
-    let accepts = |sub: &str, iat| {
-        let token =
-            SigningKey::parse(SECRET).unwrap().sign(None, &Claims { sub: sub.to_owned(), iat, ..claims() });
-        policy.verify(&Token::parse(&token).unwrap(), &revoked, NOW_S * 1000).is_ok()
-    };
-    assert!(!accepts("42", Some(NOW_S - 10)) && !accepts("42", None));
-    assert!(accepts("42", Some(NOW_S - 9)) && accepts("43", None));
+fn token_without_a_time_of_issue_is_refused() {
+    let token = SigningKey::parse(SECRET).unwrap().sign(None, &Claims { iat: None, ..claims() });
+    assert!(verify(&policy("a", SECRET), &token).unwrap_err().to_string().contains("no iat"));
+}
+
+/// Whether a token is accepted at `now_s`.
+fn accepts(policy: &Policy, revoked: &Revocations, claims: &Claims, now_s: u64) -> bool {
+    let token = SigningKey::parse(SECRET).unwrap().sign(None, claims);
+    policy.verify(&Token::parse(&token).unwrap(), revoked, now_s * 1000).is_ok()
+}
+
+#[test]
+fn revocation_covers_every_token_that_was_acceptable_at_its_time() {
+    let (policy, mut revoked) = (policy("a", SECRET), Revocations::default());
+    let of = |sub: &str, ahead_s| Claims { sub: sub.to_owned(), iat: Some(NOW_S + ahead_s), ..claims() };
+    assert!(
+        accepts(&policy, &revoked, &of("42", 10), NOW_S) && !accepts(&policy, &revoked, &of("42", 11), NOW_S)
+    );
+    revoked.add(&Revocation::new("42", policy.issued_up_to_s(NOW_S * 1000), NOW_S, policy.lifetime_max));
+    for now_s in NOW_S + 1..NOW_S + 20 {
+        let claims = [of("42", 0), of("42", 10), of("42", 11), of("43", 0)];
+        assert_eq!(claims.map(|it| accepts(&policy, &revoked, &it, now_s)), [false, false, true, true]);
+    }
+}
+
+#[test]
+fn forgotten_revocation_holds_after_a_change_of_the_lifetime_or_the_clock() {
+    let (policy, mut revoked, minute) =
+        (policy("a", SECRET), Revocations::default(), Duration::from_secs(60));
+    revoked.add(&Revocation::new("42", NOW_S, NOW_S, minute));
+    revoked.add(&Revocation::new("43", NOW_S + 600, NOW_S + 600, minute));
+    assert_eq!(revoked.len(), 1);
+    let (long, mut restored) = (Claims { exp: NOW_S + 3600, ..claims() }, Revocations::default());
+    revoked.iter().for_each(|revocation| restored.add(&revocation));
+    for revoked in [&revoked, &restored] {
+        assert!(
+            !accepts(&policy, revoked, &long, NOW_S + 600) && !accepts(&policy, revoked, &claims(), NOW_S)
+        );
+        assert!(accepts(&policy, revoked, &Claims { iat: Some(NOW_S + 1), ..long.clone() }, NOW_S + 600));
+    }
+}
+
+#[test]
+fn stricter_policy_ends_tokens_that_were_verified_before() {
+    let before = policy("a", SECRET);
+    let authorization = verify(&before, &SigningKey::parse(SECRET).unwrap().sign(None, &claims())).unwrap();
+    let keeps = |policy: Policy| policy.check_revocation(&authorization, &Revocations::default()).is_ok();
+    assert!(!keeps(Policy { issuer: Some("i".to_owned()), ..before.clone() }));
+    assert!(!keeps(Policy { audience: Some("a".to_owned()), ..before.clone() }));
+    assert!(!keeps(Policy { lifetime_max: Duration::from_secs(59), ..before.clone() }));
+    assert!(keeps(Policy { lifetime_max: Duration::from_secs(60), ..before }));
 }
 
 proptest! {
+    #[test]
+    fn random_secret_is_accepted(secret in any::<[u8; 32]>()) {
+        prop_assert!(Key::parse("a", STANDARD.encode(secret).as_bytes()).is_ok());
+    }
+
     #[test]
     fn changed_token_is_never_accepted(at in any::<prop::sample::Index>(), other in "\\PC{0,3}") {
         let mut token = SigningKey::parse(SECRET).unwrap().sign(Some("a"), &claims());

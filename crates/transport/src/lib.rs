@@ -7,6 +7,8 @@
 //!                                     └─► WebSocket ──► frames
 //! ```
 //!
+//! After a request for server-sent events, the plain text passes unchanged in both directions, beginning with that request.
+//!
 //! The event loop calls [`sniff`] with the first bytes of a connection, and keeps a [`Transport`] unless they are plain
 //! frames. A transport owns no buffer: it decodes in place, and the loop keeps input that is incomplete.
 
@@ -14,10 +16,16 @@
 
 #[cfg(feature = "client")]
 pub mod client;
+mod events;
+mod forwarded;
+mod network;
 pub mod tls;
 mod transport;
 pub mod websocket;
 
+pub use events::EventRequest;
+pub use forwarded::forwarded_for;
+pub use network::{Network, NetworkError};
 pub use transport::{Decoded, End, HELD_BYTES_MAX, Output, Transport};
 
 use std::sync::Arc;
@@ -31,6 +39,10 @@ pub struct Settings {
     pub requires_tls: bool,
     /// Web pages that may connect.
     pub origins: websocket::Origins,
+    /// The proxies that are skipped in the search for the address of a client, see [`forwarded_for`].
+    pub trusted_proxies: Vec<Network>,
+    /// The port has a loopback address, so clients may have rights without a token.
+    pub is_local: bool,
 }
 
 /// What a stream begins with.
@@ -46,7 +58,9 @@ pub enum Kind {
 #[must_use]
 pub fn sniff(first: &[u8]) -> Option<Kind> {
     // A handshake record, and the major version of all of TLS.
-    for (start, kind) in [(&b"GET "[..], Kind::Http), (&[0x16, 0x03][..], Kind::Tls)] {
+    for (start, kind) in
+        [(&b"GET "[..], Kind::Http), (b"OPTIONS ", Kind::Http), (&[0x16, 0x03][..], Kind::Tls)]
+    {
         if first.starts_with(start) {
             return Some(kind);
         }

@@ -9,10 +9,11 @@ use crate::tls::{self, EARLY_BYTES_MAX, Records};
 use crate::websocket::{
     self, Decoder, Opcode, Origins, Piece, REQUEST_BYTES_MAX, SUBPROTOCOL, Upgrade, Violation, status,
 };
-use crate::{Kind, Settings, sniff};
+use crate::{EventRequest, Kind, Settings, forwarded_for, sniff};
 use multibeam_wire::{CloseClass, CloseCode, FrameType, HEADER_BYTES, MAGIC};
 use rustls::AlertDescription::{BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA};
 use rustls::{Error, HandshakeKind};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Maximum bytes of input that a transport holds because it can't decode them yet.
@@ -48,7 +49,7 @@ enum Framing {
     /// Not known yet, because no plain text has arrived.
     Unknown,
     Frames,
-    /// The request for WebSocket is incomplete.
+    /// The HTTP request is incomplete.
     Upgrading,
     WebSocket(Decoder),
     /// A frame of the client was invalid; the close frame will have this status.
@@ -76,10 +77,14 @@ pub struct Decoded {
     pub held: usize,
     /// TLS records and WebSocket frames that were handled.
     pub pieces: u32,
-    /// A ClientHello was answered.
+    /// A ClientHello was answered, and not just with a HelloRetryRequest.
     pub handshake: Option<HandshakeKind>,
     /// WebSocket was accepted.
     pub is_upgraded: bool,
+    /// The client that the HTTP request names. It only counts if the connection comes from a trusted proxy.
+    pub forwarded_for: Option<IpAddr>,
+    /// The client asks for server-sent events. What counts as frames begins with its request.
+    pub event_request: Option<EventRequest>,
     /// Set if the stream ends after the frames.
     pub end: Option<End>,
 }
@@ -93,7 +98,7 @@ pub struct End {
 }
 
 impl End {
-    fn new(code: CloseCode, detail: impl ToString) -> Self {
+    pub(crate) fn new(code: CloseCode, detail: impl ToString) -> Self {
         Self { code, detail: detail.to_string() }
     }
 }
@@ -178,7 +183,13 @@ impl Transport {
                     return Ok(done.frames);
                 }
                 Framing::Upgrading if is_early => return Ok(0),
-                Framing::Upgrading => match self.upgrade(plain, settings, answers) {
+                Framing::Upgrading
+                    if let Some(request) =
+                        EventRequest::decode(plain, settings, self.tls.is_some(), done) =>
+                {
+                    (self.framing, done.event_request) = (Framing::Frames, Some(request));
+                }
+                Framing::Upgrading => match self.upgrade(plain, settings, done, answers) {
                     Ok(None) => return Ok(0),
                     Ok(Some(bytes)) => {
                         (used, done.is_upgraded) = (bytes, true);
@@ -213,13 +224,15 @@ impl Transport {
         &self,
         plain: &[u8],
         settings: &Settings,
+        done: &mut Decoded,
         answers: &mut Vec<u8>,
     ) -> Result<Option<usize>, End> {
+        let upgrade = Upgrade::decode(plain).map_err(|error| End::new(CloseCode::BadUpgrade, error))?;
+        let Some(upgrade) = upgrade else { return Ok(None) };
         if settings.requires_tls && self.tls.is_none() {
             return Err(End::new(CloseCode::TlsRequired, "this node needs TLS; connect with wss://"));
         }
-        let upgrade = Upgrade::decode(plain).map_err(|error| End::new(CloseCode::BadUpgrade, error))?;
-        let Some(upgrade) = upgrade else { return Ok(None) };
+        done.forwarded_for = forwarded_for(upgrade.headers.iter().copied(), &settings.trusted_proxies);
         if let Some(origin) = upgrade.origin.filter(|origin| !settings.origins.allow(origin)) {
             return Err(End::new(CloseCode::OriginRefused, Origins::refusal(origin)));
         }

@@ -13,6 +13,7 @@ mod origins;
 mod upgrade;
 
 pub use origins::{OriginError, Origins};
+pub(crate) use upgrade::HEADERS_MAX;
 pub use upgrade::{REQUEST_BYTES_MAX, Upgrade, UpgradeError, refuse};
 
 use std::ops::Range;

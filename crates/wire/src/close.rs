@@ -83,7 +83,7 @@ close_codes! {
     BadProxyHeader = 105 "BAD_PROXY_HEADER" Malformed,
     /// The TLS handshake failed, or a record is invalid.
     BadTls = 106 "BAD_TLS" Malformed,
-    /// The HTTP request is not one for WebSocket with the subprotocol mb.v1.
+    /// The HTTP request asks neither for WebSocket with the subprotocol mb.v1 nor for a valid event stream.
     BadUpgrade = 107 "BAD_UPGRADE" Malformed,
     /// A WebSocket frame is invalid or not binary.
     BadWebSocket = 108 "BAD_WEBSOCKET" Malformed,
@@ -125,24 +125,24 @@ close_codes! {
     TooSlow = 310 "TOO_SLOW" Misbehaved,
     /// The node holds as many connections as it may.
     ConnectionsMax = 400 "CONNECTIONS_MAX" Overloaded,
-    /// The node needs the memory of this half-received frame for others.
-    MemoryMax = 401 "MEMORY_MAX" Overloaded,
     /// Too many new connections of this address wait for their handshakes.
     HandshakesMax = 402 "HANDSHAKES_MAX" Overloaded,
     /// More clients connect than the node admits in a second.
     Surge = 403 "SURGE" Overloaded,
-    /// This address has as many connections as it may.
-    AddressMax = 404 "ADDRESS_MAX" Overloaded,
-    /// The subject of this token has as many connections as it may.
-    SubjectMax = 405 "SUBJECT_MAX" Overloaded,
+    /// The memory for users (users_bytes_max) is full, or what is left is kept for users that have less; use fewer connections, subscriptions or groups.
+    UsersBytesMax = 404 "USERS_BYTES_MAX" Overloaded,
+    /// The user has reached limits.connections or limits.bytes of its token.
+    TokenLimit = 405 "TOKEN_LIMIT" Overloaded,
     /// The node is shutting down.
     Shutdown = 500 "SHUTDOWN" Node,
     /// Subscribed topics have moved to other partitions; resume the subscriptions.
     TopicsMoved = 501 "TOPICS_MOVED" Node,
-    /// The new token does not allow all subscriptions; resume the others.
+    /// The rights of the client no longer allow all its subscriptions; resume the others.
     RightsReduced = 502 "RIGHTS_REDUCED" Node,
     /// The node cannot reach all members of its cluster; connect to another one.
     Excluded = 503 "EXCLUDED" Node,
+    /// The node cannot tell which tokens are revoked; retry with the same token.
+    NotReady = 504 "NOT_READY" Node,
     /// The node accepts only clients with a token.
     TokenMissing = 600 "TOKEN_MISSING" Token,
     /// The token is malformed, or not signed by a key of the node.

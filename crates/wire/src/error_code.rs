@@ -47,9 +47,9 @@ error_codes! {
     BodyTooLong = 2 "BODY_TOO_LONG",
     /// The node can't tell any more whether this number was stored; it was not stored again.
     DedupExpired = 3 "DEDUP_EXPIRED",
-    /// The node holds as many topics in use as it may.
+    /// The node with this topic keeps as many topics for other nodes as topics_bytes_max allows, and refuses large users first.
     TopicsMax = 4 "TOPICS_MAX",
-    /// The session holds as many subscriptions as it may.
+    /// The session has 4096 subscriptions, or filters with too many partitions; use another connection.
     SubscriptionsMax = 5 "SUBSCRIPTIONS_MAX",
     /// The session already has a subscription of this number.
     SubscriptionTaken = 6 "SUBSCRIPTION_TAKEN",
@@ -77,12 +77,18 @@ error_codes! {
     Forbidden = 19 "FORBIDDEN",
     /// The name of a group is one segment of a topic name.
     GroupInvalid = 20 "GROUP_INVALID",
-    /// The session or the node has as many groups, or the group as many members, as it may.
+    /// The session has 16 groups, the group 256 members on this shard, or the user its share of the groups of this shard.
     GroupsMax = 21 "GROUPS_MAX",
     /// The cluster has no groups before all its nodes are updated, or without a class for the topics that begin with '$.'.
     GroupsUnavailable = 22 "GROUPS_UNAVAILABLE",
     /// A message has at most 32 headers, with different names of 1 to 64 printable ASCII characters that do not begin with '$'.
     HeadersInvalid = 23 "HEADERS_INVALID",
-    /// The node has no capacity for more last values; delete some, or raise values_bytes_max or the partitions of the class.
+    /// The node has no capacity for more last values of this user; delete some, or raise values_bytes_max or the partitions of the class.
     ValuesFull = 24 "VALUES_FULL",
+    /// The memory for users (users_bytes_max) is full, or what is left is kept for users that have less; end some subscriptions or connections.
+    UsersBytesMax = 25 "USERS_BYTES_MAX",
+    /// The user has reached limits.bytes of its token; end some subscriptions or connections.
+    TokenLimit = 26 "TOKEN_LIMIT",
+    /// The user publishes more messages per second than publishes_per_second allows, in its token or on the node; slow down.
+    PublishRate = 27 "PUBLISH_RATE",
 }

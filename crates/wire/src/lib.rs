@@ -31,6 +31,7 @@ pub mod link;
 mod list;
 mod proxy_header;
 mod rejection;
+mod saved_cursor;
 mod topic;
 
 pub use close::{CloseClass, CloseCode};
@@ -50,4 +51,5 @@ pub use ids::{
 };
 pub use proxy_header::{PROXY_HEADER_BYTES_MAX, proxy_header};
 pub use rejection::{Fault, Incompatible, InvalidPayload, Malformed, Misbehaved, Rejection};
+pub use saved_cursor::{CursorError, PartitionId, SavedCursor, ShortCursor};
 pub use topic::{FilterError, TemplateError, TopicError, TopicFilter, TopicName, fill_template};

@@ -4,6 +4,7 @@ use super::layers::Source;
 use super::{ConfigError, NodeConfig, read_pem};
 use multibeam_token::{KEYS_MAX, Key, Manage, Policy, Rights};
 use serde::{Deserialize, Deserializer};
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,6 +12,12 @@ use std::time::Duration;
 
 /// From a minute to ten years.
 const LIFETIME_MS: RangeInclusive<u64> = 60_000..=315_360_000_000;
+
+/// Up to five minutes. After a revocation, its subject gets no usable token for so long.
+const CLOCK_SKEW_MS: RangeInclusive<u64> = 0..=300_000;
+
+/// Extensions of files with public keys and certificates.
+const PUBLIC_EXTENSIONS: [&str; 5] = ["pub", "pem", "der", "crt", "cer"];
 
 /// Settings of the section `[auth]`. By default every client has all rights.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +31,12 @@ impl Auth {
     #[must_use]
     pub const fn has_keys(&self) -> bool {
         !self.key_files.is_empty() || !self.policy.keys.is_empty()
+    }
+
+    /// Only callers on this machine may revoke tokens or change the cluster without a token.
+    pub(super) fn check_admin_address(&self, admin: SocketAddr) -> Result<(), ConfigError> {
+        let is_open = self.policy.allows(None, |rights| rights.may(Manage::Revoke));
+        if is_open && !admin.ip().is_loopback() { Err(ConfigError::AdminOpen(admin)) } else { Ok(()) }
     }
 
     /// The policy with the present keys.
@@ -50,8 +63,22 @@ impl Auth {
 /// The name of the file without its extension is the `kid` of a single key.
 fn read_keys(path: &Path) -> Result<Vec<Key>, String> {
     let content = read_pem(path).map_err(|error| error.to_string())?;
-    Key::parse(&path.file_stem().unwrap_or_default().to_string_lossy(), &content)
-        .map_err(|error| error.to_string())
+    let name = path.file_stem().unwrap_or_default().to_string_lossy();
+    let keys = Key::parse(&name, &content).map_err(|error| error.to_string())?;
+    // The bare bytes of an Ed25519 key look like a secret, so the name is the only sign.
+    if is_named_public(path) && keys.iter().any(Key::is_secret) {
+        return Err("its name suggests a public key, but it would be used as a secret for HS256, with which anybody who knows it can \
+                    sign tokens; use the PEM form of a public key, or give a secret a name such as secret.key"
+            .to_owned());
+    }
+    Ok(keys)
+}
+
+fn is_named_public(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    name.contains("public")
+        || name.contains("pubkey")
+        || name.rsplit(['.', '_', '-']).next().is_some_and(|last| PUBLIC_EXTENSIONS.contains(&last))
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -63,6 +90,7 @@ pub(super) struct AuthFile {
     issuer: Option<String>,
     audience: Option<String>,
     lifetime_max_ms: Option<u64>,
+    clock_skew_max_ms: Option<u64>,
 }
 
 fn rights<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Rights>, D::Error> {
@@ -72,10 +100,12 @@ fn rights<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Rights>, 
 impl AuthFile {
     pub(super) fn apply(self, source: Source<'_>, config: &mut NodeConfig) -> Result<(), ConfigError> {
         source.check_range("auth.lifetime_max_ms", self.lifetime_max_ms, LIFETIME_MS)?;
+        source.check_range("auth.clock_skew_max_ms", self.clock_skew_max_ms, CLOCK_SKEW_MS)?;
         config.auth.key_files = self.keys;
         let policy = &mut config.auth.policy;
         (policy.anonymous, policy.issuer, policy.audience) = (self.anonymous, self.issuer, self.audience);
         policy.lifetime_max = self.lifetime_max_ms.map_or(policy.lifetime_max, Duration::from_millis);
+        policy.clock_skew_max = self.clock_skew_max_ms.map_or(policy.clock_skew_max, Duration::from_millis);
         Ok(())
     }
 }
@@ -84,7 +114,7 @@ impl AuthFile {
 /// admin server is open to every caller and must be on a loopback address.
 pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
     if config.auth.has_keys() {
-        return Ok(());
+        return config.auth.check_admin_address(config.admin);
     }
     if !config.admin.ip().is_loopback() {
         return Err(ConfigError::AdminNotLoopback(config.admin));
@@ -109,6 +139,12 @@ mod tests {
     }
 
     #[test]
+    fn names_of_public_keys_are_recognized() {
+        let names = ["a.pub", "A.PEM", "jwt_pub", "public.key", "/public/secret.key", "pubsub.key"];
+        assert_eq!(names.map(|name| is_named_public(name.as_ref())), [true, true, true, true, false, false]);
+    }
+
+    #[test]
     fn only_loopback_addresses_are_open_without_a_setting() {
         let (all, admin) = ("listen = '0.0.0.0:1'\n[auth]\n", "admin = '[::]:1'\n[auth]\n");
         assert_eq!(open(""), Ok((true, true)));
@@ -118,6 +154,9 @@ mod tests {
         assert_eq!(open(&format!("{all}keys = ['a.pem']")), Ok((false, false)));
         assert_eq!(open(&format!("{admin}keys = ['a.pem']\nanonymous = 'all'")), Ok((true, false)));
         assert!(open(&format!("{admin}anonymous = 'all'")).unwrap_err().contains("loopback"));
+        let with_keys = |rights| open(&format!("{admin}keys = ['a.pem']\nanonymous = '{rights}'"));
+        assert!(with_keys("manage monitor").is_ok() && with_keys("manage revoke").is_err());
+        assert!(with_keys("manage admin").unwrap_err().contains("anybody who reaches"));
         assert!(open(&format!("{all}anonymous = 'read a'")).unwrap_err().contains("line 3: anonymous: "));
     }
 }

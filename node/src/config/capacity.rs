@@ -1,7 +1,9 @@
 //! How a node divides its memory: the figures of `docs/CAPACITY.md`, for the default sizes and for `multibeam doctor`.
 
 use crate::config::{LimitsFile, NodeConfig};
+use multibeam_proto::RESERVE_PART;
 use multibeam_transport::Transport;
+use std::ops::RangeInclusive;
 
 /// Memory budget of the node for an idle connection with a topic of its own.
 pub const BUDGET_BYTES: usize = 512;
@@ -15,34 +17,61 @@ pub const TLS_BYTES: usize = 3400;
 /// Rights of a token with a short subject and short filters.
 pub const TOKEN_BYTES: usize = 136;
 
-/// Memory of node and kernel for an idle WebSocket connection, with TLS and a token if the node accepts them.
+/// The part of [`BUDGET_BYTES`] for that topic, which the ledger charges with the subscription.
+const OWN_TOPIC_BYTES: usize = 160;
+
+/// What the ledger charges for the system subscription, and for one to a topic with another home shard.
+const SUBSCRIPTIONS_BYTES: usize = 704;
+
+/// Memory of node and kernel for an idle WebSocket connection without its topics, with TLS if the node accepts that.
+pub(super) fn bare_connection_bytes(config: &NodeConfig) -> usize {
+    let tls = if config.tls.is_some() { TLS_BYTES } else { 0 };
+    BUDGET_BYTES - OWN_TOPIC_BYTES + KERNEL_BYTES + size_of::<Option<Transport>>() + tls
+}
+
+/// What the ledger charges for such a connection with a topic of its own, and with a token if the node accepts tokens.
 #[must_use]
 pub fn connection_bytes(config: &NodeConfig) -> usize {
-    let tls = if config.tls.is_some() { TLS_BYTES } else { 0 };
     let token = if config.auth.has_keys() { TOKEN_BYTES } else { 0 };
-    BUDGET_BYTES + KERNEL_BYTES + size_of::<Option<Transport>>() + tls + token
+    bare_connection_bytes(config) + SUBSCRIPTIONS_BYTES + token
 }
 
 /// Keys of `[limits]` whose defaults follow the memory.
-pub const SIZED_KEYS: [&str; 6] = [
+pub const SIZED_KEYS: [&str; 7] = [
     "messages_bytes_max",
     "values_bytes_max",
     "dedup_bytes_per_shard_max",
-    "partial_frame_bytes_per_shard_max",
     "connections_per_shard_max",
-    "topics_per_shard_max",
+    "topics_bytes_max",
+    "users_bytes_max",
+    "http_connections_max",
 ];
 
-/// Divisors of the memory: the system gets an eighth, and so on. The system's part includes the buffers of sockets.
-const SYSTEM_PART: usize = 8;
+/// Divisors of the memory: the system gets a sixteenth, and so on. The buffers of sockets are charged to users.
+const SYSTEM_PART: usize = 16;
 const MESSAGES_PART: usize = 8;
 const TOPICS_PART: usize = 16;
-const PARTIAL_FRAMES_PART: usize = 32;
 const DEDUP_PART: usize = 64;
 const VALUES_PART: usize = 64;
 
-/// A topic without its messages: its log, and its entries in tables.
-const TOPIC_BYTES: usize = 192;
+/// On a small machine the system gets up to twice its part, to reach this much.
+const SYSTEM_BYTES_MIN: usize = 256 << 20;
+
+/// The admin server gets at most this part for its connections, and for each of its two budgets.
+const HTTP_PART: usize = 32;
+
+/// A connection of the admin server with the longest unfinished request head, and with TLS.
+const HTTP_CONNECTION_BYTES: usize = 96 << 10;
+
+/// The default for these connections if the memory is large enough.
+pub(super) const HTTP_CONNECTIONS: usize = 4096;
+
+/// Each budget of the HTTP API is this part of the memory for messages, within [`API_BYTES`].
+const API_BYTES_PART: usize = 16;
+pub(crate) const API_BYTES: RangeInclusive<usize> = 16 << 20..=128 << 20;
+
+/// A budget is never smaller, because it has to hold the largest request with its response.
+const API_BYTES_LEAST: usize = 4 << 20;
 
 /// The program, its other threads, and the consensus.
 const PROCESS_BYTES: usize = 32 << 20;
@@ -59,25 +88,36 @@ const CONNECTIONS_PER_SHARD_MIN: usize = 1024;
 /// The memory that is not available for connections when a node with `memory_bytes` reaches all its other limits.
 #[must_use]
 pub fn reserved_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
-    // The budget of each connection has one topic.
-    let topics = config.shard.topics_max.saturating_sub(config.limits.connections_max);
+    let other = other_bytes(config, memory_bytes);
+    other + memory_bytes.saturating_sub(other) / RESERVE_PART
+}
+
+/// The memory for API requests and responses in progress. Callers with and without a token each have that much.
+pub(crate) fn api_bytes(config: &NodeConfig) -> usize {
+    let bytes = (config.messages_bytes_max / API_BYTES_PART).clamp(*API_BYTES.start(), *API_BYTES.end());
+    config.memory_bytes.map_or(bytes, |memory| bytes.min(memory / HTTP_PART).max(API_BYTES_LEAST))
+}
+
+/// The memory for all but users.
+fn other_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
+    // In a cluster, the topics that other nodes follow have a budget of the same size.
+    let topics = config.topics_bytes_max * if config.cluster.is_configured() { 2 } else { 1 };
     let record = config.shard.history_entries * multibeam_proto::HISTORY_ENTRY_BYTES;
-    let shard = SHARD_BYTES
-        + record
-        + topics * TOPIC_BYTES
-        + config.shard.dedup_bytes_max
-        + config.limits.partial_bytes_max;
-    let stored = config.messages_bytes_max + config.values_bytes_max;
-    memory_bytes / SYSTEM_PART + PROCESS_BYTES + stored + config.shards * shard
+    let shard = SHARD_BYTES + record + config.shard.dedup_bytes_max;
+    let stored = topics + config.messages_bytes_max + config.values_bytes_max;
+    let http = 2 * api_bytes(config) + config.http_connections_max * HTTP_CONNECTION_BYTES;
+    let system = SYSTEM_BYTES_MIN.clamp(memory_bytes / SYSTEM_PART, 2 * (memory_bytes / SYSTEM_PART));
+    system + PROCESS_BYTES + http + stored + config.shards * shard
 }
 
 /// Sets the number of shards and the [`SIZED_KEYS`] for a node with `memory_bytes`, except those that are configured.
-/// Connections get the memory that is left.
+/// Users get the memory that is left.
 pub fn choose_sizes(config: &mut NodeConfig, memory_bytes: usize) {
+    config.memory_bytes = Some(memory_bytes);
     if !config.sources.contains_key("shards") {
         config.shards = config.shards.min((memory_bytes / MEMORY_PER_SHARD_MIN).max(2));
     }
-    let ([messages, values, dedup, partial, connections, topics], shards) = (SIZED_KEYS, config.shards);
+    let ([messages, values, dedup, connections, topics, users, http], shards) = (SIZED_KEYS, config.shards);
     let share = |part: usize| memory_bytes / part / shards;
     set_default(
         config,
@@ -86,17 +126,16 @@ pub fn choose_sizes(config: &mut NodeConfig, memory_bytes: usize) {
     );
     set_default(config, values, memory_bytes / VALUES_PART);
     set_default(config, dedup, share(DEDUP_PART));
-    set_default(config, partial, share(PARTIAL_FRAMES_PART));
-    let further_topics = share(TOPICS_PART) / TOPIC_BYTES;
-    set_default(config, connections, CONNECTIONS_PER_SHARD_MIN);
-    set_default(config, topics, config.limits.connections_max + further_topics);
-    let left = memory_bytes.saturating_sub(reserved_bytes(config, memory_bytes));
+    set_default(config, topics, memory_bytes / TOPICS_PART);
+    set_default(config, http, (memory_bytes / HTTP_PART / HTTP_CONNECTION_BYTES).min(HTTP_CONNECTIONS));
+    let least = shards * CONNECTIONS_PER_SHARD_MIN * connection_bytes(config);
+    set_default(config, users, memory_bytes.saturating_sub(other_bytes(config, memory_bytes)).max(least));
+    let usable = config.users_bytes_max - config.users_bytes_max / RESERVE_PART;
     set_default(
         config,
         connections,
-        (left / connection_bytes(config) / shards).max(CONNECTIONS_PER_SHARD_MIN),
+        (usable / connection_bytes(config) / shards).max(CONNECTIONS_PER_SHARD_MIN),
     );
-    set_default(config, topics, config.limits.connections_max + further_topics);
 }
 
 /// Sets a key of `[limits]` within its range, unless it is configured.
@@ -127,7 +166,7 @@ mod tests {
             let (memory, config) = (mebibytes << 20, sized(cores, mebibytes << 20, |_| {}));
             let connections = config.shards * config.limits.connections_max * connection_bytes(&config);
             assert!(reserved_bytes(&config, memory) + connections <= memory, "{mebibytes} MiB");
-            assert!(connections >= memory / 2 || mebibytes < 512, "{mebibytes} MiB");
+            assert!(connections >= memory / 5 * 2 || mebibytes < 512, "{mebibytes} MiB");
             assert_eq!(config.shards, shards);
         }
     }
@@ -140,6 +179,8 @@ mod tests {
         });
         let fewer = sized(2, 8 << 30, |_| {}).limits.connections_max - more.limits.connections_max;
         assert_eq!(more.messages_bytes_max, 3 << 30);
-        assert!(fewer.abs_diff((1 << 30) / connection_bytes(&more)) <= 1, "{fewer}");
+        // Each budget of the HTTP API grows by 64 MiB too.
+        let bytes: usize = (2 << 30) + (128 << 20);
+        assert!(fewer.abs_diff(bytes / 16 * 15 / 2 / connection_bytes(&more)) <= 1, "{fewer}");
     }
 }

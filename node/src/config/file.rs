@@ -26,6 +26,8 @@ pub(super) struct ConfigFile {
     data_dir: Option<PathBuf>,
     #[serde(deserialize_with = "networks")]
     trusted_proxies: Vec<Network>,
+    #[serde(deserialize_with = "networks")]
+    admin_proxies: Vec<Network>,
     #[serde(deserialize_with = "filters")]
     presence: Vec<SmolStr>,
     limits: LimitsFile,
@@ -93,6 +95,7 @@ impl ConfigFile {
         config.shards = self.shards.unwrap_or(config.shards);
         config.data_dir = self.data_dir.unwrap_or_else(|| config.data_dir.clone());
         config.limits.trusted_proxies = self.trusted_proxies;
+        config.admin_proxies = self.admin_proxies;
         config.shard.presence = self.presence.into();
         config.tls = self.tls.map(|tls| tls.settings(source)).transpose()?;
         config.origins = self.websocket.origins;
@@ -141,7 +144,7 @@ pub(super) mod tests {
             ("\ntrusted_proxies = ['10.0.0.1/8']", &["line 2", "trusted_proxies: ", "10.0.0.1/8"]),
             ("[limits]\n\nack_timeout_ms = 0", &["ack_timeout_ms = 0", "1000 to 3600000"]),
             ("[limits]\nack_timeout = 5", &["line 2", "`ack_timeout`"]),
-            ("[limits]\nlinger_ms = -5", &["line 2", "linger_ms"]),
+            ("[limits]\nstop_deadline_ms = -5", &["line 2", "stop_deadline_ms"]),
             ("shards 3", &["line 1"]),
             ("a = 1\nb = [", &["line "]),
         ] {

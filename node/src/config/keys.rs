@@ -31,7 +31,7 @@ pub(super) enum Form {
 
 /// A key of the configuration.
 pub struct Key {
-    /// With its sections, such as `limits.linger_ms`.
+    /// With its sections, such as `limits.stop_deadline_ms`.
     pub name: String,
     /// Why it can't change while the node runs; `None` if nothing prevents that.
     pub restart: Option<&'static str>,
@@ -80,6 +80,7 @@ pub fn keys() -> Vec<Key> {
         key("trusted_proxies", List, None, |it| {
             it.limits.trusted_proxies.iter().map(ToString::to_string).collect()
         }),
+        key("admin_proxies", List, None, |it| it.admin_proxies.iter().map(ToString::to_string).collect()),
         key("presence", List, None, |it| json!(it.shard.presence[..])),
         key("class", Toml, CLASSES, |it| it.shard.classes.iter().map(|(_, class)| json!(class)).collect()),
         key("auth.keys", List, None, |it| it.auth.key_files.iter().map(|file| path(file)).collect()),
@@ -87,6 +88,7 @@ pub fn keys() -> Vec<Key> {
         key("auth.issuer", Text, None, |it| json!(it.auth.policy.issuer)),
         key("auth.audience", Text, None, |it| json!(it.auth.policy.audience)),
         key("auth.lifetime_max_ms", Toml, None, |it| json!(it.auth.policy.lifetime_max.as_millis())),
+        key("auth.clock_skew_max_ms", Toml, None, |it| json!(it.auth.policy.clock_skew_max.as_millis())),
         key("tls.certificate", Text, FILES, |it| json!(tls_files(it).map(|[certificate, _]| certificate))),
         key("tls.key", Text, FILES, |it| json!(tls_files(it).map(|[_, key]| key))),
         key("tls.required", Toml, BOUND, |it| json!(it.tls.as_ref().map(|tls| tls.is_required))),
@@ -98,13 +100,13 @@ pub fn keys() -> Vec<Key> {
     ];
     keys.extend(LimitsFile::ALL.iter().map(|limit| {
         let restart = match limit.key {
-            "ring_commands" | "ring_replies" => RINGS,
             "http_connections_max" => DESCRIPTORS,
-            "heartbeat_interval_ms" | "publish_window_bytes" | "requests_in_flight_max" => ANNOUNCED,
+            "heartbeat_interval_ms" | "publish_window_bytes" => ANNOUNCED,
             "messages_bytes_max"
             | "values_bytes_max"
+            | "users_bytes_max"
+            | "topics_bytes_max"
             | "dedup_bytes_per_shard_max"
-            | "partial_frame_bytes_per_shard_max"
             | "delivery_history_entries_per_shard" => MEMORY,
             _ => None,
         };

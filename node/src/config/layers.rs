@@ -253,21 +253,25 @@ mod tests {
 
     #[test]
     fn flag_overrides_variable_which_overrides_file() {
-        let file = "[limits]\nlinger_ms = 1\nring_commands = 1\nring_replies = 1\n";
+        let file = "[limits]\nstop_deadline_ms = 1\nadmissions_per_second = 1\ngoaway_spread_ms = 1\n";
         let variables = [
-            ("MULTIBEAM_LIMITS_LINGER_MS", ""),
-            ("MULTIBEAM_LIMITS_RING_COMMANDS", "2"),
-            ("MULTIBEAM_LIMITS_RING_REPLIES", "2"),
+            ("MULTIBEAM_LIMITS_STOP_DEADLINE_MS", ""),
+            ("MULTIBEAM_LIMITS_ADMISSIONS_PER_SECOND", "2"),
+            ("MULTIBEAM_LIMITS_GOAWAY_SPREAD_MS", "2"),
         ];
-        let config = load(file, &variables, &[("limits.ring_replies", "3")]).unwrap();
+        let config = load(file, &variables, &[("limits.goaway_spread_ms", "3")]).unwrap();
         assert_eq!(
-            (config.limits.linger.as_millis(), config.ring_commands, config.shard.ring_replies),
+            (
+                config.limits.stop_deadline.as_millis(),
+                config.shard.admissions_per_second,
+                config.shard.goaway_spread.as_millis()
+            ),
             (1, 2, 3)
         );
         let origin = |key: &str| config.sources[key].to_string();
-        assert!(origin("limits.linger_ms").ends_with(".toml, line 2"));
-        assert_eq!(origin("limits.ring_commands"), "MULTIBEAM_LIMITS_RING_COMMANDS");
-        assert_eq!(origin("limits.ring_replies"), "--set");
+        assert!(origin("limits.stop_deadline_ms").ends_with(".toml, line 2"));
+        assert_eq!(origin("limits.admissions_per_second"), "MULTIBEAM_LIMITS_ADMISSIONS_PER_SECOND");
+        assert_eq!(origin("limits.goaway_spread_ms"), "--set");
     }
 
     #[test]
@@ -293,7 +297,7 @@ mod tests {
     fn errors_name_the_variable_or_the_flag() {
         for (name, text, part) in [
             ("MULTIBEAM_SHARDS", "two", "shards: invalid type"),
-            ("MULTIBEAM_LIMITS_LINGER_MS", "0", "limits.linger_ms = 0 is out of range"),
+            ("MULTIBEAM_LIMITS_STOP_DEADLINE_MS", "0", "limits.stop_deadline_ms = 0 is out of range"),
             ("MULTIBEAM_CLUSTER_ADVERTISE", "host", "expected HOST:PORT"),
             ("MULTIBEAM_TLS_KEY", "a.key", "`certificate`"),
             ("MULTIBEAM_CLASS", "[{pattern = 'a', partitions = 0}]", "partitions must be"),
@@ -302,7 +306,11 @@ mod tests {
             assert!(error.starts_with(name) && error.contains(part), "{error}");
         }
         assert!(load("", &[], &[("listen", "x")]).unwrap_err().starts_with("--set: listen"));
-        assert!(load("", &[], &[("linger_ms", "1")]).unwrap_err().ends_with("mean limits.linger_ms?"));
+        assert!(
+            load("", &[], &[("stop_deadline_ms", "1")])
+                .unwrap_err()
+                .ends_with("mean limits.stop_deadline_ms?")
+        );
     }
 
     #[test]

@@ -114,55 +114,37 @@ limits! {
     goaway_spread_ms: 1 to 600_000 => shard.goaway_spread;
     /// Bytes of unanswered publishes per client, each counted with a header of 16 bytes.
     publish_window_bytes: 1_024 to 16_777_216 => shard.publish_window_bytes;
-    /// Unanswered publishes and subscribes per client.
-    requests_in_flight_max: 1 to 256 => shard.requests_in_flight_max;
-    /// Subscriptions per client. Counted in partitions, a client may have this number plus the number of partitions in the cluster,
-    /// so that the widest filter always fits.
-    subscriptions_max: 2 to 1_048_576 => shard.subscriptions_max;
-    /// Topics per shard. At the limit, idle topics are evicted.
-    topics_per_shard_max: 16 to 16_777_216 => shard.topics_max;
+    /// Memory of the node for the connections, subscriptions, groups and buffers of all users. Each shard has an equal share. One
+    /// user may take nearly all of it. At the limit, the largest user is refused first, and loses connections if others need more.
+    users_bytes_max: 1_048_576 to 17_592_186_044_416 => users_bytes_max;
+    /// Memory of the node for topics without subscribers, apart from their messages; each takes about 320 bytes. At the limit, a
+    /// class that has its share evicts the topics of its largest user. Topics that other nodes follow may take as much again.
+    topics_bytes_max: 1_048_576 to 1_099_511_627_776 => topics_bytes_max;
     /// Memory per shard for the sequence numbers of producers, which are kept to detect repeated
-    /// publishes. At the limit, the producers that have been idle for longest are evicted.
+    /// publishes. At the limit, producers are evicted: those idle for an hour, then those of the largest user.
     dedup_bytes_per_shard_max: 65_536 to 68_719_476_736 => shard.dedup_bytes_max;
     /// Memory for stored messages of the node, including their indexes. Each shard has an equal share of at
     /// least 1048576, and each class an equal share of that, which others may use while it does not. At the
-    /// limit, the largest topics of the class that uses most lose their oldest messages.
+    /// limit, the largest user of the class that uses most loses the oldest messages of its largest topics.
     messages_bytes_max: 1_048_576 to 1_099_511_627_776 => messages_bytes_max;
     /// Memory for the last values of topics on the node, including replicas. Each shard has an equal share. Values are never
     /// evicted: at the limit, a new or larger one is refused with VALUES_FULL.
     values_bytes_max: 1_048_576 to 1_099_511_627_776 => values_bytes_max;
-    /// Commands from one thread that may wait at another.
-    ring_commands: 1 to 65_536 => ring_commands;
-    /// Unanswered requests from one thread to another.
-    ring_replies: 1 to 65_536 => shard.ring_replies;
-    /// Client connections per shard.
+    /// Client connections per shard. At the limit, a new user gets the slot of a user that has many.
     connections_per_shard_max: 1 to 16_777_216 => limits.connections_max;
     /// New clients that the node admits per second. As many may wait; further ones are told when to come back.
     admissions_per_second: 1 to 10_000_000 => shard.admissions_per_second;
-    /// Connections of one address per shard. With the highest value they are not counted.
-    address_connections_per_shard_max: 1 to 16_777_216 => shard.address_connections_max;
-    /// Connections per shard whose tokens have the same subject.
-    subject_connections_per_shard_max: 1 to 16_777_216 => shard.subject_connections_max;
-    /// Consumer groups with members per shard.
-    groups_per_shard_max: 1 to 4_096 => shard.groups_max;
+    /// Messages per second that a user may publish through one shard, unless its token has another limit. With the highest value
+    /// they are not counted.
+    publishes_per_second: 1 to 1_000_000_000 => shard.publishes_per_second;
     /// Time after which the progress of a consumer group without members is deleted.
     group_expiry_ms: 60_000 to 4_294_967_295 => shard.group_expiry;
     /// Sends that each shard keeps in its delivery history for `multibeam why`, besides a quarter as many messages and other
     /// events. Each takes 96 bytes. 0 turns off the history and the histograms of latencies.
     delivery_history_entries_per_shard: 0 to 1_048_576 => shard.history_entries;
-    /// Connections of the admin server and the HTTP API; fewer if that is more than a 64th of the files that the process
-    /// may open. Half of them may be streams of server-sent events.
+    /// Connections of the admin server and the HTTP API; fewer if that is more than a 32nd of the files that the process
+    /// may open.
     http_connections_max: 32 to 65_536 => http_connections_max;
-    /// New connections per shard that wait for a TLS handshake or the check of a token. At the limit, those of the address
-    /// with the most are refused.
-    handshakes_per_shard_max: 1 to 1_048_576 => limits.handshakes_max;
-    /// Memory per shard for partial frames. A frame takes up to twice its received length, and
-    /// 256 bytes. At the limit, clients with the same address may keep a quarter.
-    partial_frame_bytes_per_shard_max: 1_048_576 to 68_719_476_736 => limits.partial_bytes_max;
-    /// Bytes read and discarded after BYE, before the connection is closed.
-    linger_bytes_max: 1 to 16_777_216 => limits.linger_bytes_max;
-    /// Time for a client to receive BYE, before the connection is closed.
-    linger_ms: 1 to 60_000 => limits.linger;
     /// Time for all connections to end when the node stops.
     stop_deadline_ms: 1 to 600_000 => limits.stop_deadline;
     /// Time after which a connection is reported that is half-closed, unanswered or has a zero window. 0 turns tracking off.

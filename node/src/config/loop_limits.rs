@@ -26,9 +26,6 @@ pub struct LoopLimits {
     pub refusals_max: usize,
     /// New connections that wait for a TLS handshake or the check of a token.
     pub handshakes_max: usize,
-    /// Bytes reserved for half-received frames of all connections. Each counts with its buffer, which has at
-    /// most twice the length of its content, and 256 bytes.
-    pub partial_bytes_max: usize,
     /// Load balancers. Their connections begin with a PROXY header.
     pub trusted_proxies: Vec<Network>,
     /// Bytes read and discarded after BYE.
@@ -60,7 +57,6 @@ impl Default for LoopLimits {
             refusals_max: 256,
             // Handling this many takes about a second, which is well within the time for a HELLO.
             handshakes_max: 4096,
-            partial_bytes_max: 256 * 1024 * 1024,
             trusted_proxies: Vec::new(),
             linger_bytes_max: 64 * 1024,
             linger: Duration::from_secs(1),

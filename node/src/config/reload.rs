@@ -35,7 +35,7 @@ impl NodeConfig {
     /// Returns these settings, updated with those of `new` that need no restart, and a list of all differences.
     ///
     /// # Errors
-    /// The new settings have no keys because they use a loopback address, but the node would keep its public address.
+    /// The new settings give anonymous clients rights that need a loopback address, but the node would keep its public address.
     pub fn reloaded(&self, new: &Self) -> Result<(Self, Vec<Change>), String> {
         let is_closer = |present: std::net::SocketAddr, new: std::net::SocketAddr| {
             new.ip().is_loopback() && !present.ip().is_loopback()
@@ -45,6 +45,7 @@ impl NodeConfig {
                         restart it"
                 .to_owned());
         }
+        new.auth.check_admin_address(self.admin).map_err(|error| error.to_string())?;
         let change = |key: super::Key| {
             let (from, to) = (key.value(self), key.value(new));
             (from != to).then_some(Change { key: key.name, from, to, restart: key.restart })
@@ -52,6 +53,7 @@ impl NodeConfig {
         let changes: Vec<Change> = keys().into_iter().filter_map(change).collect();
         let mut config = Self { auth: new.auth.clone(), origins: new.origins.clone(), ..self.clone() };
         config.limits.trusted_proxies.clone_from(&new.limits.trusted_proxies);
+        config.admin_proxies.clone_from(&new.admin_proxies);
         config.shard.presence = Arc::clone(&new.shard.presence);
         for limit in LimitsFile::ALL {
             let is_applied = |change: &Change| {
@@ -74,6 +76,8 @@ mod tests {
         let present = parse("admin = '0.0.0.0:1'\n[auth]\nkeys = ['a.pem']").unwrap();
         assert!(present.reloaded(&parse("").unwrap()).unwrap_err().contains("restart"));
         let (config, changes) = present.reloaded(&parse("[auth]\nkeys = ['b.pem']").unwrap()).unwrap();
+        let open = parse("[auth]\nkeys = ['a.pem']\nanonymous = 'manage admin'").unwrap();
+        assert!(present.reloaded(&open).unwrap_err().contains("anybody who reaches"));
         let changes: Vec<_> = changes.iter().map(|change| (&*change.key, change.restart.is_some())).collect();
         assert_eq!(
             (config.admin, &changes[..]),

@@ -172,7 +172,9 @@ impl Certificates {
             server_config(Arc::clone(certificate), resumption, Arc::clone(&self.clock))
         });
         let requires_tls = config.tls.as_ref().is_some_and(|tls| tls.is_required);
-        multibeam_transport::Settings { tls, requires_tls, origins: config.origins.clone() }
+        let (origins, trusted_proxies) = (config.origins.clone(), config.limits.trusted_proxies.clone());
+        let is_local = config.listen.ip().is_loopback();
+        multibeam_transport::Settings { tls, requires_tls, origins, trusted_proxies, is_local }
     }
 
     #[must_use]

@@ -18,10 +18,11 @@ use crate::platform::Platform;
 use multibeam_proto::Query;
 use multibeam_proto::cluster::metadata::Backup;
 use multibeam_proto::{Class, NodeId};
-use multibeam_wire::link::ClusterId;
+use multibeam_token::Revocations;
 use std::cell::Cell;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -36,9 +37,9 @@ pub(crate) const CHANGE_MAX: Duration = Duration::from_secs(10);
 /// Why a request was not answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
-    /// The queue is full, or the node is stopping.
-    #[error("the node is stopping or has too many cluster requests: retry")]
-    Overloaded,
+    /// The node is stopping.
+    #[error("the node is stopping: use another one")]
+    Stopping,
     #[error("another change of the cluster is in progress on this node: retry later")]
     Busy,
     #[error(
@@ -59,12 +60,11 @@ pub enum Request {
     LeaseStatus(Reply<LeaseStatus>),
     Status(Reply<ClusterStatus>),
     Metrics(Reply<ClusterMetrics>),
-    /// The reply is 0 while the node belongs to no cluster.
-    ClusterId(Reply<ClusterId>),
     Backup(Reply<Option<Backup>>),
     Query(Query, Reply<ClusterAnswer>),
     Overviews(Reply<Overviews>),
-    Revoke(String, Reply<Result<(), RevokeError>>),
+    Revoke(String, Option<u64>, Reply<Result<u64, RevokeError>>),
+    LastKnownRevocations(Reply<Option<Arc<Revocations>>>),
     Reload(Reply<Result<Vec<Change>, String>>),
     Bootstrap(Reply<ChangeResult<Bootstrapped, BootstrapError>>),
     Remove(String, Reply<ChangeResult<(), RemoveError>>),
@@ -82,14 +82,14 @@ pub struct ClusterControl {
 }
 
 impl ClusterControl {
-    /// Sends a request and waits for its reply.
+    /// Sends a request and waits for its reply. It waits for a full queue too, so that no load makes a revocation fail.
     ///
     /// # Errors
-    /// [`ControlError::Overloaded`].
+    /// [`ControlError::Stopping`].
     pub async fn ask<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, ControlError> {
         let (reply, received) = oneshot::channel();
-        self.requests.try_send(request(reply)).map_err(|_| ControlError::Overloaded)?;
-        received.await.map_err(|_| ControlError::Overloaded)
+        self.requests.send(request(reply)).await.map_err(|_| ControlError::Stopping)?;
+        received.await.map_err(|_| ControlError::Stopping)
     }
 }
 
@@ -112,14 +112,16 @@ async fn serve<P: Platform>(cluster: Cluster<P>, mut requests: mpsc::Receiver<Re
             Request::LeaseStatus(reply) => drop(reply.send(cluster.lease_status())),
             Request::Status(reply) => drop(reply.send(cluster.status())),
             Request::Metrics(reply) => drop(reply.send(cluster.metrics())),
-            Request::ClusterId(reply) => drop(reply.send(cluster.own().cluster)),
             Request::Backup(reply) => drop(reply.send(cluster.backup())),
             Request::Query(query, reply) => {
                 answer_later(&cluster, async move { own.query(&query).await }, reply)
             }
             Request::Overviews(reply) => answer_later(&cluster, async move { own.overviews().await }, reply),
-            Request::Revoke(subject, reply) => {
-                answer_later(&cluster, async move { own.revoke(&subject).await }, reply)
+            Request::Revoke(subject, issued_up_to_s, reply) => {
+                answer_later(&cluster, async move { own.revoke(&subject, issued_up_to_s).await }, reply)
+            }
+            Request::LastKnownRevocations(reply) => {
+                answer_later(&cluster, async move { own.last_known_revocations().await }, reply)
             }
             Request::Reload(reply) => answer_later(&cluster, async move { own.reload().await }, reply),
             Request::Bootstrap(reply) => changes.start(async move { own.bootstrap().await }, reply),

@@ -172,6 +172,9 @@ impl<P: Platform> Cluster<P> {
             self.inner.platform.defer_input(agent.defer_input(now));
             agent.lease_until(now)
         };
+        if let Some(until) = until {
+            self.inner.lease.set_metadata_current_until(until + self.inner.settings.times.isolated_after);
+        }
         let before = self.inner.lease.until();
         self.inner.lease.set(until.unwrap_or_default());
         match until {

@@ -4,8 +4,10 @@ use super::Cluster;
 use super::routes::APPLIED_MAX;
 use crate::platform::Platform;
 use multibeam_proto::Time;
-use multibeam_proto::cluster::metadata::{Op, Refusal};
-use multibeam_token::Revocation;
+use multibeam_proto::cluster::metadata::{ClusterMetadata, Op, Refusal};
+use multibeam_proto::mutations::{self, Mutation};
+use multibeam_token::{Revocation, Revocations};
+use std::sync::Arc;
 
 /// Why tokens were not revoked.
 #[derive(Debug, thiserror::Error)]
@@ -22,27 +24,57 @@ pub enum RevokeError {
          cluster status', and repeat it"
     )]
     NoTime,
+    #[error("issued_up_to must be seconds since 1970, and at most {0}: lifetime_max_ms from now")]
+    TooFarAhead(u64),
 }
 
 impl<P: Platform> Cluster<P> {
-    /// Revokes the tokens that were issued to `subject` so far. Works at each node.
+    /// Revokes the tokens that were issued to `subject` up to a time, in seconds since 1970, and returns that time. By default
+    /// these are all that a node would accept now. Works at each node.
     ///
     /// # Errors
     /// See [`RevokeError`]. With [`RevokeError::NotAgreed`] the revocation may still follow.
-    pub async fn revoke(&self, subject: &str) -> Result<(), RevokeError> {
-        let lifetime_max = self.current().policy().lifetime_max;
+    pub async fn revoke(&self, subject: &str, issued_up_to_s: Option<u64>) -> Result<u64, RevokeError> {
         let deadline = self.now() + APPLIED_MAX;
-        let revocation = loop {
+        let now_ms = loop {
             let agreed_ms = self.inner.agent.borrow().clocks().revocation_ms(self.now());
             match agreed_ms {
-                Some(agreed_ms) => break Revocation::new(subject, agreed_ms, lifetime_max),
+                Some(agreed_ms) => break agreed_ms,
                 None if self.now() >= deadline => return Err(RevokeError::NoTime),
                 None => self.inner.platform.sleep(self.inner.settings.times.heartbeat).await,
             }
         };
+        let policy = Arc::clone(self.current().policy());
+        let default_s = if mutations::on(Mutation::SkewNotRevoked) {
+            now_ms / 1000
+        } else {
+            policy.issued_up_to_s(now_ms)
+        };
+        let (issued_up_to_s, latest_s) =
+            (issued_up_to_s.unwrap_or(default_s), default_s + policy.lifetime_max.as_secs());
+        // Nothing undoes a revocation, so a time in milliseconds would lock the subject out for good.
+        if issued_up_to_s > latest_s {
+            return Err(RevokeError::TooFarAhead(latest_s));
+        }
+        let revocation = Revocation::new(subject, issued_up_to_s, now_ms / 1000, policy.lifetime_max);
         self.add_revocations(&[revocation], deadline).await?;
-        tracing::info!(node = %self.id(), ?subject, "tokens revoked");
-        Ok(())
+        tracing::info!(node = %self.id(), ?subject, issued_up_to_s, "tokens revoked");
+        Ok(issued_up_to_s)
+    }
+
+    /// The revocations that this node knows, if it has no way to get the current ones. `None` while it may still get them, as during its
+    /// start.
+    pub(super) async fn last_known_revocations(&self) -> Option<Arc<Revocations>> {
+        let status = self.lease_status();
+        if status.in_cluster && !status.isolated {
+            return None;
+        }
+        if !status.in_cluster || self.inner.lease.metadata_current_until() > Time::default() {
+            return Some(Arc::clone(self.metadata().revoked()));
+        }
+        // After a restart without a quorum, a voter does not know that the last entries of its log were committed.
+        let logged = self.inner.consensus.metadata_of_whole_log().await.ok()?;
+        Some(Arc::clone(ClusterMetadata::later_of(&logged, &self.metadata()).revoked()))
     }
 
     pub(super) async fn add_revocations(

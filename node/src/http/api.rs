@@ -1,28 +1,27 @@
-//! HTTP API under `/v1`: publishes, reads history, follows topics and revokes tokens. `api/openapi.json` specifies it.
+//! HTTP API under `/v1`: publishes, reads history and revokes tokens. `api/openapi.json` specifies it.
 //!
 //! ```text
-//!  request ─► origin ─► Caller ─► share ─► Rust SDK ─► client port of this node ─► shard
+//!  request ─► origin ─► Caller ─► charge ─► check ─► call ─► ring ─► client without a socket on a shard
 //! ```
 //!
-//! For messages the API is a client of its own node, with the token and the address of its caller (see
-//! [`crate::shard::gateway`]). So rights, receipts, errors, deduplication and limits are those of the protocol.
+//! That client has the token and the address of the caller. So rights, receipts, errors, deduplication and limits are those of the
+//! protocol.
 
-mod clients;
-mod events;
+mod calls;
 mod history;
+mod messages;
 mod presence;
 mod publish;
-mod shares;
-mod subscribe;
 
-pub use clients::Api;
+pub use calls::Calls;
 
 use super::caller::Caller;
 use super::problem::Problem;
 use super::server::{LIMITS, Peer};
+use super::shares::{Charge, WAIT_MAX};
 use super::{Admin, BODY_TIMEOUT, JSON, json, read_json};
 use crate::control::{self, RevokeError};
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
 use axum::handler::Handler;
@@ -31,16 +30,15 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
+use multibeam_proto::CallResult;
 use multibeam_token::{Manage, SUBJECT_BYTES_MAX};
 use multibeam_wire::CloseCode;
-use serde::Deserialize;
-use std::time::Duration;
+use serde::{Deserialize, Serialize};
 
-/// Time for the node to store messages or to begin a subscription. It includes a failover of a partition, which takes
-/// up to 2 s.
-const ANSWER_MAX: Duration = Duration::from_secs(8);
-
-const _: () = assert!(BODY_TIMEOUT.as_secs() + ANSWER_MAX.as_secs() < LIMITS.answer.as_secs());
+const _: () = assert!(
+    BODY_TIMEOUT.as_millis() + WAIT_MAX.as_millis() + calls::RESULT_MAX.as_millis()
+        < LIMITS.answer.as_millis()
+);
 
 pub(super) fn routes(admin: &Admin) -> Router<Admin> {
     let document = || async { ([(header::CONTENT_TYPE, JSON)], include_str!("api/openapi.json")) };
@@ -50,7 +48,6 @@ pub(super) fn routes(admin: &Admin) -> Router<Admin> {
         .route("/v1/publish", post(publish::many))
         .route("/v1/publish/{topic}", post(publish::one))
         .route("/v1/history", get(history::history))
-        .route("/v1/subscribe", get(subscribe::subscribe))
         .route("/v1/presence", get(presence::presence))
         .route("/v1/disconnect", post(disconnect.layer(audited)))
         .route_layer(middleware::from_fn_with_state(admin.clone(), check_origin))
@@ -75,7 +72,7 @@ async fn check_origin(
         if is_preflight { StatusCode::NO_CONTENT.into_response() } else { next.run(request).await };
     let fixed = [
         (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
-        (header::ACCESS_CONTROL_ALLOW_HEADERS, "authorization, content-type, idempotency-key, last-event-id"),
+        (header::ACCESS_CONTROL_ALLOW_HEADERS, "authorization, content-type, idempotency-key"),
         (header::ACCESS_CONTROL_MAX_AGE, "3600"),
         (header::VARY, "origin"),
     ];
@@ -88,27 +85,68 @@ pub(super) fn query<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, Pro
     query.map(|query| query.0).map_err(|rejection| Problem::malformed(rejection.body_text()))
 }
 
+/// The body of a response, which stays charged until it is sent.
+struct Charged {
+    json: Vec<u8>,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.json
+    }
+}
+
+/// # Errors
+/// The response is larger than the charge, and the user has its share.
+fn respond(status: StatusCode, json: Vec<u8>, mut charge: Charge) -> Result<Response, Problem> {
+    charge.resize(json.capacity())?;
+    let body = Bytes::from_owner(Charged { json, _charge: charge });
+    Ok((status, [(header::CONTENT_TYPE, JSON)], body).into_response())
+}
+
+fn respond_json(status: StatusCode, body: &impl Serialize, charge: Charge) -> Result<Response, Problem> {
+    let mut json = serde_json::to_vec(body).expect("all bodies consist of numbers, strings and lists");
+    json.push(b'\n');
+    json.shrink_to_fit();
+    respond(status, json, charge)
+}
+
+/// The problem of a call whose client was closed.
+fn closed(admin: &Admin, caller: &Caller, result: CallResult) -> Problem {
+    let CallResult::Closed { code, detail, retry_after_ms } = result else {
+        unreachable!("{result:?} is for another kind of call")
+    };
+    admin.log_refusal(caller.address, Problem::closed(code, detail).with_retry_after(retry_after_ms))
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Disconnect {
     sub: String,
+    /// Seconds since 1970, like `iat`.
+    issued_up_to: Option<u64>,
 }
 
-async fn disconnect(State(admin): State<Admin>, caller: Caller, body: Body) -> Result<Response, Problem> {
-    let _share = admin.api.requests.take(&caller)?;
-    let subject = read_json(body, 8 * SUBJECT_BYTES_MAX).await.map(|Disconnect { sub }| sub);
-    let Some(subject) = subject.filter(|subject| (1..=SUBJECT_BYTES_MAX).contains(&subject.len())) else {
+async fn disconnect(State(admin): State<Admin>, body: Body) -> Result<Response, Problem> {
+    let body = read_json::<Disconnect>(body, 8 * SUBJECT_BYTES_MAX).await;
+    let Some(Disconnect { sub, issued_up_to }) =
+        body.filter(|body| (1..=SUBJECT_BYTES_MAX).contains(&body.sub.len()))
+    else {
         return Err(Problem::malformed(format!(
-            r#"expected a body such as {{"sub": "42"}}, with 1 to {SUBJECT_BYTES_MAX} bytes of a subject"#
+            r#"expected a body such as {{"sub": "42"}}, with 1 to {SUBJECT_BYTES_MAX} bytes of a subject, and optionally "issued_up_to" in whole seconds since 1970"#
         )));
     };
     match admin
         .cluster
-        .ask(|reply| control::Request::Revoke(subject.clone(), reply))
+        .ask(|reply| control::Request::Revoke(sub.clone(), issued_up_to, reply))
         .await
         .map_err(Problem::unavailable)?
     {
-        Ok(()) => Ok(json(StatusCode::OK, &serde_json::json!({ "sub": subject }))),
+        Ok(issued_up_to) => {
+            Ok(json(StatusCode::OK, &serde_json::json!({ "sub": sub, "issued_up_to": issued_up_to })))
+        }
+        Err(error @ RevokeError::TooFarAhead(_)) => Err(Problem::malformed(error)),
         Err(error @ RevokeError::Refused(_)) => Err(Problem::new(StatusCode::CONFLICT, error)),
         Err(error @ (RevokeError::NotAgreed | RevokeError::NoTime)) => Err(Problem::unavailable(error)),
     }

@@ -2,21 +2,27 @@
 
 use super::problem::{Code, Problem};
 use super::server::Peer;
+use super::shares::{Charge, Slot};
 use super::{Admin, lock};
+use crate::control;
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, header};
+use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::Response;
-use multibeam_proto::ClientAddress;
-use multibeam_proto::Time;
+use multibeam_proto::http::{bearer_token, cookie_token};
+use multibeam_proto::{ClientAddress, Time, User};
 use multibeam_token::{Authorization, Manage, Policy, Token, TokenError};
 use multibeam_wire::{CloseCode, ErrorCode};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// `EventSource` can't set headers, so GET requests of the API may have their token in this cookie.
-const COOKIE: &str = "multibeam_token=";
+/// The commands that an operator needs at a node without a cluster, or without a quorum.
+const REPAIRS: [&str; 5] =
+    ["/cluster/bootstrap", "/cluster/recover", "/cluster/backup", "/cluster/restore", "/reload"];
+
+/// The charge for any request in progress, whatever its size.
+const REQUEST_BYTES: usize = 4096;
 
 /// A client that the node accepts.
 pub(super) struct Caller {
@@ -24,6 +30,9 @@ pub(super) struct Caller {
     /// The token and its authorization; `None` for an anonymous caller.
     pub(super) token: Option<(String, Authorization)>,
     pub(super) policy: Arc<Policy>,
+    pub(super) user: User,
+    /// The slot of its connection.
+    pub(super) slot: Slot,
 }
 
 impl FromRequestParts<Admin> for Caller {
@@ -32,18 +41,23 @@ impl FromRequestParts<Admin> for Caller {
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, Problem> {
         let peer = parts.extensions.get::<Peer>();
         let peer = peer.ok_or_else(|| Problem::unavailable("the request has no connection"))?;
-        let token =
-            authenticate(parts, admin, peer).map_err(|problem| admin.log_refusal(peer.address, problem))?;
-        Ok(Self { address: peer.address, token, policy: Arc::clone(peer.current.policy()) })
+        let token = authenticate(parts, admin, peer)
+            .await
+            .map_err(|problem| admin.log_refusal(peer.address, problem))?;
+        let subject = token.as_ref().map(|(_, authorization)| authorization.subject.clone());
+        let user = subject.map_or(User::Address(peer.address.into()), User::Subject);
+        peer.slot.assign(&user);
+        let (policy, slot) = (Arc::clone(peer.current.policy()), peer.slot.clone());
+        Ok(Self { address: peer.address, token, policy, user, slot })
     }
 }
 
-fn authenticate(
+async fn authenticate(
     parts: &Parts,
     admin: &Admin,
     peer: &Peer,
 ) -> Result<Option<(String, Authorization)>, Problem> {
-    if peer.current.transports.requires_tls && !peer.has_tls && !peer.address.is_loopback() {
+    if peer.current.transports.requires_tls && !peer.has_tls && !peer.is_local {
         return Err(Problem::closed(CloseCode::TlsRequired, "this node needs TLS; use https://"));
     }
     let policy = peer.current.policy();
@@ -55,30 +69,57 @@ fn authenticate(
     let Some(text) = text.filter(|_| !policy.keys.is_empty()) else {
         return if policy.anonymous.is_some() { Ok(None) } else { Err(TokenError::Missing.into()) };
     };
+    let is_current = admin.monotonic_clock.now() < admin.lease.metadata_current_until();
+    if !is_current && !is_for_repair(parts) {
+        return Err(TokenError::NotReady.into());
+    }
     let authorization =
         policy.verify(&Token::parse(text)?, &admin.control.routes().revoked, admin.wall_ms())?;
+    if !is_current {
+        let known = admin.cluster.ask(control::Request::LastKnownRevocations).await.ok().flatten();
+        let known = known.ok_or(TokenError::NotReady)?;
+        policy.check_revocation(&authorization, &known)?;
+    }
     Ok(Some((text.to_owned(), authorization)))
 }
 
-/// The token in `Authorization`. Another scheme counts as a malformed token.
+/// Whether an operator inspects, creates or recovers a cluster, which has to work at a node that can't get the current metadata.
+fn is_for_repair(parts: &Parts) -> bool {
+    let path = parts.uri.path();
+    (parts.method == Method::GET && !path.starts_with("/v1/")) || REPAIRS.contains(&path)
+}
+
 pub(super) fn bearer(headers: &HeaderMap) -> Option<&str> {
-    let (scheme, token) =
-        headers.get(header::AUTHORIZATION)?.to_str().unwrap_or("").split_once(' ').unwrap_or(("", ""));
-    Some(if scheme.eq_ignore_ascii_case("bearer") { token.trim() } else { "" })
+    headers.get(header::AUTHORIZATION).map(|value| bearer_token(value.as_bytes()))
 }
 
 fn cookie(headers: &HeaderMap) -> Option<&str> {
-    headers
-        .get(header::COOKIE)?
-        .to_str()
-        .ok()?
-        .split(';')
-        .find_map(|cookie| cookie.trim().strip_prefix(COOKIE))
+    cookie_token(headers.get_all(header::COOKIE).into_iter().map(HeaderValue::as_bytes))
 }
 
 impl Caller {
     pub(super) fn authorization(&self) -> Option<&Authorization> {
         self.token.as_ref().map(|(_, authorization)| authorization)
+    }
+
+    /// Charges a request with this many bytes of its own.
+    ///
+    /// # Errors
+    /// The user has its share.
+    pub(super) fn charge(&self, bytes: usize) -> Result<Charge, Problem> {
+        let token_bytes = self.token.as_ref().map_or(0, |(token, _)| token.len());
+        self.slot.charge(&self.user, REQUEST_BYTES + 2 * token_bytes + bytes)
+    }
+
+    /// Logs that the caller lacks the right to publish or subscribe, and returns that problem.
+    pub(super) fn forbidden(&self, admin: &Admin, right: &str, topic: &str) -> Problem {
+        let error = match self.authorization() {
+            Some(Authorization { subject, .. }) => {
+                format!("the token of {subject:?} has no right to {right} to {topic}")
+            }
+            None => format!("callers without a token have no right to {right} to {topic}"),
+        };
+        admin.log_refusal(self.address, Problem::refused(ErrorCode::Forbidden, error))
     }
 
     /// # Errors

@@ -6,7 +6,6 @@
 use super::why::{client, hex, timed};
 use super::{Admin, json, lock};
 use crate::control::{Overview, Overviews, Request};
-use crate::shard::gateway::GatewaySecret;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -43,9 +42,8 @@ pub struct Console {
 }
 
 impl Console {
-    pub(crate) fn new(secret: GatewaySecret) -> Self {
-        let digest = ring::digest::digest(&ring::digest::SHA256, &secret.0.to_le_bytes());
-        let key: String = digest.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    pub(crate) fn new(secret: [u8; 16]) -> Self {
+        let key: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
         Self {
             topic: format!("{CONSOLE_PREFIX}{key}.cluster"),
             requested: Notify::new(),

@@ -3,10 +3,12 @@
 use super::json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use multibeam_client::{ConnectionError, HistoryError, PublishError, RefusalError, SubscribeError};
 use multibeam_token::TokenError;
 use multibeam_wire::{CloseClass, CloseCode, ErrorCode};
 use serde::Serialize;
+
+/// The text for a malformed request may quote it, and is cut to this length.
+const MALFORMED_BYTES_MAX: usize = 1024;
 
 /// Why a request, or one message of it, failed.
 #[derive(Clone, Debug, Serialize)]
@@ -37,7 +39,8 @@ impl Problem {
     }
 
     pub(super) fn malformed(error: impl ToString) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, error)
+        let error = error.to_string();
+        Self::new(StatusCode::BAD_REQUEST, &error[..error.floor_char_boundary(MALFORMED_BYTES_MAX)])
     }
 
     pub(super) fn unavailable(error: impl ToString) -> Self {
@@ -61,6 +64,9 @@ impl Problem {
             | ErrorCode::NumberPassed
             | ErrorCode::CursorAhead => StatusCode::CONFLICT,
             ErrorCode::BodyTooLong => StatusCode::PAYLOAD_TOO_LARGE,
+            ErrorCode::PublishRate | ErrorCode::UsersBytesMax | ErrorCode::TokenLimit => {
+                StatusCode::TOO_MANY_REQUESTS
+            }
             ErrorCode::ValuesFull => StatusCode::INSUFFICIENT_STORAGE,
             ErrorCode::TopicsMax
             | ErrorCode::GroupsMax
@@ -82,6 +88,10 @@ impl Problem {
             | CloseClass::Node => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self { code: Some(Code { code: code as u16, name: code.label() }), ..Self::new(status, error) }
+    }
+
+    pub(super) fn with_retry_after(self, after_ms: u32) -> Self {
+        Self { retry_after_s: after_ms.div_ceil(1000).max(1).into(), ..self }
     }
 
     /// Adds whether a message is certainly not stored.
@@ -108,72 +118,5 @@ impl IntoResponse for Problem {
 impl From<TokenError> for Problem {
     fn from(error: TokenError) -> Self {
         Self::closed(error.close_code(), error)
-    }
-}
-
-impl From<&RefusalError> for Problem {
-    fn from(refusal: &RefusalError) -> Self {
-        refusal.code.map_or_else(|| Self::unavailable(refusal), |code| Self::refused(code, &refusal.detail))
-    }
-}
-
-impl From<&PublishError> for Problem {
-    fn from(error: &PublishError) -> Self {
-        #[expect(clippy::wildcard_enum_match_arm, reason = "the enum is not exhaustive")]
-        let problem = match error {
-            PublishError::Refused(refusal) => refusal.into(),
-            PublishError::Topic(_) => Self::refused(ErrorCode::TopicInvalid, error),
-            PublishError::Template(_) | PublishError::KeyCount { .. } | PublishError::KeyTooLong { .. } => {
-                Self::refused(ErrorCode::KeysInvalid, error)
-            }
-            PublishError::Headers(_) => Self::refused(ErrorCode::HeadersInvalid, error),
-            PublishError::BodyTooLong { .. } => Self::refused(ErrorCode::BodyTooLong, error),
-            PublishError::Expired => Self::new(StatusCode::CONFLICT, error),
-            _ => Self::refused(ErrorCode::Deadline, error),
-        };
-        problem.with_outcome(error.is_not_stored())
-    }
-}
-
-impl From<SubscribeError> for Problem {
-    fn from(error: SubscribeError) -> Self {
-        #[expect(clippy::wildcard_enum_match_arm, reason = "the enum is not exhaustive")]
-        match error {
-            SubscribeError::Topic(_) => Self::refused(ErrorCode::TopicInvalid, error),
-            SubscribeError::Filter(_) => Self::refused(ErrorCode::FilterInvalid, error),
-            SubscribeError::CursorMismatch => Self::refused(ErrorCode::CursorMismatch, error),
-            _ => Self::unavailable(error),
-        }
-    }
-}
-
-impl From<HistoryError> for Problem {
-    fn from(error: HistoryError) -> Self {
-        match error {
-            HistoryError::Subscribe(error) => error.into(),
-            HistoryError::Refused(refusal) => (&refusal).into(),
-            HistoryError::Unreachable => Self::refused(ErrorCode::Offline, error),
-            HistoryError::Limit => Self::malformed(error),
-            HistoryError::Closed => Self::unavailable(error),
-        }
-    }
-}
-
-impl From<ConnectionError> for Problem {
-    fn from(error: ConnectionError) -> Self {
-        if let ConnectionError::Bye { number, detail, .. } = &error
-            && let Some(code) = CloseCode::from_number((*number).into())
-        {
-            return Self::closed(code, detail);
-        }
-        if let ConnectionError::Rejected { number, detail, retry_after_ms, .. } = &error
-            && let Some(code) = CloseCode::from_number((*number).into())
-        {
-            return Self {
-                retry_after_s: retry_after_ms.div_ceil(1000).max(1).into(),
-                ..Self::closed(code, detail)
-            };
-        }
-        Self::unavailable(error)
     }
 }

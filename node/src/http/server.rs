@@ -8,31 +8,34 @@
 //!        or to make room
 //! ```
 //!
-//! A new connection never waits for others: beyond `Limits::connections`, the one that has been waiting longest
-//! is closed to make room. So a health check is answered while other connections are stuck. A [`Streaming`]
-//! response has no time limit while the client reads it. With a certificate, the first byte tells HTTPS from HTTP.
+//! A new connection never waits for others: beyond `Limits::connections`, the user with the most connections loses one (see
+//! `shares`). So a health check is answered while other connections are stuck. With a certificate, the first byte tells HTTPS from HTTP.
 
+use super::shares::{HttpShares, Slot};
+use crate::config::capacity::API_BYTES;
 use crate::config::{Current, CurrentReader};
 use axum::Router;
 use axum::serve::Listener;
 use hyper::Request;
-use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use multibeam_proto::User;
+use multibeam_transport::forwarded_for;
 use rustls::ServerConfig;
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Poll;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tokio::sync::{oneshot, watch};
-use tokio::task::{JoinHandle, spawn_local, yield_now};
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_rustls::TlsAcceptor;
 
@@ -41,6 +44,8 @@ use tokio_rustls::TlsAcceptor;
 pub(super) struct Limits {
     /// Simultaneous connections.
     pub(super) connections: usize,
+    /// Memory for the API requests and responses of callers with a token, and again for those of the others.
+    pub(super) bytes: usize,
     /// Time to read the last response and to send the next request up to the end of its headers.
     pub(super) wait: Duration,
     /// Time from the headers of a request to its response.
@@ -50,16 +55,15 @@ pub(super) struct Limits {
 pub(super) const LIMITS: Limits = Limits {
     // The smallest limit. Monitoring uses one or two connections.
     connections: 32,
+    bytes: *API_BYTES.start(),
     // More than the usual 15 s between two requests for metrics, so that monitoring can keep its connection.
     wait: Duration::from_secs(20),
     // More than the longest command takes, see `change`.
     answer: Duration::from_secs(15),
 };
 
-/// Time in which a stream has to produce more, and its client to read what came before.
-pub(super) const STREAM_SILENCE_MAX: Duration = Duration::from_secs(45);
-
-/// Request line and headers: room for a token, and for the cursor of the widest filter.
+/// Request line and headers: room for a token, and for the cursor of the widest filter. The memory plan of `config::capacity`
+/// has that much for each connection.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// First byte of a TLS handshake.
@@ -68,23 +72,21 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// Extension of each request: where it comes from, and the settings that apply to it.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
+    /// The address of the client, which a trusted proxy may have named.
     pub(super) address: IpAddr,
+    /// The connection comes from a loopback address.
+    pub(super) is_local: bool,
     pub(super) has_tls: bool,
+    pub(super) slot: Slot,
     pub(super) current: Arc<Current>,
 }
 
-/// Extension of a response whose body goes on for long.
+/// What a connection is doing, and since when.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Streaming;
-
-/// What a connection is doing, and since when. At the connection limit, the one with the smallest value is closed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Activity {
     /// It waits for a request, or the client still reads the last response.
     Waiting(Instant),
     Answering(Instant),
-    /// It sends a stream, whose last part was sent at this time.
-    Streaming(Instant),
 }
 
 impl Activity {
@@ -92,15 +94,8 @@ impl Activity {
         match self {
             Self::Waiting(since) => since + limits.wait,
             Self::Answering(since) => since + limits.answer,
-            Self::Streaming(since) => since + STREAM_SILENCE_MAX,
         }
     }
-}
-
-/// An open connection and its task.
-struct Connection {
-    activity: Rc<Cell<Activity>>,
-    task: JoinHandle<()>,
 }
 
 /// Serves until `stop` is sent or dropped, then finishes the responses in progress. Needs a `LocalSet`.
@@ -112,7 +107,7 @@ pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
     mut stop: oneshot::Receiver<()>,
 ) {
     let ((stopping, stopped), settings) = (watch::channel(()), Rc::new(settings));
-    let mut connections: Vec<Connection> = Vec::new();
+    let (shares, mut connections) = (HttpShares::new(limits.connections, limits.bytes), JoinSet::new());
     let mut was_full = false;
     loop {
         let (io, from) = tokio::select! {
@@ -120,38 +115,29 @@ pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
             _ = &mut stop => break,
             accepted = listener.accept() => accepted,
         };
-        connections.retain(|connection| !connection.task.is_finished());
-        let is_full = connections.len() >= limits.connections;
+        while connections.try_join_next().is_some() {}
+        let address = from.ip().to_canonical();
+        let (slot, is_full) = shares.open(User::Address(address.into()));
         if is_full && !was_full {
             tracing::warn!(
                 connections = limits.connections,
-                "admin server has too many connections; closing those that wait longest"
+                "admin server has too many connections; closing those of the users with the most"
             );
         }
         was_full = is_full;
-        if is_full {
-            close_one(&mut connections);
-        }
         let activity = Rc::new(Cell::new(Activity::Waiting(Instant::now())));
         let (router, stopped, settings) = (router.clone(), stopped.clone(), Rc::clone(&settings));
-        let address = from.ip().to_canonical();
-        let task =
-            Served { router, limits, activity: Rc::clone(&activity), stopped, settings, address }.open(io);
-        connections.push(Connection { activity, task: spawn_local(task) });
+        let served = Served { router, limits, activity, stopped, settings, address, slot: slot.clone() };
+        let own = slot.clone();
+        slot.set_task(connections.spawn_local(async move {
+            served.open(io).await;
+            own.free();
+        }));
         // The new connection reads its request before further ones are accepted, which could displace it.
         yield_now().await;
     }
     drop((listener, stopping));
-    for connection in connections {
-        let _ = connection.task.await;
-    }
-}
-
-/// Closes the connection that has been waiting longest; if all are answering, the slowest.
-fn close_one(connections: &mut Vec<Connection>) {
-    if let Some(at) = (0..connections.len()).min_by_key(|&at| connections[at].activity.get()) {
-        connections.remove(at).task.abort();
-    }
+    while connections.join_next().await.is_some() {}
 }
 
 /// One connection.
@@ -162,6 +148,7 @@ struct Served {
     stopped: watch::Receiver<()>,
     settings: Rc<CurrentReader>,
     address: IpAddr,
+    slot: Slot,
 }
 
 impl Served {
@@ -184,24 +171,29 @@ impl Served {
 
     /// Serves until the connection ends, exceeds a limit, or `stopped` is closed and the last response is sent.
     async fn serve(self, io: impl AsyncRead + AsyncWrite + Unpin + 'static, has_tls: bool) {
-        let Self { router, limits, activity, mut stopped, settings, address } = self;
+        let Self { router, limits, activity, mut stopped, settings, address, slot } = self;
         let router = TowerToHyperService::new(router);
         let answering = Rc::clone(&activity);
         let answer = service_fn(move |mut request: Request<Incoming>| {
             answering.set(Activity::Answering(Instant::now()));
-            request.extensions_mut().insert(Peer { address, has_tls, current: Arc::clone(&settings.load()) });
-            let (response, activity) = (router.call(request), Rc::clone(&answering));
+            slot.set_served(request.body().is_end_stream());
+            let current = Arc::clone(&settings.load());
+            let (is_local, address) = (address.is_loopback(), client_address(&request, address, &current));
+            request.extensions_mut().insert(Peer { address, is_local, has_tls, slot: slot.clone(), current });
+            let (response, activity, slot) = (router.call(request), Rc::clone(&answering), slot.clone());
             async move {
                 let response = response.await;
                 activity.set(Activity::Waiting(Instant::now()));
-                response.map(|response| {
-                    let stream = response.extensions().get::<Streaming>().map(|_| activity);
-                    response.map(|body| Watched { body, stream })
-                })
+                slot.set_served(false);
+                response
             }
         });
+        // With vectored writes, hyper keeps the body of a response and so its charge, instead of a copy.
         let mut connection = pin!(
-            http1::Builder::new().max_buf_size(HEAD_BYTES_MAX).serve_connection(TokioIo::new(io), answer)
+            http1::Builder::new()
+                .max_buf_size(HEAD_BYTES_MAX)
+                .writev(true)
+                .serve_connection(TokioIo::new(io), answer)
         );
         let mut timeout = pin!(sleep_until(activity.get().deadline(limits)));
         let mut is_stopping = false;
@@ -226,6 +218,14 @@ impl Served {
     }
 }
 
+/// The address that one of the `admin_proxies` has named, or else that of the connection.
+fn client_address(request: &Request<Incoming>, peer: IpAddr, current: &Current) -> IpAddr {
+    let trusted = &current.config.admin_proxies;
+    let headers = request.headers().iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
+    let is_proxy = trusted.iter().any(|network| network.contains(peer));
+    is_proxy.then(|| forwarded_for(headers, trusted)).flatten().unwrap_or(peer)
+}
+
 /// Adapts the TLS settings of the client port to HTTPS.
 fn acceptor(clients: &ServerConfig) -> TlsAcceptor {
     let mut config = clients.clone();
@@ -233,38 +233,6 @@ fn acceptor(clients: &ServerConfig) -> TlsAcceptor {
     config.max_early_data_size = 0;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Arc::new(config).into()
-}
-
-/// Body of a response. Each part of a stream renews the activity of its connection; hyper asks for the next part only
-/// while it can write.
-struct Watched {
-    body: axum::body::Body,
-    stream: Option<Rc<Cell<Activity>>>,
-}
-
-impl Body for Watched {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(cx));
-        if let Some(activity) = &self.stream {
-            let state = if frame.is_some() { Activity::Streaming } else { Activity::Waiting };
-            activity.set(state(Instant::now()));
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
 }
 
 #[cfg(test)]
@@ -275,11 +243,12 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::Notify;
+    use tokio::task::{JoinHandle, spawn_local};
 
     /// Everything in a test happens far earlier.
     const PATIENCE: Duration = Duration::from_secs(30);
     const LONG: Duration = Duration::from_secs(3600);
-    const RELAXED: Limits = Limits { connections: 2, wait: LONG, answer: LONG };
+    const RELAXED: Limits = Limits { connections: 2, wait: LONG, answer: LONG, ..LIMITS };
 
     /// A running server. `/slow` answers once `finish` is notified, and notifies `asked` before.
     struct Server {

@@ -101,6 +101,7 @@ fn message(report: &Report, line: &Line) -> Value {
     let mut reason = None;
     let (verdict, text) = match line.verdict {
         Verdict::Acknowledged => ("acknowledged", "delivered and acknowledged".to_owned()),
+        Verdict::Sent => ("sent", "sent as a server-sent event, which the client can't acknowledge".to_owned()),
         Verdict::InFlight => ("in_flight", "in flight: sent, and not acknowledged yet".to_owned()),
         Verdict::Conflated => ("conflated", "conflated: the client got a later message instead".to_owned()),
         Verdict::Gap(number) => {

@@ -18,6 +18,7 @@ mod timer;
 pub use doorbell::Doorbell;
 pub use driver::drive_epoll;
 pub use io::{EpollIo, LINUX_MIN, ShardSockets};
+pub(crate) use listen::set_connection_options;
 pub use listen::{BACKLOG, defer_accept, listen_shards};
 pub(crate) use timer::Timer;
 

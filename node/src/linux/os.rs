@@ -20,13 +20,12 @@ pub use signals::Signals;
 
 use crate::config::NodeConfig;
 use crate::linux::clock::Clock;
-use crate::linux::epoll::{EpollKernel, Timer};
+use crate::linux::epoll::{EpollKernel, Timer, set_connection_options};
 use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker};
-use crate::platform::{Platform, ShardsSetup, Started};
+use crate::platform::{MonotonicClock, Platform, ShardsSetup, Started};
 use crate::run::{Ready, RunError, run};
 use crate::shard::event_loop::Loop;
 use input_pause::InputPause;
-use multibeam_client::{Connector, TcpConnector};
 use multibeam_proto::Time;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use std::cell::{Cell, RefCell};
@@ -184,6 +183,12 @@ impl OsPlatform {
     }
 }
 
+impl MonotonicClock for Clock {
+    fn now(&self) -> Time {
+        Self::now(self)
+    }
+}
+
 impl Platform for OsPlatform {
     type Kernel = EpollKernel<RingMailbox>;
     type RuntimeMailbox = RingMailbox;
@@ -246,6 +251,10 @@ impl Platform for OsPlatform {
         self.inner.data_dir.open_disk(name)
     }
 
+    fn monotonic_clock(&self) -> Arc<dyn MonotonicClock> {
+        Arc::new(self.inner.clock)
+    }
+
     fn certificate_clock(&self) -> Arc<dyn TimeProvider> {
         Arc::new(DefaultTimeProvider)
     }
@@ -278,23 +287,22 @@ impl Platform for OsPlatform {
     }
 
     async fn bind_admin(&self, address: SocketAddr) -> io::Result<TcpListener> {
-        bind(address, "the admin server can't listen", "choose another with --admin").await
+        let listener = bind(address, "the admin server can't listen", "choose another with --admin").await?;
+        // Otherwise the kernel would hold megabytes of unread responses, which are charged to no user.
+        set_connection_options(&listener)?;
+        Ok(listener)
     }
 
-    fn connector(&self) -> impl Connector + Clone + use<> {
-        TcpConnector
-    }
-
-    fn spawn_admin<F>(&self, listener: TcpListener, serve: F) -> io::Result<()>
+    fn spawn_admin<F>(&self, listener: TcpListener, mailbox: RingMailbox, serve: F) -> io::Result<()>
     where
-        F: AsyncFnOnce(TcpListener) + Send + 'static,
+        F: AsyncFnOnce(TcpListener, RingMailbox) + Send + 'static,
     {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let listener = {
             let _entered = runtime.enter();
             TcpListener::from_std(listener.into_std()?)?
         };
-        let work = move || LocalSet::new().block_on(&runtime, serve(listener));
+        let work = move || LocalSet::new().block_on(&runtime, serve(listener, mailbox));
         std::thread::Builder::new().name("admin".to_owned()).spawn(work)?;
         Ok(())
     }

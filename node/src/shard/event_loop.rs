@@ -20,6 +20,7 @@ mod opening;
 mod partial_frames;
 mod reading;
 mod sending;
+mod socket_buffers;
 mod timers;
 mod transporting;
 
@@ -28,7 +29,6 @@ pub use inspect::{Asleep, Sleeper};
 
 use crate::config::{CurrentReader, LoopLimits};
 use crate::shard::close::CloseReason;
-use crate::shard::gateway::GatewaySecret;
 use crate::shard::kernel::{Event, Kernel};
 use crate::shard::lease::LeaseCell;
 use crate::shard::metrics::ShardMetrics;
@@ -38,8 +38,8 @@ use connections::{Connections, Flags};
 use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
-    CACHE_LINE_BYTES, ClientAddress, Command, FrameRange, Needs, Redirect, RoundRobin, Shard, ShardId,
-    Staged, Stat, Time,
+    CACHE_LINE_BYTES, ClientAddress, Command, FrameRange, Needs, Redirect, RoundRobin, Scheduler, Shard,
+    ShardId, Staged, Stat, Time,
 };
 use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_wire::HEADER_BYTES;
@@ -99,11 +99,11 @@ pub struct Loop<K: Kernel> {
     /// Taken from the mailbox and not handled yet, with their senders.
     commands: VecDeque<(usize, Command)>,
     /// Slots queued for reading.
-    readers: VecDeque<u32>,
+    readers: Scheduler,
     /// Slots queued for reading whose handshake is still pending. They are not in `readers`.
     handshakes: RoundRobin<u32, ClientAddress>,
     /// Slots queued for sending.
-    writers: VecDeque<u32>,
+    writers: Scheduler,
     /// The listener may have pending connections. Cleared only by `Again`.
     acceptable: bool,
     /// End of the pause after a failed accept.
@@ -125,7 +125,6 @@ pub struct Loop<K: Kernel> {
     buffers: TransportBuffers,
     /// Slots with a transport that were queued for sending, but had nothing to send.
     unsent: Vec<u32>,
-    gateway: Option<GatewaySecret>,
     refusals: RefusalLog,
     /// Closed connections, by [`CloseReason::index`].
     closed: Vec<u64>,
@@ -171,8 +170,8 @@ impl<K: Kernel> Loop<K> {
             connections: Connections::new(),
             timers: Timers::default(),
             commands: VecDeque::with_capacity(COMMANDS_AHEAD),
-            readers: VecDeque::new(),
-            writers: VecDeque::new(),
+            readers: Scheduler::default(),
+            writers: Scheduler::default(),
             acceptable: true,
             accept_at: None,
             stop_at: None,
@@ -182,12 +181,11 @@ impl<K: Kernel> Loop<K> {
             staged_frames: Vec::new(),
             events: Vec::new(),
             due: Vec::new(),
-            partial: PartialFrames::new(limits.partial_bytes_max),
+            partial: PartialFrames::new(),
             scratch: vec![0; HEADER_BYTES + PAYLOAD_BYTES_MAX + HELD_BYTES_MAX + limits.read_chunk],
             transports: multibeam_transport::Settings::default(),
             buffers: TransportBuffers::default(),
             unsent: Vec::new(),
-            gateway: None,
             handshakes: RoundRobin::default(),
             refusals: RefusalLog::default(),
             closed: vec![0; CloseReason::ALL.len()],
@@ -217,12 +215,6 @@ impl<K: Kernel> Loop<K> {
         self.settings.as_ref()
     }
 
-    /// Accepts connections of the HTTP API that has this secret.
-    #[must_use]
-    pub fn with_gateway(self, secret: GatewaySecret) -> Self {
-        Self { gateway: Some(secret), ..self }
-    }
-
     pub fn kernel(&mut self) -> &mut K {
         &mut self.kernel
     }
@@ -230,6 +222,7 @@ impl<K: Kernel> Loop<K> {
     /// First half of a turn: handles input.
     pub fn turn(&mut self, now: Time) {
         self.shard.turn_started(now);
+        self.shard.set_metadata_current_until(self.lease.metadata_current_until());
         self.shard.stats().add(Stat::Turns, 1);
         self.kernel.disarm();
         for to in self.others() {
@@ -387,7 +380,7 @@ impl<K: Kernel> Loop<K> {
         let output = !connection.tail().is_empty() || needs.wants_to_send;
         if output && connection.flags.has(Flags::WRITABLE) && !connection.flags.has(Flags::WRITE_QUEUED) {
             connection.flags.set(Flags::WRITE_QUEUED);
-            self.writers.push_back(slot);
+            self.writers.push(slot);
         }
         if (readable || has_whole_frame) && !connection.flags.has(Flags::READ_QUEUED) && !needs.is_stalled {
             connection.flags.set(Flags::READ_QUEUED);
@@ -397,7 +390,7 @@ impl<K: Kernel> Loop<K> {
             if is_handshaking && self.shard.awaits_hello(self.connections.id(slot)) {
                 self.queue_handshake(slot);
             } else {
-                self.readers.push_back(slot);
+                self.readers.push(slot);
             }
         }
     }
@@ -447,6 +440,7 @@ impl<K: Kernel> Loop<K> {
             }
             connection.free_unused();
             let unread = connection.flags.has(Flags::READABLE) || self.shard.stalled(id).is_some();
+            self.measure_buffers(slot, now);
             if self.shard.timeout(id, unread, now) {
                 self.close(slot, CloseReason::PeerEnded, true);
                 continue;

@@ -141,11 +141,17 @@ pub trait Io {
     /// pause, no edge will follow. Others: the connection is broken.
     fn send(&mut self, batch: &mut [Send<'_, Self::Sock>]);
 
+    /// Memory that the buffers of a socket take: for output that the peer has not acknowledged, and for unread input.
+    fn buffered_bytes(&self, sock: &Self::Sock) -> usize;
+
     /// Closes the sending half; data sent before still arrives.
     fn shutdown(&mut self, sock: &Self::Sock);
 
     /// Closes the socket. With unread input this becomes a reset, which may destroy output in flight.
     fn close(&mut self, sock: Self::Sock);
+
+    /// Closes the socket with a reset, which frees its buffers at once.
+    fn reset(&mut self, sock: Self::Sock);
 
     /// Closes the listener; pending connections are refused.
     fn stop_listening(&mut self);
@@ -232,12 +238,20 @@ impl<I: Io, M> Io for Joined<I, M> {
         self.io.send(batch);
     }
 
+    fn buffered_bytes(&self, sock: &Self::Sock) -> usize {
+        self.io.buffered_bytes(sock)
+    }
+
     fn shutdown(&mut self, sock: &Self::Sock) {
         self.io.shutdown(sock);
     }
 
     fn close(&mut self, sock: Self::Sock) {
         self.io.close(sock);
+    }
+
+    fn reset(&mut self, sock: Self::Sock) {
+        self.io.reset(sock);
     }
 
     fn stop_listening(&mut self) {

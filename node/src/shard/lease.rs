@@ -14,7 +14,13 @@ use std::sync::Arc;
 /// or when newer voters are known, other nodes must still wait until its original end, because a shard may not have
 /// seen the change.
 #[derive(Clone, Debug)]
-pub struct LeaseCell(Arc<Counter>);
+pub struct LeaseCell(Arc<Ends>);
+
+#[derive(Debug)]
+struct Ends {
+    lease: Counter,
+    metadata: Counter,
+}
 
 impl LeaseCell {
     /// A lease that never ends, for a node without a cluster.
@@ -29,20 +35,33 @@ impl LeaseCell {
     }
 
     fn until_time(until: Time) -> Self {
-        let cell = Self(Arc::new(Counter::new()));
+        let cell = Self(Arc::new(Ends { lease: Counter::new(), metadata: Counter::new() }));
         cell.set(until);
+        cell.set_metadata_current_until(until);
         cell
     }
 
     /// Only one thread may call this.
     pub fn set(&self, until: Time) {
-        self.0.set(until.0);
+        self.0.lease.set(until.0);
     }
 
     /// The first moment at which the lease does not hold.
     #[must_use]
     pub fn until(&self) -> Time {
-        Time(self.0.load())
+        Time(self.0.lease.load())
+    }
+
+    /// Only the thread that sets the lease may call this.
+    pub fn set_metadata_current_until(&self, until: Time) {
+        self.0.metadata.set(until.0);
+    }
+
+    /// Until when the node accepts tokens (P13). A lease proves that the shards have the metadata of a majority of the voters, and so
+    /// their revocations. The proof lasts until the node counts as isolated, so that clients do not notice a short interruption.
+    #[must_use]
+    pub fn metadata_current_until(&self) -> Time {
+        Time(self.0.metadata.load())
     }
 
     #[must_use]

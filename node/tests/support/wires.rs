@@ -110,10 +110,18 @@ impl Io for WiresIo {
         }
     }
 
+    fn buffered_bytes(&self, _: &Sock) -> usize {
+        0
+    }
+
     fn shutdown(&mut self, _: &Sock) {}
 
     fn close(&mut self, sock: Sock) {
         panic!("connection {} was closed", sock.0);
+    }
+
+    fn reset(&mut self, sock: Sock) {
+        self.close(sock);
     }
 
     fn stop_listening(&mut self) {}
@@ -138,7 +146,7 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn new(shards: u16, config: &ShardConfig) -> Self {
         let doorbells: Vec<_> = (0..shards).map(|_| Doorbell::new().unwrap()).collect();
-        let Mailboxes { shards: mailbox, runtime, links } =
+        let Mailboxes { shards: mailbox, runtime, links, .. } =
             Mailboxes::new(doorbells.clone(), 256, config.ring_replies);
         let thread = |(id, mailbox)| {
             let setup = ShardSetup {

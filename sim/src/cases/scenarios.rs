@@ -15,6 +15,8 @@ pub(super) const CASES: &[Case] = cases![
     settings_are_reloaded_under_load,
     node_without_a_link_to_the_leader_is_not_ready,
     stations_and_latencies_agree_with_the_clients,
+    address_that_floods_a_node_does_not_harm_its_neighbour,
+    subject_that_floods_from_many_addresses_does_not_harm_its_neighbour,
 ];
 
 /// Seeds that are tried for a mutation.
@@ -71,4 +73,12 @@ fn node_without_a_link_to_the_leader_is_not_ready() {
 
 fn stations_and_latencies_agree_with_the_clients() {
     check(Story::Stations, false, &[Mutation::OtherTopicsCounted]);
+}
+
+fn address_that_floods_a_node_does_not_harm_its_neighbour() {
+    check(Story::Neighbour, false, &[]);
+}
+
+fn subject_that_floods_from_many_addresses_does_not_harm_its_neighbour() {
+    check(Story::Neighbour, true, &[]);
 }

@@ -8,7 +8,7 @@ use multibeam_node::control::{Cluster, RecoverError, RecoverOptions};
 use multibeam_testkit::core::NotRecoverable;
 use multibeam_testkit::core::Replica;
 use multibeam_testkit::core::metadata::ClusterMetadata;
-use multibeam_token::Revocation;
+use multibeam_token::Policy;
 use multibeam_wire::link::{DiskId, Incarnation};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -86,8 +86,11 @@ impl World {
         }
         for (number, asked_ms) in (1..).zip(self.disasters.revoked_ms.borrow().iter()) {
             let subject = subject(number);
-            let refuses =
-                |issued_ms| metadata.revoked().has(&Revocation::new(&subject, issued_ms, Duration::ZERO));
+            // The clock of the issuer may be ahead.
+            let refuses = |issued_ms| {
+                metadata.revoked().issued_up_to_s(&subject)
+                    >= Some(Policy::default().issued_up_to_s(issued_ms))
+            };
             if refuses(0) && !refuses(START_S * 1000 + asked_ms - TIME_ERROR_MS) {
                 self.fail(
                     "revocations",

@@ -45,15 +45,20 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::HalfOpenNeverClosed, 3),
     (Mutation::HeartbeatHasty, 0),
     (Mutation::DescriptorReserveTaken, 216),
+    (Mutation::FilterIndexFree, 369),
 ];
 
 const TRANSPORTS: &[(Mutation, u64)] =
     &[(Mutation::UnsentRecordsDropped, 27), (Mutation::HeldInputDropped, 6)];
 
-const TOKENS: &[(Mutation, u64)] =
-    &[(Mutation::RightsIgnored, 12), (Mutation::RevokedSessionsKept, 12), (Mutation::ExpiryIgnored, 57)];
+const TOKENS: &[(Mutation, u64)] = &[
+    (Mutation::RightsIgnored, 12),
+    (Mutation::RevokedSessionsKept, 12),
+    (Mutation::ExpiryIgnored, 57),
+    (Mutation::SkewNotRevoked, 12),
+];
 
-const LEDGER: &[(Mutation, u64)] = &[
+const JOURNAL: &[(Mutation, u64)] = &[
     (Mutation::ValuesNotInSnapshot, 31),
     (Mutation::TimeGoesBack, 59),
     (Mutation::LostProgressLooksNew, 73),
@@ -113,7 +118,7 @@ fn listed() -> Vec<Listed> {
         .chain(rows(TRANSPORTS, |seed| !Plan::is_cluster(seed) && Plan::has_transports(seed)))
         .chain(rows(TOKENS, |seed| !Plan::is_cluster(seed) && Plan::has_tokens(seed)))
         .chain(rows(CLUSTERS, Plan::is_cluster))
-        .chain(rows(LEDGER, |seed| Plan::is_cluster(seed) && Plan::has_ledger(seed)))
+        .chain(rows(JOURNAL, |seed| Plan::is_cluster(seed) && Plan::has_journal(seed)))
         .chain(rows(LASTING_FAULTS, |seed| Plan::is_cluster(seed) && Plan::has_lasting_faults(seed)))
         .collect()
 }

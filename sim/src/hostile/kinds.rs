@@ -41,7 +41,10 @@ pub(super) async fn act(raw: &mut Raw, kind: HostileKind, random: &mut Random) {
         HostileKind::FrameFlood => flood::frames(raw, random).await,
         HostileKind::FilterFlood => flood::filters(raw, random).await,
         HostileKind::BrokenTransport => broken_transport(raw, random).await,
-        HostileKind::Crowd(_) | HostileKind::TokenAbuse => {}
+        HostileKind::Crowd(_)
+        | HostileKind::Flood(_)
+        | HostileKind::TokenAbuse
+        | HostileKind::HttpTokenAbuse => {}
     }
 }
 

@@ -89,9 +89,13 @@ impl Raw {
         self.client.encode(payload)
     }
 
-    /// HELLO with a window unit of 16 bytes. Producers with an even id ask for compact headers.
+    /// HELLO with a window unit of 16 bytes, and with the token of the hostile user. Producers with an even id ask for compact headers.
     pub(super) fn hello(&mut self, producer: u64, window: u16) -> Vec<u8> {
-        self.frame(&Payload::Hello(Self::hello_of(producer)), window)
+        let (token, mut hello) = (super::token(&self.world), Self::hello_of(producer));
+        if let Some(token) = &token {
+            (hello.features, hello.token) = (hello.features.with(Features::TOKEN), token);
+        }
+        self.frame(&Payload::Hello(hello), window)
     }
 
     pub(super) fn hello_of(producer: u64) -> Hello<'static> {

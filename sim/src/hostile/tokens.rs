@@ -1,20 +1,20 @@
-//! Client that uses a token beyond its rights, its expiry or its revocation, and the oracle that judges the node for it.
+//! Client that uses a token beyond its rights, its expiry or its revocation, and the oracle that judges the node for it (P13).
 //!
 //! The client sends one request after the other, and an answer shows that the node still serves it. So a fault can only
 //! delay a verdict.
 
 use super::raw::Raw;
-use crate::plan::tokens::{PRIVATE, token, wall_ms};
+use crate::oracles::p13_access::{CLOCK_ERROR_MS, ORACLE};
+use crate::plan::tokens::{PRIVATE, token, token_issued_at, wall_ms};
+use crate::plan::{ADMIN_PORT, Disaster, FaultEvent, NodeFault};
 use crate::random::Random;
-use multibeam_token::Revocation;
+use crate::workload::http;
+use crate::world::World;
+use hyper::Request;
 use multibeam_wire::{CloseCode, Features, Hello, Payload, Publish, SubscriptionId};
+use std::rc::Rc;
 use std::time::Duration;
-
-const ORACLE: &str = "access";
-
-/// How wrong the wall clock of a shard may be: the monotonic clock of a node is up to a tenth off, and corrected every two
-/// seconds unless the process is stopped.
-const CLOCK_ERROR_MS: u64 = 1_000;
+use turmoil::net::TcpStream;
 
 const STEP: Duration = Duration::from_millis(100);
 
@@ -23,6 +23,13 @@ const ANSWER_STEPS: usize = 30;
 
 /// Answers after the node has applied a revocation, which its shards learn a moment later.
 const ANSWERS_AFTER_REVOCATION_MAX: usize = 10;
+
+/// How far the clock of an issuer is ahead at most: the allowed skew, less the errors of the nodes' clocks.
+const ISSUER_AHEAD_MAX_S: u64 = 8;
+
+/// Time after which a node refuses a revoked token, once it has the revocation or has been removed from a cluster that has it. A node
+/// without a lease counts as isolated after two seconds of its own clock.
+const REFUSED_WITHIN_MS: u64 = 3_000;
 
 const WINDOW: u16 = 64;
 
@@ -43,25 +50,26 @@ pub(super) async fn act(raw: &mut Raw, node: usize, random: &mut Random) {
     }
     let probe = Payload::Unsubscribe(SubscriptionId(1));
     let is_revoked = random.chance(40);
+    let mut own_random = Random::new(raw.world.plan.seed, &subject);
+    let (ahead_s, lifetime_s) =
+        if is_revoked { (own_random.range(0..=ISSUER_AHEAD_MAX_S), 60) } else { (0, 5) };
+    let (second, later_ms) = token_issued_at(&subject, wall_ms() / 1000 + ahead_s, lifetime_s);
     if is_revoked || random.chance(50) {
-        let (second, later_ms) = token(&subject, if is_revoked { 60 } else { 5 });
         let bytes = raw.frame(&Payload::Token(&second), WINDOW);
         if !raw.send(&bytes).await || ask(raw, &probe).await.is_none() {
             return;
         }
         expires_ms = later_ms;
     }
-    // The node that revokes takes a later time, which includes this one.
-    let revocation = Revocation::new(&subject, wall_ms(), Duration::ZERO);
     let any = random.length(0..=raw.world.plan.cluster.nodes - 1);
     if is_revoked {
         raw.world.nodes[any].revoke(&subject);
+        tokio::task::spawn_local(keep_returning(Rc::clone(&raw.world), subject.clone(), second, own_random));
     }
     let mut answers_after_revocation = 0;
     for _ in 0..80 {
         let sent_ms = wall_ms();
-        let cluster = raw.world.nodes[node].cluster.borrow().clone();
-        let is_applied = cluster.is_some_and(|cluster| cluster.metadata().revoked().has(&revocation));
+        let is_applied = has_revocation(&raw.world, node, &subject);
         if ask(raw, &probe).await.is_none() {
             break;
         }
@@ -80,6 +88,113 @@ pub(super) async fn act(raw: &mut Raw, node: usize, random: &mut Random) {
         raw.world
             .fail(ORACLE, format!("{subject} was closed with {:?}, and its token is valid", raw.end.byes));
     }
+}
+
+/// The same with the HTTP API, which checks the token of each request.
+pub(super) async fn act_over_http(world: &World, node: usize, random: &mut Random) {
+    let (subject, is_revoked) = (format!("s{}", random.number()), random.chance(50));
+    let (token, expires_ms) = token(&subject, if is_revoked { 60 } else { 3 });
+    if post(world, node, &token, "other").await {
+        return world.fail(ORACLE, format!("{subject} has published to {PRIVATE}.other over HTTP"));
+    }
+    if is_revoked {
+        world.nodes[random.length(0..=world.plan.cluster.nodes - 1)].revoke(&subject);
+    }
+    let mut answers_after_revocation = 0;
+    for _ in 0..20 {
+        let sent_ms = wall_ms();
+        let is_applied = has_revocation(world, node, &subject);
+        if post(world, node, &token, &subject).await {
+            answers_after_revocation += usize::from(is_applied);
+            if sent_ms > expires_ms + CLOCK_ERROR_MS || answers_after_revocation > 2 {
+                return world.fail(
+                    ORACLE,
+                    format!("{subject} has published with a token that is expired or revoked"),
+                );
+            }
+        }
+        tokio::time::sleep(3 * STEP).await;
+    }
+}
+
+/// Returns whether a message to the private topic of `owner` was stored.
+async fn post(world: &World, node: usize, token: &str, owner: &str) -> bool {
+    let request = Request::post(format!("/v1/publish/{PRIVATE}.{owner}"))
+        .header("authorization", format!("Bearer {token}"));
+    let send = async {
+        let stream = TcpStream::connect((world.name(node), ADMIN_PORT)).await.ok()?;
+        Some(http::send(stream, request, "x".to_owned()).await?.status().is_success())
+    };
+    tokio::time::timeout(10 * STEP, send).await == Ok(Some(true))
+}
+
+fn has_revocation(world: &World, node: usize, subject: &str) -> bool {
+    let cluster = world.nodes[node].cluster.borrow();
+    cluster.as_ref().is_some_and(|cluster| cluster.metadata().revoked().issued_up_to_s(subject).is_some())
+}
+
+/// Presents a revoked token to the nodes while there are faults, above all to those that may lack the revocation.
+async fn keep_returning(world: Rc<World>, subject: String, token: String, mut random: Random) {
+    let loses_metadata = |(_, fault): &(u64, FaultEvent)| {
+        matches!(
+            fault,
+            FaultEvent::Node(NodeFault::Disaster(Disaster::RestoreAll { .. } | Disaster::LoseQuorum { .. }))
+        )
+    };
+    if world.plan.faults.iter().any(loses_metadata) {
+        return;
+    }
+    let (nodes, now_ms) = (&world.nodes[..world.plan.cluster.nodes], || world.time_us() / 1000);
+    let processes = |node: usize| nodes[node].incarnations.borrow().len();
+    // For each node, the processes that were started before the revocation, and the time from which they have to refuse the token.
+    let mut before: Vec<(usize, u64)> = Vec::new();
+    while now_ms() < world.plan.heal_at_ms + REFUSED_WITHIN_MS {
+        tokio::time::sleep(STEP / 2).await;
+        let informed = (0..nodes.len()).find(|node| has_revocation(&world, *node, &subject));
+        let metadata =
+            informed.and_then(|node| nodes[node].cluster.borrow().as_ref().map(|it| it.metadata()));
+        if metadata.is_some() && before.is_empty() {
+            before = (0..nodes.len()).map(|node| (processes(node), u64::MAX)).collect();
+        }
+        for (node, (old_processes, refuses_from_ms)) in before.iter_mut().enumerate() {
+            let own = nodes[node].cluster.borrow().as_ref().map(|cluster| cluster.own().node);
+            let is_removed =
+                metadata.as_ref().zip(own).is_some_and(|(it, own)| !it.members().contains_key(&own));
+            let is_informed = has_revocation(&world, node, &subject);
+            if is_removed || is_informed {
+                *refuses_from_ms = (now_ms() + REFUSED_WITHIN_MS).min(*refuses_from_ms);
+            }
+            let has_to_refuse = processes(node) > *old_processes || now_ms() >= *refuses_from_ms;
+            let is_tried = has_to_refuse && nodes[node].is_up() && (!is_informed || random.chance(2));
+            if is_tried && is_served(&world, node, &token, &subject, &mut random).await {
+                // A cluster that has lost its only disk has no revocations any more.
+                tokio::time::sleep(Duration::from_millis(REFUSED_WITHIN_MS)).await;
+                if (0..nodes.len()).any(|node| has_revocation(&world, node, &subject)) {
+                    world.fail(
+                        ORACLE,
+                        format!("{} has accepted the revoked token of {subject}", world.name(node)),
+                    );
+                }
+                return;
+            }
+        }
+    }
+}
+
+/// Whether a node answers a request on a new connection with this token, natively or over HTTP.
+async fn is_served(world: &Rc<World>, node: usize, token: &str, subject: &str, random: &mut Random) -> bool {
+    if random.chance(30) {
+        return post(world, node, token, subject).await;
+    }
+    let Some(mut raw) = Raw::connect(world, node, "with a revoked token".to_owned()).await else {
+        return false;
+    };
+    let hello = Hello { features: Features::TOKEN, token, ..Raw::hello_of(random.number()) };
+    let bytes = raw.frame(&Payload::Hello(hello), WINDOW);
+    if raw.send(&bytes).await {
+        ask(&mut raw, &Payload::Unsubscribe(SubscriptionId(1))).await;
+    }
+    !raw.refused.is_empty()
 }
 
 /// Sends a request, and returns whether it was refused; `None` without an answer.

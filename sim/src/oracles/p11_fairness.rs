@@ -1,8 +1,8 @@
-//! P11, one client cannot harm another: input that causes much work waits for later turns.
+//! P11, one user cannot harm another: input that causes much work waits for later turns.
 //!
 //! Simulated time does not show CPU time. So a node counts units of work for each turn of its event loops, and
-//! their highest sum must stay within the limit of the plan. Shares of memory and buffers are checked by
-//! `crates/testkit/tests/fairness.rs`.
+//! their highest sum must stay within the limit of the plan. What another user notices of a flood is checked by
+//! `scenarios/neighbour.rs`, since faults would explain any delay in other plans.
 
 use crate::nodes::Node;
 use crate::world::World;
@@ -23,8 +23,9 @@ const TRANSPORT_WORK_MAX: u64 = 11_000;
 /// Most work of a page for a filter, for each topic that its step may examine.
 const PAGE_WORK_PER_STEP: u64 = 2;
 
-/// Most work of one token.
-const TOKEN_WORK_MAX: u64 = 4_100;
+/// Most work of two tokens: that of a connection, and that of a call of the HTTP API, which gets one step in each turn however busy the
+/// connections are.
+const TOKEN_WORK_MAX: u64 = 2 * 4_100;
 
 /// Checks the work of all shards.
 pub fn check_work(world: &World, node: &Node) {

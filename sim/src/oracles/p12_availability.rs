@@ -65,7 +65,7 @@ async fn check(world: &Rc<World>, untouched: &BTreeSet<usize>) -> Result<u64, St
         let topics = servable_topics(world, &before, &ready, node);
         let seed = world.nodes[node].seed;
         let client = Client::connect(
-            Config { system_messages: false, ..Config::new("node", seed) },
+            Config { system_messages: false, simulation_seed: Some(seed), ..Config::new("node") },
             Pinned(world.name(node)),
         );
         for topic in topics {

@@ -2,7 +2,8 @@
 //! for ever; messages of one producer and topic are stored in the order of their numbers, and where their
 //! receipts say.
 //!
-//! A publish with an unknown outcome may be stored late, in a generation after the later numbers (decision 24).
+//! A publish with an unknown outcome may be stored late, in a generation after the later numbers (decision 24). Each HTTP
+//! request is a producer of its own, so there it may be stored late in any generation.
 //!
 //! Nothing is delivered that was never published, was definitely not stored, or does not match the
 //! subscription.
@@ -173,11 +174,18 @@ impl<'a> Checker<'a> {
         // A topic that moves begins a later generation, but after a restore not in a partition with a higher number.
         let mut stored: Vec<_> = self.by_position.iter().collect();
         stored.sort_by_key(|((_, position), _)| position.generation);
+        let mut posted = BTreeSet::new();
         for ((_, position), (publish, topic)) in stored {
             if self.not_stored.contains(publish) {
                 return Err(format!(
                     "{publish:?} is stored at {position}, but its publisher was told that it is not"
                 ));
+            }
+            // P4 checks that a request is stored again only in a later generation.
+            if self.plan.posts(publish.publisher)
+                && (self.unknown.contains(publish) || !posted.insert((publish, topic)))
+            {
+                continue;
             }
             let key = (*topic, publish.publisher, publish.process);
             if let Some((number, before)) = last.insert(key, (publish.number, *position))

@@ -300,6 +300,17 @@ impl SubscriptionLog {
         })
     }
 
+    /// Whether a subscription that was not told where it begins, as over HTTP, has received a later message first.
+    fn began_after(&self, partition: u32, position: Position) -> bool {
+        let first = self.steps.iter().find_map(|received| match &received.step {
+            Step::Begin { from, .. } => (!from.is_empty()).then_some(None),
+            Step::Gap { partition: of, .. } => (*of == partition).then_some(None),
+            Step::Message { partition: of, position, .. } => (*of == partition).then_some(Some(*position)),
+            Step::Resume(_) | Step::Progress { .. } => None,
+        });
+        first.flatten().is_some_and(|first| first > position)
+    }
+
     /// Checks that each message acknowledged during the subscription was received or is covered by a gap.
     fn acked(&self, known: &Known<'_>, last: &Places) -> Result<(), String> {
         let Some(served) = self.served.filter(|_| !self.over) else { return Ok(()) };
@@ -312,7 +323,8 @@ impl SubscriptionLog {
                 // `walk` has checked everything up to there. A topic that moves begins a later generation elsewhere,
                 // and a client that resumes then names only the new partition.
                 Some((partition, position)) => {
-                    last.get(partition).is_some_and(|last| last >= position)
+                    (last.get(partition).is_some_and(|last| last >= position)
+                        && !self.began_after(*partition, *position))
                         || (known.plan.moving_topic().is_some() && self.gap_covers(*partition, *position))
                 }
                 None => self

@@ -1,15 +1,23 @@
 //! P4, no duplicates: a subscription receives each message once, over all connections and processes, unless a
 //! new process resumes before it. A message is stored at one position, however often it was sent.
+//!
+//! The window of deduplication ends with the generation. A node refuses a later retry of the client library, but cannot tell that an
+//! HTTP request is a retry. So the message of such a request may be stored once in each generation.
 
 use crate::history::{Entry, Failure, PublishId, What};
 use crate::plan::Plan;
-use multibeam_wire::Position;
+use multibeam_wire::{Generation, Position};
 use std::collections::BTreeMap;
 
 const ORACLE: &str = "P4";
 
 /// A message: publish and topic. A publish with several keys makes one message per topic.
-type MessageId = (PublishId, usize);
+/// For an HTTP request, the generation belongs to it too.
+type MessageId = (PublishId, usize, Option<Generation>);
+
+fn message_id(plan: &Plan, publish: PublishId, topic: usize, position: Position) -> MessageId {
+    (publish, topic, plan.posts(publish.publisher).then_some(position.generation))
+}
 
 #[must_use]
 pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
@@ -39,7 +47,7 @@ impl Checker {
                 let topics = self.topics.get(publish).cloned().unwrap_or_default();
                 for (topic, receipt) in topics.iter().zip(receipts) {
                     if let Some(place) = plan.place(*topic, *receipt) {
-                        self.check_position((*publish, *topic), place)?;
+                        self.check_position(message_id(plan, *publish, *topic, place.1), place)?;
                     }
                 }
             }
@@ -58,7 +66,8 @@ impl Checker {
                 position,
                 publish: Some(publish),
             } => {
-                let (message, place) = ((*publish, *topic), (*partition, *position));
+                let (message, place) =
+                    (message_id(plan, *publish, *topic, *position), (*partition, *position));
                 self.check_position(message, place)?;
                 if self.got.entry(*subscription).or_default().insert(message, place).is_some() {
                     return Err(format!(

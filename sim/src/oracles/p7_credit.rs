@@ -1,14 +1,11 @@
 //! P7, bounded: messages in flight to a client never exceed the window that it granted, except for a single
-//! frame when nothing else is in flight. Memory of a node never exceeds its budgets.
+//! frame when nothing else is in flight.
 //!
 //! Credit is checked at the client's end of each connection. The node acts on one of the client's latest
 //! grants, which arrive in order: each message must be allowed by some grant that is not older than the one
 //! that allowed the message before.
 
 use crate::frames::{Frame, kind};
-use crate::nodes::Node;
-use crate::world::World;
-use multibeam_testkit::core::Stat;
 use std::collections::VecDeque;
 
 pub(crate) const ORACLE: &str = "P7";
@@ -75,31 +72,6 @@ impl Ledger {
             }
         }
         Ok(())
-    }
-}
-
-/// Memory that an empty shard keeps for its tables.
-const RESERVED_BYTES: u64 = 16 << 10;
-
-/// Checks the gauges that have a budget.
-pub fn check_memory(world: &World, node: &Node) {
-    let Some(incarnation) = node.incarnation() else { return };
-    let knobs = &world.plan.node;
-    let budgets = [
-        (Stat::PartialFrameBytes, knobs.partial_bytes_max as u64),
-        (Stat::MessageBytes, knobs.messages_bytes_max as u64 + RESERVED_BYTES),
-    ];
-    for (shard, stats) in incarnation.stats.borrow().iter().enumerate() {
-        for (stat, most) in budgets {
-            let bytes = stats.get(stat as usize).copied().unwrap_or_default();
-            if bytes > most {
-                let metric = stat.metric();
-                world.fail(
-                    ORACLE,
-                    format!("shard {shard} of {} holds {bytes} {metric}, its budget is {most}", node.name),
-                );
-            }
-        }
     }
 }
 

@@ -31,7 +31,8 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
 struct Allowed {
     /// A kernel or node without free descriptors may close a connection before any complete frame.
     turned_away: bool,
-    /// A node may close a connection whose client continues to send after BYE.
+    /// A node may close a connection whose client continues to send after BYE. A full node does so at once for a connection that
+    /// is not admitted, since waiting for its client would keep the socket from others.
     cut_off: bool,
 }
 
@@ -40,7 +41,12 @@ impl Allowed {
         let faults = ["Aborted", "RegisterFails", "OutOfDescriptors"];
         let faults = plan.kernel.iter().any(|(name, _)| faults.contains(&name.as_str()));
         let turned_away = faults || plan.host.descriptors < 1024;
-        Self { turned_away, cut_off: plan.node.linger_bytes_max < 65_536 }
+        Self {
+            turned_away,
+            cut_off: plan.node.linger_bytes_max < 65_536
+                || plan.node.connections_max < 1000
+                || plan.host.descriptors < 1024,
+        }
     }
 }
 

@@ -6,8 +6,8 @@ mod disasters;
 mod faults;
 
 use super::{
-    Crowd, FaultEvent, HostKnobs, HostileKind, HostilePlan, Network, NodeFault, NodeKnobs, OverflowPlan,
-    Plan, QUIET_MS,
+    Crowd, FLOOD_MS, FaultEvent, Flood, HostKnobs, HostileKind, HostilePlan, Network, NodeFault, NodeKnobs,
+    OverflowPlan, Plan, QUIET_MS, USERS_BYTES_SCARCE,
 };
 use crate::cluster::plan::ClusterPlan;
 use crate::random::Random;
@@ -36,9 +36,10 @@ impl Plan {
             lasting: Vec::new(),
             cluster,
             scenario: None,
-            has_ledger: false,
+            has_journal: false,
         };
         plan.hostile.extend(crowd(&mut Random::new(seed, "crowd"), times));
+        plan.hostile.extend(flood(&mut Random::new(seed, "flood"), times));
         if plan.cluster.nodes > 1 {
             plan.adapt_to_cluster(&mut Random::new(seed, "several nodes"));
         }
@@ -46,8 +47,10 @@ impl Plan {
             scenario.adapt(&mut plan);
             return plan;
         }
-        if Self::has_ledger(seed) {
-            plan.add_ledger(&mut Random::new(seed, "ledger"));
+        // The smaller one has room for all well-behaved clients on one shard.
+        plan.node.users_bytes_max = Random::new(seed, "users").pick(&[USERS_BYTES_SCARCE, 1 << 30]);
+        if Self::has_journal(seed) {
+            plan.add_journal(&mut Random::new(seed, "ledger"));
         }
         plan.add_disaster(&mut Random::new(seed, "disaster"));
         if Self::has_transports(seed) {
@@ -55,6 +58,9 @@ impl Plan {
         }
         if Self::has_tokens(seed) {
             plan.add_tokens(&mut Random::new(seed, "tokens"));
+        }
+        if Self::has_http(seed) {
+            plan.add_http(&mut Random::new(seed, "http"));
         }
         if Self::has_lasting_faults(seed) {
             plan.add_lasting_faults(&mut Random::new(seed, "lasting faults"));
@@ -208,6 +214,7 @@ fn node(random: &mut Random, clients: usize, slow: bool) -> NodeKnobs {
         turn_work_max: random.pick(&[50, 500, 98_304]),
         topics_max: random.pick(&[96, 1 << 20]),
         messages_bytes_max: random.pick(&[12_000, 40_000, 1 << 30]),
+        users_bytes_max: 1 << 30,
         classes: delivery::classes(random, retain),
         command_batch: random.pick(&[1, 2, 16]),
         read_budget,
@@ -220,11 +227,11 @@ fn node(random: &mut Random, clients: usize, slow: bool) -> NodeKnobs {
         connections_max: random.pick(&[clients + 2, 1000, 1000]),
         refusals_max: random.pick(&[1, 4, 256]),
         linger_bytes_max: random.pick(&[16, 65_536, 65_536]),
-        // At least a frame of each publisher.
-        partial_bytes_max: random.pick(&[5_000, 10_000, 1 << 28]),
         tls: None,
         tokens: None,
     };
+    // This draw is unused. It keeps the later ones of each seed as they are.
+    random.pick(&[0; 3]);
     spare_slow_clients(&mut knobs);
     knobs
 }
@@ -287,6 +294,15 @@ fn crowd(random: &mut Random, times: Times) -> Option<HostilePlan> {
     random.chance(40).then(|| HostilePlan {
         start_ms: random.range(times.quiet_ms..=times.faults_ms / 2 + times.quiet_ms),
         kind: HostileKind::Crowd(random.pick(Crowd::ALL)),
+        seed: random.number(),
+    })
+}
+
+/// A flood of the hostile user, in some plans.
+fn flood(random: &mut Random, times: Times) -> Option<HostilePlan> {
+    random.chance(30).then(|| HostilePlan {
+        start_ms: times.quiet_ms + random.range(0..=times.faults_ms - FLOOD_MS),
+        kind: HostileKind::Flood(random.pick(Flood::ALL)),
         seed: random.number(),
     })
 }

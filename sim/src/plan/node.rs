@@ -34,6 +34,7 @@ pub struct NodeKnobs {
     pub turn_work_max: u64,
     pub topics_max: usize,
     pub messages_bytes_max: usize,
+    pub users_bytes_max: usize,
     pub classes: Vec<ClassPlan>,
     pub command_batch: usize,
     pub read_budget: usize,
@@ -46,7 +47,6 @@ pub struct NodeKnobs {
     pub connections_max: usize,
     pub refusals_max: usize,
     pub linger_bytes_max: usize,
-    pub partial_bytes_max: usize,
     /// Set if clients use TLS and WebSocket.
     pub tls: Option<TlsKnobs>,
     /// Set if clients have tokens.
@@ -91,8 +91,9 @@ impl NodeKnobs {
         shard.scan_step = self.scan_step;
         shard.connection_work_max = self.connection_work_max;
         shard.turn_work_max = self.turn_work_max;
-        shard.topics_max = self.topics_max;
+        shard.topics_bytes_max = self.topics_max * multibeam_testkit::core::footprint().idle_topic;
         shard.messages_bytes_max = self.messages_bytes_max;
+        shard.users_bytes_max = self.users_bytes_max;
         shard.classes = class_set(&self.classes);
         shard.command_batch = self.command_batch;
         // So that its entries are displaced.
@@ -108,7 +109,6 @@ impl NodeKnobs {
         limits.connections_max = self.connections_max;
         limits.refusals_max = self.refusals_max;
         limits.linger_bytes_max = self.linger_bytes_max;
-        limits.partial_bytes_max = self.partial_bytes_max;
         config
     }
 }

@@ -19,7 +19,8 @@ pub struct TokenKnobs {
 
 /// Hostile clients need no token, except for [`PRIVATE`] topics.
 pub(super) fn policy() -> Policy {
-    let rights = "subscribe > $group.*, publish * *.* *.*.* *.*.*.* *.*.*.*.*".parse::<Rights>();
+    let rights =
+        "subscribe > $group.* $presence $presence.>, publish * *.* *.*.* *.*.*.* *.*.*.*.*".parse::<Rights>();
     let keys = Key::parse("", SECRET).unwrap_or_default();
     Policy { keys, anonymous: rights.ok().map(|rights| rights.with(Manage::Monitor)), ..Policy::default() }
 }
@@ -31,7 +32,11 @@ pub(crate) fn wall_ms() -> u64 {
 
 /// A token that is issued now, and its expiry as [`wall_ms`]. Its subject may publish to its own private topic.
 pub(crate) fn token(subject: &str, lifetime_s: u64) -> (String, u64) {
-    let now_s = wall_ms() / 1000;
+    token_issued_at(subject, wall_ms() / 1000, lifetime_s)
+}
+
+/// As [`token`], from an issuer whose clock shows `now_s`.
+pub(crate) fn token_issued_at(subject: &str, now_s: u64, lifetime_s: u64) -> (String, u64) {
     let (sub, publish) = (subject.to_owned(), vec![format!("{PRIVATE}.${{sub}}")]);
     let claims = Claims { sub, iat: Some(now_s), exp: now_s + lifetime_s, publish, ..Claims::default() };
     let key = SigningKey::parse(SECRET).unwrap_or_else(|error| panic!("{error}"));
@@ -49,7 +54,6 @@ impl Plan {
         self.node.tokens = Some(TokenKnobs { lifetime_s: random.pick(&[4, 8, 3600]) });
         // A HELLO is ten times as long with a token.
         self.node.hello_timeout_ms = self.node.hello_timeout_ms.max(1_000);
-        self.node.partial_bytes_max = self.node.partial_bytes_max.max(20_000);
         for bytes in [&mut self.host.rx_bytes, &mut self.host.tx_bytes, &mut self.host.relay_bytes] {
             *bytes = (*bytes).max(64);
         }

@@ -55,7 +55,6 @@ impl Plan {
         }
         // Handshakes take two more round trips and a thousand bytes, and each record 22 bytes.
         self.node.hello_timeout_ms = self.node.hello_timeout_ms.max(1_000);
-        self.node.partial_bytes_max = self.node.partial_bytes_max.max(20_000);
         for bytes in [&mut self.host.rx_bytes, &mut self.host.tx_bytes, &mut self.host.relay_bytes] {
             *bytes = (*bytes).max(64);
         }

@@ -7,13 +7,14 @@ use turmoil::net::{TcpListener, TcpStream};
 pub struct SimAdminListener {
     listener: TcpListener,
     address: SocketAddr,
+    has_tokens: bool,
 }
 
 impl SimAdminListener {
-    pub(super) async fn bind(address: SocketAddr) -> io::Result<Self> {
+    pub(super) async fn bind(address: SocketAddr, has_tokens: bool) -> io::Result<Self> {
         let listener = TcpListener::bind(address).await?;
         let address = listener.local_addr()?;
-        Ok(Self { listener, address })
+        Ok(Self { listener, address, has_tokens })
     }
 }
 
@@ -23,25 +24,13 @@ impl axum::serve::Listener for SimAdminListener {
 
     async fn accept(&mut self) -> (TcpStream, SocketAddr) {
         loop {
-            if let Ok(accepted) = self.listener.accept().await {
-                return accepted;
+            if let Ok((stream, peer)) = self.listener.accept().await {
+                return (stream, crate::hostile::apparent_address(self.has_tokens, peer));
             }
         }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(self.address)
-    }
-}
-
-/// Connects the HTTP API to its node.
-#[derive(Clone, Copy)]
-pub(super) struct OwnNode;
-
-impl multibeam_client::Connector for OwnNode {
-    type Stream = TcpStream;
-
-    async fn connect(&self, server: &str) -> io::Result<TcpStream> {
-        TcpStream::connect(server).await
     }
 }

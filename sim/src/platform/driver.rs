@@ -2,6 +2,7 @@
 //! sleep, it checks the sleep invariant.
 
 use super::SimPlatform;
+use crate::oracles::p7_memory;
 use crate::random::Random;
 use crate::world::Phase;
 use multibeam_node::platform::Platform;
@@ -32,15 +33,18 @@ pub(super) struct Driver {
 impl Driver {
     pub(super) async fn drive(mut self, mut shard: Loop<ModelKernel>) {
         let (mut busy_turns, mut bytes) = (0, 0);
+        let account = self.platform.incarnation.memory.account;
         loop {
             // A process may also be suspended between turn and release.
             if self.random.chance(50) {
                 self.platform.incarnation.pause.resumed().await;
             }
-            shard.turn(self.platform.now());
+            account.count(|| shard.turn(self.platform.now()));
             self.platform.incarnation.pause.resumed().await;
-            let next = shard.release(self.platform.now());
+            let next = account.count(|| shard.release(self.platform.now()));
             self.record(&mut shard, next);
+            let SimPlatform { world, incarnation, .. } = &self.platform;
+            p7_memory::check(world, self.platform.node().name, incarnation, (self.index, shard.shard()));
             self.platform.world.observe_replicas(self.platform.node, shard.shard());
             match next {
                 Next::Done => return,

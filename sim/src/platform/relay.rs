@@ -37,7 +37,8 @@ impl Acceptor {
             // Like a reuse-port group, which spreads connections by hash.
             let shard = self.random.length(0..=shards - 1);
             let sockets = Rc::clone(&self.incarnation.sockets.borrow()[shard]);
-            let Some(id) = sockets.borrow_mut().connect_from(peer.ip()) else {
+            let address = crate::hostile::apparent_address(self.world.plan.node.tokens.is_some(), peer).ip();
+            let Some(id) = sockets.borrow_mut().connect_from(address) else {
                 self.world.disturb();
                 continue;
             };
@@ -102,7 +103,7 @@ struct Relay {
     id: SocketId,
     /// Number of the connection in the trace.
     number: u64,
-    /// Whether the connection begins like TLS or WebSocket; `None` before its first byte.
+    /// Whether the connection begins like TLS or HTTP; `None` before its first byte.
     has_transport: Rc<Cell<Option<bool>>>,
     change: Rc<Notify>,
     random: Random,
@@ -242,7 +243,7 @@ impl Relay {
     /// The monitor of the node can't read frames inside of a transport; that of the client does.
     fn note_first_byte(&self, byte: u8) {
         if self.has_transport.get().is_none() {
-            let has_transport = self.world.plan.node.tls.is_some() && matches!(byte, 0x16 | b'G');
+            let has_transport = byte == b'G' || (byte == 0x16 && self.world.plan.node.tls.is_some());
             self.has_transport.set(Some(has_transport));
             if has_transport {
                 self.incarnation.monitor.borrow_mut().close(self.number);

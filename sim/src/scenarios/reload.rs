@@ -14,14 +14,12 @@ const RATE: u32 = 777;
 pub(super) fn add_source(config: &mut NodeConfig) {
     let mut changed = config.clone();
     let (shard, limits) = (&mut changed.shard, &mut changed.limits);
-    (shard.admissions_per_second, shard.address_connections_max, shard.subject_connections_max) =
-        (RATE, 500, 500);
-    (shard.subscriptions_max, shard.topics_max, shard.groups_max) = (500, 50_000, 5);
+    (shard.admissions_per_second, shard.users_bytes_max) = (RATE, 1 << 30);
+    (shard.subscriptions_max, shard.topics_bytes_max, shard.groups_bytes_max) = (500, 16 << 20, 1 << 20);
     (shard.hello_timeout, shard.ack_timeout) = (shard.hello_timeout / 2, shard.ack_timeout * 2);
     (shard.publish_deadline, shard.goaway_spread) =
         (shard.publish_deadline / 10 * 9, shard.goaway_spread / 2);
-    (limits.connections_max, limits.handshakes_max, limits.linger_bytes_max) = (500, 100, 1000);
-    (limits.linger, limits.stop_deadline) = (limits.linger / 2, limits.stop_deadline / 2);
+    (limits.connections_max, limits.stop_deadline) = (500, limits.stop_deadline / 2);
     let versions = Mutex::new([config.clone(), changed]);
     let load = move || {
         let mut versions = versions.lock().unwrap_or_else(PoisonError::into_inner);

@@ -154,21 +154,28 @@ impl SimConnector {
             write_bytes: plan.host.relay_bytes,
         }
     }
-}
 
-impl Connector for SimConnector {
-    type Stream = Monitored;
+    /// Opens a connection for HTTP, which the monitor of frames does not read. On the port of clients it uses TLS if the client does.
+    pub(super) async fn connect_http(&self, host: &str, port: u16) -> io::Result<TransportStream<SimStream>> {
+        let (stream, seed) = self.open(host, port).await?;
+        let transports = if port == CLIENT_PORT {
+            self.transports.without_websocket()
+        } else {
+            Transports::new(TransportKind::Plain)
+        };
+        Ok(transports.open(stream, seed))
+    }
 
-    async fn connect(&self, server: &str) -> io::Result<Monitored> {
+    /// Returns the stream, and a seed for its transport.
+    async fn open(&self, host: &str, port: u16) -> io::Result<(SimStream, u64)> {
         let _permit = self.permits.acquire().await.map_err(io::Error::other)?;
-        match TcpStream::connect((host_of(server), CLIENT_PORT)).await {
+        match TcpStream::connect((host, port)).await {
             Ok(stream) => {
                 let seed = lock(&self.random).number();
                 let mut state = lock(&self.faults.0);
                 state.live += 1;
                 let (faults, resets) = (self.faults.clone(), state.resets);
                 let (number, stream) = self.streams.keep(stream);
-                let MonitorConfig { monitor, name, handshake_ms } = &self.monitor_config;
                 let stream = SimStream {
                     number,
                     stream,
@@ -179,8 +186,7 @@ impl Connector for SimConnector {
                     short_percent: self.short_percent,
                     write_bytes: self.write_bytes,
                 };
-                let connection = monitor.open(name.clone(), Some(*handshake_ms));
-                Ok(Monitored { connection, stream: self.transports.open(stream, seed) })
+                Ok((stream, seed))
             }
             // Turmoil refuses at once where a real network would time out.
             Err(error) => {
@@ -188,6 +194,17 @@ impl Connector for SimConnector {
                 Err(error)
             }
         }
+    }
+}
+
+impl Connector for SimConnector {
+    type Stream = Monitored;
+
+    async fn connect(&self, server: &str) -> io::Result<Monitored> {
+        let (stream, seed) = self.open(host_of(server), CLIENT_PORT).await?;
+        let MonitorConfig { monitor, name, handshake_ms } = &self.monitor_config;
+        let connection = monitor.open(name.clone(), Some(*handshake_ms));
+        Ok(Monitored { connection, stream: self.transports.open(stream, seed) })
     }
 }
 
@@ -239,7 +256,7 @@ impl AsyncWrite for Monitored {
 }
 
 #[derive(Debug)]
-struct SimStream {
+pub(super) struct SimStream {
     number: u64,
     stream: Arc<Mutex<Option<TcpStream>>>,
     streams: Streams,
@@ -266,7 +283,11 @@ impl SimStream {
 
 impl Drop for SimStream {
     fn drop(&mut self) {
-        lock(&self.faults.0).live -= 1;
+        let mut state = lock(&self.faults.0);
+        state.live -= 1;
+        // A client of HTTP has a new task for each request.
+        let _wakers = (state.live == 0).then(|| std::mem::take(&mut state.wakers));
+        drop(state);
         self.streams.drop_one(self.number);
     }
 }

@@ -1,5 +1,6 @@
 //! Publisher: publishes unique messages in bursts.
 
+use super::http::{self, HttpClient};
 use crate::history::{PublishId, What};
 use crate::plan::{OverflowPlan, PublisherPlan, matches};
 use crate::random::Random;
@@ -27,9 +28,38 @@ const FLOOD_OPEN_MAX: usize = 400;
 /// Unanswered publishes at which a publisher without a deadline waits, so that each has its result soon after a fault.
 const OPEN_MAX: usize = 20;
 
+/// How a publisher sends its messages.
+pub(super) enum Sender {
+    Sdk(Client),
+    Http(Box<HttpClient>),
+}
+
+/// A publish that the history has, and that is not sent yet.
+pub(super) struct Draft {
+    pub(super) publish: PublishId,
+    /// Indexes of its topics.
+    pub(super) topics: Vec<usize>,
+    /// The topic, or with keys the template.
+    pub(super) name: String,
+    pub(super) keys: Vec<String>,
+    pub(super) ttl_ms: Option<u64>,
+    pub(super) body: Vec<u8>,
+}
+
+impl Draft {
+    fn send(self, client: &Client) -> Publishing {
+        let Self { name, keys, body, .. } = self;
+        let message =
+            if keys.is_empty() { Publish::to(name, body) } else { Publish::to_each(name, keys, body) };
+        client.publish_with(match self.ttl_ms {
+            Some(ttl_ms) => message.ttl(Duration::from_millis(ttl_ms)),
+            None => message,
+        })
+    }
+}
+
 struct Publisher {
     world: Rc<World>,
-    client: Client,
     index: usize,
     process: usize,
     number: u64,
@@ -37,25 +67,25 @@ struct Publisher {
 }
 
 /// Runs until the process is killed.
-pub(super) async fn run(world: Rc<World>, client: Client, index: usize, process: usize) {
+pub(super) async fn run(world: Rc<World>, mut sender: Sender, index: usize, process: usize) {
     let random = Random::new(world.plan.seed, &format!("publisher {index} {process}"));
-    let mut publisher = Publisher { world, client, index, process, number: 0, random };
+    let mut publisher = Publisher { world, index, process, number: 0, random };
     let plan = publisher.world.plan.workload.publishers[index].clone();
     let mut last_said = false;
     loop {
         match publisher.world.phase.get() {
             Phase::Faults | Phase::Availability | Phase::Healing => {
-                for _ in 0..publisher.random.range(1..=plan.burst) {
-                    if plan.client.publish_deadline_ms.is_some() || publisher.open() < OPEN_MAX {
-                        publisher.publish(&plan);
-                    }
-                }
+                publisher.publish_burst(&plan, &mut sender).await;
                 let pause_ms = publisher.random.range(1..=2 * plan.pause_ms);
                 let pause_ms = if publisher.floods() { FLOOD_PAUSE_MS } else { pause_ms };
                 tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             }
-            Phase::Settling if index == 0 && !last_said => {
-                publisher.publish_last_messages().await;
+            Phase::Settling
+                if index == 0
+                    && !last_said
+                    && let Sender::Sdk(client) = &sender =>
+            {
+                publisher.publish_last_messages(client).await;
                 last_said = true;
             }
             Phase::Draining | Phase::Settling | Phase::Over => tokio::time::sleep(POLL_INTERVAL).await,
@@ -74,22 +104,37 @@ impl Publisher {
         self.world.open.borrow().keys().filter(|publish| publish.publisher == self.index).count()
     }
 
-    fn publish(&mut self, plan: &PublisherPlan) {
+    async fn publish_burst(&mut self, plan: &PublisherPlan, sender: &mut Sender) {
+        let mut batch = Vec::new();
+        for _ in 0..self.random.range(1..=plan.burst) {
+            let may_publish = plan.client.publish_deadline_ms.is_some() || self.open() < OPEN_MAX;
+            let Some(draft) = may_publish.then(|| self.draw(plan)).flatten() else { continue };
+            let Sender::Sdk(client) = sender else {
+                batch.push(draft);
+                continue;
+            };
+            let (world, publish, publishing) = (Rc::clone(&self.world), draft.publish, draft.send(client));
+            tokio::task::spawn_local(async move {
+                let result = publishing.await;
+                world.publish_ended(publish, result);
+            });
+        }
+        if let Sender::Http(client) = sender {
+            http::post(client, &batch).await;
+        }
+    }
+
+    fn draw(&mut self, plan: &PublisherPlan) -> Option<Draft> {
         let topic = self.random.pick(&plan.topics);
         if self.must_wait(topic) {
-            return;
+            return None;
         }
         let many = self.random.chance(plan.many_percent).then(|| self.template_for(topic)).flatten();
         // Messages that prove recovery must not expire before they arrive.
         let expiring = self.random.chance(plan.ttl_percent) && self.world.phase.get() == Phase::Faults;
         let ttl_ms = expiring.then(|| self.random.range(1..=plan.ttl_ms));
         let (topics, template) = many.map_or((vec![topic], None), |(topics, it)| (topics, Some(it)));
-        let (publish, publishing) = self.invoke(topics, template, ttl_ms, plan.body_bytes);
-        let world = Rc::clone(&self.world);
-        tokio::task::spawn_local(async move {
-            let result = publishing.await;
-            world.publish_ended(publish, result);
-        });
+        Some(self.invoke(topics, template, ttl_ms, plan.body_bytes))
     }
 
     /// Whether another message now could disconnect subscribers for good: their class disconnects each one
@@ -122,31 +167,25 @@ impl Publisher {
         template: Option<&str>,
         ttl_ms: Option<u64>,
         body_bytes: usize,
-    ) -> (PublishId, Publishing) {
+    ) -> Draft {
         self.number += 1;
         let publish = PublishId { publisher: self.index, process: self.process, number: self.number };
         let body = body(publish, self.random.length(0..=body_bytes));
         let names = &self.world.plan.workload.topics;
-        let message = match template {
-            None => Publish::to(&names[topics[0]], body.clone()),
-            Some(template) => {
-                let keys = topics.iter().map(|topic| key(template, &names[*topic]));
-                Publish::to_each(template, keys, body.clone())
-            }
-        };
-        let message = match ttl_ms {
-            Some(ttl_ms) => message.ttl(Duration::from_millis(ttl_ms)),
-            None => message,
-        };
-        self.world.record(What::Invoke { publish, topics, ttl_ms, bytes: body.len() });
-        (publish, self.client.publish_with(message))
+        let name = template.unwrap_or(&names[topics[0]]).to_owned();
+        let keys_for =
+            |template| topics.iter().map(|topic| key(template, &names[*topic]).to_owned()).collect();
+        let keys = template.map(keys_for).unwrap_or_default();
+        self.world.record(What::Invoke { publish, topics: topics.clone(), ttl_ms, bytes: body.len() });
+        Draft { publish, topics, name, keys, ttl_ms, body }
     }
 
     /// Publishes a last message to each topic, repeatedly until it is stored.
-    async fn publish_last_messages(&mut self) {
+    async fn publish_last_messages(&mut self, client: &Client) {
         for topic in 0..self.world.plan.workload.topics.len() {
             loop {
-                let (publish, publishing) = self.invoke(vec![topic], None, None, 16);
+                let draft = self.invoke(vec![topic], None, None, 16);
+                let (publish, publishing) = (draft.publish, draft.send(client));
                 self.world.set_last_message(topic, publish);
                 let result = publishing.await;
                 let stored = result.is_ok();

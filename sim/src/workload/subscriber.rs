@@ -1,7 +1,7 @@
 //! Subscriber: receives messages at its own pace. A later process resumes from the cursor of the one before.
 
 use super::publisher::publish_of;
-use crate::history::{Places, What};
+use crate::history::{Places, PublishId, What};
 use crate::plan::{StartPlan, SubscriptionPlan, Target};
 use crate::random::Random;
 use crate::world::{SubscriptionState, World};
@@ -9,7 +9,6 @@ use multibeam_client::{
     Client, Cursor, CursorStore, ErrorCode, Event, GapReason, Message, PartitionId, Start,
     StoredSubscription, Subscription,
 };
-use multibeam_testkit::core::PartitionId as Place;
 use multibeam_wire::Position;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -23,8 +22,8 @@ const HOLD_MAX: Duration = Duration::from_millis(50);
 /// Until a subscription is requested again that the node refused because it holds too many topics.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 
-/// Prefixes of topics that only hostile clients, the probes for availability and the ledger publish to.
-const FOREIGN: &[&str] = &["hostile.", "churn.", "flood.", "probe.", "ledger."];
+/// Prefixes of topics that only hostile clients, the probes for availability and the journal publish to.
+const FOREIGN: &[&str] = &["hostile.", "churn.", "flood.", "private.", "probe.", "ledger."];
 
 /// Deliveries of a message after which it is always acknowledged.
 const ATTEMPTS_MAX: u32 = 3;
@@ -41,6 +40,42 @@ pub(super) fn run(world: &Rc<World>, client: &Client, subscriber: usize) -> Vec<
         tokio::task::spawn_local(follow.run())
     };
     own.into_iter().map(start).collect()
+}
+
+/// Takes no messages during a `SlowReader` fault.
+pub(super) async fn wait_while_slow(world: &World, subscriber: usize) {
+    loop {
+        let until = world.slow_until_us.borrow()[subscriber];
+        let now = world.time_us();
+        if now >= until {
+            return;
+        }
+        tokio::time::sleep(Duration::from_micros(until - now)).await;
+    }
+}
+
+/// Checks the topic and sender of a message. Returns the index of the topic, if it is one of the workload.
+pub(super) fn check_message(
+    world: &World,
+    subscription: usize,
+    name: &str,
+    publish: Option<PublishId>,
+    sender: Option<&str>,
+) -> Option<usize> {
+    let plan = &world.plan;
+    let topic = plan.workload.topics.iter().position(|topic| topic == name);
+    if topic.is_none() && !FOREIGN.iter().any(|prefix| name.starts_with(prefix)) {
+        world.fail("P2", format!("subscription {subscription} received a message of {name}"));
+    }
+    if let Some((topic, publish)) = topic.zip(publish) {
+        let has_sender = plan.node.tokens.is_some() && !plan.class(topic).hides_sender();
+        let expected = has_sender.then(|| format!("client-{}", publish.publisher));
+        if sender != expected.as_deref() {
+            world
+                .fail("sender", format!("{publish:?} in {name} has the sender {sender:?}, not {expected:?}"));
+        }
+    }
+    topic
 }
 
 struct Subscriber {
@@ -84,7 +119,7 @@ impl Subscriber {
         let Some(mut stream) = self.open().await else { return false };
         let handle_ms = self.world.plan.workload.subscribers[self.subscriber].handle_ms;
         loop {
-            self.wait_while_slow().await;
+            wait_while_slow(&self.world, self.subscriber).await;
             let next = if !self.plan.manual_acks {
                 stream.next().await
             } else {
@@ -138,11 +173,7 @@ impl Subscriber {
                 StartPlan::Last => Start::Last,
                 StartPlan::First => Start::First,
             });
-        let text = match &self.plan.target {
-            Target::Topic(topic) => self.world.plan.workload.topics[*topic].clone(),
-            Target::Filter(filter) => filter.clone(),
-            Target::System => String::new(),
-        };
+        let text = self.world.plan.workload.name_of(&self.plan.target);
         let opened = if self.plan.target == Target::System {
             self.client.subscribe_system().map(Subscription::with_progress).map(Stream::Plain)
         } else if self.stored {
@@ -195,18 +226,6 @@ impl Subscriber {
         }
     }
 
-    /// Takes no messages during a `SlowReader` fault.
-    async fn wait_while_slow(&self) {
-        loop {
-            let until = self.world.slow_until_us.borrow()[self.subscriber];
-            let now = self.world.time_us();
-            if now >= until {
-                return;
-            }
-            tokio::time::sleep(Duration::from_micros(until - now)).await;
-        }
-    }
-
     fn take(&mut self, event: Event) {
         let subscription = self.subscription;
         let what = match event {
@@ -218,26 +237,10 @@ impl Subscriber {
             Event::Progress { partition, to } => What::Progress { subscription, partition: partition.0, to },
             Event::Message(message) => {
                 let (place, again) = ((message.partition, message.position), message.attempt > 1);
-                let topics = &self.world.plan.workload.topics;
-                let topic = topics.iter().position(|topic| topic == message.topic.as_str());
-                let publish = publish_of(&message.body);
-                let foreign = |prefix: &&str| message.topic.as_str().starts_with(*prefix);
-                if topic.is_none() && !FOREIGN.iter().any(foreign) {
-                    let name = message.topic.as_str();
-                    self.world
-                        .fail("P2", format!("subscription {subscription} received a message of {name}"));
-                }
-                if let Some((topic, publish)) = topic.zip(publish) {
-                    let plan = &self.world.plan;
-                    let has_sender = plan.node.tokens.is_some() && !plan.class(topic).hides_sender();
-                    let sender = has_sender.then(|| format!("client-{}", publish.publisher));
-                    if message.sender.as_deref() != sender.as_deref() {
-                        self.world.fail("sender", format!("{message:?} should have the sender {sender:?}"));
-                    }
-                }
-                let partition = Place::from_number(message.partition.0);
-                if self.client.status().server.is_some_and(|it| !self.world.has_replica(&it, partition)) {
-                    self.world.proxied.set(self.world.proxied.get() + 1);
+                let (publish, sender) = (publish_of(&message.body), message.sender.as_deref());
+                let topic = check_message(&self.world, subscription, message.topic.as_str(), publish, sender);
+                if let Some(server) = self.client.status().server {
+                    self.world.count_proxied(&server, message.partition.0);
                 }
                 if self.plan.manual_acks {
                     self.held.push(message);

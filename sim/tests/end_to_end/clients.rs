@@ -66,7 +66,7 @@ impl World {
             publishes: Cell::new(true),
             numbers: RefCell::new(vec![0; PUBLISHERS]),
         });
-        let publishers: Vec<Client> = (0..PUBLISHERS).map(|index| shared.connect(index, seed)).collect();
+        let publishers: Vec<Client> = (0..PUBLISHERS).map(|index| shared.connect(index)).collect();
         for subscription in 0..SUBSCRIBERS {
             tokio::task::spawn_local(
                 Rc::clone(&shared).follow(subscription, Random::new(seed + subscription as u64)),
@@ -140,11 +140,10 @@ impl Shared {
         self.state.borrow_mut().history.push(Entry { time_us, what });
     }
 
-    fn connect(&self, index: usize, seed: u64) -> Client {
+    fn connect(&self, index: usize) -> Client {
         let mut servers = self.servers.clone();
         servers.rotate_left(index % self.servers.len());
-        let seed = seed << 16 | index as u64;
-        let config = Config { servers, publish_deadline: Some(DEADLINE), ..Config::new("", seed) };
+        let config = Config { servers, publish_deadline: Some(DEADLINE), ..Config::new("") };
         Client::connect(config, TcpConnector)
     }
 
@@ -203,7 +202,7 @@ impl Shared {
                 after,
                 start: StartPlan::New,
             });
-            let client = self.connect(PUBLISHERS + subscription, random.next_u64() >> 20);
+            let client = self.connect(PUBLISHERS + subscription);
             let mut stream = client.subscribe(text, start).unwrap();
             let (session, time) =
                 (Stopwatch::start(), Duration::from_millis(random.between(1_000, SESSION_MAX_MS)));

@@ -24,6 +24,9 @@ export const ErrorCode = {
   GROUPS_UNAVAILABLE: 22,
   HEADERS_INVALID: 23,
   VALUES_FULL: 24,
+  USERS_BYTES_MAX: 25,
+  TOKEN_LIMIT: 26,
+  PUBLISH_RATE: 27,
 } as const;
 
 /** The close codes that a client sends. A bundler inlines an enum. */

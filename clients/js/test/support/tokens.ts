@@ -66,10 +66,11 @@ export function serveWithKeys(t: TestContext, files: Record<string, string>, mor
   );
 }
 
-/** Revokes the tokens that `sub` has got so far. `token` needs the right for that. */
+/** Revokes the tokens that `sub` has got so far, by the clock of the issuer. `token` needs the right for that. */
 export async function revoke(node: Node, token: string, sub: string): Promise<void> {
   const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
-  const request = { method: "POST", headers, body: JSON.stringify({ sub }) };
+  const body = JSON.stringify({ sub, issued_up_to: Math.floor(Date.now() / 1000) });
+  const request = { method: "POST", headers, body };
   const response = await fetch(`http://${node.admin}/v1/disconnect`, request);
   assert.ok(response.ok, await response.text());
 }

@@ -2,7 +2,6 @@
 
 use super::STEP_MAX;
 use crate::BODY_BYTES;
-use crate::sdk_load::fresh_seed;
 use multibeam::load::{Latencies, Stopwatch, machine_ns};
 use multibeam_client::{Client, Config, Event, Message, Publish, Start, Subscription, TcpConnector};
 use multibeam_wire::limits::KEYS_MAX;
@@ -28,8 +27,7 @@ impl Displaced {
         for batch in users.clone().collect::<Vec<_>>().chunks(OPENING_MAX) {
             for user in batch {
                 let servers = vec![last.clone(), others[user % others.len()].clone()];
-                let client =
-                    Client::connect(Config { servers, ..Config::new("", fresh_seed()) }, TcpConnector);
+                let client = Client::connect(Config { servers, ..Config::new("") }, TcpConnector);
                 notices.push(client.subscribe_system().map_err(|error| error.to_string())?);
                 own.push(
                     client
@@ -59,7 +57,7 @@ impl Displaced {
     /// Publishes a message for each client at `server`. Returns how long after this call each one had it.
     pub(super) async fn await_service(&mut self, server: &str) -> Result<Latencies, String> {
         let (watch, users) = (Stopwatch::start(), self.users.clone().collect::<Vec<_>>());
-        let publisher = Client::connect(Config::new(server, fresh_seed()), TcpConnector);
+        let publisher = Client::connect(Config::new(server), TcpConnector);
         let publish = async {
             let to = |users: &[usize]| {
                 Publish::to_each("user.*.msg", users.iter().map(usize::to_string), [0; BODY_BYTES])

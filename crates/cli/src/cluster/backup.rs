@@ -5,6 +5,7 @@ use super::super::admin_client::{AdminArgs, Question, ask, print_answer};
 use crate::classes::apply::confirm_discarding;
 use clap::Args;
 use multibeam_proto::cluster::metadata::Backup;
+use multibeam_token::Revocations;
 use serde_json::{Value, json};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -62,7 +63,8 @@ pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
     let saved = check_replaceable(&args.file, &backup, args.force).and_then(|()| save(&args.file, &answer));
     saved.map_err(|error| format!("can't write {file}: {error}"))?;
     let classes = backup["classes"].as_array().map_or(0, Vec::len);
-    let revocations = backup["revocations"].as_object().map_or(0, serde_json::Map::len);
+    let revocations = serde_json::from_value::<Revocations>(backup["revocations"].clone())
+        .map_or(0, |revoked| revoked.len());
     let saved =
         json!({ "file": file, "cluster": backup["cluster"], "classes": classes, "revocations": revocations });
     print_answer(&format!("{saved}\n"), args.json, |_| {

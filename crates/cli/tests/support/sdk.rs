@@ -34,11 +34,9 @@ impl User {
     pub(crate) fn with_answer_timeout(server: &str, topic: &str, answer_timeout: Duration) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.unwrap();
-        let seed =
-            server.bytes().chain(topic.bytes()).fold(1, |seed, byte| seed * 31 % 1_000_003 + u64::from(byte));
         let client = {
             let _entered = runtime.enter();
-            let config = Config { answer_timeout, ..Config::new(server, seed) };
+            let config = Config { answer_timeout, ..Config::new(server) };
             Client::connect(config, TcpConnector)
         };
         let news = Mutex::new(client.subscribe(topic, Start::New).unwrap());

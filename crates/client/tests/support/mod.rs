@@ -30,7 +30,11 @@ pub fn stored() -> Result<Published, PublishError> {
 }
 
 pub fn config() -> Config {
-    Config { publish_deadline: Some(Duration::from_secs(5)), ..Config::new("node:1", 1) }
+    Config {
+        publish_deadline: Some(Duration::from_secs(5)),
+        simulation_seed: Some(1),
+        ..Config::new("node:1")
+    }
 }
 
 /// Cursor of a topic.

@@ -5,11 +5,14 @@
 pub(crate) mod columns;
 pub(crate) mod config;
 pub(crate) mod entry;
+pub(crate) mod fair_queue;
 pub(crate) mod identity;
 pub(crate) mod numbers;
 pub(crate) mod prefetch;
 pub(crate) mod round_robin;
 pub(crate) mod routes;
+pub(crate) mod scheduler;
+pub(crate) mod shares;
 pub(crate) mod slot_index;
 pub(crate) mod stats;
 pub(crate) mod work;
@@ -52,10 +55,10 @@ pub struct ShardSetup {
 }
 
 impl ShardSetup {
-    /// Number of threads that exchange commands: the shards, the runtime and the link thread.
+    /// Number of threads that exchange commands: the shards, the runtime, the link thread and the admin thread.
     #[must_use]
     pub fn threads(&self) -> usize {
-        usize::from(self.shards) + 2
+        usize::from(self.shards) + 3
     }
 
     /// The thread that takes [`crate::Command::Propose`].
@@ -68,6 +71,12 @@ impl ShardSetup {
     #[must_use]
     pub const fn link_thread(&self) -> ShardId {
         ShardId(self.shards + 1)
+    }
+
+    /// The thread that takes [`crate::Command::CallResult`].
+    #[must_use]
+    pub const fn admin_thread(&self) -> ShardId {
+        ShardId(self.shards + 2)
     }
 }
 

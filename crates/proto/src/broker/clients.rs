@@ -6,7 +6,12 @@
 //! | `requests` | unanswered publishes and subscribes, and their answers |
 //! | `window` | deliveries that the client has not acknowledged |
 //! | `cursors` | the position of each subscription in its topic log |
-//! | `admission` | surge control, and the limits by address and subject |
+//! | `admission` | surge control |
+//! | `ledger` | the account of each user, and the rule by which users share the budget |
+//! | `pending` | connections that are not admitted yet, by address |
+//! | `rates` | the publish rate of each user |
+//! | `ring_queue` | clients that wait for a slot in a ring, by user |
+//! | `busiest` | the users that cause the most work |
 //! | `access` | tokens and rights |
 //! | `redirect` | asks clients to use another node |
 //!
@@ -15,20 +20,28 @@
 
 mod access;
 mod admission;
+mod busiest;
 mod client;
 pub(crate) mod cursors;
+pub(crate) mod ledger;
+mod pending;
+mod rates;
 mod redirect;
 pub(crate) mod requests;
+mod ring_queue;
 pub(crate) mod window;
 
 pub use access::{CONSOLE_PREFIX, Denial};
 pub(crate) use admission::{Admitted, Credentials};
 pub use client::Stall;
 pub(crate) use client::{Client, CloseDetail, Phase};
+pub(crate) use ledger::Exceeded;
+pub use ledger::RESERVE_PART;
 pub(crate) use redirect::Redirects;
 
 use crate::broker::base::columns::Column;
-use crate::broker::base::identity::ClientAddress;
+use crate::broker::base::entry::PropertiesRef;
+use crate::broker::base::identity::{ClientAddress, User, UserId};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, Turn};
@@ -41,10 +54,15 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use access::AccessChecks;
 use admission::Admission;
+use busiest::Busiest;
 use client::Gate;
 use cursors::Sub;
-use multibeam_wire::{CloseCode, ProducerId};
+use ledger::Ledger;
+use multibeam_wire::{CloseCode, ProducerId, Publish};
+use pending::Pending;
+use rates::Rates;
 use requests::Answer;
+use ring_queue::RingQueue;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
 use window::Runs;
@@ -52,12 +70,14 @@ use window::Runs;
 /// The state that [`Clients`] works on. Indexing by slot panics if the slot has no client.
 #[derive(Debug, Default)]
 pub(crate) struct ClientsState {
+    pub(crate) ledger: Ledger,
+    pub(crate) busiest: Busiest,
     rows: Column<Client>,
     runs: Runs,
     /// Clients whose output, deadline or stall may have changed.
     touched: VecDeque<ConnectionId>,
     /// For each thread, the clients that wait for a free slot in the ring to it.
-    awaiting_ring: Vec<VecDeque<ConnectionId>>,
+    awaiting_ring: Vec<RingQueue>,
     /// Clients whose further input waits for the next turn.
     awaiting_turn: Vec<ConnectionId>,
     /// The client whose input is being handled, and the value of [`Turn::work`] at which its share ends.
@@ -66,7 +86,11 @@ pub(crate) struct ClientsState {
     close_details: BTreeMap<ClientSlot, CloseDetail>,
     redirects: Redirects,
     admission: Admission,
+    pending: Pending,
+    rates: Rates,
     checks: AccessChecks,
+    /// The user for whom the internal client publishes at the moment.
+    pub(crate) internal_user: UserId,
     /// Whether the node is stopping.
     is_stopping: bool,
 }
@@ -105,8 +129,12 @@ impl IndexMut<ClientSlot> for ClientsState {
 }
 
 impl ClientsState {
-    pub(crate) fn new(threads: usize) -> Self {
-        Self { awaiting_ring: vec![VecDeque::new(); threads], ..Self::default() }
+    pub(crate) fn new(threads: usize, secret: u64) -> Self {
+        Self {
+            ledger: Ledger::new(secret),
+            awaiting_ring: std::iter::repeat_with(RingQueue::default).take(threads).collect(),
+            ..Self::default()
+        }
     }
 
     /// `None` if the connection is gone.
@@ -141,6 +169,14 @@ impl ClientsState {
     /// The internal client, while it is connected.
     pub(crate) fn internal(&self) -> Option<&Client> {
         self.rows.at(crate::broker::base::columns::EXTRA_SLOT)
+    }
+
+    /// The properties of a message that a client publishes.
+    #[inline]
+    pub(crate) fn properties<'a>(&'a self, id: ConnectionId, publish: &Publish<'a>) -> PropertiesRef<'a> {
+        let client = &self[id.slot];
+        let user = if id.is_internal() { self.internal_user } else { client.user_id() };
+        PropertiesRef::of(publish, client.authorization(), user)
     }
 
     /// All slots in use are below this.
@@ -178,12 +214,15 @@ impl ClientsState {
         self.get_mut(id).into_iter().for_each(|client| client.gate = Gate::Full);
     }
 
-    /// Sets the address of a client, unless it was counted for another one already.
+    /// Sets the address of a client before its handshake. It is the user of the client until a token names another one.
     pub(crate) fn set_address(&mut self, id: ConnectionId, address: ClientAddress) {
-        self.get_mut(id)
-            .filter(|client| !client.was_connected)
-            .into_iter()
-            .for_each(|client| client.address = address);
+        if let Some(client) = self.get_mut(id).filter(|client| client.phase == Phase::Connecting) {
+            client.address = address;
+            self.ledger.assign(id.slot, User::Address(address));
+            if let Some(accepted_at) = self.pending.remove(id.slot) {
+                self.pending.insert(id.slot, address, accepted_at);
+            }
+        }
     }
 
     /// Lets the event loop check the client in this slot.
@@ -242,6 +281,8 @@ impl ClientsState {
             return false;
         }
         (client.phase, client.stalled) = (Phase::Closing(code), None);
+        self.ledger.begin_close(slot);
+        self.pending.end_grace(slot);
         self.touch(slot);
         true
     }
@@ -276,6 +317,8 @@ impl ClientsState {
     pub(crate) fn release_memory(&mut self) {
         self.runs.shrink();
         self.touched = VecDeque::new();
+        self.pending = Pending::default();
+        self.awaiting_ring.fill_with(RingQueue::default);
     }
 
     pub(crate) fn invariants(&self, turn: &Turn) {
@@ -294,7 +337,8 @@ impl ClientsState {
             self.close_details.keys().all(|slot| self[*slot].close_code().is_some()),
             "an open client has a close detail"
         );
-        self.admission.invariants(rows());
+        self.ledger.invariants();
+        self.pending.invariants(self);
     }
 }
 
@@ -302,6 +346,9 @@ impl Clients<'_> {
     /// Adds a connection that was just accepted.
     pub(crate) fn open(&mut self, id: ConnectionId, now: Time) {
         self.state.rows.put(id.slot, Client::new(id.generation, now));
+        if id.has_socket() {
+            self.state.pending.insert(id.slot, ClientAddress::UNKNOWN, now);
+        }
         self.turn.stats.add(Stat::Connections, 1);
         if self.state.is_stopping {
             self.state.begin_close(id.slot, CloseCode::Shutdown);
@@ -311,7 +358,8 @@ impl Clients<'_> {
     /// Removes a client without subscriptions. Returns its row, unless it has neither been a session nor been refused.
     pub(crate) fn remove(&mut self, id: ConnectionId) -> Option<Client> {
         let mut client = self.state.rows.take(id.slot).expect("the slot has a client");
-        self.state.admission.uncount(&client);
+        self.state.ledger.remove(id.slot);
+        self.state.pending.remove(id.slot);
         client.window.release_all(&mut self.state.runs);
         let connections = u64::from(!id.is_internal());
         self.turn.stats.sub(Stat::Connections, connections);
@@ -324,6 +372,7 @@ impl Clients<'_> {
     /// Resumes the clients that have waited for this turn: for their share of it, or for admission.
     pub(crate) fn begin_turn(&mut self, now: Time) {
         self.state.reading = None;
+        self.state.awaiting_ring.iter_mut().for_each(RingQueue::begin_turn);
         self.admit_waiting(now);
         for id in std::mem::take(&mut self.state.awaiting_turn) {
             self.state.resume(id, Stall::Turn);
@@ -350,7 +399,7 @@ impl Clients<'_> {
         match stall {
             Stall::RingFull(to) => {
                 self.turn.stats.add(Stat::RingFull, 1);
-                self.state.awaiting_ring[usize::from(to.0)].push_back(id);
+                self.state.awaiting_ring[usize::from(to.0)].push(self.state.ledger.user_key(id.slot), id);
             }
             Stall::Turn => {
                 self.turn.stats.add(Stat::TurnFull, 1);
@@ -364,13 +413,24 @@ impl Clients<'_> {
 
     /// Resumes as many of the clients that wait for the ring to `to` as it has free slots. Returns whether some still wait.
     pub(crate) fn resume_for_ring(&mut self, to: ShardId) -> bool {
-        let (at, mut free) = (usize::from(to.0), self.outbox.quotas().requests(to));
-        while free > 0
-            && let Some(id) = self.state.awaiting_ring[at].pop_front()
-        {
-            free -= usize::from(self.state.resume(id, Stall::RingFull(to)));
+        let (at, free) = (usize::from(to.0), self.outbox.quotas().requests(to));
+        while let Some((user, id)) = self.state.awaiting_ring[at].pop(free) {
+            if self.state.resume(id, Stall::RingFull(to)) {
+                self.state.awaiting_ring[at].expect(user);
+            }
         }
         !self.state.awaiting_ring[at].is_empty()
+    }
+
+    /// Reserves a slot in the ring to `to` for a request of a client, and one for its reply. Returns false if the client has to wait.
+    #[inline]
+    pub(crate) fn take_ring_slot(&mut self, id: ConnectionId, to: ShardId) -> bool {
+        let (queue, quotas) = (&mut self.state.awaiting_ring[usize::from(to.0)], self.outbox.quotas_mut());
+        if queue.is_contended() && !queue.may_take(self.state.ledger.user_key(id.slot), quotas.requests(to)) {
+            quotas.requests_wait(to, true);
+            return false;
+        }
+        quotas.take_request(to)
     }
 
     /// Resumes a client that had too many unanswered requests, if it has fewer now.

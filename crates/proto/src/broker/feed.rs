@@ -31,7 +31,7 @@ mod upstream;
 
 use crate::broker::base::{LogSlot, Turn};
 use crate::broker::log::topic_log::Source;
-use crate::broker::log::{Full, Logs, TopicLogName};
+use crate::broker::log::{Logs, TopicLogName};
 use crate::broker::mail::Outbox;
 use crate::broker::partition::PartitionsState;
 use crate::class::PartitionId;
@@ -47,11 +47,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use upstream::Upstream;
 
+/// Smaller users are all alike to the node with the original log.
+const LARGE_USER_BYTES: u32 = 16 << 10;
+
 /// The state that [`Feeds`] works on.
 #[derive(Debug, Default)]
 pub(crate) struct FeedsState {
     /// For each thread, the requests that wait for a free slot in its ring.
     requests: Vec<VecDeque<Request>>,
+    /// For each thread, the unanswered requests to follow.
+    follows: Vec<usize>,
     /// Copies that can't follow their logs until the home shard reaches a node with the partition.
     unreachable: BTreeSet<(PartitionId, TopicLogId)>,
     /// Requests of readers. They are answered with the commits of the turn, because only then is it known whether this node has
@@ -64,6 +69,8 @@ pub(crate) struct FeedsState {
     lagging: Vec<LaggingQueue>,
     shared: SharedEntries,
     nodes: NodeReaders,
+    /// For the copies that large users have opened, the bytes of those users. The node with the original log refuses them first.
+    user_bytes: BTreeMap<LogSlot, u32>,
     upstreams: BTreeMap<PartitionId, Upstream>,
     /// Partitions whose subscribers and readers have to switch logs, each with the next slot to look at.
     switching: VecDeque<(PartitionId, LogSlot)>,
@@ -81,7 +88,16 @@ pub(crate) struct Feeds<'a> {
 impl FeedsState {
     pub(crate) fn new(threads: usize) -> Self {
         let requests = (0..threads).map(|_| VecDeque::new()).collect();
-        Self { requests, lagging: (0..threads).map(|_| LaggingQueue::default()).collect(), ..Self::default() }
+        Self {
+            requests,
+            follows: vec![0; threads],
+            lagging: (0..threads).map(|_| LaggingQueue::default()).collect(),
+            ..Self::default()
+        }
+    }
+
+    fn user_bytes(&self, slot: LogSlot) -> u32 {
+        self.user_bytes.get(&slot).copied().unwrap_or(0)
     }
 
     /// Whether work was left for the next turn.
@@ -122,13 +138,20 @@ impl FeedsState {
 }
 
 impl Feeds<'_> {
-    /// Opens the topic log that subscribers on this shard use. At the limit of topic logs, an idle one is evicted.
-    pub(crate) fn open(&mut self, name: &TopicLogName) -> Result<LogSlot, Full> {
-        let (home, topics_max) = (name.partition.home(self.turn.setup.shards), self.turn.config.topics_max);
-        if home == self.turn.setup.id {
-            return self.open_on_home_shard(name, topics_max);
+    /// Opens the topic log that subscribers on this shard use, for a user that has `user_bytes`.
+    pub(crate) fn open(&mut self, name: &TopicLogName, user_bytes: u32) -> LogSlot {
+        if name.partition.home(self.turn.setup.shards) == self.turn.setup.id {
+            return self.open_on_home_shard(name, user_bytes);
         }
-        self.logs.find_name(name).map_or_else(|| self.logs.open_copy(name, home, false, topics_max), Ok)
+        self.logs.find_name(name).unwrap_or_else(|| self.open_copy(name, false, user_bytes))
+    }
+
+    fn open_copy(&mut self, name: &TopicLogName, is_proxied: bool, user_bytes: u32) -> LogSlot {
+        let slot = self.logs.open_copy(name, name.partition.home(self.turn.setup.shards), is_proxied);
+        if user_bytes >= LARGE_USER_BYTES {
+            self.state.user_bytes.insert(slot, user_bytes);
+        }
+        slot
     }
 
     /// Removes a topic log, or lets it be evicted, if it has neither subscribers nor readers and none will move to it.
@@ -147,6 +170,7 @@ impl Feeds<'_> {
     /// Removes a topic log without subscribers whose topic has moved to another partition in a change of the classes.
     pub(crate) fn remove_moved(&mut self, slot: LogSlot) {
         self.end_node_readers(slot);
+        self.state.user_bytes.remove(&slot);
         if self.logs[slot].is_proxied() {
             self.remove_proxied(slot);
         } else if self.logs[slot].filter {

@@ -3,10 +3,12 @@
 use crate::broker::base::entry::Entry;
 use crate::broker::clients::Client;
 use crate::broker::clients::cursors::Sub;
+use crate::broker::clients::ledger::{Account, Link};
 use crate::broker::clients::requests::{REQUEST_BYTES, Receipt, TABLES_BYTES};
 use crate::broker::clients::window::{RUN_BYTES, RUNS_MAX};
 use crate::broker::log::blocks;
 use crate::broker::log::frames::{ENTRY_BYTES, Frames};
+use crate::broker::log::idle::LOG_BYTES;
 use crate::broker::log::topic_log::{SubscriberRef, TopicLog};
 use crate::broker::mail::command::PublishRequest;
 use crate::broker::native::session::Session;
@@ -19,6 +21,12 @@ use std::num::NonZeroU32;
 pub struct Footprint {
     /// The row of a client and its native session, with the first two subscriptions.
     pub session: usize,
+    /// A connection in the ledger.
+    pub link: usize,
+    /// The account of a user, with its entry in the index.
+    pub account: usize,
+    /// What is charged for a topic without subscribers, apart from its messages and a long name.
+    pub idle_topic: usize,
     /// Each further subscription.
     pub subscription: usize,
     /// A topic log without messages, with its first two subscribers.
@@ -60,6 +68,9 @@ pub struct Footprint {
 pub const fn footprint() -> Footprint {
     Footprint {
         session: size_of::<Option<Client>>() + size_of::<Option<Session>>(),
+        link: size_of::<Option<Link>>(),
+        account: size_of::<Option<(NonZeroU32, Account)>>() + size_of::<u32>() + 1,
+        idle_topic: LOG_BYTES,
         subscription: size_of::<Sub>(),
         topic_log: size_of::<Option<(NonZeroU32, TopicLog)>>(),
         subscriber: size_of::<SubscriberRef>(),

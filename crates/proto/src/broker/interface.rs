@@ -1,7 +1,7 @@
 //! [`Broker`]: the interface between a protocol and the rest of a shard.
 //!
-//! A protocol decodes what its clients send, calls these functions, and encodes what they have to get. `native` and `internal` are
-//! protocols. Another one, such as MQTT, goes beside them, with its own state in a column by the slot of the client.
+//! A protocol decodes what its clients send, calls these functions, and encodes what they have to get. `native`, `sse`, `api` and
+//! `internal` are protocols. Another one, such as MQTT, goes beside them, with its own state in a column by the slot of the client.
 //!
 //! | step | function | result |
 //! | --- | --- | --- |
@@ -19,16 +19,18 @@
 
 mod publish;
 
+use crate::broker::base::identity::ClientAddress;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
 use crate::broker::clients::requests::Answer;
-use crate::broker::clients::{Admitted, Client, CloseDetail, Credentials, Stall};
+use crate::broker::clients::{Admitted, Client, CloseDetail, Credentials, Exceeded, Stall};
 use crate::broker::services::Services;
 use crate::broker::subscription::delivery::Outgoing;
 use crate::broker::trace::history::Event;
 use crate::broker::trace::latency::Tracing;
 use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_token::TokenError;
 use multibeam_wire::{
@@ -86,11 +88,20 @@ impl<'a> Broker<'a> {
             Admitted::Yes => {
                 self.0.subscriptions().add_system(id, system);
                 self.touch(id);
-                Ok(())
+                self.displace();
+                // It may have been displaced itself, and must not subscribe then.
+                if self.0.clients[id.slot].accepts_input() { Ok(()) } else { Err(Halted) }
             }
             Admitted::Later => Err(self.stall(id, Stall::Admission)),
             Admitted::No => Err(Halted),
         }
+    }
+
+    /// Adds a client without a socket, which has to connect like any other.
+    pub(crate) fn open(&mut self, id: ConnectionId, address: ClientAddress, now: Time) {
+        self.0.clients().open(id, now);
+        self.0.clients.set_address(id, address);
+        self.0.turn.stats.add(Stat::Accepted, 1);
     }
 
     /// Adds the internal client, which needs no handshake.
@@ -98,11 +109,18 @@ impl<'a> Broker<'a> {
         self.0.clients.open_internal(id, producer, now);
     }
 
-    /// Replaces the token of a client. The client is closed if the token is invalid, or does not allow its subscriptions.
+    /// Replaces the token of a client. The client is closed if the token is invalid, or does not allow its subscriptions or the
+    /// connections of its user.
     pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) {
         match self.0.clients().renew(id, token, now) {
             Ok(true) if !self.may_keep_subscriptions(id) => self.close(id, CloseCode::RightsReduced),
-            Ok(_) => {}
+            Ok(_) => {
+                if self.0.clients.ledger.exceeds_connections(id.slot, self.0.clients[id.slot].authorization())
+                {
+                    self.close(id, CloseCode::TokenLimit);
+                    self.0.clients.report_close(id, CloseCode::TokenLimit);
+                }
+            }
             Err(error) => self.deny(id, &error),
         }
     }
@@ -158,6 +176,8 @@ impl<'a> Broker<'a> {
     ) -> RequestNumber {
         let Subscribe { subscription, topic, start } = *subscribe;
         let request = self.0.clients[id.slot].requests.open(0, None);
+        // Several steps look at all cursors of the client.
+        self.0.turn.work += work::of_subscribers(self.0.clients[id.slot].cursors.end() as usize);
         let result = if subscription == SubscriptionId::SYSTEM || self.has_subscription(id, subscription) {
             Err(ErrorCode::SubscriptionTaken)
         } else if topic.starts_with("$.") && TopicFilter::has_wildcard(topic) && !id.is_internal() {
@@ -178,6 +198,7 @@ impl<'a> Broker<'a> {
             self.0.trace.record_event(id, self.0.turn.now, Event::Refused { text: topic.into(), code });
             self.0.clients.answer(id.slot, Answer::Refused { request, code, outcome: Outcome::NotStored });
         }
+        self.displace();
         request
     }
 
@@ -267,6 +288,37 @@ impl<'a> Broker<'a> {
         self.0.clients.set_close_detail(id.slot, CloseDetail::Text(detail));
     }
 
+    /// Closes connections of the largest user while smaller users need what they hold.
+    pub(crate) fn displace(&mut self) {
+        while let Some((slot, limit)) = self.0.clients.poll_displaced(&self.0.turn.config) {
+            self.close_at_limit(self.0.clients.id(slot), limit);
+        }
+    }
+
+    /// Attributes work to the user of a client: the amount by which [`Turn::work`] has grown since it was `before`.
+    pub(crate) fn record_work(&mut self, id: ConnectionId, before: u64) {
+        self.0.clients.record_work(id.slot, self.0.turn.work - before, self.0.turn.now);
+    }
+
+    /// Changes the charge for the buffers that the event loop and the kernel hold for a client. Closes the client if they have grown
+    /// beyond what its user may have.
+    pub(crate) fn charge_buffers(&mut self, id: ConnectionId, released: usize, charged: usize) {
+        self.0.clients.ledger.adjust(id.slot, released, charged);
+        if charged > released && self.0.clients[id.slot].close_code().is_none() {
+            match self.0.clients.check_buffers(id.slot, &self.0.turn.config) {
+                Ok(()) => self.displace(),
+                Err(limit) => self.close_at_limit(id, limit),
+            }
+        }
+    }
+
+    fn close_at_limit(&mut self, id: ConnectionId, limit: Exceeded) {
+        self.0.turn.work += work::FRAME;
+        self.0.turn.stats.add(Stat::Displaced, 1);
+        self.close(id, limit.close_code());
+        self.0.clients.report_close(id, limit.close_code());
+    }
+
     /// Removes a client whose connection is gone.
     pub(crate) fn remove(&mut self, id: ConnectionId) {
         self.0.subscriptions().remove_client(id);
@@ -280,34 +332,38 @@ impl<'a> Broker<'a> {
         self.close(id, code);
     }
 
-    /// Continues to check all clients after a revocation or a change of the keys, and closes those that have lost their rights.
+    /// Continues to check all clients after a revocation or a change of the policy, and closes those that have lost their rights.
     pub(crate) fn check_revocations(&mut self) {
         self.0.clients.begin_revocation_check();
         let work_max = self.0.turn.end_of_share();
         while self.0.turn.work < work_max
             && let Some(id) = self.0.clients.poll_unchecked()
         {
-            self.0.turn.work += work::SUBSCRIPTION;
-            match self.0.clients().check_revocation(id) {
-                // Only the rights of anonymous clients can change without a new token.
-                Ok(())
-                    if self.0.clients[id.slot].authorization().is_some()
-                        || self.may_keep_subscriptions(id) =>
-                {
-                    continue;
-                }
-                Ok(()) => self.close(id, CloseCode::RightsReduced),
-                Err(error) => self.deny(id, &error),
-            }
-            self.0.turn.work += work::FRAME;
+            self.check_rights(id);
         }
     }
 
+    /// Closes an open client if its token was revoked, or if it may not keep its subscriptions.
+    pub(crate) fn check_rights(&mut self, id: ConnectionId) {
+        self.0.turn.work += work::SUBSCRIPTION;
+        match self.0.clients().check_revocation(id) {
+            Ok(()) if mutations::on(Mutation::ReducedRightsKept) || self.may_keep_subscriptions(id) => return,
+            Ok(()) => self.close(id, CloseCode::RightsReduced),
+            Err(error) => self.deny(id, &error),
+        }
+        self.0.turn.work += work::FRAME;
+    }
+
     fn may_keep_subscriptions(&mut self, id: ConnectionId) -> bool {
+        // The system subscription needs no right. It ends with a change of its class, like the subscriptions of topics that move.
         let subs = self.0.clients[id.slot].cursors.iter().filter(|(_, sub)| sub.id != SubscriptionId::SYSTEM);
-        let texts =
-            subs.map(|(_, sub)| self.0.logs[sub.log].text.clone()).chain(self.0.state.rights_needed(id.slot));
-        texts.collect::<Vec<SmolStr>>().iter().all(|text| self.0.clients().may_subscribe(id, text))
+        let mut texts: Vec<SmolStr> = subs
+            .map(|(_, sub)| self.0.logs[sub.log].text.clone())
+            .chain(self.0.state.rights_needed(id.slot))
+            .collect();
+        texts.dedup();
+        self.0.turn.work += work::of_subscribers(texts.len());
+        texts.iter().all(|text| self.0.clients().may_subscribe(id, text))
     }
 
     #[cold]

@@ -225,6 +225,7 @@ impl Internal<'_> {
             Task::Publish(topic) => {
                 let ((body, ttl_ms), number) =
                     (self.services.state.topics().value(&topic), self.state.last_number + 1);
+                self.services.clients.internal_user = self.services.state.topics().user(&topic);
                 let request = self.broker().publish(
                     id,
                     &Publish {

@@ -5,6 +5,7 @@
 pub(crate) mod blocks;
 mod filters;
 pub(crate) mod frames;
+pub(crate) mod idle;
 pub(crate) mod losses;
 mod memory;
 pub(crate) mod pages;
@@ -24,13 +25,13 @@ use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use filters::FilterIndex;
 use losses::LossTracker;
-use memory::Pools;
+use memory::{Item, Pools};
 use multibeam_random::mix;
 use multibeam_wire::{ChannelId, Generation, Offset, Position};
 use pages::TopicIndex;
 use smol_str::SmolStr;
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use topic_log::{Source, TopicLog};
@@ -52,9 +53,11 @@ pub(crate) struct Logs {
     filters: FilterIndex,
     /// The losses of the filters that have needed it for their pages, by the slots of their logs.
     trackers: BTreeMap<LogSlot, LossTracker>,
+    trackers_opened: u64,
     /// Buffer for the filters that match a topic.
     matching: Vec<LogSlot>,
     pub(crate) values: Values,
+    /// The memory of messages.
     pools: Pools,
     /// Memory budget for messages and their indexes.
     bytes_max: usize,
@@ -64,9 +67,12 @@ pub(crate) struct Logs {
     messages: usize,
     /// Large logs that were removed and wait for [`Logs::free_removed`].
     removed: Vec<TopicLog>,
-    /// Idle topic logs of this home shard, each with the value of its `used` at the time when it was queued.
-    idle: VecDeque<(TopicLogId, u64)>,
-    uses: u64,
+    /// The memory of the idle topic logs of this home shard, without their messages.
+    idle: Pools,
+    /// Number of times that a log was queued as idle.
+    queued: u64,
+    /// The memory of the logs that other nodes follow, without their messages.
+    bytes_for_nodes: usize,
     evictions: Evictions,
 }
 
@@ -93,13 +99,6 @@ pub(crate) struct Evictions {
 
 /// The memory of smaller logs is freed when they are removed, that of others by [`Logs::free_removed`].
 const FREED_LATER_BYTES: usize = 64 << 10;
-
-/// Minimum number of outdated entries in the idle queue before it is cleaned up.
-const IDLE_DEAD_MIN: usize = 64;
-
-/// The limit of topic logs is reached, and none is idle.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Full;
 
 impl Index<LogSlot> for Logs {
     type Output = TopicLog;
@@ -129,6 +128,7 @@ impl Logs {
             partitions: BTreeMap::new(),
             filters: FilterIndex::new(secret),
             trackers: BTreeMap::new(),
+            trackers_opened: 0,
             matching: Vec::new(),
             values: Values::default(),
             pools: Pools::default(),
@@ -136,8 +136,9 @@ impl Logs {
             expiry: BTreeSet::new(),
             messages: 0,
             removed: Vec::new(),
-            idle: VecDeque::new(),
-            uses: 0,
+            idle: Pools::default(),
+            queued: 0,
+            bytes_for_nodes: 0,
             evictions: Evictions::default(),
             classes,
         }
@@ -287,40 +288,11 @@ impl Logs {
         self.partitions.retain(|id, _| self.classes.contains(*id));
     }
 
-    /// Opens a topic log on its home shard. `end` is the last message of the partition that was applied to the logs.
-    pub(crate) fn open_home(
-        &mut self,
-        name: &TopicLogName,
-        home: ShardId,
-        end: Position,
-        topics_max: usize,
-    ) -> Result<LogSlot, Full> {
-        if let Some(slot) = self.find_name(name) {
-            if self.len() > topics_max && self.at(slot).is_some_and(TopicLog::is_idle) {
-                return Err(Full);
-            }
-            self.touch(slot);
-            return Ok(slot);
-        }
-        self.evict_idle(topics_max)?;
-        Ok(self.insert_home(name, home, end))
-    }
-
-    /// Opens the log of a topic for a committed message, which must not be refused. If no idle log can be evicted, the new log
-    /// exceeds the limit, and no subscription keeps it open.
-    pub(crate) fn open_committed(
-        &mut self,
-        name: &TopicLogName,
-        home: ShardId,
-        end: Position,
-        topics_max: usize,
-    ) -> LogSlot {
-        if let Some(slot) = self.find_name(name) {
-            return slot;
-        }
-        let (Ok(()) | Err(Full)) = self.evict_idle(topics_max);
-        let slot = self.insert_home(name, home, end);
-        self.touch(slot);
+    /// Opens a topic log on its home shard. `end` is the last message of the partition that was applied to the logs. The log is not
+    /// evicted until it is released or gets a message.
+    pub(crate) fn open_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
+        let Some(slot) = self.find_name(name) else { return self.insert_home(name, home, end) };
+        self.leave_idle(slot);
         slot
     }
 
@@ -342,28 +314,20 @@ impl Logs {
         if name.filter {
             self.filters.insert(&name.text, name.partition, slot);
         }
-        // Not queued as idle: the next publish or unsubscribe does that.
         slot
     }
 
     /// Opens a new copy of a topic log on another shard, or on another node if `is_proxied` is set.
-    pub(crate) fn open_copy(
-        &mut self,
-        name: &TopicLogName,
-        home: ShardId,
-        is_proxied: bool,
-        topics_max: usize,
-    ) -> Result<LogSlot, Full> {
+    pub(crate) fn open_copy(&mut self, name: &TopicLogName, home: ShardId, is_proxied: bool) -> LogSlot {
         let known = if is_proxied { self.find_proxied(name) } else { self.find_name(name) };
         assert!(known.is_none(), "{} is already followed", name.text);
-        self.evict_idle(topics_max)?;
         let state = TopicLogState::default();
         let source = if is_proxied { Source::Upstream } else { Source::HomeShard };
         let slot = self.insert(name, home, source, state);
         if is_proxied {
             self.partitions.entry(name.partition).or_default().proxied.insert(slot);
         }
-        Ok(slot)
+        slot
     }
 
     fn insert(
@@ -388,12 +352,13 @@ impl Logs {
 
     /// Removes a topic log.
     pub(crate) fn remove(&mut self, slot: LogSlot) {
+        self.discharge(slot);
         let topic_log = &self[slot];
-        let (memory, pool) = (topic_log.memory(), Self::pool(topic_log));
+        let messages = Self::messages_of(topic_log);
         let own = name_hash(self.secret, &topic_log.text, key(topic_log), topic_log.is_proxied());
         self.names.remove(own, slot, rehash(self.secret, &self.table));
         let topic_log = self.table.remove(slot).expect("the slot has a topic log");
-        self.pools.resized(pool, slot, memory, 0);
+        self.pools.update(slot, messages, Item { bytes: 0, ..messages });
         self.expiry.remove(&(topic_log.expires, slot));
         self.messages -= topic_log.len();
         if let Some(partition) = self.partitions.get_mut(&topic_log.partition) {
@@ -407,11 +372,7 @@ impl Logs {
             self.filters.remove(&topic_log.text, topic_log.partition);
             self.trackers.remove(&slot);
         }
-        if self.table.is_empty() {
-            self.idle = VecDeque::new();
-        }
-        self.sweep_idle();
-        if memory >= FREED_LATER_BYTES {
+        if messages.bytes >= FREED_LATER_BYTES {
             self.removed.push(topic_log);
         }
     }
@@ -463,35 +424,6 @@ impl Logs {
         self.filters.find(topic, partition, found).into()
     }
 
-    /// Marks a topic log of this home shard as used, so that it is evicted last.
-    pub(crate) fn touch(&mut self, slot: LogSlot) {
-        self.uses += 1;
-        let (used, id) = (self.uses, self.id(slot));
-        let topic_log = &mut self[slot];
-        topic_log.used = used;
-        if topic_log.source == Source::Replica
-            && !topic_log.filter
-            && topic_log.is_idle()
-            && !topic_log.idle_queued
-        {
-            topic_log.idle_queued = true;
-            self.idle.push_back((id, used));
-            self.sweep_idle();
-        }
-    }
-
-    /// Removes outdated entries from the idle queue.
-    fn sweep_idle(&mut self) {
-        if self.idle.len() > 2 * self.table.len() + IDLE_DEAD_MIN {
-            let table = &self.table;
-            self.idle.retain(|(id, _)| {
-                table.used(id.slot) == Some(id.generation)
-                    && table.at(id.slot).is_some_and(|topic_log| topic_log.idle_queued)
-            });
-            self.idle.shrink_to(2 * self.idle.len());
-        }
-    }
-
     /// Releases a topic log of this home shard that has no subscribers and no readers. It is removed if it belongs to a filter,
     /// whose messages its topics have too, or if it never had a message.
     pub(crate) fn release(&mut self, slot: LogSlot) {
@@ -504,16 +436,6 @@ impl Logs {
         }
     }
 
-    /// Evicts the topic logs that were idle longest, until there is capacity for one more.
-    fn evict_idle(&mut self, topics_max: usize) -> Result<(), Full> {
-        while self.len() >= topics_max {
-            let slot = self.longest_idle().ok_or(Full)?;
-            self.evict_topic(slot);
-            self.evictions.topics += 1;
-        }
-        Ok(())
-    }
-
     /// Evicts a topic log with its messages. Its partition remembers the head, so that later subscriptions can report a gap.
     pub(crate) fn evict_topic(&mut self, slot: LogSlot) {
         self.note_evicted(self[slot].partition, self[slot].head());
@@ -523,35 +445,12 @@ impl Logs {
         self.remove(slot);
     }
 
-    /// Takes the topic log that was idle longest from the queue.
-    fn longest_idle(&mut self) -> Option<LogSlot> {
-        // Each entry is checked at most twice: again if it was used since it was queued.
-        for _ in 0..2 * self.idle.len() {
-            let (id, queued_at) = self.idle.pop_front()?;
-            let Some(slot) = self.slot(id) else { continue };
-            let topic_log = &mut self[slot];
-            topic_log.idle_queued = false;
-            if !topic_log.is_idle() {
-                continue;
-            }
-            if topic_log.used > queued_at {
-                topic_log.idle_queued = true;
-                let used = topic_log.used;
-                self.idle.push_back((id, used));
-                continue;
-            }
-            return Some(slot);
-        }
-        None
-    }
-
     pub(crate) fn invariants(&self) {
         self.values.invariants();
         assert_eq!(self.names.len(), self.table.len(), "names and topic logs differ");
-        assert!(self.idle.len() <= 2 * self.table.len() + IDLE_DEAD_MIN + 1 || self.table.is_empty());
+        self.idle_invariants();
         let logs = || self.table.iter().map(|(slot, _, topic_log)| (slot, topic_log));
-        self.pools
-            .invariants(logs().map(|(slot, topic_log)| (Self::pool(topic_log), slot, topic_log.memory())));
+        self.pools.invariants(logs().map(|(slot, topic_log)| (slot, Self::messages_of(topic_log))));
         assert!(
             self.message_bytes() <= self.bytes_max || self.messages == 0,
             "{} bytes of messages",
@@ -594,7 +493,7 @@ fn name_hash(secret: u64, text: &str, filter: Option<PartitionId>, is_proxied: b
 ///
 /// Two polynomials of degree n agree at n points at most, so clients can't find names that collide, and it takes a
 /// fraction of the time of SipHash.
-fn hash(secret: u64, text: &str, kind: u64) -> u64 {
+pub(crate) fn hash(secret: u64, text: &str, kind: u64) -> u64 {
     let point = mix(secret) >> 3;
     // The length distinguishes names that differ only in the zero padding of their last word.
     let mut sum = kind << 16 | text.len() as u64;
@@ -651,15 +550,15 @@ mod tests {
         for topic in std::iter::once(stays.to_owned()).chain((0..10_000).map(|n| format!("user.{n}.msg"))) {
             let partition = config.classes.partition_of(&topic);
             let name = TopicLogName { text: (&*topic).into(), partition, filter: false };
-            let slot = logs.open_home(&name, ShardId(0), Position::new(1, 0), config.topics_max).unwrap();
+            let slot = logs.open_home(&name, ShardId(0), Position::new(1, 0));
             if topic != stays {
-                // The log is queued as idle, and removed before it reaches the front of the queue.
+                // The log is queued as idle, and then removed.
                 logs.touch(slot);
                 logs.release(slot);
             }
         }
         logs.invariants();
         assert_eq!(logs.len(), 1);
-        assert!(logs.idle.len() <= IDLE_DEAD_MIN + 3, "{} entries", logs.idle.len());
+        assert_eq!(logs.topic_bytes(), 0);
     }
 }

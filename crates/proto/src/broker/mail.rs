@@ -2,6 +2,7 @@
 //!
 //! Nothing queues up here for a slow receiver. Work waits at its source until a ring has a free slot or a link a free buffer.
 
+pub(crate) mod call;
 pub(crate) mod command;
 pub(crate) mod peer_message;
 mod peers;

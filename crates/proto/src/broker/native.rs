@@ -66,6 +66,11 @@ impl NativeState {
         self.sessions.put(id.slot, Session::new(now));
     }
 
+    #[inline]
+    pub(crate) fn has_session(&self, id: ConnectionId) -> bool {
+        self.sessions.at(id.slot).is_some()
+    }
+
     pub(crate) fn remove(&mut self, id: ConnectionId) {
         self.sessions.take(id.slot);
         self.cursors.remove(&id.slot);

@@ -26,7 +26,7 @@ pub(crate) use state::Origin;
 
 use crate::broker::base::routes::Proposal;
 use crate::broker::base::{LogSlot, Turn};
-use crate::broker::log::{Full, Logs, TopicLogName};
+use crate::broker::log::{Logs, TopicLogName};
 use crate::broker::mail::Outbox;
 use crate::broker::trace::Trace;
 use crate::class::PartitionId;
@@ -172,15 +172,9 @@ impl PartitionsState {
         Position { generation: partition.generation(), offset: partition.replication.polled() }
     }
 
-    /// Opens a topic log of this node's replica. At the limit of topic logs, an idle one is evicted.
-    pub(crate) fn open_log(
-        &mut self,
-        logs: &mut Logs,
-        turn: &Turn,
-        name: &TopicLogName,
-        topics_max: usize,
-    ) -> Result<LogSlot, Full> {
-        logs.open_home(name, turn.setup.id, self.end_of_logs(name.partition, turn), topics_max)
+    /// Opens a topic log of this node's replica.
+    pub(crate) fn open_log(&mut self, logs: &mut Logs, turn: &Turn, name: &TopicLogName) -> LogSlot {
+        logs.open_home(name, turn.setup.id, self.end_of_logs(name.partition, turn))
     }
 
     /// No message of the partition after this position was ever delivered. Only a leader with a lease knows that.
@@ -220,6 +214,10 @@ impl PartitionsState {
         let numbers =
             |known: &Partition| self.producers.numbers_between(known.history(id), after, Offset(u64::MAX));
         self.table.get(id).map_or_else(Vec::new, numbers)
+    }
+
+    pub(crate) const fn publish_bytes(&self) -> usize {
+        self.publish_bytes
     }
 
     pub(crate) fn dedup_bytes(&self) -> usize {

@@ -1,5 +1,5 @@
 //! [`Queries`]: answers the runtime thread's queries about the clients and messages of a shard, for `multibeam why`,
-//! `multibeam connections`, presence lists, the metrics, and readiness.
+//! `multibeam connections`, `multibeam top`, presence lists, the metrics, and readiness.
 //!
 //! It only reads the other owners, except that it starts the readiness probe. A result may take many turns, so it has no reply slot,
 //! and waits until the ring has a free one. The runtime gives up on a query after a while.
@@ -7,12 +7,13 @@
 mod connections;
 mod message;
 mod sessions;
+mod users;
 
 use crate::broker::base::columns::Column;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::command::Command;
-use crate::broker::mail::query::{ConnectionList, Query, QueryResult, SocketId};
+use crate::broker::mail::query::{ConnectionList, Query, QueryResult, SocketId, UserRow};
 use crate::broker::services::{Services, subscriber};
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -39,10 +40,11 @@ pub(crate) struct QueriesState {
 struct OpenQuery {
     id: u64,
     query: Arc<Query>,
-    /// The search among the clients has not looked at the slots below this.
+    /// The search among the clients or the accounts has not looked at the slots below this.
     unchecked: ClientSlot,
     found: Vec<ConnectionId>,
     connections: ConnectionList,
+    users: Vec<UserRow>,
 }
 
 /// The queries of a shard, with the owners that they read.
@@ -76,9 +78,11 @@ impl Queries<'_> {
         if open.len() + results.len() >= QUERIES_MAX && results.pop_front().is_none() {
             open.pop_front();
         }
-        let (unchecked, found, connections) =
-            (self.shard.clients.slots(), Vec::new(), ConnectionList::default());
-        open.push_back(OpenQuery { id, query, unchecked, found, connections });
+        let clients = &self.shard.clients;
+        let unchecked =
+            if matches!(*query, Query::Users { .. }) { clients.ledger.slots() } else { clients.slots() };
+        let (found, connections, users) = Default::default();
+        open.push_back(OpenQuery { id, query, unchecked, found, connections, users });
     }
 
     /// Works on one query, and sends results.
@@ -109,7 +113,12 @@ impl Queries<'_> {
                 Query::Connections(filter) if self.find_connections(filter, &mut open) => {
                     Some(QueryResult::Connections(open.connections))
                 }
-                Query::Why { .. } | Query::Connections(_) => return self.state.open.push_back(open),
+                Query::Users { listed } if self.find_users(*listed, &mut open, now) => {
+                    Some(QueryResult::Users(open.users))
+                }
+                Query::Why { .. } | Query::Connections(_) | Query::Users { .. } => {
+                    return self.state.open.push_back(open);
+                }
             };
             self.state.results.extend(result.map(|result| (open.id, result)));
         }

@@ -25,6 +25,7 @@ mod peers;
 #[cfg(test)]
 mod tests;
 
+use crate::broker::api::{Api, ApiState};
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::stats::{Stat, StatKind, Stats};
 use crate::broker::base::{ShardSetup, Turn, work};
@@ -39,6 +40,7 @@ use crate::broker::partition::replication::{Committed, Replication};
 use crate::broker::partition::{Advance, Partitions, PartitionsState};
 use crate::broker::query::{Queries, QueriesState};
 use crate::broker::services::{Services, ServicesState};
+use crate::broker::sse::{Sse, SseState};
 use crate::broker::subscription::{Subscriptions, SubscriptionsState};
 use crate::broker::trace::Trace;
 use crate::broker::trace::trace_event::TraceEvent;
@@ -63,12 +65,30 @@ pub struct Shard {
     subscriptions: SubscriptionsState,
     services: ServicesState,
     native: NativeState,
+    sse: SseState,
     internal: InternalState,
+    api: ApiState,
     queries: QueriesState,
-    /// The last turn has reached its limit of work before it could commit everything.
-    are_commits_cut: bool,
-    /// The same for the messages to readers on other nodes.
-    are_deliveries_cut: bool,
+    cut: Cut,
+}
+
+/// Bytes of a shard that depend on what its clients do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Memory {
+    /// For users, stored topics and messages, last values and deduplication. It includes the kernel's memory for connections.
+    pub charged: usize,
+    /// Messages on their way, which have limits of their own and are not part of `charged`: publishes without a result, and pages that
+    /// are not sent yet.
+    pub in_transit: usize,
+    pub budget: usize,
+}
+
+/// What the last turn has left for the next one, because it had reached its limit of work.
+#[derive(Debug, Default)]
+struct Cut {
+    commits: bool,
+    /// Messages to readers on other nodes.
+    deliveries: bool,
 }
 
 /// Borrows the services and all owners below them. This is a macro so that the other fields stay available.
@@ -108,14 +128,15 @@ impl Shard {
             inbox: Inbox::default(),
             partitions: PartitionsState::new(&turn),
             feeds: FeedsState::new(threads),
-            clients: ClientsState::new(threads),
+            clients: ClientsState::new(threads, turn.setup.seed),
             subscriptions: SubscriptionsState::default(),
             services: ServicesState::default(),
             native: NativeState::default(),
+            sse: SseState::default(),
             internal: InternalState::default(),
+            api: ApiState::default(),
             queries: QueriesState::default(),
-            are_commits_cut: false,
-            are_deliveries_cut: false,
+            cut: Cut::default(),
             turn,
         }
     }
@@ -126,7 +147,14 @@ impl Shard {
         stats.set(Stat::TurnWorkMax, stats.load(Stat::TurnWorkMax).max(std::mem::take(work)));
         self.turn.now = now;
         self.broker().check_revocations();
+        self.broker().displace();
         self.clients().begin_turn(now);
+    }
+
+    /// Until this time, the revocations in the routes count as complete. Before the first call and from that time on, the shard accepts
+    /// no token (P13).
+    pub const fn set_metadata_current_until(&mut self, until: Time) {
+        self.clients.set_metadata_current_until(until);
     }
 
     /// Evicts expired messages, and checks the partitions that wait for something.
@@ -146,19 +174,22 @@ impl Shard {
         self.subscriptions().prefetch_expected(1);
         let had_lease = std::mem::replace(&mut self.turn.has_lease, has_lease);
         self.turn.stats.add(Stat::LeasesLost, u64::from(had_lease && !has_lease));
-        if self.inbox.is_cut() && !self.are_commits_cut {
+        if self.inbox.is_cut() && !self.cut.commits {
             self.handle_peer_input(now);
         }
         self.internal().receive(now);
         self.services().advance(now);
         self.queries().advance(now);
         self.internal().send(now);
-        self.are_commits_cut =
+        self.api().advance(now);
+        self.api.send_results(&mut self.outbox, self.turn.setup.admin_thread());
+        self.cut.commits =
             !self.commit_queued(has_lease || (had_lease && mutations::on(Mutation::LeaseReadEarly)), now);
         self.subscriptions().after_commits();
         self.feeds().remove_ended_nodes();
         self.send_to_peers(now);
         self.partitions().send_proposals();
+        self.logs.evict_idle(self.turn.config.topics_bytes_max);
         // At least one log is freed in each turn.
         while let Some(bytes) = self.logs.free_removed() {
             self.turn.work += work::of_freed(bytes);
@@ -251,13 +282,18 @@ impl Shard {
     #[must_use]
     pub fn is_turn_full(&self) -> bool {
         // Messages of other nodes and commits that are left from the last turn come before new input.
-        self.inbox.is_cut() || self.are_commits_cut || self.turn.is_work_done()
+        self.inbox.is_cut() || self.cut.commits || self.turn.is_work_done()
     }
 
     /// Work done for clients in this turn, in units of about 20 ns.
     #[must_use]
     pub fn turn_work(&self) -> u64 {
         self.turn.work
+    }
+
+    /// Counts that the event loop has copied bytes of input.
+    pub const fn add_input_work(&mut self, bytes: usize) {
+        self.turn.work += work::of_bytes(bytes);
     }
 
     /// Counts what a transport has done in this turn: TLS records and WebSocket frames, and a TLS handshake.
@@ -268,8 +304,8 @@ impl Shard {
     /// Whether work was left for the next turn, such as input or pages for filters.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
-        self.are_commits_cut
-            || self.are_deliveries_cut
+        self.cut.commits
+            || self.cut.deliveries
             || self.inbox.is_cut()
             || self.subscriptions.has_backlog(&self.turn)
             || self.logs.has_removed()
@@ -277,6 +313,7 @@ impl Shard {
             || self.feeds.has_backlog()
             || self.clients.has_backlog()
             || self.internal.has_backlog()
+            || self.api.has_backlog()
             || self.queries.has_backlog()
     }
 
@@ -296,6 +333,7 @@ impl Shard {
             self.subscriptions.next_tick(),
             self.next_admission(),
             self.internal.next_tick(&self.clients),
+            self.api.next_tick(),
             self.services.next_tick(),
         ];
         ticks.into_iter().flatten().min()
@@ -333,8 +371,12 @@ impl Shard {
                 (u64::from(config.admissions_per_second) + u64::from(setup.id.0)) / u64::from(setup.shards),
             ),
             (Stat::AdmissionsWaiting, self.clients.awaiting_admission() as u64),
+            (Stat::Users, self.clients.ledger.users() as u64),
+            (Stat::UsersBytes, self.clients.ledger.bytes() as u64),
+            (Stat::UsersBytesMax, config.users_bytes_max as u64),
             (Stat::Groups, self.services.groups() as u64),
             (Stat::Topics, self.logs.len() as u64),
+            (Stat::TopicBytes, self.logs.topic_bytes() as u64),
             (Stat::TopicsEvicted, evictions.topics),
             (Stat::Messages, self.logs.messages() as u64),
             (Stat::MessageBytes, self.logs.message_bytes() as u64),
@@ -380,19 +422,40 @@ impl Shard {
         self.partitions.committed_after(partition, after)
     }
 
+    /// The memory that this shard has charged to its budgets, and the sum of these budgets.
+    #[must_use]
+    pub fn memory(&self) -> Memory {
+        let config = &self.turn.config;
+        let stored = self.logs.message_bytes() + self.logs.values.bytes() + self.partitions.dedup_bytes();
+        Memory {
+            charged: self.clients.ledger.bytes() + self.logs.topic_bytes() + stored,
+            in_transit: self.partitions.publish_bytes() + self.subscriptions.page_bytes(),
+            budget: config.users_bytes_max
+                + 2 * config.topics_bytes_max
+                + config.messages_bytes_max
+                + config.values_bytes_max
+                + config.values_bytes_max / 8
+                + config.dedup_bytes_max,
+        }
+    }
+
     /// Number of topic logs.
     #[must_use]
     pub fn topics(&self) -> usize {
         self.logs.len()
     }
 
-    /// Frees memory after the last connection was closed.
+    /// Frees memory after the last socket was closed.
     pub fn release_memory(&mut self) {
-        debug_assert_eq!(self.turn.stats.load(Stat::Connections), 0);
+        debug_assert_eq!(self.turn.stats.load(Stat::Connections), self.api.clients() as u64);
         self.outbox.release_memory();
         self.partitions.release_memory();
-        self.clients.release_memory();
+        // Clients of the HTTP API may still wait in its queues.
+        if self.api.clients() == 0 {
+            self.clients.release_memory();
+        }
         self.native.release_memory();
+        self.sse.release_memory();
     }
 
     /// Checks the invariants of all owners, which takes time in proportion to the size of the shard. With debug assertions,
@@ -408,8 +471,11 @@ impl Shard {
         self.clients.invariants(&self.turn);
         self.subscriptions.invariants(&self.clients, &self.logs, &self.turn);
         self.services.invariants(&self.clients);
-        self.native.invariants(self.clients.ids());
+        let sockets = || self.clients.ids().filter(|id| id.has_socket());
+        self.native.invariants(sockets().filter(|id| self.native.has_session(*id)));
+        self.sse.invariants(sockets().filter(|id| !self.native.has_session(*id)));
         self.internal.invariants(&self.clients);
+        self.api.invariants(&self.clients);
         self.queries.invariants();
     }
 
@@ -460,8 +526,16 @@ impl Shard {
         Native { broker: Broker::new(services!(self)), state: &mut self.native }
     }
 
+    fn sse(&mut self) -> Sse<'_> {
+        Sse { broker: Broker::new(services!(self)), state: &mut self.sse }
+    }
+
     fn internal(&mut self) -> Internal<'_> {
         Internal { services: services!(self), state: &mut self.internal }
+    }
+
+    fn api(&mut self) -> Api<'_> {
+        Api { broker: Broker::new(services!(self)), state: &mut self.api }
     }
 
     fn queries(&mut self) -> Queries<'_> {

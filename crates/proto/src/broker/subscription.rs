@@ -22,6 +22,7 @@ use crate::broker::clients::cursors::{Sub, SubState};
 use crate::broker::clients::{Client, Clients, ClientsState};
 use crate::broker::feed::{Feeds, FeedsState};
 use crate::broker::log::Logs;
+use crate::broker::log::idle::log_bytes;
 use crate::broker::log::topic_log::{SubscriberRef, TopicLog};
 use crate::broker::mail::Outbox;
 use crate::broker::partition::{Partitions, PartitionsState};
@@ -35,6 +36,15 @@ use crate::time::Time;
 use catch_up::CatchUps;
 use multibeam_wire::{CloseCode, SubscriptionId};
 use std::collections::{BTreeMap, VecDeque};
+
+/// The charge for an entry among the subscribers of a topic log, whose list is at least a quarter full.
+const SUBSCRIBER_BYTES: usize = 4 * size_of::<SubscriberRef>();
+
+/// The charge for a topic log with subscribers on this shard, and for the log that it follows on its home shard. The user of the first
+/// subscriber pays it, and passes it on when that one leaves.
+fn shared_bytes(text: &str, is_filter: bool, partition: PartitionId, turn: &Turn) -> usize {
+    log_bytes(text, is_filter, usize::from(partition.home(turn.setup.shards) != turn.setup.id))
+}
 
 /// The state that [`Subscriptions`] works on. The cursors themselves are in the rows of their clients.
 #[derive(Debug, Default)]
@@ -91,6 +101,11 @@ pub(crate) struct Subscriptions<'a> {
 }
 
 impl SubscriptionsState {
+    /// Memory of the pages that are not sent yet.
+    pub(crate) const fn page_bytes(&self) -> usize {
+        self.catch_ups.held_bytes()
+    }
+
     pub(crate) fn take_sent_to_member(&mut self) -> Vec<Send> {
         std::mem::take(&mut self.sent_to_member)
     }
@@ -189,7 +204,13 @@ impl Subscriptions<'_> {
             self.trace.record_event(
                 id,
                 self.turn.now,
-                Event::Closed { client: client.info(), ending, sent, acked },
+                Event::Closed {
+                    client: client.info(),
+                    ending,
+                    sent,
+                    acked,
+                    acknowledges: client.acknowledges,
+                },
             );
         }
     }
@@ -238,6 +259,9 @@ impl Subscriptions<'_> {
         let client = &mut self.clients[id.slot];
         if client.is_in_group {
             self.observer.handle_member_left(self.turn, (id, client), subscription);
+            if !client.is_in_group {
+                self.clients.ledger.release_member(id.slot);
+            }
         }
     }
 
@@ -245,7 +269,9 @@ impl Subscriptions<'_> {
     fn leave(&mut self, id: ConnectionId, index: SubIndex, is_by_close: bool) {
         let (client, subscriber) =
             (&mut self.clients[id.slot], SubscriberRef { client: id.slot, sub: index });
+        let before = client.cursors.memory();
         let sub = client.cursors.remove(index);
+        let memory = client.cursors.memory();
         if sub.reads_pages() {
             self.state.catch_ups.remove(subscriber);
         }
@@ -270,8 +296,18 @@ impl Subscriptions<'_> {
             "{} has another subscriber there",
             log.text
         );
+        let shared = if sub.subscriber == 0 {
+            shared_bytes(&log.text, log.filter, log.partition, self.turn)
+        } else {
+            0
+        };
+        self.clients.ledger.adjust(id.slot, SUBSCRIBER_BYTES + shared + before, memory);
         if let Some(moved) = log.subscribers.get(sub.subscriber as usize) {
             self.clients[moved.client].cursors[moved.sub].subscriber = sub.subscriber;
+            self.clients.ledger.adjust(moved.client, 0, shared);
+        }
+        if log.subscribers.len() < log.subscribers.capacity() / 4 {
+            log.subscribers.grow(2 * log.subscribers.len());
         }
         if log.subscribers.is_empty() {
             log.subscribers = smallvec::SmallVec::new();

@@ -342,7 +342,7 @@ impl Client {
             CloseCode::HeartbeatTimeout,
             CloseCode::AckTimeout,
             CloseCode::ConnectionsMax,
-            CloseCode::MemoryMax,
+            CloseCode::HandshakesMax,
             CloseCode::Shutdown,
         ];
         if self.kind == Kind::Friendly && !allowed.contains(&code) {
@@ -397,16 +397,11 @@ impl Client {
             let expected = matches!(
                 (code, outcome),
                 (ErrorCode::DedupExpired | ErrorCode::Deadline, Outcome::Unknown)
-                    | (ErrorCode::NumberPassed | ErrorCode::TopicsMax | ErrorCode::Offline, _)
+                    | (ErrorCode::NumberPassed | ErrorCode::Offline, _)
             );
             return if expected { Ok(()) } else { Err(format!("a publish was refused: {}", code.label())) };
         }
-        // A subscription may be refused only because the table of topics is full.
-        if code == ErrorCode::TopicsMax {
-            Ok(())
-        } else {
-            Err(format!("a subscription was refused: {}", code.label()))
-        }
+        Err(format!("a subscription was refused: {}", code.label()))
     }
 
     /// Records the positions of a receipt, which have to be those of the deliveries.

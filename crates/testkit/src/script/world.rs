@@ -64,7 +64,7 @@ impl World {
             goaway_spread: Duration::from_secs(1),
             publish_window_bytes: [64 * 1024, 16, 64][pick(3)],
             requests_in_flight_max: [256, 1, 2][pick(3)],
-            topics_max: [1024, 3][pick(2)],
+            topics_bytes_max: [1024, 2][pick(2)] * multibeam_proto::footprint().idle_topic,
             classes: classes_keeping([64, 1, 2][pick(3)]),
             messages_bytes_max: [1 << 20, 40_000][pick(2)],
             dedup_bytes_max: 20_000,
@@ -440,7 +440,8 @@ impl World {
         let connected = self.clients.iter().filter(|client| client.connection.is_some()).count();
         if connected + 1
             > self.node.setup.limits.clone().within(self.node.setup.caps.descriptors).connections_max
-            || self.node.setup.config.topics_max < TOPICS.len()
+            || self.node.setup.config.topics_bytes_max
+                < TOPICS.len() * multibeam_proto::footprint().idle_topic
         {
             return Ok(());
         }

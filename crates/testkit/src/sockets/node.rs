@@ -146,6 +146,10 @@ impl Sockets {
         Ok(count)
     }
 
+    pub(crate) fn buffered_bytes(&self, sock: &ModelSock) -> usize {
+        self.sockets.get(&sock.id).map_or(0, |socket| socket.rx.len() + socket.tx.len())
+    }
+
     pub(crate) fn shutdown(&mut self, sock: &ModelSock) {
         self.counts.calls += 1;
         if let Some(socket) = self.sockets.get_mut(&sock.id) {
@@ -175,6 +179,11 @@ impl Sockets {
         }
         self.notify_peer(sock.id);
         self.forget(sock.id);
+    }
+
+    pub(crate) fn close_with_reset(&mut self, sock: ModelSock) {
+        self.destroy(sock.id);
+        self.close(sock);
     }
 
     fn destroy(&mut self, id: SocketId) {

@@ -30,7 +30,7 @@ pub(crate) struct Decrypted {
     pub(crate) held: usize,
     /// Estimated from their overhead, so that records without plain text count too.
     pub(crate) records: u32,
-    /// The ClientHello was answered, which is the expensive step.
+    /// The key exchange was done, which is the expensive step. A HelloRetryRequest comes before it.
     pub(crate) handshake: Option<HandshakeKind>,
     /// The connection has ended, by close_notify or by an error.
     pub(crate) end: Option<Result<(), Error>>,
@@ -46,10 +46,14 @@ impl Records {
         self.connection.is_handshaking()
     }
 
+    fn has_keys(&self) -> bool {
+        self.connection.negotiated_key_exchange_group().is_some()
+    }
+
     /// Decrypts the whole records of `input`, which begins with what was held before. Appends answers to `out`.
     pub(crate) fn decrypt(&mut self, input: &mut [u8], plain: &mut Vec<u8>, out: &mut Vec<u8>) -> Decrypted {
         let (mut done, mut start) = (Decrypted::default(), 0);
-        let kind = self.connection.handshake_kind();
+        let had_keys = self.has_keys();
         plain.clear();
         while done.end.is_none() {
             let UnbufferedStatus { discard, state } =
@@ -87,7 +91,7 @@ impl Records {
         (done.plain, done.records) = (plain.len(), ((start - plain.len()) / RECORD_OVERHEAD) as u32);
         input[..done.plain].copy_from_slice(plain);
         input.copy_within(start..start + done.held, done.plain);
-        done.handshake = self.connection.handshake_kind().filter(|now| kind != Some(*now));
+        done.handshake = self.connection.handshake_kind().filter(|_| !had_keys && self.has_keys());
         done
     }
 

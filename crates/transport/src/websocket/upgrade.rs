@@ -9,7 +9,7 @@ use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 pub const REQUEST_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum number of headers. Browsers send about 15, and each proxy adds a few.
-const HEADERS_MAX: usize = 96;
+pub(crate) const HEADERS_MAX: usize = 96;
 
 /// Appended to the key of a request before it is hashed.
 const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -21,6 +21,8 @@ pub struct Upgrade<'a> {
     pub bytes: usize,
     /// The web page that connects; other clients name none.
     pub origin: Option<&'a [u8]>,
+    /// Names and values.
+    pub headers: Vec<(&'a str, &'a [u8])>,
     key: &'a [u8],
     subprotocols: Vec<&'a [u8]>,
 }
@@ -31,7 +33,9 @@ pub enum UpgradeError {
     Malformed,
     #[error("the request is longer than {REQUEST_BYTES_MAX} bytes")]
     TooLong,
-    #[error("this is the client port of a Multibeam node; connect with WebSocket or an SDK")]
+    #[error(
+        "this is the client port of a Multibeam node; connect with WebSocket or an SDK, or GET /v1/subscribe"
+    )]
     NoUpgrade,
     #[error("the request needs Sec-WebSocket-Version: 13 and a Sec-WebSocket-Key of 16 bytes")]
     Version,
@@ -61,7 +65,10 @@ impl<'a> Upgrade<'a> {
         if !has("upgrade", b"websocket") || !has("connection", b"upgrade") {
             return Err(UpgradeError::NoUpgrade);
         }
-        if request.version != Some(1) || values("host").count() != 1 || values("origin").count() > 1 {
+        if (request.method, request.version) != (Some("GET"), Some(1))
+            || values("host").count() != 1
+            || values("origin").count() > 1
+        {
             return Err(UpgradeError::Malformed);
         }
         let key = values("sec-websocket-key").next().unwrap_or_default();
@@ -69,7 +76,8 @@ impl<'a> Upgrade<'a> {
             return Err(UpgradeError::Version);
         }
         let subprotocols = items("sec-websocket-protocol").collect();
-        Ok(Some(Self { bytes, origin: values("origin").next(), key, subprotocols }))
+        let headers = request.headers.iter().map(|header| (header.name, header.value)).collect();
+        Ok(Some(Self { bytes, origin: values("origin").next(), headers, key, subprotocols }))
     }
 
     #[must_use]

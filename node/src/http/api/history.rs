@@ -1,19 +1,26 @@
 //! `GET /v1/history`: one page of the retained messages of a topic or filter.
 
+use super::super::Admin;
 use super::super::caller::Caller;
 use super::super::problem::Problem;
-use super::super::{Admin, json};
-use super::{ANSWER_MAX, events, query};
+use super::{closed, query, respond};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_client::HistoryRange;
-use multibeam_wire::ErrorCode;
-use multibeam_wire::limits::RECENT_MAX;
+use multibeam_proto::http::since_ms;
+use multibeam_proto::{CallRequest, CallResult, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest};
+use multibeam_wire::limits::{BODY_BYTES_MAX, PARTITIONS_MAX, RECENT_MAX};
+use multibeam_wire::{ErrorCode, SavedCursor, TopicFilter, TopicName};
 use serde::Deserialize;
 
-const MESSAGES_DEFAULT: usize = 100;
+const MESSAGES_DEFAULT: u32 = 100;
+
+/// The charge while a page is read: its limit, and the message that exceeds it, in which a byte may take six.
+const PAGE_BYTES: usize = HISTORY_BYTES_MAX + 6 * BODY_BYTES_MAX;
+
+/// The charge for each partition of a cursor, which may take a single byte of its text.
+const CURSOR_PART_BYTES: usize = 64;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -22,8 +29,8 @@ pub(super) struct Options {
     after: Option<String>,
     since: Option<String>,
     before: Option<String>,
-    last: Option<usize>,
-    limit: Option<usize>,
+    last: Option<u32>,
+    limit: Option<u32>,
 }
 
 pub(super) async fn history(
@@ -31,32 +38,49 @@ pub(super) async fn history(
     caller: Caller,
     options: Result<Query<Options>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let _share = admin.api.requests.take(&caller)?;
     let options = query(options)?;
-    let (range, limit) = (options.range()?, options.limit()?);
-    let client = admin.api.client(&caller, None);
-    let page = tokio::select! {
-        biased;
-        problem = events::ended(&client) => return Err(problem),
-        page = client.history(&options.topic, range, limit) => page?,
-        () = tokio::time::sleep(ANSWER_MAX) => {
-            return Err(Problem::refused(ErrorCode::Deadline, "the history did not arrive in time; retry"));
+    let (topic, limit) = (options.topic()?, options.limit()?);
+    let cursor_bytes = options.after.iter().chain(&options.before).map(String::len).sum();
+    let mut charge = caller.charge(cursor_bytes)?;
+    let _costly = charge.begin_costly().await?;
+    charge.add(PAGE_BYTES + CURSOR_PART_BYTES * cursor_bytes.min(PARTITIONS_MAX))?;
+    let request = HistoryRequest { topic: topic.into(), range: options.range()?, limit };
+    match admin.calls.call(&caller, CallRequest::History(request), charge).await? {
+        (CallResult::Page(page), charge) => respond(StatusCode::OK, page, charge),
+        (CallResult::Refused(ErrorCode::Forbidden), _) => Err(caller.forbidden(&admin, "subscribe", topic)),
+        (CallResult::Refused(code), _) => Err(Problem::refused(code, code.sentence())),
+        (CallResult::Isolated, _) => {
+            Err(Problem::unavailable("this node is cut off from its cluster; use another"))
         }
-    };
-    let events = page.events.iter().map(|event| events::to_json(&options.topic, event));
-    let events = events.collect::<Result<Vec<_>, _>>()?;
-    let cursor = page.cursor.map(|cursor| cursor.to_string());
-    Ok(json(StatusCode::OK, &serde_json::json!({ "events": events, "cursor": cursor, "more": page.more })))
+        (other, _) => Err(closed(&admin, &caller, other)),
+    }
+}
+
+fn cursor(text: &str) -> Result<SavedCursor, Problem> {
+    text.parse().map_err(Problem::malformed)
 }
 
 impl Options {
+    fn topic(&self) -> Result<&str, Problem> {
+        if TopicFilter::has_wildcard(&self.topic) {
+            TopicFilter::check(&self.topic)
+                .map_err(|error| Problem::refused(ErrorCode::FilterInvalid, error))?;
+        } else {
+            TopicName::check(&self.topic)
+                .map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
+        }
+        Ok(&self.topic)
+    }
+
     fn range(&self) -> Result<HistoryRange, Problem> {
         match (&self.after, &self.since, &self.before, self.last) {
             (None, None, None, None) => Ok(HistoryRange::Oldest),
-            (Some(after), None, None, None) => events::cursor(after).map(HistoryRange::After),
-            (None, Some(since), None, None) => events::since(since).map(HistoryRange::Since),
+            (Some(after), None, None, None) => cursor(after).map(HistoryRange::After),
+            (None, Some(since), None, None) => {
+                since_ms(since).map(HistoryRange::Since).map_err(Problem::malformed)
+            }
             (None, None, None, Some(_)) => Ok(HistoryRange::Newest),
-            (None, None, Some(before), _) => events::cursor(before).map(HistoryRange::Before),
+            (None, None, Some(before), _) => cursor(before).map(HistoryRange::Before),
             (Some(_), Some(_), ..) => Err(Problem::malformed(
                 "after and since both say where the page begins; use since for the first page, and after for the next ones",
             )),
@@ -66,7 +90,7 @@ impl Options {
         }
     }
 
-    fn limit(&self) -> Result<usize, Problem> {
+    fn limit(&self) -> Result<u32, Problem> {
         let (name, limit) = match (self.last, self.limit) {
             (Some(_), Some(_)) => {
                 return Err(Problem::malformed(
@@ -76,7 +100,7 @@ impl Options {
             (Some(last), None) => ("last", last),
             (None, limit) => ("limit", limit.unwrap_or(MESSAGES_DEFAULT)),
         };
-        if !(1..=RECENT_MAX as usize).contains(&limit) {
+        if !(1..=RECENT_MAX).contains(&limit) {
             return Err(Problem::malformed(format!("{name} must be 1 to {RECENT_MAX}")));
         }
         Ok(limit)

@@ -1,10 +1,10 @@
 //! `GET /v1/presence`: the subscribers of a topic and their number, over all nodes.
 
+use super::super::Admin;
 use super::super::caller::Caller;
 use super::super::problem::Problem;
 use super::super::why::hex;
-use super::super::{Admin, json};
-use super::query;
+use super::{query, respond_json};
 use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
@@ -18,6 +18,9 @@ use serde_json::{Value, json};
 
 const LISTED_DEFAULT: usize = 100;
 
+/// The charge for each subscriber that may be listed.
+const LISTED_BYTES: usize = 1024;
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Options {
@@ -30,7 +33,6 @@ pub(super) async fn presence(
     caller: Caller,
     options: Result<UrlQuery<Options>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let _share = admin.api.requests.take(&caller)?;
     let Options { topic, limit } = query(options)?;
     TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
     let listed = Some(limit.unwrap_or(LISTED_DEFAULT)).filter(|limit| *limit <= LISTED_MAX);
@@ -39,12 +41,11 @@ pub(super) async fn presence(
     if !caller.policy.allows(caller.authorization(), |rights| {
         rights.subscribe.allow(&stream) || rights.may(Manage::Monitor)
     }) {
-        let problem = Problem::refused(
-            ErrorCode::Forbidden,
-            format!("the caller has no right to subscribe to {stream:?}"),
-        );
-        return Err(admin.log_refusal(caller.address, problem));
+        return Err(caller.forbidden(&admin, "subscribe", &stream));
     }
+    let mut charge = caller.charge(0)?;
+    let _costly = charge.begin_costly().await?;
+    charge.add(listed * LISTED_BYTES)?;
     let query = Query::Presence { topic: topic.as_str().into(), listed };
     let ClusterAnswer { result, silent } =
         admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)?;
@@ -58,5 +59,9 @@ pub(super) async fn presence(
     };
     let subscribers: Value = subscribers.into_iter().map(with_node).collect();
     let silent: Value = silent.into_iter().map(hex).collect();
-    Ok(json(StatusCode::OK, &json!({ "count": count, "subscribers": subscribers, "silent_nodes": silent })))
+    respond_json(
+        StatusCode::OK,
+        &json!({ "count": count, "subscribers": subscribers, "silent_nodes": silent }),
+        charge,
+    )
 }

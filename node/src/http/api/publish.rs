@@ -2,58 +2,39 @@
 
 use super::super::caller::Caller;
 use super::super::problem::Problem;
-use super::super::{Admin, BODY_TIMEOUT, json};
-use super::clients::hash;
-use super::query;
-use crate::control::Request;
-use axum::body::{Body, Bytes, to_bytes};
+use super::super::shares::Charge;
+use super::super::{Admin, BODY_TIMEOUT};
+use super::messages::{self, Checked, Options};
+use super::{closed, query, respond_json};
+use axum::body::Body;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use multibeam_client::{Client, PartitionId, ProducerId, Publish, PublishError, Published, Receipt};
-use multibeam_wire::ErrorCode;
-use multibeam_wire::limits::{BODY_BYTES_MAX, DEDUP_WINDOW};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::num::NonZeroU32;
-use std::time::Duration;
+use hyper::body::Body as _;
+use multibeam_proto::{CallRequest, CallResult, PublishRefusal, Stored};
+use multibeam_wire::limits::BODY_BYTES_MAX;
+use multibeam_wire::{self as wire, ErrorCode, PartitionId};
+use serde::Serialize;
+use std::future::poll_fn;
+use std::pin::Pin;
 
 /// Body of a request with many messages. The longest message fits as JSON, in which a byte may take six.
 const BATCH_BYTES_MAX: usize = 512 * 1024;
 
+/// A larger batch takes so long to parse that other requests have to get a turn after it.
+const SMALL_BATCH_BYTES: usize = 16 * 1024;
+
 const KEY_BYTES_MAX: usize = 255;
+
+/// The charge for the outcome of one topic, and for its part of the answer, without the topic itself.
+const OUTCOME_BYTES: usize = 768;
 
 const _: () = assert!(6 * BODY_BYTES_MAX < BATCH_BYTES_MAX);
 
-/// What a publish has besides its topic and body.
-#[derive(Default)]
-struct Options {
-    ttl_ms: Option<NonZeroU32>,
-    headers: Vec<(String, String)>,
-    is_last_value: bool,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Batch {
-    messages: Vec<Message>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Message {
-    topic: String,
-    text: Option<String>,
-    base64: Option<String>,
-    keys: Option<Vec<String>>,
-    ttl_ms: Option<NonZeroU32>,
-    #[serde(default)]
-    headers: BTreeMap<String, String>,
-    #[serde(default)]
-    last_value: bool,
+#[derive(Serialize)]
+struct Outcomes {
+    results: Vec<Outcome>,
 }
 
 /// What became of the message for one topic.
@@ -64,7 +45,7 @@ enum Outcome {
         topic: String,
         partition: String,
         position: String,
-        replicas: u32,
+        replicas: u8,
     },
     Failed {
         topic: String,
@@ -81,15 +62,15 @@ pub(super) async fn one(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let _share = admin.api.requests.take(&caller)?;
     let Path(topic) =
         topic.map_err(|rejection| Problem::refused(ErrorCode::TopicInvalid, rejection.body_text()))?;
-    let (options, body) = (Options::from_query(query(options)?)?, read(body, BODY_BYTES_MAX).await?);
-    let client = publisher(&admin, &caller, &headers).await?;
-    let result = client.publish_with(options.apply(Publish::to(&topic, body))).await;
-    match outcomes(vec![topic], &result).pop() {
+    let (options, key) = (Options::from_query(query(options)?)?, key(&headers)?);
+    let (body, charge) = read(&admin, &caller, body, BODY_BYTES_MAX).await.map_err(unsent(key.is_some()))?;
+    let (mut outcomes, charge) =
+        store(&admin, &caller, key, vec![options.check(topic, None, body)], charge).await?;
+    match outcomes.pop() {
         Some(Outcome::Failed { problem, .. }) => Err(problem),
-        stored => Ok(json(StatusCode::OK, &stored)),
+        stored => respond_json(StatusCode::OK, &stored, charge),
     }
 }
 
@@ -99,137 +80,126 @@ pub(super) async fn many(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let _share = admin.api.requests.take(&caller)?;
-    let batch = serde_json::from_slice(&read(body, BATCH_BYTES_MAX).await?).map_err(|error| {
-        Problem::malformed(format!(
-            r#"{error}; expected {{"messages": [{{"topic": "alarm.fire", "text": "roof"}}]}}"#
-        ))
-    });
-    let Batch { messages } = batch?;
-    // The node must remember all messages of a request to deduplicate them when the request is repeated.
-    if !(1..=DEDUP_WINDOW).contains(&messages.iter().map(|message| message.topics().count()).sum()) {
-        return Err(Problem::malformed(format!(
-            "a request has 1 to {DEDUP_WINDOW} messages; each key counts"
-        )));
-    }
-    let topics: Vec<Vec<String>> = messages.iter().map(|message| message.topics().collect()).collect();
-    let publishes = messages.into_iter().map(Message::publish).collect::<Result<Vec<_>, _>>()?;
-    let client = publisher(&admin, &caller, &headers).await?;
-    let sent: Vec<_> = publishes.into_iter().map(|publish| client.publish_with(publish)).collect();
-    let mut results = Vec::new();
-    for (topics, publishing) in topics.into_iter().zip(sent) {
-        results.extend(outcomes(topics, &publishing.await));
-    }
+    let key = key(&headers)?;
+    let (body, charge) = read(&admin, &caller, body, BATCH_BYTES_MAX).await.map_err(unsent(key.is_some()))?;
+    let messages = if body.len() <= SMALL_BATCH_BYTES {
+        messages::batch(&body)?
+    } else {
+        let _costly = charge.begin_costly().await.map_err(unsent(key.is_some()))?;
+        admin.in_turn(|| messages::batch(&body)).await?
+    };
+    drop(body);
+    let (results, charge) = store(&admin, &caller, key, messages, charge).await?;
     let is_stored = results.iter().all(|outcome| matches!(outcome, Outcome::Stored { .. }));
-    let status = if is_stored { StatusCode::OK } else { StatusCode::MULTI_STATUS };
-    Ok(json(status, &serde_json::json!({ "results": results })))
+    respond_json(
+        if is_stored { StatusCode::OK } else { StatusCode::MULTI_STATUS },
+        &Outcomes { results },
+        charge,
+    )
 }
 
-impl Message {
-    fn topics(&self) -> impl Iterator<Item = String> {
-        let keys = self.keys.as_deref().unwrap_or_default();
-        let with_keys = keys.iter().map(|key| self.topic.replacen('*', key, 1));
-        with_keys.chain(keys.is_empty().then(|| self.topic.clone()))
+fn key(headers: &HeaderMap) -> Result<Option<Vec<u8>>, Problem> {
+    match headers.get("idempotency-key") {
+        Some(key) if !(1..=KEY_BYTES_MAX).contains(&key.len()) => {
+            Err(Problem::malformed(format!("Idempotency-Key must have 1 to {KEY_BYTES_MAX} bytes")))
+        }
+        key => Ok(key.map(|key| key.as_bytes().to_vec())),
     }
+}
 
-    fn publish(self) -> Result<Publish, Problem> {
-        let body = match (self.text, self.base64) {
-            (Some(text), None) => text.into_bytes(),
-            (None, Some(text)) => {
-                STANDARD.decode(text).map_err(|error| Problem::malformed(format!("base64: {error}")))?
-            }
-            _ => return Err(Problem::malformed("a message has either text or base64")),
+/// Adds the outcome to the problem of a request that has not reached a partition. With an idempotency key, an earlier attempt may have.
+fn unsent(has_key: bool) -> impl FnOnce(Problem) -> Problem {
+    move |problem| problem.with_outcome(!has_key)
+}
+
+/// Reads a body, if the caller may publish at all and has the bytes for it. Otherwise the body is discarded, because closing a
+/// connection with unread input could destroy the answer.
+async fn read(
+    admin: &Admin,
+    caller: &Caller,
+    mut body: Body,
+    bytes_max: usize,
+) -> Result<(Vec<u8>, Charge), Problem> {
+    let too_long =
+        || Problem::refused(ErrorCode::BodyTooLong, format!("the body may have {bytes_max} bytes"));
+    let announced =
+        body.size_hint().exact().map_or(bytes_max, |bytes| bytes.try_into().unwrap_or(usize::MAX));
+    let mut kept =
+        if !caller.policy.allows(caller.authorization(), |rights| rights.publish.iter().next().is_some()) {
+            Err(caller.forbidden(admin, "publish", "any topic"))
+        } else if announced > bytes_max {
+            Err(too_long())
+        } else {
+            // The messages of a batch are copied out of it.
+            caller.charge(2 * announced).map(|charge| (Vec::with_capacity(announced), charge))
         };
-        let publish = match self.keys {
-            None => Publish::to(self.topic, body),
-            Some(keys) => Publish::to_each(self.topic, keys, body),
-        };
-        let headers = self.headers.into_iter().collect();
-        Ok(Options { ttl_ms: self.ttl_ms, headers, is_last_value: self.last_value }.apply(publish))
-    }
-}
-
-impl Options {
-    fn from_query(parameters: Vec<(String, String)>) -> Result<Self, Problem> {
-        let mut options = Self::default();
-        for (name, value) in parameters {
-            let expected = |what: &str| Problem::malformed(format!("{name} must be {what}"));
-            match name.as_str() {
-                "ttl_ms" => options.ttl_ms = Some(value.parse().map_err(|_| expected("1 to 4294967295"))?),
-                "last_value" => {
-                    options.is_last_value = value.parse().map_err(|_| expected("true or false"))?
-                }
-                "header" => {
-                    let (name, value) = value.split_once(':').ok_or_else(|| expected("NAME:VALUE"))?;
-                    options.headers.push((name.to_owned(), value.to_owned()));
-                }
-                _ => return Err(Problem::malformed("the parameters are ttl_ms, header and last_value")),
+    let receive = async {
+        let mut received = 0;
+        while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
+            let data = frame.map_err(Problem::malformed)?.into_data().unwrap_or_default();
+            received += data.len();
+            match &mut kept {
+                _ if received > BATCH_BYTES_MAX => return Err(too_long()),
+                Ok(_) if received > bytes_max => kept = Err(too_long()),
+                Ok((bytes, _)) => bytes.extend_from_slice(&data),
+                Err(_) => {}
             }
         }
-        Ok(options)
-    }
-
-    fn apply(self, mut publish: Publish) -> Publish {
-        if let Some(ttl_ms) = self.ttl_ms {
-            publish = publish.ttl(Duration::from_millis(ttl_ms.get().into()));
-        }
-        for (name, value) in &self.headers {
-            publish = publish.header(name, value);
-        }
-        if self.is_last_value { publish.last_value() } else { publish }
-    }
+        Ok(())
+    };
+    let received = tokio::time::timeout(BODY_TIMEOUT, receive).await.unwrap_or_else(|_| {
+        let error = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+        Err(Problem::new(StatusCode::REQUEST_TIMEOUT, error))
+    });
+    caller.slot.set_served(true);
+    kept.and_then(|kept| received.map(|()| kept))
 }
 
-async fn read(body: Body, bytes_max: usize) -> Result<Bytes, Problem> {
-    let problem = match tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, bytes_max)).await {
-        Ok(Ok(bytes)) => return Ok(bytes),
-        Ok(Err(_)) => {
-            Problem::refused(ErrorCode::BodyTooLong, format!("the body may have {bytes_max} bytes"))
-        }
-        Err(_) => {
-            let error = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-            Problem::new(StatusCode::REQUEST_TIMEOUT, error)
-        }
-    };
-    Err(problem.with_outcome(true))
-}
-
-/// With an `Idempotency-Key`, the messages have the same producer and sequence numbers whenever the request is
-/// repeated, at any node. The id of the cluster keeps other clients from deriving that producer.
-async fn publisher(admin: &Admin, caller: &Caller, headers: &HeaderMap) -> Result<Client, Problem> {
-    let Some(key) = headers.get("idempotency-key") else { return Ok(admin.api.publisher(caller)) };
-    if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
-        return Err(Problem::malformed(format!("Idempotency-Key must have 1 to {KEY_BYTES_MAX} bytes")));
+/// Publishes the valid messages, and returns the outcome for each topic of all messages.
+async fn store(
+    admin: &Admin,
+    caller: &Caller,
+    key: Option<Vec<u8>>,
+    checked: Vec<Checked>,
+    mut charge: Charge,
+) -> Result<(Vec<Outcome>, Charge), Problem> {
+    // The answer is charged first, because it can't be refused once the messages are stored. An error may quote the topic again.
+    let answer_bytes =
+        checked.iter().flat_map(|it| &it.topics).map(|topic| OUTCOME_BYTES + 8 * topic.len()).sum();
+    let has_key = key.is_some();
+    charge.add(answer_bytes).map_err(unsent(has_key))?;
+    let (mut messages, mut topics) = (Vec::new(), Vec::new());
+    for Checked { topics: own, message } in checked {
+        let problem = message.map(|message| messages.push(message)).err();
+        topics.extend(own.into_iter().map(|topic| (topic, problem.clone())));
     }
-    let cluster = admin.cluster.ask(Request::ClusterId).await.map_err(Problem::unavailable)?.0;
-    if cluster == 0 {
-        return Err(Problem::unavailable("this node belongs to no cluster yet").with_outcome(true));
+    let mut results = Vec::new().into_iter();
+    if !messages.is_empty() {
+        let called = admin.calls.call(caller, CallRequest::Publish { key, messages }, charge).await;
+        (results, charge) = match called.map_err(|problem| problem.with_outcome(false))? {
+            (CallResult::Published(results), charge) => (results.into_iter(), charge),
+            (other, _) => return Err(unsent(has_key)(closed(admin, caller, other))),
+        };
     }
-    let subject = caller.authorization().map_or("", |authorization| &authorization.subject);
-    let producer = hash(&[&cluster.to_le_bytes(), subject.as_bytes(), key.as_bytes()]);
-    Ok(admin.api.client(caller, Some(ProducerId(producer))))
-}
-
-/// The outcome for each topic of one publish.
-fn outcomes(topics: Vec<String>, result: &Result<Published, PublishError>) -> Vec<Outcome> {
-    let of_topic = |at: usize| match result {
-        Ok(published) => {
-            published.receipts.get(at).copied().ok_or_else(|| Problem::unavailable("no receipt"))
+    let mut is_logged = false;
+    let outcome = |(topic, problem): (String, Option<Problem>)| {
+        let result = problem.map_or_else(|| Ok(results.next().expect("each topic has a result")), Err);
+        match result {
+            Ok(Ok(Stored { partition, position, replicas })) => {
+                let (partition, position) =
+                    (PartitionId(partition.number()).to_string(), position.to_string());
+                Outcome::Stored { topic, partition, position, replicas }
+            }
+            Ok(Err(PublishRefusal { code, outcome })) => {
+                let problem = if code == ErrorCode::Forbidden && !std::mem::replace(&mut is_logged, true) {
+                    caller.forbidden(admin, "publish", &topic)
+                } else {
+                    Problem::refused(code, code.sentence())
+                };
+                Outcome::Failed { topic, problem: problem.with_outcome(outcome == wire::Outcome::NotStored) }
+            }
+            Err(problem) => Outcome::Failed { topic, problem },
         }
-        Err(PublishError::Keys(error)) if let Some(result) = error.results.get(at) => result
-            .as_ref()
-            .copied()
-            .map_err(|refusal| Problem::from(refusal).with_outcome(refusal.is_not_stored())),
-        Err(error) => Err(error.into()),
     };
-    let outcome = |(at, topic)| match of_topic(at) {
-        Ok(Receipt { partition, position, replicas }) => Outcome::Stored {
-            topic,
-            partition: PartitionId(partition).to_string(),
-            position: position.to_string(),
-            replicas,
-        },
-        Err(problem) => Outcome::Failed { topic, problem },
-    };
-    topics.into_iter().enumerate().map(outcome).collect()
+    Ok((topics.into_iter().map(outcome).collect(), charge))
 }

@@ -11,7 +11,7 @@ use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, SocketFla
 use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
 /// The first version of Linux that has `epoll_pwait2`.
@@ -165,6 +165,24 @@ impl Io for EpollIo {
         }
     }
 
+    #[allow(unsafe_code, reason = "neither rustix nor socket2 has the option")]
+    fn buffered_bytes(&self, sock: &OwnedFd) -> usize {
+        let mut values = [0_u32; libc::SK_MEMINFO_WMEM_QUEUED as usize + 1];
+        let mut length = size_of_val(&values) as libc::socklen_t;
+        // SAFETY: the descriptor is open, and the call writes at most `length` bytes to `values`. If it fails, they stay 0.
+        unsafe {
+            libc::getsockopt(
+                sock.as_raw_fd(),
+                libc::SOL_SOCKET,
+                libc::SO_MEMINFO,
+                values.as_mut_ptr().cast(),
+                &raw mut length,
+            );
+        }
+        values[libc::SK_MEMINFO_RMEM_ALLOC as usize] as usize
+            + values[libc::SK_MEMINFO_WMEM_QUEUED as usize] as usize
+    }
+
     fn shutdown(&mut self, sock: &OwnedFd) {
         // Fails only if the connection is broken, which is also reported as an event.
         let _ = rustix::net::shutdown(sock, Shutdown::Write);
@@ -173,6 +191,12 @@ impl Io for EpollIo {
     fn close(&mut self, sock: OwnedFd) {
         // Also removes it from epoll, since the descriptor has no duplicates.
         drop(sock);
+    }
+
+    fn reset(&mut self, sock: OwnedFd) {
+        // Fails only if the connection is broken, and then it has no buffers.
+        let _ = rustix::net::sockopt::set_socket_linger(&sock, Some(Duration::ZERO));
+        self.close(sock);
     }
 
     fn stop_listening(&mut self) {

@@ -14,8 +14,8 @@ const FILES: usize = 64;
 /// Connections of the admin server that a node always has room for.
 const HTTP_MIN: usize = 32;
 
-/// Beyond that, its connections may take a 64th of the descriptors. Each may cause a connection to the client port.
-const HTTP_PART: usize = 64;
+/// Beyond that, its connections may take a 32nd of the descriptors.
+const HTTP_PART: usize = 32;
 
 /// Links in a cluster of the greatest size: four accepted and two dialled connections for each member, and pending
 /// handshakes.
@@ -50,7 +50,7 @@ pub(super) fn http_connections(limit: usize, config: &NodeConfig) -> usize {
 /// Descriptors that clients can't take.
 fn reserved(limit: usize, config: &NodeConfig) -> usize {
     let links = if config.cluster.is_configured() { LINKS } else { 0 };
-    FILES + 2 * http_connections(limit, config) + links + SHARD * config.shards
+    FILES + http_connections(limit, config) + links + SHARD * config.shards
 }
 
 /// Client connections that this limit of open files has room for, whatever `connections_per_shard_max` is; 0 if the node
@@ -107,15 +107,15 @@ mod tests {
 
     #[test]
     fn clients_get_what_the_reserve_leaves() {
-        assert_eq!(sockets_per_shard(1024, &config(2)), Ok((1024 - 138) / 2));
-        assert_eq!(sockets_per_shard(usize::MAX, &config(1)), Ok(usize::MAX - 69 - 2 * 4096));
+        assert_eq!(sockets_per_shard(1024, &config(2)), Ok((1024 - 106) / 2));
+        assert_eq!(sockets_per_shard(usize::MAX, &config(1)), Ok(usize::MAX - 69 - 4096));
         let mut member = config(2);
         member.cluster.listen = Some("127.0.0.1:7401".parse().unwrap());
-        assert_eq!(sockets_per_shard(1024, &member), Ok((1024 - 138 - 664) / 2));
-        assert_eq!(sockets_per_shard(142, &config(2)), Ok(2));
-        let error = sockets_per_shard(141, &config(2)).unwrap_err();
+        assert_eq!(sockets_per_shard(1024, &member), Ok((1024 - 106 - 664) / 2));
+        assert_eq!(sockets_per_shard(110, &config(2)), Ok(2));
+        let error = sockets_per_shard(109, &config(2)).unwrap_err();
         assert!(
-            error.contains("141 files") && error.contains("at least 142") && error.contains("ulimit -n"),
+            error.contains("109 files") && error.contains("at least 110") && error.contains("ulimit -n"),
             "{error}"
         );
     }

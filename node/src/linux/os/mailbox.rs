@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 pub enum Bell {
     /// For a shard, which waits in epoll.
     Shard(Doorbell),
-    /// For a task, on the runtime or the link thread.
+    /// For a task, on the runtime, the link thread or the admin thread.
     Task(Arc<Notify>),
 }
 
@@ -32,21 +32,22 @@ pub struct Mailboxes {
     pub shards: Vec<RingMailbox>,
     pub runtime: RingMailbox,
     pub links: RingMailbox,
+    pub admin: RingMailbox,
 }
 
 impl Mailboxes {
-    /// Creates one for each shard, in the order of `doorbells`, and those of the runtime and the link thread.
+    /// Creates one for each shard, in the order of `doorbells`, and those of the other threads.
     /// `commands` and `replies` are the ring quota of each producer.
     #[must_use]
     pub fn new(doorbells: Vec<Doorbell>, commands: usize, replies: usize) -> Self {
         let task = || Bell::Task(Arc::new(Notify::new()));
-        let bells = doorbells.into_iter().map(Bell::Shard).chain([task(), task()]).collect();
+        let bells = doorbells.into_iter().map(Bell::Shard).chain([task(), task(), task()]).collect();
         let quota = |_from, _to| Quota { commands, replies };
         let mut shards: Vec<_> = mesh(quota, bells).into_iter().map(RingMailbox).collect();
-        let (Some(links), Some(runtime)) = (shards.pop(), shards.pop()) else {
+        let (Some(admin), Some(links), Some(runtime)) = (shards.pop(), shards.pop(), shards.pop()) else {
             unreachable!("the mesh has as many endpoints as bells")
         };
-        Self { shards, runtime, links }
+        Self { shards, runtime, links, admin }
     }
 }
 

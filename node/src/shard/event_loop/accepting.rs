@@ -1,4 +1,5 @@
 //! Accepts new connections within a budget, and marks those beyond the limit of connections, which get REJECT.
+//! Connections that are not admitted yet give way to new ones.
 
 use super::Loop;
 use super::connections::Flags;
@@ -12,6 +13,9 @@ use std::time::Duration;
 /// A limit counts as left when it was not reached for this long, so that a node at its limit does not log
 /// each connection that comes and goes.
 const LIMIT_QUIET: Duration = Duration::from_secs(10);
+
+/// When no socket is left, a turn closes up to `accept_budget / DISPLACED_PART` pending connections.
+const DISPLACED_PART: usize = 4;
 
 /// Decides when to log that a limit was reached or left: once per change.
 #[derive(Debug, Default)]
@@ -39,6 +43,12 @@ impl<K: Kernel> Loop<K> {
         self.accept_at = None;
         for _ in 0..self.limits.accept_budget {
             if self.connections.open() >= self.limits.connections_max + self.limits.refusals_max {
+                for _ in 0..self.limits.accept_budget.div_ceil(DISPLACED_PART) {
+                    self.displace_pending(None, now);
+                }
+                if self.connections.open() < self.limits.connections_max + self.limits.refusals_max {
+                    continue;
+                }
                 // Tried again after a close or the pause.
                 self.accept_at = Some(now + self.limits.accept_retry);
                 return;
@@ -115,16 +125,33 @@ impl<K: Kernel> Loop<K> {
             }
         }
         let id = self.connections.id(token.slot());
+        let client = address.map_or(ClientAddress::UNKNOWN, ClientAddress::from);
+        // The clients of a proxy get their own addresses later, so they may displace its silent connections.
+        let newcomer = if is_proxied { ClientAddress::UNKNOWN } else { client };
+        let is_surplus = full && !self.displace_pending(Some(newcomer), now);
         self.shard.opened(id, now);
-        self.shard.set_address(id, address.map_or(ClientAddress::UNKNOWN, ClientAddress::from));
+        self.shard.set_address(id, client);
         if let Some(socket) = socket {
             self.shard.set_socket(id, socket);
         }
-        if full {
+        if is_surplus {
             self.shard.mark_surplus(id);
         }
         self.log_connection_limit(full, now);
         self.refresh(token.slot(), now);
+    }
+
+    /// Closes a connection that is not admitted; see [`multibeam_proto::Shard::displace_pending`]. Returns false if none has to give way.
+    fn displace_pending(&mut self, newcomer: Option<ClientAddress>, now: Time) -> bool {
+        let Some((id, code)) = self.shard.displace_pending(newcomer, now) else { return false };
+        if let Some(connection) = self.connections.at_mut(id.slot) {
+            connection.flags.set(Flags::DISPLACED);
+        }
+        if self.shard.closing(id).is_none() {
+            self.refuse(id.slot, code, now);
+        }
+        self.refresh(id.slot, now);
+        true
     }
 
     fn log_connection_limit(&mut self, full: bool, now: Time) {

@@ -6,6 +6,8 @@ use crate::shard::close::CloseReason;
 use crate::shard::kernel::Kernel;
 use multibeam_proto::Time;
 use multibeam_proto::mutations::{self, Mutation};
+use multibeam_wire::CloseCode;
+use std::time::Duration;
 
 impl<K: Kernel> Loop<K> {
     /// Advances the close of a connection. Returns whether it is closed now.
@@ -13,7 +15,9 @@ impl<K: Kernel> Loop<K> {
         let id = self.connections.id(slot);
         let flushed = self.connections.tail(slot).is_empty();
         if let Some(code) = self.shard.closing(id) {
-            let deadline = now + self.limits.linger;
+            // A node that may take long to stop also gives its clients long to read BYE.
+            let for_stop = if self.shard.stopping() { self.limits.stop_deadline / 3 } else { Duration::ZERO };
+            let deadline = now + self.limits.linger.max(for_stop);
             self.discard_partial(slot);
             let bye_sent = flushed && self.shard.bye_sent(id);
             let Some(connection) = self.connections.at_mut(slot) else { return true };
@@ -24,14 +28,26 @@ impl<K: Kernel> Loop<K> {
                     self.kernel.shutdown(sock);
                 }
             }
-            let peer_ended =
-                self.connections.flags(slot).has(Flags::ENDED) || mutations::on(Mutation::NoLinger);
-            let overdue = now >= closing.deadline || closing.discarded >= self.limits.linger_bytes_max;
-            if (bye_sent && peer_ended) || overdue {
+            let flags = self.connections.flags(slot);
+            let lingers = !flags.has(Flags::ENDED)
+                && !flags.has(Flags::DISPLACED)
+                && !mutations::on(Mutation::NoLinger);
+            // Other users need the memory now.
+            let is_costly = code == CloseCode::UsersBytesMax && self.holds_many_bytes(slot);
+            // A smaller user has got its slot. Waiting for its client would keep the next user from being accepted.
+            let is_in_the_way = matches!(code, CloseCode::ConnectionsMax | CloseCode::UsersBytesMax)
+                && self.connections.open() > self.limits.connections_max
+                && self.shard.was_admitted(id)
+                && (bye_sent || !flags.has(Flags::WRITABLE));
+            let overdue = now >= closing.deadline
+                || closing.discarded >= self.limits.linger_bytes_max
+                || is_costly
+                || is_in_the_way;
+            if overdue || (bye_sent && !lingers && !self.holds_many_bytes(slot)) {
                 self.close(slot, CloseReason::Numbered(code), overdue);
                 return true;
             }
-        } else if flushed && self.shard.finished(id) {
+        } else if flushed && self.shard.finished(id) && !self.holds_many_bytes(slot) {
             self.close(slot, CloseReason::PeerEnded, false);
             return true;
         }
@@ -44,11 +60,13 @@ impl<K: Kernel> Loop<K> {
         let id = self.connections.id(slot);
         let left = !self.connections.tail(slot).is_empty() || self.shard.wants_to_send(id);
         assert!(!left || overdue || reason.may_lose_output(), "{} with unsent output", reason.label());
+        let is_reset = overdue && self.stop_at.is_none() && self.holds_many_bytes(slot);
         self.discard_partial(slot);
         self.closed[reason.index()] += 1;
         self.timers.clear(slot);
         self.shard.closed(id);
         match self.connections.vacate(slot) {
+            Some(sock) if is_reset => self.kernel.reset(sock),
             Some(sock) if !mutations::on(Mutation::CloseLeaks) => self.kernel.close(sock),
             sock => std::mem::forget(sock),
         }
@@ -70,8 +88,7 @@ impl<K: Kernel> Loop<K> {
             Some(at) if now >= at => {
                 let open: Vec<u32> = self.connections.slots().collect();
                 for slot in open {
-                    let code = multibeam_wire::CloseCode::Shutdown;
-                    self.close(slot, CloseReason::Numbered(code), true);
+                    self.close(slot, CloseReason::Numbered(CloseCode::Shutdown), true);
                 }
             }
             Some(_) => {}

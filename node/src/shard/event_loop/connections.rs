@@ -1,6 +1,7 @@
 //! Connection table of the event loop. Slots are reused; a generation in each token tells connections apart.
 
 use super::partial_frames::{ENTRY_BYTES, PartialId};
+use super::socket_buffers::Buffered;
 use crate::shard::kernel::Token;
 use multibeam_proto::{Column, ConnectionId, Table, Time};
 use multibeam_transport::Transport;
@@ -36,6 +37,10 @@ impl Flags {
     /// The TLS handshake is not answered yet, or the HELLO not handled. Such connections are read round-robin by
     /// address.
     pub(super) const HANDSHAKING: Self = Self(1 << 12);
+    /// The connection comes from a trusted proxy, whose HTTP request may name the client.
+    pub(super) const FORWARDED: Self = Self(1);
+    /// Another connection needs its slot or its socket, so it is closed as soon as BYE is sent.
+    pub(super) const DISPLACED: Self = Self(1 << 15);
 
     pub(super) const fn has(self, flag: Self) -> bool {
         self.0 & flag.0 != 0
@@ -86,6 +91,7 @@ struct Rare {
 #[derive(Debug, Default)]
 pub(super) struct Connection {
     pub(super) flags: Flags,
+    pub(super) buffered: Buffered,
     tail: Option<Box<Tail>>,
     rare: Option<Box<Rare>>,
 }

@@ -17,6 +17,8 @@ pub struct Asleep {
     pub stalled: bool,
     /// There is unsent output.
     pub has_output: bool,
+    /// Encoded output that the socket has not accepted.
+    pub unsent_bytes: usize,
     /// When a failed send is tried again without an edge.
     pub send_retry: Option<Time>,
     /// A timer is set for the connection.
@@ -59,6 +61,7 @@ impl<K: Kernel> Loop<K> {
                 has_unread: reads && readable,
                 stalled,
                 has_output: !connection.tail().is_empty() || self.shard.wants_to_send(id),
+                unsent_bytes: connection.tail().len(),
                 send_retry: connection.retry_at(),
                 has_deadline: self.timers.is_set(slot),
             })

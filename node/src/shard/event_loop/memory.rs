@@ -5,8 +5,7 @@
 
 use super::Loop;
 use crate::shard::kernel::Kernel;
-use multibeam_proto::Time;
-use std::collections::VecDeque;
+use multibeam_proto::{Scheduler, Time};
 use std::time::Duration;
 
 /// The heap is trimmed only after at least this many connections or topics are gone.
@@ -84,7 +83,7 @@ impl<K: Kernel> Loop<K> {
         if gone == 0 || (gone < ITEMS_MIN && left > 0) {
             return;
         }
-        (self.readers, self.writers) = (VecDeque::new(), VecDeque::new());
+        (self.readers, self.writers) = (Scheduler::default(), Scheduler::default());
         (self.events, self.due, self.sends) = (Vec::new(), Vec::new(), Vec::new());
         (self.staged_bytes, self.staged_frames) = (Vec::new(), Vec::new());
         self.shard.release_memory();

@@ -1,8 +1,7 @@
-//! Start of a connection: the header of a load balancer or of the HTTP API, and the choice of the transport by the first bytes.
+//! Start of a connection: the header of a load balancer, and the choice of the transport by the first bytes.
 
 use super::Loop;
 use super::connections::Flags;
-use crate::shard::gateway::{self, Start};
 use crate::shard::kernel::Kernel;
 use multibeam_proto::{Denial, Received, Time};
 use multibeam_transport::{Kind, Transport, sniff};
@@ -21,19 +20,15 @@ impl<K: Kernel> Loop<K> {
     ) -> ControlFlow<Received, usize> {
         let mut header = 0;
         let flags = self.connections.flags(slot);
-        match self.gateway.map_or(Start::Other, |secret| secret.check(&self.scratch[..end])) {
-            Start::Other => {}
-            Start::Incomplete => return ControlFlow::Break(Received { used: 0, needed: end + 1 }),
-            Start::Gateway(client) => {
-                self.handle_proxy_header(slot, Some(client));
-                if let Some(connection) = self.connections.at_mut(slot) {
-                    connection.flags.clear(Flags::OPENING);
-                }
-                return ControlFlow::Continue(gateway::HEADER_BYTES);
-            }
-        }
         if flags.has(Flags::PROXY_HEADER) {
-            match proxy_header(&self.scratch[..end]) {
+            let first = &self.scratch[..end];
+            let step = match sniff(first) {
+                None => Ok(Step::Partial(end + 1)),
+                // An HTTP proxy names the client in its request instead.
+                Some(Kind::Http | Kind::Tls) => Ok(Step::Frame(None, 0)),
+                Some(Kind::Frames) => proxy_header(first),
+            };
+            match step {
                 Ok(Step::Partial(needed)) => return ControlFlow::Break(Received { used: 0, needed }),
                 Ok(Step::Frame(client, length)) => {
                     header = length;
@@ -61,10 +56,15 @@ impl<K: Kernel> Loop<K> {
         ControlFlow::Continue(header)
     }
 
-    /// A load balancer or the HTTP API has sent its header, maybe with the address of the client.
+    /// A trusted proxy has sent its PROXY header, maybe with the address of the client, or has begun without one.
     fn handle_proxy_header(&mut self, slot: u32, client: Option<IpAddr>) {
+        let trusted = &self.limits.trusted_proxies;
         if let Some(connection) = self.connections.at_mut(slot) {
             connection.flags.clear(Flags::PROXY_HEADER);
+            // A load balancer passes on what its client has sent, so the request only counts if that client is a proxy too.
+            if client.is_none_or(|client| trusted.iter().any(|network| network.contains(client))) {
+                connection.flags.set(Flags::FORWARDED);
+            }
         }
         if let Some(client) = client {
             self.shard.set_address(self.connections.id(slot), client.into());

@@ -9,7 +9,6 @@ use crate::shard::kernel::{Errno, Kernel, Read};
 use multibeam_proto::ClientAddress;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Received, Stat, Time};
-use multibeam_wire::CloseCode;
 use std::ops::{ControlFlow, Range};
 
 /// Whether to go on reading from a connection in this turn.
@@ -19,22 +18,26 @@ enum Visit {
 }
 
 impl<K: Kernel> Loop<K> {
-    /// Reads from the connections that are queued now; those queued meanwhile wait for the next turn, as do all
-    /// once the turn is full.
+    /// Reads from the connections that are queued now, with one share of the turn for each user. Those queued meanwhile wait for the
+    /// next turn, as do all once the turn is full.
     pub(super) fn read(&mut self, now: Time) {
-        for _ in 0..self.readers.len() {
-            if self.shard.is_turn_full() {
+        self.readers.begin_round(self.shard.turn_work(), self.shard.config().connection_work_max);
+        while !self.shard.is_turn_full() {
+            let Some(slot) = self.readers.next(self.shard.turn_work(), |slot| self.shard.user_key(slot))
+            else {
                 return;
-            }
-            let Some(slot) = self.readers.pop_front() else { break };
+            };
             self.read_queued(slot, now);
         }
+        self.readers.sort_by_user(|slot| self.shard.user_key(slot));
     }
 
     pub(super) fn read_queued(&mut self, slot: u32, now: Time) {
         // Without the flag the entry belongs to an earlier connection in this slot.
         if self.connections.at_mut(slot).is_some_and(|connection| connection.flags.take(Flags::READ_QUEUED)) {
+            let before = self.shard.turn_work();
             self.read_one(slot, now);
+            self.shard.record_work(slot, self.shard.turn_work() - before);
         }
     }
 
@@ -51,7 +54,8 @@ impl<K: Kernel> Loop<K> {
             {
                 break;
             }
-            if self.connections.partial(slot).is_some_and(|id| self.partial.is_ready(id)) {
+            if let Some(id) = self.connections.partial(slot).filter(|id| self.partial.is_ready(*id)) {
+                self.shard.add_input_work(self.partial.bytes(id).len());
                 self.hand_over(slot, 0, now);
                 if !self.connections.is_open(slot) {
                     return;
@@ -101,7 +105,11 @@ impl<K: Kernel> Loop<K> {
                 if over {
                     flags.clear(Flags::READABLE);
                 }
+                if let Some(at) = connection.buffered.add(bytes, now) {
+                    self.timers.set(slot, at);
+                }
                 self.shard.stats().add(Stat::BytesIn, bytes as u64);
+                self.shard.add_input_work(bytes);
                 self.hand_over(slot, bytes, now);
                 if over { Visit::Over } else { Visit::More }
             }
@@ -209,37 +217,44 @@ impl<K: Kernel> Loop<K> {
         // The session can't handle bytes that the transport has not decoded.
         let needed = received.needed.max((received.used == new.end).into());
         let (end, progress) = (new.end + held, Progress { held: held as u32, needed: needed as u32 });
+        let before = self.partial.reserved();
         match partial {
             Some(id) if received.used == 0 && end > 0 => {
                 self.partial.append(id, &self.scratch[new.start..end], progress)
             }
             Some(_) | None => self.store_partial(slot, received.used..end, progress),
         }
-        // Evicts the oldest partial frames while the budget is exceeded.
-        while let Some(slot) = self.partial.excess() {
-            self.discard_partial(slot);
-            self.shard.close(self.connections.id(slot), CloseCode::MemoryMax);
-        }
+        self.charge_partial(slot, before);
     }
 
     /// Replaces the connection's partial frame with a range of the scratch buffer.
     fn store_partial(&mut self, slot: u32, rest: Range<usize>, progress: Progress) {
-        self.discard_partial(slot);
-        // An idle connection owns no buffer.
-        if rest.is_empty() {
-            return;
+        let Some(connection) = self.connections.at_mut(slot) else { return };
+        if let Some(id) = connection.take_partial() {
+            self.partial.remove(id);
         }
-        let address = self.client_address(slot);
-        let id = self.partial.insert(slot, address, &self.scratch[rest], progress);
-        if let Some(connection) = self.connections.at_mut(slot) {
-            connection.set_partial(id);
+        // An idle connection owns no buffer.
+        if !rest.is_empty() {
+            connection.set_partial(self.partial.insert(&self.scratch[rest], progress));
         }
     }
 
     /// Discards the connection's partial frame.
     pub(super) fn discard_partial(&mut self, slot: u32) {
         if let Some(id) = self.connections.at_mut(slot).and_then(Connection::take_partial) {
+            let before = self.partial.reserved();
             self.partial.remove(id);
+            self.charge_partial(slot, before);
+        }
+    }
+
+    /// Charges the change of a connection's partial frame to its user. All partial frames had `before` bytes before that change.
+    #[inline]
+    fn charge_partial(&mut self, slot: u32, before: usize) {
+        let after = self.partial.reserved();
+        if after != before && !mutations::on(Mutation::PartialFramesFree) {
+            let (released, charged) = (before.saturating_sub(after), after.saturating_sub(before));
+            self.shard.charge_buffers(self.connections.id(slot), released, charged);
         }
     }
 

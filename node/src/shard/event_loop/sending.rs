@@ -12,46 +12,60 @@ use std::io::IoSlice;
 /// the batch would evict them.
 const COPIED_BYTES_MAX: usize = 256;
 
+/// One user's share of a round of output is one part in this many of the bytes that a turn may stage.
+const USER_PART: usize = 4;
+
 impl<K: Kernel> Loop<K> {
-    /// Stages output for queued connections, within the budgets of a turn.
+    /// Stages output for queued connections, within the budgets of a turn. Much output is scheduled by user.
     pub(super) fn stage(&mut self, now: Time) {
-        while let Some(slot) = self.writers.pop_front() {
-            if self.sends.len() >= self.limits.send_budget
-                || self.staged_bytes.len() >= self.limits.stage_bytes
-            {
-                self.writers.push_front(slot);
-                self.shard.stats().add(Stat::SendsLimited, 1);
-                break;
-            }
-            // Without the flag the entry belongs to an earlier connection in this slot.
-            let Some(connection) = self.connections.at_mut(slot) else { continue };
-            let queued = connection.flags.take(Flags::WRITE_QUEUED);
-            if !queued || !connection.flags.has(Flags::WRITABLE) {
-                continue;
-            }
-            let tail = connection.tail().len();
-            if connection.flags.has(Flags::TRANSPORT) {
-                self.stage_encoded(slot, tail, now);
-                continue;
-            }
-            let (bytes, frames) = (self.staged_bytes.len(), self.staged_frames.len());
-            let mut range = None;
-            if tail < self.limits.send_bytes {
-                let room = self.limits.send_bytes - tail;
-                let id = self.connections.id(slot);
-                // A send has two buffers: the tail and copied frames, or copied frames and a range of a topic
-                // log.
-                let direct = tail == 0;
-                let (out, staged) = (&mut self.staged_bytes, &mut self.staged_frames);
-                range = self.shard.stage(id, room, direct, out, staged, now).range;
-                if let Some(short) = range.take_if(|range| range.bytes <= COPIED_BYTES_MAX) {
-                    self.staged_bytes.extend_from_slice(self.shard.range_bytes(&short));
+        let mut bytes = 0;
+        while !self.writers.is_empty() {
+            self.writers.begin_round(bytes, (self.limits.stage_bytes / USER_PART) as u64);
+            while !self.writers.is_empty() {
+                if self.sends.len() >= self.limits.send_budget
+                    || self.staged_bytes.len() >= self.limits.stage_bytes
+                {
+                    return self.shard.stats().add(Stat::SendsLimited, 1);
+                }
+                let Some(slot) = self.writers.next(bytes, |slot| self.shard.user_key(slot)) else { break };
+                let before = self.sends.len();
+                self.stage_one(slot, now);
+                if let Some(send) = self.sends.get(before) {
+                    bytes += (send.bytes.len() + send.range.map_or(0, |range| range.bytes)) as u64;
                 }
             }
-            if tail > 0 || range.is_some() || self.staged_bytes.len() > bytes {
-                let (bytes, frames) = (bytes..self.staged_bytes.len(), frames..self.staged_frames.len());
-                self.sends.push(StagedSend { slot, bytes, range, frames });
+        }
+    }
+
+    #[inline]
+    fn stage_one(&mut self, slot: u32, now: Time) {
+        // Without the flag the entry belongs to an earlier connection in this slot.
+        let Some(connection) = self.connections.at_mut(slot) else { return };
+        let queued = connection.flags.take(Flags::WRITE_QUEUED);
+        if !queued || !connection.flags.has(Flags::WRITABLE) {
+            return;
+        }
+        let tail = connection.tail().len();
+        if connection.flags.has(Flags::TRANSPORT) {
+            return self.stage_encoded(slot, tail, now);
+        }
+        let (bytes, frames) = (self.staged_bytes.len(), self.staged_frames.len());
+        let mut range = None;
+        if tail < self.limits.send_bytes {
+            let room = self.limits.send_bytes - tail;
+            let id = self.connections.id(slot);
+            // A send has two buffers: the tail and copied frames, or copied frames and a range of a topic
+            // log.
+            let direct = tail == 0;
+            let (out, staged) = (&mut self.staged_bytes, &mut self.staged_frames);
+            range = self.shard.stage(id, room, direct, out, staged, now).range;
+            if let Some(short) = range.take_if(|range| range.bytes <= COPIED_BYTES_MAX) {
+                self.staged_bytes.extend_from_slice(self.shard.range_bytes(&short));
             }
+        }
+        if tail > 0 || range.is_some() || self.staged_bytes.len() > bytes {
+            let (bytes, frames) = (bytes..self.staged_bytes.len(), frames..self.staged_frames.len());
+            self.sends.push(StagedSend { slot, bytes, range, frames });
         }
     }
 
@@ -103,6 +117,10 @@ impl<K: Kernel> Loop<K> {
                 let range = send.range.map_or(0, |range| range.bytes);
                 let total = connection.tail().len() + send.bytes.len() + range;
                 assert!(0 < count && count <= total, "the kernel sent {count} of {total} bytes");
+                // What the socket has not accepted may wait in the tail.
+                if let Some(at) = connection.buffered.add(total, now) {
+                    self.timers.set(slot, at);
+                }
                 self.shard.stats().add(Stat::BytesOut, count as u64);
                 let count = if mutations::on(Mutation::ShortWriteWhole) { total } else { count };
                 if has_transport {

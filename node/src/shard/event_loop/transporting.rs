@@ -1,4 +1,4 @@
-//! Passes the bytes of connections with TLS or WebSocket through their transports.
+//! Passes the bytes of connections with TLS, WebSocket or server-sent events through their transports.
 //!
 //! Encoding can't be undone. So the frames of such a connection count as sent once they are encoded, and what the
 //! socket does not accept waits in the tail. That is why they are staged in smaller amounts.
@@ -7,8 +7,8 @@ use super::connections::Flags;
 use super::{Loop, StagedSend};
 use crate::shard::kernel::Kernel;
 use multibeam_proto::mutations::{self, Mutation};
-use multibeam_proto::{Stat, Time};
-use multibeam_transport::{Decoded, Output};
+use multibeam_proto::{Stat, StreamRules, Time};
+use multibeam_transport::{Decoded, End, EventRequest, Output};
 use multibeam_wire::CloseCode;
 use rustls::HandshakeKind;
 use std::ops::Range;
@@ -35,20 +35,38 @@ impl<K: Kernel> Loop<K> {
         let TransportBuffers { answers, scratch, .. } = &mut self.buffers;
         answers.clear();
         let mut output = Output { bytes: answers, scratch };
-        let decoded = transport.decode(&mut self.scratch[input], &self.transports, &mut output);
+        let mut decoded = transport.decode(&mut self.scratch[input], &self.transports, &mut output);
         if let Some(connection) = self.connections.at_mut(slot) {
             connection.extend_tail(answers);
-            if decoded.handshake.is_some() {
+            if decoded.handshake.is_some()
+                || (!answers.is_empty() && mutations::on(Mutation::RetrySkipsQueue))
+            {
                 connection.flags.clear(Flags::HANDSHAKING);
             }
         }
-        self.shard.add_transport_work(decoded.pieces, decoded.handshake.is_some());
+        if let Some(client) = decoded.forwarded_for
+            && (self.connections.flags(slot).has(Flags::FORWARDED)
+                || mutations::on(Mutation::ForwardedByAnybody))
+        {
+            self.shard.set_address(self.connections.id(slot), client.into());
+        }
+        // A ClientHello may fail only after its key exchange has begun.
+        let has_failed = decoded.end.as_ref().is_some_and(|end| end.code == CloseCode::BadTls);
+        self.shard.add_transport_work(decoded.pieces, decoded.handshake.is_some() || has_failed);
         let stats = self.shard.stats();
         stats.add(Stat::WebSockets, decoded.is_upgraded.into());
         stats.add(Stat::TlsHandshakes, decoded.handshake.is_some().into());
         stats.add(Stat::TlsResumed, (decoded.handshake == Some(HandshakeKind::Resumed)).into());
         if let Some(end) = decoded.end.as_ref().filter(|end| end.code != CloseCode::Normal) {
             self.log_refusal(slot, (end.code as u16, end.code.label()), &end.detail, now);
+        }
+        if let Some(EventRequest { takes_cookie, needs_token, refusal }) = decoded.event_request.take() {
+            let id = self.connections.id(slot);
+            self.shard.open_stream(id, StreamRules { takes_cookie, needs_token }, now);
+            if let Some(End { code, detail }) = refusal {
+                self.log_refusal(slot, (code as u16, code.label()), &detail, now);
+                self.shard.close_with(id, code, detail);
+            }
         }
         decoded
     }

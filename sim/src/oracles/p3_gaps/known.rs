@@ -3,7 +3,7 @@
 use crate::history::{End, Entry, PublishId, What};
 use crate::plan::Plan;
 use multibeam_wire::Position;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A message: publish and topic. A publish with several keys makes one message per topic.
 pub(super) type MessageId = (PublishId, usize);
@@ -21,6 +21,8 @@ pub(super) struct Known<'a> {
     pub(super) plan: &'a Plan,
     pub(super) by_position: BTreeMap<(u32, Position), MessageId>,
     pub(super) position_of: BTreeMap<MessageId, (u32, Position)>,
+    /// Messages of HTTP requests that are stored in more than one generation; see P4.
+    pub(super) repeated: BTreeSet<MessageId>,
     /// Acknowledged messages, with the index of the call in the history.
     pub(super) acked: Vec<(MessageId, usize)>,
     pub(super) publishes: BTreeMap<PublishId, PublishInfo>,
@@ -34,6 +36,7 @@ impl<'a> Known<'a> {
             plan,
             by_position: BTreeMap::new(),
             position_of: BTreeMap::new(),
+            repeated: BTreeSet::new(),
             acked: Vec::new(),
             publishes: BTreeMap::new(),
             of_topic: BTreeMap::new(),
@@ -88,6 +91,8 @@ impl<'a> Known<'a> {
 
     fn add(&mut self, message: MessageId, place: (u32, Position)) {
         self.by_position.insert(place, message);
-        self.position_of.insert(message, place);
+        if self.position_of.insert(message, place).is_some_and(|earlier| earlier != place) {
+            self.repeated.insert(message);
+        }
     }
 }

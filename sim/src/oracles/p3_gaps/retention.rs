@@ -66,6 +66,9 @@ fn lies_before(
     message: MessageId,
     own: &PublishInfo,
 ) -> bool {
+    if known.repeated.contains(&other) || known.repeated.contains(&message) {
+        return false;
+    }
     if let (Some(place), Some(own)) = (known.position_of.get(&other), known.position_of.get(&message)) {
         return place < own;
     }

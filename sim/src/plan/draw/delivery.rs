@@ -69,6 +69,7 @@ fn client(random: &mut Random, slow: bool) -> ClientKnobs {
     let windows: &[u32] = if slow { &[1024, 4096, 262_144] } else { &[16, 64, 300, 2048, 262_144] };
     ClientKnobs {
         server: 0,
+        interface: crate::plan::Interface::Sdk,
         transport: crate::plan::TransportKind::Plain,
         window_bytes: random.pick(windows),
         window_unit_log2,

@@ -20,13 +20,35 @@ use std::ops::{Index, IndexMut};
 /// few connections stay cheap.
 const CHUNK: usize = 1024;
 
-/// A slot that is stored outside of the chunks, and that [`Column::iter`] skips.
+/// The slot of the internal client, which [`Column::iter`] skips.
 pub(crate) const EXTRA_SLOT: u32 = u32::MAX;
+
+/// Slots from this one on are for clients without a socket. They are used from the highest downwards, and are stored outside of the chunks.
+const SOCKETLESS_MIN: u32 = 1 << 31;
+
+/// The slot of a client of the HTTP API, from its index among these clients.
+pub(crate) const fn socketless_slot(index: u32) -> u32 {
+    EXTRA_SLOT - 1 - index
+}
+
+/// The inverse of [`socketless_slot`].
+pub(crate) const fn socketless_index(slot: u32) -> u32 {
+    EXTRA_SLOT - 1 - slot
+}
+
+pub(crate) const fn has_socket(slot: u32) -> bool {
+    slot < SOCKETLESS_MIN
+}
 
 impl crate::ids::ConnectionId {
     /// Whether this is the internal client of the shard, which has no socket.
     pub(crate) const fn is_internal(self) -> bool {
         self.slot == EXTRA_SLOT
+    }
+
+    /// False for the internal client, and for those of the HTTP API.
+    pub(crate) const fn has_socket(self) -> bool {
+        has_socket(self.slot)
     }
 }
 
@@ -34,7 +56,8 @@ impl crate::ids::ConnectionId {
 #[derive(Debug)]
 pub struct Column<T> {
     chunks: Vec<Option<Chunk<T>>>,
-    extra: Option<Box<T>>,
+    /// The values for clients without a socket, by the complement of their slots.
+    extra: Vec<Option<T>>,
 }
 
 #[derive(Debug)]
@@ -45,7 +68,7 @@ struct Chunk<T> {
 
 impl<T> Default for Column<T> {
     fn default() -> Self {
-        Self { chunks: Vec::new(), extra: None }
+        Self { chunks: Vec::new(), extra: Vec::new() }
     }
 }
 
@@ -55,7 +78,7 @@ impl<T> Column<T> {
     pub fn at(&self, slot: u32) -> Option<&T> {
         let (chunk, index) = split(slot);
         let Some(chunk) = self.chunks.get(chunk) else {
-            return self.extra.as_deref().filter(|_| slot == EXTRA_SLOT);
+            return self.extra.get(!slot as usize)?.as_ref();
         };
         chunk.as_ref()?.values[index].as_ref()
     }
@@ -65,7 +88,7 @@ impl<T> Column<T> {
     pub fn at_mut(&mut self, slot: u32) -> Option<&mut T> {
         let (chunk, index) = split(slot);
         let Some(chunk) = self.chunks.get_mut(chunk) else {
-            return self.extra.as_deref_mut().filter(|_| slot == EXTRA_SLOT);
+            return self.extra.get_mut(!slot as usize)?.as_mut();
         };
         chunk.as_mut()?.values[index].as_mut()
     }
@@ -83,8 +106,10 @@ impl<T> Column<T> {
     /// # Panics
     /// If the slot is in use.
     pub fn put(&mut self, slot: u32, value: T) {
-        if slot == EXTRA_SLOT {
-            return assert!(self.extra.replace(Box::new(value)).is_none(), "slot {slot} is taken");
+        if !has_socket(slot) {
+            let at = !slot as usize;
+            self.extra.resize_with(self.extra.len().max(at + 1), || None);
+            return assert!(self.extra[at].replace(value).is_none(), "slot {slot} is taken");
         }
         let (chunk, index) = split(slot);
         if self.chunks.len() <= chunk {
@@ -99,8 +124,13 @@ impl<T> Column<T> {
 
     /// Removes the value in `slot`.
     pub fn take(&mut self, slot: u32) -> Option<T> {
-        if slot == EXTRA_SLOT {
-            return self.extra.take().map(|value| *value);
+        if !has_socket(slot) {
+            let value = self.extra.get_mut(!slot as usize)?.take();
+            while self.extra.pop_if(|last| last.is_none()).is_some() {}
+            if self.extra.len() <= self.extra.capacity() / 4 {
+                self.extra.shrink_to(2 * self.extra.len());
+            }
+            return value;
         }
         let (at, index) = split(slot);
         let chunk = self.chunks.get_mut(at)?.as_mut()?;
@@ -115,7 +145,7 @@ impl<T> Column<T> {
         Some(value)
     }
 
-    /// An upper bound (exclusive) for the slots in use.
+    /// An upper bound (exclusive) for the slots of sockets.
     #[must_use]
     pub fn slots(&self) -> u32 {
         (self.chunks.len() * CHUNK) as u32
@@ -123,12 +153,16 @@ impl<T> Column<T> {
 
     /// All values with their slots, ordered by slot.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &T)> + Clone {
-        self.chunks.iter().enumerate().filter_map(|(at, chunk)| Some((at, chunk.as_ref()?))).flat_map(
-            |(at, chunk)| {
+        let socketless = self.extra.iter().enumerate().skip(1).rev();
+        self.chunks
+            .iter()
+            .enumerate()
+            .filter_map(|(at, chunk)| Some((at, chunk.as_ref()?)))
+            .flat_map(|(at, chunk)| {
                 let values = chunk.values.iter().enumerate();
                 values.filter_map(move |(index, value)| Some(((at * CHUNK + index) as u32, value.as_ref()?)))
-            },
-        )
+            })
+            .chain(socketless.filter_map(|(at, value)| Some((!(at as u32), value.as_ref()?))))
     }
 }
 

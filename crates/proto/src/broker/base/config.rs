@@ -7,8 +7,8 @@ use smol_str::SmolStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A connection limit of this value or more cannot be reached, so connections are not counted for it.
-pub const CONNECTIONS_UNCOUNTED: u32 = 1 << 24;
+/// A publish rate of this value or more cannot be reached, so publishes are not counted for it.
+pub(crate) const RATE_UNLIMITED: u32 = 1_000_000_000;
 
 /// Settings of the sessions and topics of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,15 +39,15 @@ pub struct ShardConfig {
     /// Unanswered requests per session; see
     /// [`multibeam_wire::limits::REQUESTS_IN_FLIGHT_MAX`].
     pub requests_in_flight_max: usize,
-    /// Subscriptions per session. The partitions that they cover may exceed this limit by the number of
-    /// all partitions, so that the widest filter always fits.
+    /// Subscriptions per session, which bounds the work of one request and of a close. The partitions that they cover may exceed
+    /// this limit by the number of all partitions, so that the widest filter always fits.
     pub subscriptions_max: usize,
-    /// Maximum number of topic logs on this shard, including copies. At the limit, idle ones are evicted.
-    pub topics_max: usize,
-    /// Memory of this shard for the sequence numbers that deduplication needs. At the limit, the producers that have been idle
-    /// longest are evicted.
+    /// Memory of this shard for topics without subscribers, apart from their messages. At the limit, some are evicted. The topics and
+    /// filters that other nodes follow may take as much again.
+    pub topics_bytes_max: usize,
+    /// Memory of this shard for the sequence numbers that deduplication needs. At the limit, producers are evicted.
     pub dedup_bytes_max: usize,
-    /// Work that the input of one connection may cause per iteration of the event loop, in units of about 20 ns. The remaining
+    /// Work that the input of one user may cause per iteration of the event loop, in units of about 20 ns. The remaining
     /// input waits for the next iteration.
     pub connection_work_max: u64,
     /// Work that the input of all connections may cause per iteration.
@@ -61,12 +61,14 @@ pub struct ShardConfig {
     pub command_batch: usize,
     /// New sessions per second for the whole node. Each shard admits an equal share.
     pub admissions_per_second: u32,
-    /// Sessions of one address on this shard.
-    pub address_connections_max: u32,
-    /// Sessions of one subject on this shard.
-    pub subject_connections_max: u32,
-    /// Groups with members on this shard.
-    pub groups_max: usize,
+    /// Messages per second that a user may publish through this shard, unless its token has another limit.
+    pub publishes_per_second: u32,
+    /// Memory of this shard for all that is charged to users: connections, subscriptions, groups and buffers.
+    pub users_bytes_max: usize,
+    /// The part of that memory that groups may take. It also bounds the subscriptions of the internal client.
+    pub groups_bytes_max: usize,
+    /// Memory of node and kernel for an idle connection without a token.
+    pub connection_bytes: usize,
     /// Time after which the progress of a group without members is deleted; at most 49 days.
     pub group_expiry: Duration,
     /// Number of sends that the delivery history keeps.
@@ -96,8 +98,8 @@ impl Default for ShardConfig {
             goaway_spread: Duration::from_secs(10),
             publish_window_bytes: 64 * 1024,
             requests_in_flight_max: multibeam_wire::limits::REQUESTS_IN_FLIGHT_MAX,
-            subscriptions_max: 1024,
-            topics_max: 1 << 20,
+            subscriptions_max: 4096,
+            topics_bytes_max: 320 << 20,
             dedup_bytes_max: 64 << 20,
             // These are 0.3 ms and 2 ms, so a client that causes expensive work delays others only briefly.
             connection_work_max: 16 * 1024,
@@ -107,10 +109,12 @@ impl Default for ShardConfig {
             command_batch: 16,
             // This rate takes half a core without TLS, and three cores with it.
             admissions_per_second: 10_000,
-            // Any number of clients may be behind one address.
-            address_connections_max: CONNECTIONS_UNCOUNTED,
-            subject_connections_max: 1024,
-            groups_max: 256,
+            // One user may be a back end, or all anonymous clients behind a proxy.
+            publishes_per_second: RATE_UNLIMITED,
+            users_bytes_max: 8 << 30,
+            // This is enough for a group on the widest filter.
+            groups_bytes_max: 18 << 20,
+            connection_bytes: 4608,
             group_expiry: Duration::from_secs(7 * 24 * 3600),
             history_entries: 64 * 1024,
             presence: Arc::default(),

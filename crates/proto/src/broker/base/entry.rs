@@ -1,5 +1,6 @@
 //! Entries, which carry messages through a node, and a pool that reuses their memory.
 
+use crate::broker::base::identity::UserId;
 use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
 use crate::time::Time;
 use foldhash::quality::FixedState;
@@ -36,6 +37,8 @@ pub struct Properties {
     pub headers: Vec<u8>,
     /// The message becomes the last value of its topic, or deletes that if its body is empty.
     pub is_last_value: bool,
+    /// The user whose share of the memory for topics, values and producers it takes, also if the sender is hidden.
+    pub user: UserId,
 }
 
 /// When the node of its publisher received a message, in microseconds of this node's monotonic clock. It is negative if the message is
@@ -72,25 +75,32 @@ pub(crate) struct PropertiesRef<'a> {
     sender: &'a str,
     headers: &'a [u8],
     is_last_value: bool,
+    user: UserId,
 }
 
 impl<'a> PropertiesRef<'a> {
     /// The sender comes from the verified token, so a client can't choose it.
-    pub(crate) fn of(publish: &Publish<'a>, token: Option<&'a Authorization>) -> Self {
+    pub(crate) fn of(publish: &Publish<'a>, token: Option<&'a Authorization>, user: UserId) -> Self {
         let (ttl_ms, sender) = (publish.ttl_ms.unwrap_or(0), token.map_or("", |token| &token.subject));
-        Self { ttl_ms, sender, headers: publish.headers.as_bytes(), is_last_value: publish.is_last_value }
+        Self {
+            ttl_ms,
+            sender,
+            headers: publish.headers.as_bytes(),
+            is_last_value: publish.is_last_value,
+            user,
+        }
     }
 }
 
 impl Properties {
     pub(crate) fn borrowed(&self) -> PropertiesRef<'_> {
-        let Self { ttl_ms, sender, headers, is_last_value } = self;
-        PropertiesRef { ttl_ms: *ttl_ms, sender, headers, is_last_value: *is_last_value }
+        let Self { ttl_ms, sender, headers, is_last_value, user } = self;
+        PropertiesRef { ttl_ms: *ttl_ms, sender, headers, is_last_value: *is_last_value, user: *user }
     }
 
     /// Replaces the properties, and reuses their buffers.
     pub(crate) fn set(&mut self, new: PropertiesRef<'_>) {
-        (self.ttl_ms, self.is_last_value) = (new.ttl_ms, new.is_last_value);
+        (self.ttl_ms, self.is_last_value, self.user) = (new.ttl_ms, new.is_last_value, new.user);
         new.sender.clone_into(&mut self.sender);
         new.headers.clone_into(&mut self.headers);
     }
@@ -122,11 +132,11 @@ impl Entry {
     }
 
     /// Copies time, properties and body from a stored frame. The body has to be empty before.
-    pub(crate) fn copy_content(&mut self, delivery: &Delivery<'_>, ttl_ms: u32) {
+    pub(crate) fn copy_content(&mut self, delivery: &Delivery<'_>, ttl_ms: u32, user: UserId) {
         let Metadata { time_ms, sender, headers, is_last_value } = delivery.metadata;
         let (sender, headers) = (sender.unwrap_or_default(), headers.as_bytes());
         self.time_ms = time_ms;
-        self.properties.set(PropertiesRef { ttl_ms, sender, headers, is_last_value });
+        self.properties.set(PropertiesRef { ttl_ms, sender, headers, is_last_value, user });
         self.body.extend_from_slice(delivery.body);
     }
 

@@ -1,7 +1,9 @@
 //! Identity of clients: their addresses, ids and subjects.
 
+use crate::mutations::{self, Mutation};
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use multibeam_random::mix;
+use multibeam_token::digest;
 use multibeam_wire::ProducerId;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -18,6 +20,10 @@ pub struct ClientAddress(NonZeroU64);
 impl ClientAddress {
     /// For connections that broke before the node asked for their address.
     pub const UNKNOWN: Self = Self(NonZeroU64::MAX);
+
+    pub(crate) const fn bits(self) -> u64 {
+        self.0.get()
+    }
 }
 
 impl From<IpAddr> for ClientAddress {
@@ -42,8 +48,77 @@ impl fmt::Display for ClientAddress {
     }
 }
 
-/// Public id of a client, which stays the same across reconnects. The producer id must stay secret instead: a publish by someone
-/// else with that id would make a partition refuse the client's own publishes.
+/// The subject of a token. Without a token, and before it has been checked, the address of the client.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum User {
+    Subject(SmolStr),
+    Address(ClientAddress),
+}
+
+impl fmt::Display for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Subject(subject) => f.write_str(subject),
+            Self::Address(address) => address.fmt(f),
+        }
+    }
+}
+
+/// Stands for the user that has published a message, on all nodes. Subscribers never see it. The default is an unknown user.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct UserId([u8; 8]);
+
+impl UserId {
+    /// `bits` is an address, or a hash that a client can't choose.
+    pub(crate) const fn new(bits: u64) -> Self {
+        Self(bits.to_le_bytes())
+    }
+
+    pub(crate) const fn bits(self) -> u64 {
+        u64::from_le_bytes(self.0)
+    }
+}
+
+/// The id under which partitions know a producer. It depends on the subject, so a client can't take the producer of another user or of
+/// a node, whichever id it presents.
+///
+/// Clients without a token share one space. Their addresses are no part of it, because a client whose address changes has to stay the
+/// same producer. Only the secrecy of their 128 random bits separates them.
+#[must_use]
+pub fn bound_producer(subject: Option<&str>, presented: ProducerId) -> ProducerId {
+    if mutations::on(Mutation::ProducerNotBound) {
+        return presented;
+    }
+    // No subject is empty.
+    let subject = subject.unwrap_or("").as_bytes();
+    owned(digest(&[subject]), digest(&[subject, &presented.0.to_be_bytes()]))
+}
+
+/// The producer for an idempotency key of the HTTP API. A key belongs to a subject, or without a token to an address. The digest has
+/// one more part than that of [`bound_producer`], so no id that a client presents leads to this producer.
+pub(crate) fn producer_of_key(subject: Option<&str>, address: ClientAddress, key: &[u8]) -> ProducerId {
+    let address = address.0.get().to_be_bytes();
+    match subject.map(str::as_bytes) {
+        _ if mutations::on(Mutation::KeyOfAnyUser) => ProducerId(digest(&[key])),
+        Some(subject) => owned(digest(&[subject]), digest(&[subject, &[], key])),
+        None => owned(digest(&[&[], &address]), digest(&[&[], &address, key])),
+    }
+}
+
+/// A producer id begins with this many bits that stand for its user, so that every replica can tell whose producers fill its table.
+const OWNER_BITS: u32 = 48;
+
+const fn owned(owner: u128, producer: u128) -> ProducerId {
+    ProducerId(owner << (u128::BITS - OWNER_BITS) | producer >> OWNER_BITS)
+}
+
+/// A number that is the same for all producers of one user.
+pub(crate) const fn owner_of(producer: ProducerId) -> u64 {
+    (producer.0 >> (u128::BITS - OWNER_BITS)) as u64
+}
+
+/// Public id of a client, which stays the same across reconnects. It is made from the result of [`bound_producer`], so a client can't
+/// choose it, and it does not reveal the id that the client has presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientId(pub u64);
 

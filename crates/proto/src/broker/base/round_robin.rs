@@ -1,6 +1,6 @@
 //! Round-robin queue: serves one item per client in each round, however many items a client has queued.
 //!
-//! It schedules the slots of a full ring, and the handshakes of new connections.
+//! It schedules the messages for a full ring, and the handshakes of new connections.
 
 use std::collections::BTreeMap;
 

@@ -49,8 +49,16 @@ stats! {
     Connections "connections" Gauge,
     /// Sessions after the handshake.
     Sessions "sessions" Gauge,
+    /// Users with an account, counted once on each shard where they have one.
+    Users "users" Gauge,
+    /// Bytes charged to users for connections, subscriptions, groups and buffers.
+    UsersBytes "users_bytes" Gauge,
+    /// Maximum of the bytes charged to users.
+    UsersBytesMax "users_bytes_max" Gauge,
     /// Topics and filters in memory.
     Topics "topics" Gauge,
+    /// Bytes of the topics without subscribers and of those that other nodes follow, apart from their messages.
+    TopicBytes "topic_bytes" Gauge,
     /// Subscriptions.
     Subscriptions "subscriptions" Gauge,
     /// Retained messages.
@@ -81,12 +89,16 @@ stats! {
     AdmissionsDelayed "admissions_delayed" Count,
     /// Clients rejected with a retry-after time, during a surge or at a connection limit.
     Rejected "rejected" Count,
+    /// Connections of the largest user that were closed because smaller users needed their memory or their slots.
+    Displaced "displaced" Count,
     /// Times that a shard has divided the partitions of a group among its members.
     GroupAssignments "group_assignments" Count,
     /// Connections accepted.
     Accepted "accepted" Count,
     /// Connections upgraded to WebSocket.
     WebSockets "websockets" Count,
+    /// Requests for a stream of server-sent events.
+    EventStreams "event_streams" Count,
     /// TLS handshakes with clients that were answered.
     TlsHandshakes "tls_handshakes" Count,
     /// TLS handshakes with clients that resumed a session.
@@ -95,6 +107,8 @@ stats! {
     Tokens "tokens" Count,
     /// Requests refused because the client has no permission for the topic.
     Forbidden "forbidden" Count,
+    /// Publishes refused because their user has exceeded its publish rate.
+    RateLimited "rate_limited" Count,
     /// PING frames received: heartbeats of clients that ask for an answer.
     Pings "pings" Rare,
     /// Connections closed, for any reason.
@@ -123,7 +137,7 @@ stats! {
     Delivered "delivered" Count,
     /// Publishes that exceeded their deadline.
     DeadlinePassed "deadline_passed" Count,
-    /// Idle topics evicted because the topic limit was reached.
+    /// Idle topics evicted because the memory for topics was full.
     TopicsEvicted "topics_evicted" Count,
     /// Times that the shard found the lease of its node expired.
     LeasesLost "leases_lost" Count,

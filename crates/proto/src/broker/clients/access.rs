@@ -1,7 +1,9 @@
 //! Access: verifies the tokens of clients, and checks their rights.
 //!
 //! A revocation names a subject or a key, not a connection. So after each one the shard checks all its clients, some in each turn.
+//! It does the same when the policy changes, since that gives rights too.
 
+use super::ledger::token_bytes;
 use super::{Clients, ClientsState, CloseDetail, Phase};
 use crate::broker::base::config::Access;
 use crate::broker::base::stats::Stat;
@@ -28,7 +30,9 @@ pub struct Denial {
 
 #[derive(Debug, Default)]
 pub(super) struct AccessChecks {
-    /// Tokens were revoked since the last check of all clients began.
+    /// See [`crate::Shard::set_metadata_current_until`].
+    current_until: Time,
+    /// Rights may have shrunk since the last check of all clients began.
     is_due: bool,
     /// The present check has not looked at the slots below this.
     unchecked: ClientSlot,
@@ -59,7 +63,16 @@ impl ClientsState {
         self.checks.report_close(id, error.close_code(), detail);
     }
 
-    /// Tokens were revoked or keys have changed, so all clients have to be checked.
+    /// Tells the log that a client was closed at a limit.
+    pub(crate) fn report_close(&mut self, id: ConnectionId, code: CloseCode) {
+        self.checks.report_close(id, code, code.sentence().to_owned());
+    }
+
+    pub(crate) const fn set_metadata_current_until(&mut self, until: Time) {
+        self.checks.current_until = until;
+    }
+
+    /// Tokens were revoked, or the policy has changed, so all clients have to be checked.
     pub(crate) fn request_revocation_check(&mut self) {
         self.checks.is_due = !mutations::on(Mutation::RevokedSessionsKept);
     }
@@ -106,6 +119,9 @@ impl Clients<'_> {
     }
 
     fn verify(&mut self, token: &str, now: Time) -> Result<Authorization, TokenError> {
+        if now >= self.state.checks.current_until && !mutations::on(Mutation::OldRevocationsBelieved) {
+            return Err(TokenError::NotReady);
+        }
         let access = &self.turn.config.access;
         self.turn.work += work::of_parsed(token.len());
         let token = Token::parse(token)?;
@@ -115,7 +131,7 @@ impl Clients<'_> {
         Ok(authorization)
     }
 
-    /// Replaces the token of a client. Returns whether its rights to subscribe have changed.
+    /// Replaces the token of a client. Returns whether its rights have changed.
     pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) -> Result<bool, TokenError> {
         let renewed = self.verify(token, now)?;
         let client = &mut self.state[id.slot];
@@ -126,9 +142,11 @@ impl Clients<'_> {
                 "its sub is not that of the token in HELLO; reconnect".to_owned(),
             ));
         };
-        let has_changed = present.rights.subscribe != renewed.rights.subscribe;
+        let has_changed = present.rights != renewed.rights;
+        let (released, charged) = (token_bytes(present), token_bytes(&renewed));
         *present = renewed;
         client.requests.answer_token();
+        self.state.ledger.adjust(id.slot, released, charged);
         self.state.touch(id.slot);
         Ok(has_changed)
     }
@@ -145,24 +163,27 @@ impl Clients<'_> {
 
     /// Whether a client has the right to subscribe to a topic or filter. A missing right is not reported.
     pub(crate) fn may_subscribe(&mut self, id: ConnectionId, text: &str) -> bool {
-        self.has_right(id, text, |rights| &rights.subscribe)
+        let (policy, authorization) = (&self.turn.config.access.policy, self.state[id.slot].authorization());
+        let is_monitor = || policy.allows(authorization, |rights| rights.may(Manage::Monitor));
+        (text.starts_with(CONSOLE_PREFIX) && is_monitor())
+            || self.has_right(id, text, |rights| &rights.subscribe)
+            || (mutations::on(Mutation::WildcardGrantsAll)
+                && self.has_right(id, ">", |rights| &rights.subscribe))
     }
 
     /// Fails with [`ErrorCode::Forbidden`].
     #[inline]
     pub(crate) fn check_publish(&mut self, id: ConnectionId, topic: &str) -> Result<(), ErrorCode> {
-        self.check_right(id, "publish", topic, |rights| &rights.publish)
+        if self.has_right(id, topic, |rights| &rights.publish) {
+            Ok(())
+        } else {
+            self.forbid(id, "publish", topic)
+        }
     }
 
     /// Fails with [`ErrorCode::Forbidden`].
     pub(crate) fn check_subscribe(&mut self, id: ConnectionId, text: &str) -> Result<(), ErrorCode> {
-        let (policy, authorization) = (&self.turn.config.access.policy, self.state[id.slot].authorization());
-        if text.starts_with(CONSOLE_PREFIX)
-            && policy.allows(authorization, |rights| rights.may(Manage::Monitor))
-        {
-            return Ok(());
-        }
-        self.check_right(id, "subscribe", text, |rights| &rights.subscribe)
+        if self.may_subscribe(id, text) { Ok(()) } else { self.forbid(id, "subscribe", text) }
     }
 
     #[inline]
@@ -174,15 +195,10 @@ impl Clients<'_> {
             || self.turn.config.access.policy.allows(authorization, |rights| filters(rights).allow(topic))
     }
 
-    #[inline]
-    fn check_right(
-        &mut self,
-        id: ConnectionId,
-        right: &str,
-        topic: &str,
-        filters: impl Fn(&Rights) -> &Filters,
-    ) -> Result<(), ErrorCode> {
-        if self.has_right(id, topic, filters) || mutations::on(Mutation::RightsIgnored) {
+    /// Counts and reports a missing right.
+    #[cold]
+    fn forbid(&mut self, id: ConnectionId, right: &str, topic: &str) -> Result<(), ErrorCode> {
+        if mutations::on(Mutation::RightsIgnored) {
             return Ok(());
         }
         self.turn.stats.add(Stat::Forbidden, 1);

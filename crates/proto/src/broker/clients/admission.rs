@@ -1,4 +1,4 @@
-//! Admission of new clients: surge control, and the limits by address and subject.
+//! Admission of new clients: surge control, and then the limits of their users.
 //!
 //! ```text
 //!  handshake ─► token bucket ──────────────────────────────────────► its token is checked ─► open
@@ -18,9 +18,8 @@
 
 use super::client::Gate;
 use super::requests::Answer;
-use super::{Client, Clients, ClientsState, CloseDetail, Phase, Stall};
-use crate::broker::base::config::CONNECTIONS_UNCOUNTED;
-use crate::broker::base::identity::ClientAddress;
+use super::{Clients, ClientsState, CloseDetail, Phase, Stall};
+use crate::broker::base::identity::{ClientAddress, bound_producer};
 use crate::broker::base::round_robin::RoundRobin;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
@@ -28,13 +27,11 @@ use crate::broker::mail::command::{Command, Redirect, SpareCapacity};
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_token::Authorization;
 use multibeam_wire::limits::ADDRESSES_MAX;
 use multibeam_wire::{CloseCode, ProducerId};
 use smol_str::SmolStr;
 use std::cmp::Reverse;
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BinaryHeap;
 use std::time::Duration;
 
 const SECOND_NS: u64 = 1_000_000_000;
@@ -53,7 +50,7 @@ const LIMIT_PAUSE: Duration = Duration::from_secs(5);
 pub(crate) struct Credentials<'a> {
     /// Empty for an anonymous client.
     pub(crate) token: &'a str,
-    /// Identifies its publishes for deduplication.
+    /// Identifies its publishes for deduplication, together with its subject.
     pub(crate) producer: ProducerId,
     /// It was refused before, and has waited for its retry-after time.
     pub(crate) is_returning: bool,
@@ -89,8 +86,6 @@ pub(super) struct Admission {
     crowd_retry_ns: u64,
     /// Other nodes with spare capacity, each with the rate at which clients may be sent there.
     other_nodes: Vec<(SmolStr, u32, Bucket)>,
-    by_address: BTreeMap<ClientAddress, u32>,
-    by_subject: BTreeMap<SmolStr, u32>,
 }
 
 type Queue = RoundRobin<ConnectionId, ClientAddress>;
@@ -162,31 +157,6 @@ impl Admission {
     fn has_borrowed(&self, now: Time) -> bool {
         self.borrowed.peek().is_some_and(|Reverse(at)| *at <= now)
     }
-
-    /// Stops counting a client for its address and its subject.
-    pub(super) fn uncount(&mut self, client: &Client) {
-        if client.gate == Gate::Counted {
-            decrement(&mut self.by_address, client.address);
-        }
-        if let Some(authorization) = client.authorization() {
-            decrement(&mut self.by_subject, authorization.subject.clone());
-        }
-    }
-
-    pub(super) fn invariants<'a>(&self, clients: impl Iterator<Item = &'a Client>) {
-        let count = |(addresses, subjects), client: &Client| {
-            (
-                addresses + u32::from(client.gate == Gate::Counted),
-                subjects + u32::from(client.authorization.is_some()),
-            )
-        };
-        let counted = (self.by_address.values().sum::<u32>(), self.by_subject.values().sum::<u32>());
-        assert_eq!(
-            counted,
-            clients.fold((0, 0), count),
-            "the clients of addresses or subjects are miscounted"
-        );
-    }
 }
 
 /// The time between two tokens, for one shard's share of a rate.
@@ -234,10 +204,12 @@ impl Clients<'_> {
             self.state.begin_close(id.slot, CloseCode::Excluded);
             return Admitted::No;
         }
-        if self.state[id.slot].gate == Gate::Full {
+        // A client beyond the limit may get the slot of a larger user, but there is no slot in which it could wait.
+        let is_surplus = self.state[id.slot].gate == Gate::Full;
+        if is_surplus && !(self.state.ledger.can_free_slot() && self.take_token(id, now)) {
             return self.refuse_at_limit(id, CloseCode::ConnectionsMax, now);
         }
-        if !self.take_token(id, now) {
+        if !is_surplus && !self.take_token(id, now) {
             return self.queue(id, credentials.is_returning, now);
         }
         let authorization = match self.authenticate(credentials.token, now) {
@@ -248,15 +220,20 @@ impl Clients<'_> {
                 return Admitted::No;
             }
         };
-        self.state[id.slot].set_producer(credentials.producer);
-        if let Err(code) = self.count(id, authorization.as_deref()) {
-            return self.refuse_at_limit(id, code, now);
+        let subject = authorization.as_ref().map(|authorization| authorization.subject.as_str());
+        self.state[id.slot].set_producer(bound_producer(subject, credentials.producer));
+        let (address, config) = (self.state[id.slot].address, &self.turn.config);
+        if let Err(limit) =
+            self.state.ledger.admit((id.slot, address), authorization.as_deref(), is_surplus, config)
+        {
+            return self.refuse_at_limit(id, limit.close_code(), now);
         }
         let client = &mut self.state.rows[id.slot];
         (client.phase, client.was_connected, client.authorization) = (Phase::Open, true, authorization);
         if self.state.redirects.all() == Redirect::None {
             self.state.redirects.mark_seen(client);
         }
+        self.state.pending.remove(id.slot);
         client.requests.wants_receipts = credentials.wants_receipts;
         client.requests.answer(Answer::Connected { names_nodes: credentials.wants_nodes });
         if client.authorization.is_some() {
@@ -365,7 +342,7 @@ impl Clients<'_> {
     }
 
     fn refuse_at_limit(&mut self, id: ConnectionId, code: CloseCode, now: Time) -> Admitted {
-        let addresses = if code == CloseCode::ConnectionsMax { self.other_nodes(now) } else { Vec::new() };
+        let addresses = if code != CloseCode::TokenLimit { self.other_nodes(now) } else { Vec::new() };
         let retry_after = LIMIT_PAUSE + LIMIT_PAUSE * self.turn.random.below(1024) as u32 / 1024;
         self.refuse(id, code, retry_after, addresses);
         Admitted::No
@@ -376,7 +353,7 @@ impl Clients<'_> {
         self.state.begin_close(id.slot, code);
         let after_ms = retry_after.as_micros().div_ceil(1000) as u32;
         self.state.set_close_detail(id.slot, CloseDetail::Retry { after_ms, addresses });
-        self.state.checks.report_close(id, code, code.sentence().to_owned());
+        self.state.report_close(id, code);
     }
 
     /// Addresses for a client that is refused. It tries the first one, so it counts against the capacity of that node.
@@ -387,38 +364,5 @@ impl Clients<'_> {
         };
         let first = nodes.iter_mut().position(has_capacity).unwrap_or(nodes.len());
         nodes[first..].iter().map(|(address, ..)| address.clone()).collect()
-    }
-
-    /// Counts a client for its address and its subject, unless one of them has reached its limit.
-    fn count(&mut self, id: ConnectionId, authorization: Option<&Authorization>) -> Result<(), CloseCode> {
-        let (client, config) = (&mut self.state.rows[id.slot], &self.turn.config);
-        let Admission { by_address, by_subject, .. } = &mut self.state.admission;
-        let subject = authorization.map(|authorization| &authorization.subject);
-        if by_address.get(&client.address).is_some_and(|count| *count >= config.address_connections_max) {
-            return Err(CloseCode::AddressMax);
-        }
-        if subject
-            .and_then(|subject| by_subject.get(subject))
-            .is_some_and(|count| *count >= config.subject_connections_max)
-        {
-            return Err(CloseCode::SubjectMax);
-        }
-        if config.address_connections_max < CONNECTIONS_UNCOUNTED {
-            client.gate = Gate::Counted;
-            *by_address.entry(client.address).or_default() += 1;
-        }
-        if let Some(subject) = subject {
-            *by_subject.entry(subject.clone()).or_default() += 1;
-        }
-        Ok(())
-    }
-}
-
-fn decrement<K: Ord>(counts: &mut BTreeMap<K, u32>, key: K) {
-    if let Entry::Occupied(mut count) = counts.entry(key) {
-        *count.get_mut() -= 1;
-        if *count.get() == 0 {
-            count.remove();
-        }
     }
 }

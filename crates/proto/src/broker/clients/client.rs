@@ -9,7 +9,7 @@ use super::cursors::Cursors;
 use super::requests::Requests;
 use super::window::Window;
 use crate::broker::base::config::ShardConfig;
-use crate::broker::base::identity::{ClientAddress, ClientInfo};
+use crate::broker::base::identity::{ClientAddress, ClientInfo, UserId, bound_producer, producer_of_key};
 use crate::broker::trace::latency::Tracing;
 use crate::broker::trace::why::Ending;
 use crate::ids::ShardId;
@@ -58,8 +58,6 @@ pub(super) enum Gate {
     Full,
     Queued,
     Admitted,
-    /// Admitted, and counted for its address.
-    Counted,
 }
 
 /// What a client is told besides its close code.
@@ -82,6 +80,8 @@ pub(crate) struct Client {
     /// The next delivery does not fit into its window. The next acknowledgement clears this.
     pub(crate) is_blocked: bool,
     pub(crate) is_in_group: bool,
+    /// False if its protocol has no acknowledgements, so that a delivery leaves the window as soon as it is sent.
+    pub(crate) acknowledges: bool,
     /// What its latency sample waits for. This saves other deliveries a look at the samples.
     pub(crate) tracing: Tracing,
     /// Generation of its slot, see [`crate::ConnectionId`].
@@ -112,6 +112,7 @@ impl Client {
             cursors: Cursors::default(),
             is_blocked: false,
             is_in_group: false,
+            acknowledges: true,
             tracing: Tracing::None,
             generation,
             phase: Phase::Connecting,
@@ -147,12 +148,31 @@ impl Client {
         self.authorization.as_deref()
     }
 
+    #[inline]
+    pub(crate) fn user_id(&self) -> UserId {
+        UserId::new(self.authorization().map_or(self.address.bits(), Authorization::subject_id))
+    }
+
     pub(crate) const fn producer(&self) -> ProducerId {
         ProducerId(u128::from_ne_bytes(self.producer))
     }
 
     pub(super) const fn set_producer(&mut self, producer: ProducerId) {
         self.producer = producer.0.to_ne_bytes();
+    }
+
+    /// Makes the next publishes those of another producer of the same user.
+    pub(crate) fn use_producer(&mut self, presented: ProducerId) {
+        self.set_producer(bound_producer(self.subject(), presented));
+    }
+
+    /// Makes the next publishes those of the user's producer for an idempotency key.
+    pub(crate) fn use_key(&mut self, key: &[u8]) {
+        self.set_producer(producer_of_key(self.subject(), self.address, key));
+    }
+
+    fn subject(&self) -> Option<&str> {
+        self.authorization().map(|authorization| authorization.subject.as_str())
     }
 
     pub(crate) fn info(&self) -> ClientInfo {
@@ -189,7 +209,7 @@ impl Client {
             Gate::New => (config.hello_timeout, CloseCode::HelloTimeout),
             Gate::Full => (config.hello_timeout.min(FULL_HANDSHAKE_MAX), CloseCode::ConnectionsMax),
             Gate::Queued => (QUEUED_MAX, CloseCode::Surge),
-            Gate::Admitted | Gate::Counted => (QUEUED_MAX + config.hello_timeout, CloseCode::HelloTimeout),
+            Gate::Admitted => (QUEUED_MAX + config.hello_timeout, CloseCode::HelloTimeout),
         }
     }
 

@@ -172,6 +172,11 @@ impl Cursors {
         self.entries.len() as SubIndex
     }
 
+    /// The memory that it takes outside of the row of its client.
+    pub(crate) fn memory(&self) -> usize {
+        if self.entries.spilled() { self.entries.capacity() * size_of::<Sub>() } else { 0 }
+    }
+
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (SubIndex, &Sub)> {
         (0..self.end()).zip(&self.entries).filter(|(_, sub)| !sub.is_free())
     }

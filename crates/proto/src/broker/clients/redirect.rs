@@ -61,6 +61,11 @@ impl Redirects {
         client.redirect_seen = self.number;
     }
 
+    /// Whether the node has been without a lease for so long that its clients should leave.
+    pub(crate) const fn is_isolated(&self) -> bool {
+        matches!(self.all, Redirect::Isolated | Redirect::Closed)
+    }
+
     pub(super) const fn all(&self) -> Redirect {
         self.all
     }

@@ -1,6 +1,7 @@
 //! Copies: asks home shards to send their topic logs, and applies what they send.
 //!
-//! Requests wait in a queue for each thread until the ring has a free slot, so that a subscribe never blocks its connection.
+//! Requests wait in a queue for each thread until the ring has a free slot, so that a subscribe never blocks its connection. They
+//! come before publishes, but leave a quarter of the reply slots to them.
 
 use super::pages::Requester;
 use super::{Feeds, FeedsState};
@@ -89,6 +90,7 @@ impl Feeds<'_> {
     pub(super) fn remove_copy(&mut self, slot: LogSlot) {
         let (id, home, name) = (self.logs.id(slot), self.logs[slot].home, self.logs[slot].name());
         self.state.unreachable.remove(&(name.partition, id));
+        self.state.user_bytes.remove(&slot);
         self.logs.remove(slot);
         self.queue_request(home, Request::Unfollow(id, name));
     }
@@ -109,7 +111,20 @@ impl Feeds<'_> {
 
     /// Whether requests wait for a free slot in the ring to `to`.
     pub(crate) fn has_requests(&self, to: ShardId) -> bool {
-        !self.state.requests[usize::from(to.0)].is_empty()
+        let first = self.state.requests[usize::from(to.0)].front();
+        // Otherwise an answer resumes them.
+        first.is_some_and(|request| !matches!(request, Request::Follow(..)) || self.may_follow(to))
+    }
+
+    fn may_follow(&self, to: ShardId) -> bool {
+        let replies = self.turn.config.ring_replies;
+        self.state.follows[usize::from(to.0)] < replies - replies / 4
+            || mutations::on(Mutation::FollowsTakeAllSlots)
+    }
+
+    /// A home shard has answered a request to follow.
+    pub(crate) fn count_answer(&mut self, from: ShardId) {
+        self.state.follows[usize::from(from.0)] -= 1;
     }
 
     /// Returns false if the ring has no free slot.
@@ -117,11 +132,15 @@ impl Feeds<'_> {
         let command = match request {
             // Its last subscriber has left meanwhile.
             Request::Follow(id, _) if self.logs.slot(*id).is_none() => return true,
-            Request::Follow(id, name) if self.outbox.quotas_mut().take_request(to) => Command::Follow {
-                topic_log: *id,
-                name: name.clone(),
-                client: first_client(&self.logs[id.slot]),
-            },
+            Request::Follow(id, name) if self.may_follow(to) && self.outbox.quotas_mut().take_request(to) => {
+                self.state.follows[usize::from(to.0)] += 1;
+                Command::Follow {
+                    topic_log: *id,
+                    name: name.clone(),
+                    client: first_client(&self.logs[id.slot]),
+                    user_bytes: self.state.user_bytes(id.slot),
+                }
+            }
             Request::Unfollow(id, name) if self.outbox.quotas_mut().take_first(to) => {
                 Command::Unfollow { topic_log: *id, name: name.clone() }
             }

@@ -188,14 +188,16 @@ impl Feeds<'_> {
             return;
         }
         let reader = self.state.nodes.open(node);
-        for FollowChange { topic_log: copy, text, filter, after } in changes {
+        for FollowChange { topic_log: copy, text, filter, after, user_bytes } in changes {
             // Nothing that another node sends may make this one panic.
             if TopicFilter::check(&text).is_err() {
                 continue;
             }
             let name = TopicLogName { text: text.into(), partition, filter };
             match after {
-                Some(after) => self.state.unanswered.push(Follow { reader, copy, name, client: 0, after }),
+                Some(after) => {
+                    self.state.unanswered.push(Follow { reader, copy, name, client: 0, after, user_bytes })
+                }
                 None => self.handle_unfollow(reader, copy, &name),
             }
         }

@@ -7,8 +7,8 @@
 use super::upstream::Interest;
 use super::{Feeds, FeedsState};
 use crate::broker::base::{LogSlot, work};
+use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::{Reader, ReaderCursor, TopicLog};
-use crate::broker::log::{Full, TopicLogName};
 use crate::broker::mail::command::Command;
 use crate::broker::mail::peer_message::{FollowChange, PeerMessage};
 use crate::class::PartitionId;
@@ -39,24 +39,20 @@ impl FeedsState {
 
 impl Feeds<'_> {
     /// Opens the log of the replica, or the proxied log if this node has no in-sync replica.
-    pub(super) fn open_on_home_shard(
-        &mut self,
-        name: &TopicLogName,
-        topics_max: usize,
-    ) -> Result<LogSlot, Full> {
+    pub(super) fn open_on_home_shard(&mut self, name: &TopicLogName, user_bytes: u32) -> LogSlot {
         if !self.partitions.open_is_proxy(name.partition, self.turn) {
-            return self.partitions.open_log(self.logs, self.turn, name, topics_max);
+            return self.partitions.open_log(self.logs, self.turn, name);
         }
         if let Some(slot) = self.logs.find_proxied(name) {
-            return Ok(slot);
+            return slot;
         }
-        let slot = self.logs.open_copy(name, self.turn.setup.id, true, topics_max)?;
+        let slot = self.open_copy(name, true, user_bytes);
         // This only changes something for a partition that is new here, and so has no subscribers to tell.
         self.choose_upstream(name.partition);
         if self.logs[slot].pending_replies == 0 {
             self.request_from_upstream(slot);
         }
-        Ok(slot)
+        slot
     }
 
     /// Whether a message about proxied logs counts. It must come from the upstream node of its partition, and must not name other logs
@@ -145,6 +141,7 @@ impl Feeds<'_> {
     pub(super) fn remove_proxied(&mut self, slot: LogSlot) {
         let (id, name) = (self.logs.id(slot), self.logs[slot].name());
         let partition = name.partition;
+        self.state.user_bytes.remove(&slot);
         self.logs.remove(slot);
         self.state.upstreams.entry(partition).or_default().unfollow(id, name);
         self.wake_peers(partition);
@@ -218,7 +215,14 @@ impl Feeds<'_> {
                     (id, log.name(), Some(log.last().max(begin)))
                 }
             };
-            changes.push(FollowChange { topic_log, text: name.text.into(), filter: name.filter, after });
+            let user_bytes = self.state.user_bytes(topic_log.slot);
+            changes.push(FollowChange {
+                topic_log,
+                text: name.text.into(),
+                filter: name.filter,
+                after,
+                user_bytes,
+            });
         }
         (!changes.is_empty()).then_some(PeerMessage::Follow(changes))
     }
@@ -237,8 +241,8 @@ impl Feeds<'_> {
             self.turn.work += work::FRAME;
             self.end_node_readers(slot);
             let name = self.logs[slot].name();
-            // Both logs exist for a moment, also at the limit.
-            if !self.logs[slot].is_idle() && self.open_on_home_shard(&name, usize::MAX).is_ok() {
+            if !self.logs[slot].is_idle() {
+                self.open_on_home_shard(&name, 0);
                 return Some(name);
             }
         }

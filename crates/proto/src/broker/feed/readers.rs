@@ -7,7 +7,7 @@ use crate::broker::base::entry::Entry;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor};
-use crate::broker::log::{Full, TopicLogName, TopicLogState};
+use crate::broker::log::{TopicLogName, TopicLogState};
 use crate::broker::mail::command::Command;
 use crate::broker::mail::peer_message::PeerMessage;
 use crate::ids::{ShardId, TopicLogId};
@@ -26,6 +26,8 @@ pub(super) struct Follow {
     pub(super) client: ClientSlot,
     /// The reader has everything up to here.
     pub(super) after: Position,
+    /// As in [`Command::Follow`].
+    pub(super) user_bytes: u32,
 }
 
 impl Feeds<'_> {
@@ -36,6 +38,7 @@ impl Feeds<'_> {
         copy: TopicLogId,
         name: TopicLogName,
         client: ClientSlot,
+        user_bytes: u32,
     ) {
         self.state.unanswered.push(Follow {
             reader: Reader::Shard(from),
@@ -43,6 +46,7 @@ impl Feeds<'_> {
             name,
             client,
             after: Position::default(),
+            user_bytes,
         });
     }
 
@@ -70,19 +74,21 @@ impl Feeds<'_> {
         }
         // A node that has followed the log elsewhere may continue here, also beyond the limit.
         let continues = follow.after.generation > Generation(0);
-        let topics_max = if continues { usize::MAX } else { self.turn.config.topics_max };
-        let result = match self.open_on_home_shard(name, topics_max) {
-            Err(Full) => Err(ErrorCode::TopicsMax),
-            Ok(slot) if !self.logs[slot].has_state() => return self.state.unanswered.push(follow),
-            Ok(slot) => {
-                self.add_reader(slot, &follow);
-                Ok(TopicLogState {
-                    newest: self.partitions.newest(name.partition, self.turn),
-                    ..self.logs[slot].state()
-                })
-            }
-        };
-        self.answer(&follow, result);
+        let (user_bytes, bytes_max) = (follow.user_bytes as usize, self.turn.config.topics_bytes_max);
+        if is_node && !continues && !self.logs.has_capacity_for_node(name, user_bytes, bytes_max) {
+            return self.answer(&follow, Err(ErrorCode::TopicsMax));
+        }
+        let slot = self.open_on_home_shard(name, follow.user_bytes);
+        if is_node {
+            self.logs.keep_for_nodes(slot);
+        }
+        if !self.logs[slot].has_state() {
+            return self.state.unanswered.push(follow);
+        }
+        self.add_reader(slot, &follow);
+        let newest = self.partitions.newest(name.partition, self.turn);
+        let state = TopicLogState { newest, ..self.logs[slot].state() };
+        self.answer(&follow, Ok(state));
         self.send_to(follow.reader);
     }
 

@@ -77,6 +77,6 @@ pub(super) fn copy_entry(
         (entry.producer, entry.number) = Default::default();
         entry.ingress = stored.ingress;
         entry.topic = delivery.topic.map_or_else(|| log.text.clone(), SmolStr::new);
-        entry.copy_content(delivery, stored.ttl_ms());
+        entry.copy_content(delivery, stored.ttl_ms(), log.user());
     })
 }

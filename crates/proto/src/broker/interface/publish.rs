@@ -1,7 +1,6 @@
 //! Publishes of clients: checks them, and passes them to the home shards of their topics.
 
 use super::{Broker, Halted};
-use crate::broker::base::entry::PropertiesRef;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
@@ -21,6 +20,9 @@ const _: () = assert!(multibeam_token::SUBJECT_BYTES_MAX <= limits::SENDER_BYTES
 /// The keys of a publish that have one home shard, each with its index in the publish.
 type KeysOfShard = (ShardId, Vec<(usize, String)>);
 
+/// The request of a valid publish, unless its client was stalled.
+type Taken = Result<RequestNumber, Halted>;
+
 impl Broker<'_> {
     /// Takes the next request of a client. It is done once the message is stored, and is answered if it is refused or has keys. Until
     /// then it uses `credit` of the client's window for publishes. Stalls the client if the ring to a home shard is full.
@@ -31,28 +33,87 @@ impl Broker<'_> {
         credit: u32,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
-        let code = if publish.headers.as_bytes().len() + publish.body.len() > limits::BODY_BYTES_MAX {
-            ErrorCode::BodyTooLong
-        } else if !publish.headers.is_empty() && publish.headers.check().is_err() {
-            ErrorCode::HeadersInvalid
-        } else if publish.keys.is_empty() {
-            match self.check_topic(id, publish.topic) {
-                Ok(target) => return self.publish_one(id, publish, target, credit, now),
-                Err(code) => code,
-            }
-        } else {
-            match self.check_keys(id, publish) {
-                Ok(parts) => return self.publish_keys(id, publish, parts, credit, now),
-                Err(code) => code,
-            }
+        let rate = self.0.clients().publish_rate(id);
+        self.publish_at_rate(id, publish, rate, credit, now)
+    }
+
+    /// Counts a batch against the publish rate of its user, all messages or none. Each is then passed to [`Broker::publish_at_rate`]
+    /// without a rate.
+    pub(crate) fn count_batch(&mut self, id: ConnectionId, count: usize, now: Time) -> Result<(), ErrorCode> {
+        let Some(rate) = self.0.clients().publish_rate(id) else { return Ok(()) };
+        let checked = self.0.clients().check_rate(id, rate, count, now);
+        match checked {
+            Ok(()) => self.0.clients().count_published(id, rate, count, now),
+            Err(_) => self.0.turn.stats.add(Stat::Refused, 1),
+        }
+        checked
+    }
+
+    /// As [`Broker::publish`], with the rate that still has to be checked.
+    #[inline]
+    pub(crate) fn publish_at_rate(
+        &mut self,
+        id: ConnectionId,
+        publish: &Publish<'_>,
+        rate: Option<u32>,
+        credit: u32,
+        now: Time,
+    ) -> Result<RequestNumber, Halted> {
+        let taken = match rate {
+            None => self.take_publish(id, publish, credit, now),
+            Some(rate) => self.take_within_rate(id, publish, (rate, credit), now),
+        };
+        let code = match taken {
+            Ok(taken) => return taken,
+            Err(code) => code,
         };
         let request = self.open_publish(id, credit, now);
         self.0.turn.stats.add(Stat::Refused, 1);
-        // The first attempt may have had the right.
-        let refusal =
-            PublishRefusal::of_attempt(code, code == ErrorCode::Forbidden && publish.retry_of.is_some());
+        // The first attempt may have had the right, or have been within the rate.
+        let may_be_stored =
+            matches!(code, ErrorCode::Forbidden | ErrorCode::PublishRate) && publish.retry_of.is_some();
+        let refusal = PublishRefusal::of_attempt(code, may_be_stored);
         self.0.clients().end_publish(id, request, Err(refusal));
         Ok(request)
+    }
+
+    /// Checks a publish and passes it on. Fails with the reason if it has to be refused.
+    #[inline]
+    fn take_publish(
+        &mut self,
+        id: ConnectionId,
+        publish: &Publish<'_>,
+        credit: u32,
+        now: Time,
+    ) -> Result<Taken, ErrorCode> {
+        if publish.headers.as_bytes().len() + publish.body.len() > limits::BODY_BYTES_MAX {
+            Err(ErrorCode::BodyTooLong)
+        } else if !publish.headers.is_empty() && publish.headers.check().is_err() {
+            Err(ErrorCode::HeadersInvalid)
+        } else if publish.keys.is_empty() {
+            let target = self.check_topic(id, publish.topic)?;
+            Ok(self.publish_one(id, publish, target, credit, now))
+        } else {
+            let parts = self.check_keys(id, publish)?;
+            Ok(self.publish_keys(id, publish, parts, credit, now))
+        }
+    }
+
+    /// As [`Broker::take_publish`], for a user with a publish rate. Each key is a message.
+    fn take_within_rate(
+        &mut self,
+        id: ConnectionId,
+        publish: &Publish<'_>,
+        (rate, credit): (u32, u32),
+        now: Time,
+    ) -> Result<Taken, ErrorCode> {
+        let count = publish.keys.iter().count().max(1);
+        self.0.clients().check_rate(id, rate, count, now)?;
+        let taken = self.take_publish(id, publish, credit, now)?;
+        if taken.is_ok() {
+            self.0.clients().count_published(id, rate, count, now);
+        }
+        Ok(taken)
     }
 
     /// Where the messages of a topic are stored, if the client may publish to it.
@@ -112,7 +173,7 @@ impl Broker<'_> {
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         let (home, is_local) = (target.home, target.home == self.0.turn.setup.id);
-        if !is_local && !self.0.outbox.quotas_mut().take_request(home) {
+        if !is_local && !self.0.clients().take_ring_slot(id, home) {
             return Err(self.stall(id, Stall::RingFull(home)));
         }
         let number = self.open_publish(id, credit, now);
@@ -122,7 +183,7 @@ impl Broker<'_> {
             Partitions { state, turn, trace, logs, outbox }.store(
                 target,
                 client.producer(),
-                client.authorization(),
+                clients.properties(id, publish),
                 publish,
                 origin,
                 now,
@@ -145,9 +206,10 @@ impl Broker<'_> {
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         // Slots are reserved in all rings or in none, because partial reservations could block each other.
-        let (own, quotas) = (self.0.turn.setup.id, self.0.outbox.quotas_mut());
+        let own = self.0.turn.setup.id;
         let others = || parts.iter().map(|(home, _)| *home).filter(|home| *home != own);
-        if let Some(full) = others().find(|home| !quotas.take_request(*home)) {
+        if let Some(full) = others().find(|home| !self.0.clients().take_ring_slot(id, *home)) {
+            let quotas = self.0.outbox.quotas_mut();
             others().take_while(|home| *home != full).for_each(|home| quotas.release_request(home));
             return Err(self.stall(id, Stall::RingFull(full)));
         }
@@ -178,7 +240,7 @@ impl Broker<'_> {
         (request.connection, request.request, request.producer) =
             (id, number, self.0.clients[id.slot].producer());
         (request.number, request.retry_of) = (publish.number, publish.retry_of);
-        request.properties.set(PropertiesRef::of(publish, self.0.clients[id.slot].authorization()));
+        request.properties.set(self.0.clients.properties(id, publish));
         (request.topic, request.accepted_at) = (topic, Some(self.0.turn.now));
         request.keys.clear();
         request.results.clear();

@@ -1,12 +1,18 @@
-//! Memory accounting for topic logs: decides which log has to free memory when the budget is used up.
+//! Memory accounting for topic logs: decides which log has to free memory when a budget is used up.
 //!
-//! Each class has a pool, and there is one more for the logs of filters. All pools are guaranteed an equal share of the budget,
-//! and may use what the others do not. When the budget is used up, the largest log of the pool that most exceeds its share frees
-//! memory. So a flood of messages evicts the history of its own topic, not that of others. The logs of filters only repeat
-//! what the topics have, so they free their memory first, down to a small part of the budget.
+//! There is one budget for messages, and one for the topics that only stay for their messages. Both are shared by class, then by user.
+//! Each class has a pool, which is guaranteed an equal share of the budget and may use what the others do not. Within a pool, the
+//! user with the most bytes gives way. A topic belongs to the user whose message found it empty.
+//!
+//! The logs of filters have a pool too. They only repeat what the topics have, so they free their memory first, down to a small part
+//! of the budget.
 
 use crate::broker::base::LogSlot;
+use crate::broker::base::identity::UserId;
+use crate::broker::base::shares::Shares;
 use crate::class::ClassId;
+use crate::mutations::{self, Mutation};
+use multibeam_random::mix;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The pool of a class, or that of the logs of filters.
@@ -15,82 +21,156 @@ pub(crate) type PoolId = Option<ClassId>;
 /// When the budget is used up, the logs of filters keep one part in this many of it.
 const FILTERS_SHARE: usize = 16;
 
+/// The user that a topic log belongs to. It is shorter than a [`UserId`], and depends on a secret, so that no user can choose to
+/// share it with another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Owner(u32);
+
+impl Owner {
+    /// For filters, and for topics without messages.
+    pub(super) const NOBODY: Self = Self(0);
+
+    pub(super) fn of(user: UserId, secret: u64) -> Self {
+        if mutations::on(Mutation::TopicsNotByUser) {
+            return Self(1);
+        }
+        Self((mix(mix(secret ^ user.bits()) ^ secret) as u32).max(1))
+    }
+
+    /// Stands for the user in messages that are read from a log, so that the topics of one user stay together on other shards and nodes.
+    pub(crate) const fn user(self) -> UserId {
+        UserId::new(self.0 as u64)
+    }
+}
+
+/// What is charged for one log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Item {
+    pub(super) pool: PoolId,
+    pub(super) owner: Owner,
+    /// Among the logs of an owner, the one with the highest rank gives way first.
+    pub(super) rank: u64,
+    pub(super) bytes: usize,
+}
+
+impl Item {
+    /// The messages of a log. Sizes within a factor of two share a rank, so that an append rarely changes it.
+    pub(super) fn of_messages(pool: PoolId, owner: Owner, bytes: usize) -> Self {
+        Self { pool, owner, rank: (usize::BITS - bytes.leading_zeros()).into(), bytes }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Pool {
-    bytes: usize,
-    /// Logs with messages: size class and slot.
-    by_size: BTreeSet<(u8, LogSlot)>,
+    owners: Shares<Owner>,
+    logs: BTreeSet<(Owner, u64, LogSlot)>,
 }
 
-/// The pools of a shard.
+impl Pool {
+    /// Rank and slot of the log that an owner gives up first.
+    fn first_of(&self, owner: Owner) -> Option<(u64, LogSlot)> {
+        let mut own = self.logs.range((owner, 0, 0)..=(owner, u64::MAX, LogSlot::MAX));
+        own.next_back().map(|(_, rank, slot)| (*rank, *slot))
+    }
+
+    fn first_of_largest(&self) -> Option<LogSlot> {
+        self.first_of(self.owners.largest()?).map(|(_, slot)| slot)
+    }
+}
+
+/// The pools of one budget.
 #[derive(Debug, Default)]
-pub(crate) struct Pools {
+pub(super) struct Pools {
     pools: BTreeMap<PoolId, Pool>,
     bytes: usize,
-}
-
-/// Sizes within a factor of two share a size class, so that an append rarely moves a log to another one.
-fn size_class(bytes: usize) -> u8 {
-    (usize::BITS - bytes.leading_zeros()) as u8
+    /// The pool that has grown last.
+    grown: PoolId,
 }
 
 impl Pools {
     /// Bytes of all logs.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Records that the memory of the log in `slot` has changed.
-    pub(crate) fn resized(&mut self, pool: PoolId, slot: LogSlot, before: usize, after: usize) {
-        if before == after {
-            return;
+    /// Records that the charge for the log in `slot` has changed. An item without bytes is not listed.
+    #[inline]
+    pub(super) fn update(&mut self, slot: LogSlot, before: Item, after: Item) {
+        if before != after {
+            self.replace(slot, before, after);
         }
-        let pool = self.pools.entry(pool).or_default();
-        pool.bytes = pool.bytes + after - before;
-        self.bytes = self.bytes + after - before;
-        let (old, new) = (size_class(before), size_class(after));
+    }
+
+    fn replace(&mut self, slot: LogSlot, before: Item, after: Item) {
+        let pool = self.pools.entry(after.pool).or_default();
+        if before.owner == after.owner {
+            pool.owners.adjust(after.owner, before.bytes, after.bytes);
+        } else {
+            pool.owners.adjust(before.owner, before.bytes, 0);
+            pool.owners.adjust(after.owner, 0, after.bytes);
+        }
+        let [old, new] =
+            [before, after].map(|item| (item.bytes > 0).then_some((item.owner, item.rank, slot)));
         if old != new {
-            if before > 0 {
-                pool.by_size.remove(&(old, slot));
+            if let Some(old) = old {
+                pool.logs.remove(&old);
             }
-            if after > 0 {
-                pool.by_size.insert((new, slot));
-            }
+            pool.logs.extend(new);
+        }
+        self.bytes = self.bytes + after.bytes - before.bytes;
+        if after.bytes > before.bytes {
+            self.grown = after.pool;
         }
     }
 
-    /// The log that has to give memory back first. Among logs of similar size it is the one with the highest
-    /// slot, which tends to be the newest.
-    pub(crate) fn largest(&self, budget: usize) -> Option<LogSlot> {
-        let of_filters = self.pools.get(&None).filter(|pool| pool.bytes > budget / FILTERS_SHARE);
-        let pools = self.pools.values().filter(|pool| !pool.by_size.is_empty());
-        // All shares are equal, so the largest pool exceeds its share most.
-        let pool = of_filters.or_else(|| pools.max_by_key(|pool| pool.bytes))?;
-        pool.by_size.last().map(|(_, slot)| *slot)
+    /// All shares are equal, so the largest pool exceeds its share most.
+    fn largest_pool(&self) -> Option<&Pool> {
+        self.pools.values().max_by_key(|pool| pool.owners.total())
     }
 
-    /// Whether a log of this pool with `memory` bytes is about as large as the logs that have to free memory first. This includes
-    /// a log that has just freed half of its memory, so that it does not grow again at once.
-    pub(crate) fn is_largest(&self, pool: PoolId, memory: usize) -> bool {
-        let Some(pool) = self.pools.get(&pool) else { return false };
-        self.pools.values().all(|other| other.bytes <= pool.bytes)
-            && pool.by_size.last().is_some_and(|(largest, _)| *largest <= size_class(memory) + 1)
+    /// The log that has to give back the memory of messages first: the largest one of the largest user in the largest pool.
+    pub(super) fn next_to_shrink(&self, budget: usize) -> Option<LogSlot> {
+        let of_filters = self.pools.get(&None).filter(|pool| pool.owners.total() > budget / FILTERS_SHARE);
+        of_filters.or_else(|| self.largest_pool())?.first_of_largest()
     }
 
-    pub(super) fn invariants(&self, logs: impl Iterator<Item = (PoolId, LogSlot, usize)> + Clone) {
-        let logs = logs.filter(|(_, _, memory)| *memory > 0);
+    /// The idle topic that is evicted first. A class that has its `share` makes space for its new topics itself, unless the largest
+    /// class has topics without messages.
+    pub(super) fn next_to_evict(&self, share: usize) -> Option<LogSlot> {
+        let largest = self.largest_pool()?;
+        let has_share =
+            |pool: &&Pool| pool.owners.total() > share && !mutations::on(Mutation::TopicsNotByClass);
+        let pool = self.pools.get(&self.grown).filter(has_share).unwrap_or(largest);
+        let empty = [pool, largest].into_iter().find_map(|pool| pool.first_of(Owner::NOBODY));
+        empty.map(|(_, slot)| slot).or_else(|| pool.first_of_largest())
+    }
+
+    /// Whether these messages are about as large as those that have to free memory first. This includes a log that has just freed
+    /// half of its memory, so that it does not grow again at once.
+    pub(super) fn is_largest(&self, item: Item) -> bool {
+        let Some(pool) = self.pools.get(&item.pool) else { return false };
+        self.pools.values().all(|other| other.owners.total() <= pool.owners.total())
+            && pool
+                .owners
+                .largest()
+                .is_some_and(|largest| pool.owners.of(largest) <= 2 * pool.owners.of(item.owner))
+            && pool.first_of(item.owner).is_some_and(|(rank, _)| rank <= item.rank + 1)
+    }
+
+    pub(super) fn invariants(&self, logs: impl Iterator<Item = (LogSlot, Item)> + Clone) {
+        let logs = logs.filter(|(_, item)| item.bytes > 0);
         for (id, pool) in &self.pools {
-            let own = logs.clone().filter(|(of, ..)| of == id);
+            let own = logs.clone().filter(|(_, item)| item.pool == *id);
             assert!(
-                own.clone().all(|(_, slot, memory)| pool.by_size.contains(&(size_class(memory), slot))),
+                own.clone().all(|(slot, item)| pool.logs.contains(&(item.owner, item.rank, slot))),
                 "{id:?} lacks a log"
             );
-            let counted = own.fold((0, 0), |(count, bytes), (.., memory)| (count + 1, bytes + memory));
-            assert_eq!((pool.by_size.len(), pool.bytes), counted, "{id:?} is miscounted");
+            assert_eq!(pool.logs.len(), own.clone().count(), "{id:?} lists other logs");
+            pool.owners.invariants(own.map(|(_, item)| (item.owner, item.bytes)));
         }
         assert_eq!(
             self.bytes,
-            logs.map(|(.., memory)| memory).sum::<usize>(),
+            logs.map(|(_, item)| item.bytes).sum::<usize>(),
             "the memory of logs is miscounted"
         );
     }

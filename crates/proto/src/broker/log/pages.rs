@@ -277,8 +277,10 @@ impl Logs {
     /// Begins to track the losses of a filter unless that is done already, and returns the slot of its log. It ends with that log.
     fn open_tracker(&mut self, name: &TopicLogName) -> Option<LogSlot> {
         let slot = self.find_name(name)?;
-        self.uses += 1;
-        self.trackers.entry(slot).or_insert_with(|| LossTracker::new(mix(self.secret ^ mix(self.uses))));
+        self.trackers_opened += 1;
+        self.trackers
+            .entry(slot)
+            .or_insert_with(|| LossTracker::new(mix(self.secret ^ mix(self.trackers_opened))));
         Some(slot)
     }
 

@@ -1,6 +1,6 @@
 //! Retention: evicts messages by the limits of their topic, by age, and by the memory budget of the shard.
 
-use super::memory::PoolId;
+use super::memory::{Item, Owner};
 use super::{Evictions, Logs};
 use crate::broker::base::LogSlot;
 use crate::broker::log::topic_log::{Arrival, TopicLog};
@@ -16,13 +16,21 @@ const TICK_US: u64 = 100_000;
 const FRAME_OVERHEAD_MAX: usize = 4 + 5 + 1 + 10 + 10 + 10 + 10 + 3 + 2 + 2;
 
 impl Logs {
-    /// The pool that a log's memory is charged to: that of its class, or the one for all filters.
-    pub(super) fn pool(topic_log: &TopicLog) -> PoolId {
-        (!topic_log.filter).then_some(topic_log.partition.class)
+    /// The charge for the messages of a log, in the pool of its class or in that for all filters.
+    #[inline]
+    pub(super) fn messages_of(topic_log: &TopicLog) -> Item {
+        Item::of_messages(
+            (!topic_log.filter).then_some(topic_log.partition.class),
+            topic_log.owner,
+            topic_log.memory(),
+        )
     }
 
     /// Appends a message to a log, and evicts older ones beyond the limits of its class.
     pub(crate) fn append(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
+        if self[slot].owner == Owner::NOBODY && !self[slot].filter {
+            self.set_owner(slot, Owner::of(arrival.entry.properties.user, self.secret));
+        }
         self.ensure_capacity(slot, arrival);
         if self[slot].is_original_topic() {
             self.index_message(slot, arrival.position.offset, arrival.prev);
@@ -37,12 +45,11 @@ impl Logs {
         let bytes = arrival.entry.content_bytes()
             + if topic_log.filter { arrival.entry.topic.len() } else { 0 }
             + FRAME_OVERHEAD_MAX;
-        let (memory, pool) = (topic_log.memory(), Self::pool(topic_log));
         let has_capacity =
             |topic_log: &TopicLog| topic_log.frames().is_none_or(|frames| frames.has_capacity(bytes));
         if has_capacity(topic_log)
-            || self.pools.bytes() + memory.max(bytes) <= self.bytes_max
-            || !self.pools.is_largest(pool, memory)
+            || self.pools.bytes() + topic_log.memory().max(bytes) <= self.bytes_max
+            || !self.pools.is_largest(Self::messages_of(topic_log))
         {
             return;
         }
@@ -66,17 +73,20 @@ impl Logs {
     ) -> usize {
         let topic_log = self.table.at_mut(slot).expect("the slot has a topic log");
         let class = topic_log.partition.class;
-        let pool = Self::pool(topic_log);
-        let (memory, stored) = (topic_log.memory(), topic_log.len());
+        let (before, stored) = (Self::messages_of(topic_log), topic_log.len());
         let floor = (!self.trackers.is_empty() && topic_log.is_indexed).then(|| topic_log.first_prev());
         let class = self.classes.class(class);
         let evicted =
             change(topic_log, &if topic_log.filter { class.retain_of_filter() } else { class.retain });
         debug_assert!(added > 0 || evicted > 0 || stored == topic_log.len());
         self.messages = self.messages + topic_log.len() - stored;
-        self.pools.resized(pool, slot, memory, topic_log.memory());
+        let after = Self::messages_of(topic_log);
+        self.pools.update(slot, before, after);
         if floor.is_some_and(|floor| floor != topic_log.first_prev()) {
             self.track_loss(slot);
+        }
+        if after.bytes == 0 && after.owner != Owner::NOBODY {
+            self.set_owner(slot, Owner::NOBODY);
         }
         self.schedule_expiry(slot);
         evicted
@@ -129,7 +139,7 @@ impl Logs {
     /// Evicts messages until their memory is within the budget, see [`super::memory`].
     pub(crate) fn keep_within_budget(&mut self) {
         while self.pools.bytes() > self.bytes_max {
-            let Some(slot) = self.pools.largest(self.bytes_max) else { break };
+            let Some(slot) = self.pools.next_to_shrink(self.bytes_max) else { break };
             let evicted = self.change(slot, 0, |topic_log, _| topic_log.give_back());
             self.evictions.by_budget += evicted as u64;
         }

@@ -14,7 +14,10 @@
 //! The log of a topic has its history. The log of a filter only has copies of the latest messages that it has matched, which all its
 //! subscribers share. They read earlier ones from the topics, see [`super::pages`].
 
+use super::idle::Kept;
+use super::memory::Owner;
 use crate::broker::base::entry::Entry;
+use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, SubIndex};
 use crate::broker::log::frames::{Frames, IndexEntry};
 use crate::class::PartitionId;
@@ -132,8 +135,9 @@ pub(crate) struct TopicLog {
     pub(crate) home: ShardId,
     pub(crate) source: Source,
     pub(crate) filter: bool,
-    /// Whether it is in the queue of idle topic logs.
-    pub(crate) idle_queued: bool,
+    pub(super) kept: Kept,
+    /// The user that its messages are charged to, and the log itself while it is idle.
+    pub(super) owner: Owner,
     /// Whether it is in its partition's index of topic names.
     pub(super) is_indexed: bool,
     /// Unanswered requests for the state of the log that this copy follows.
@@ -141,8 +145,8 @@ pub(crate) struct TopicLog {
     pub(crate) subscribers: SmallVec<[SubscriberRef; 2]>,
     #[allow(clippy::box_collection, reason = "most topic logs have none; a box takes one word")]
     readers: Option<Box<Vec<ReaderCursor>>>,
-    /// The value of the shard's use counter when the log was last used. It decides which idle log is evicted first.
-    pub(crate) used: u64,
+    /// How many logs the shard had queued as idle when it queued this one. It decides which of them is evicted first.
+    pub(super) queued: u64,
     /// The tick at which its first messages expire, or 0 if no expiry is scheduled.
     pub(crate) expires: u32,
     generation: Generation,
@@ -191,12 +195,13 @@ impl TopicLog {
             home,
             source,
             filter: name.filter,
-            idle_queued: false,
+            kept: Kept::ForUsers,
+            owner: Owner::NOBODY,
             is_indexed: false,
             pending_replies: 0,
             subscribers: SmallVec::new(),
             readers: None,
-            used: 0,
+            queued: 0,
             expires: 0,
             generation: state.generation,
             start: state.start,
@@ -206,6 +211,11 @@ impl TopicLog {
             first_index: 0,
             frames: None,
         }
+    }
+
+    /// The user for the messages that are read from this log.
+    pub(crate) const fn user(&self) -> UserId {
+        self.owner.user()
     }
 
     /// State for a new reader.

@@ -2,10 +2,12 @@
 //!
 //! Values are part of the committed state of a partition, like its topic logs, but retention does not apply to them. A value ends when
 //! it is replaced or deleted, when its time to live is over, or with its generation. To keep their memory within a budget, the leader
-//! refuses new ones.
+//! refuses new ones, first those of the users that have most.
 
 use super::pages::with_prefix_of;
 use crate::broker::base::entry::Entry;
+use crate::broker::base::identity::UserId;
+use crate::broker::base::shares::Shares;
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -18,8 +20,8 @@ use std::sync::Arc;
 /// Maximum number of values in a partition. The list of their offsets has to fit into a snapshot chunk.
 const PARTITION_VALUES_MAX: usize = 1 << 18;
 
-/// Memory of the index entries of a value.
-const INDEX_BYTES: usize = 128;
+/// Memory of the index entries of a value, and of those of its user.
+const INDEX_BYTES: usize = 192;
 
 /// The values of internal topics, which hold the progress of groups, have their own budget, an eighth of that for clients.
 const INTERNAL_SHARE: usize = 8;
@@ -33,13 +35,14 @@ pub(crate) struct Values {
     partitions: BTreeMap<PartitionId, PartitionValues>,
     expiry: BTreeSet<(Time, PartitionId, Offset)>,
     /// Memory of the values of clients, and of the internal ones.
-    bytes: [usize; 2],
+    bytes: [Shares<UserId>; 2],
 }
 
 #[derive(Debug, Default)]
 struct PartitionValues {
     by_offset: BTreeMap<Offset, Arc<Entry>>,
     by_topic: BTreeMap<SmolStr, Offset>,
+    counts: Shares<UserId>,
     /// The highest offset of a deletion or of an expired value. A replica that has not reached it may still have values
     /// that are gone here.
     removed_to: Offset,
@@ -61,11 +64,12 @@ impl Values {
         let replaced = values.and_then(|values| values.by_offset.get(values.by_topic.get(&entry.topic)?));
         let growth = memory_of(entry).saturating_sub(replaced.map_or(0, |replaced| memory_of(replaced)));
         let bytes_max = [bytes_max, bytes_max / INTERNAL_SHARE][budget_of(entry)];
-        let has_slot =
-            replaced.is_some() || values.is_none_or(|values| values.by_topic.len() < PARTITION_VALUES_MAX);
+        let user = entry.properties.user;
+        let has_slot = replaced.is_some()
+            || values.is_none_or(|values| values.counts.may_keep(user, 1, PARTITION_VALUES_MAX));
         entry.body.is_empty()
             || growth == 0
-            || (has_slot && self.bytes[budget_of(entry)] + growth <= bytes_max)
+            || (has_slot && self.bytes[budget_of(entry)].may_keep(user, growth, bytes_max))
     }
 
     /// Applies a committed message that sets or deletes the value of its topic.
@@ -82,7 +86,8 @@ impl Values {
         }
         // The buffers of a copy have no unused capacity.
         let value = Entry { producer: Default::default(), number: 0, ..entry.clone() };
-        self.bytes[budget_of(entry)] += memory_of(entry);
+        self.bytes[budget_of(entry)].adjust(entry.properties.user, 0, memory_of(entry));
+        values.counts.adjust(entry.properties.user, 0, 1);
         self.expiry.extend(entry.expires_at().map(|at| (at, partition, offset)));
         values.by_topic.insert(entry.topic.clone(), offset);
         values.by_offset.insert(offset, Arc::new(value));
@@ -92,7 +97,8 @@ impl Values {
         let values = self.partitions.get_mut(&partition).expect("the partition has the value");
         let value = values.by_offset.remove(&offset).expect("the partition has the value");
         values.by_topic.remove(&value.topic);
-        self.bytes[budget_of(&value)] -= memory_of(&value);
+        self.bytes[budget_of(&value)].adjust(value.properties.user, memory_of(&value), 0);
+        values.counts.adjust(value.properties.user, 1, 0);
         if let Some(at) = value.expires_at() {
             self.expiry.remove(&(at, partition, offset));
         }
@@ -216,7 +222,7 @@ impl Values {
 
     /// Memory of the values and their indexes.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes.iter().sum()
+        self.bytes.iter().map(Shares::total).sum()
     }
 
     pub(super) fn invariants(&self) {
@@ -257,9 +263,29 @@ mod tests {
         assert!(!fits("a", b"345") && !fits("b", b"1"));
         values.apply(PARTITION, Offset(2), &value("b", &[0; 4000], 0));
         assert!(
-            values.has_capacity(PARTITION, &value("$.group", b"1", 0), 4000),
+            values.has_capacity(PARTITION, &value("$.group", b"1", 0), 4200),
             "groups have their own budget"
         );
+    }
+
+    #[test]
+    fn one_user_leaves_space_for_the_values_and_the_progress_of_others() {
+        let has_space_left = |prefix: &str| {
+            let of = |user, number: u64| {
+                let mut entry = value(&format!("{prefix}.{number:03}"), b"1", 0);
+                entry.properties.user = UserId::new(user);
+                entry
+            };
+            let (mut values, mut number) = (Values::default(), 0);
+            while values.has_capacity(PARTITION, &of(1, number), 256 << 10) {
+                values.apply(PARTITION, Offset(number + 1), &of(1, number));
+                number += 1;
+            }
+            values.has_capacity(PARTITION, &of(2, number), 256 << 10)
+        };
+        assert_eq!(["a", "$"].map(has_space_left), [true; 2]);
+        mutations::activate(Some(Mutation::OneUserKeepsAll));
+        assert_eq!(["a", "$"].map(has_space_left), [false; 2]);
     }
 
     proptest! {

@@ -4,7 +4,8 @@
 //!
 //! * *request with a reserved reply slot*: [`Command::Publish`], [`Command::Follow`], [`Command::ReadPage`], [`Command::Probe`],
 //!   [`Command::SendToPeer`], [`Command::FromPeer`], [`Command::Routes`], [`Command::BorrowAdmission`].
-//!   The sender has reserved the slot for the reply.
+//!   The sender has reserved the slot for the reply. For [`Command::Call`], whose result may take seconds, it has reserved memory
+//!   instead, and the shard keeps the [`Command::CallResult`] until the ring has capacity.
 //! * *cursor with credit*: [`Command::Append`], [`Command::Lost`]. These are sent while the ring has capacity. Otherwise the
 //!   reader's cursor stays where it is in the home shard's log. If messages are evicted meanwhile, the reader detects the gap
 //!   from the `prev` of the next message.
@@ -14,6 +15,7 @@
 //!   until the ring has capacity.
 //!   [`Command::UseShareOf`] is not kept, because the next [`Command::Append`] shows that it still has to be sent.
 
+use super::call::{Call, CallResult};
 use super::query::{Query, QueryResult};
 use crate::broker::base::ClientSlot;
 use crate::broker::base::entry::{Entry, Properties};
@@ -51,6 +53,8 @@ pub enum Command {
         name: TopicLogName,
         /// The client of the first subscriber. When the ring is full, clients are served round-robin.
         client: ClientSlot,
+        /// What the user of that client had in the ledger, or 0 if that was little.
+        user_bytes: u32,
     },
     /// Home shard → shard: answer to [`Command::Follow`].
     Followed {
@@ -150,6 +154,10 @@ pub enum Command {
     Query(u64, Arc<Query>),
     /// Shard → runtime: the result of the query with this id.
     QueryResult(u64, Box<QueryResult>),
+    /// Admin thread → shard: a request of the HTTP API, and its number.
+    Call(u64, Box<Call>),
+    /// Shard → admin thread: the result of the call with this number.
+    CallResult(u64, Box<CallResult>),
     /// Runtime → shard: stop accepting clients, send BYE to all, then exit.
     Stop,
 }
@@ -229,6 +237,8 @@ impl Command {
             | Self::SettingsChanged
             | Self::Query(..)
             | Self::QueryResult(..)
+            | Self::Call(..)
+            | Self::CallResult(..)
             | Self::Stop => false,
         }
     }

@@ -70,6 +70,8 @@ pub(crate) struct FollowChange {
     pub(crate) filter: bool,
     /// The sender has all messages up to this position. `None` if it stops following the log.
     pub(crate) after: Option<Position>,
+    /// As in [`crate::broker::Command::Follow`].
+    pub(crate) user_bytes: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

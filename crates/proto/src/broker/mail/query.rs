@@ -1,6 +1,6 @@
 //! Queries of the runtime thread about the clients and messages of a shard, and their results. `query/` answers them.
 
-use crate::broker::base::identity::{ClientId, ClientInfo, ClientName};
+use crate::broker::base::identity::{ClientId, ClientInfo, ClientName, User};
 use crate::broker::trace::latency::LatencyReport;
 use crate::broker::trace::trace_event::MessageReport;
 use crate::broker::trace::why::Report;
@@ -11,6 +11,7 @@ use multibeam_wire::link::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use smol_str::SmolStr;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
@@ -38,6 +39,10 @@ pub enum Query {
     /// Latencies, and the bytes that were sent to other nodes.
     Load,
     Connections(ConnectionFilter),
+    /// The `listed` users with the most bytes, those with the most connections, and those with the most work.
+    Users {
+        listed: usize,
+    },
 }
 
 /// The result from one shard, or the merged results from several.
@@ -56,6 +61,7 @@ pub enum QueryResult {
         bytes_sent: BTreeMap<NodeId, u64>,
     },
     Connections(ConnectionList),
+    Users(Vec<UserRow>),
 }
 
 impl Query {
@@ -101,8 +107,44 @@ impl QueryResult {
                 own.listed.extend(other.listed);
                 own.listed.truncate(filter.listed);
             }
+            (Self::Users(own), Self::Users(other), _) => {
+                own.extend(other);
+                own.sort_by(|a, b| a.user.cmp(&b.user));
+                own.dedup_by(|row, sum| {
+                    if row.user == sum.user {
+                        sum.bytes += row.bytes;
+                        sum.connections += row.connections;
+                        sum.work_us += row.work_us;
+                    }
+                    row.user == sum.user
+                });
+            }
             _ => {}
         }
+    }
+}
+
+/// What a user takes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct UserRow {
+    pub user: User,
+    pub bytes: u64,
+    pub connections: u64,
+    /// Estimated time for its recent requests.
+    pub work_us: u64,
+}
+
+impl UserRow {
+    /// Keeps the rows that are among the `listed` largest in bytes, in connections or in work.
+    pub fn keep_largest(rows: &mut Vec<Self>, listed: usize) {
+        let amounts: [fn(&Self) -> u64; 3] = [|row| row.bytes, |row| row.connections, |row| row.work_us];
+        let (mut is_kept, mut order) = (vec![false; rows.len()], Vec::from_iter(0..rows.len()));
+        for amount in amounts {
+            order.sort_by_key(|at| Reverse(amount(&rows[*at])));
+            order.iter().take(listed).filter(|at| amount(&rows[**at]) > 0).for_each(|at| is_kept[*at] = true);
+        }
+        let mut is_kept = is_kept.into_iter();
+        rows.retain(|_| is_kept.next() == Some(true));
     }
 }
 

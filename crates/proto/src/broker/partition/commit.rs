@@ -10,8 +10,8 @@ use super::state::{InTail, Progress, Publish};
 use super::{Origin, Partitions, Reply};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, work};
+use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::Arrival;
-use crate::broker::log::{Full, TopicLogName};
 use crate::broker::mail::command::{Command, PublishRefusal, Stored};
 use crate::broker::trace::history::MessageEvent;
 use crate::broker::trace::latency::{Stage, Timed};
@@ -144,11 +144,6 @@ impl Partitions<'_> {
         {
             return Err(ErrorCode::ValuesFull);
         }
-        if self.logs.find_known(&entry.topic).is_none() {
-            let topic = TopicLogName { text: entry.topic.clone(), partition, filter: false };
-            let opened = self.state.open_log(self.logs, self.turn, &topic, self.turn.config.topics_max);
-            opened.map_err(|Full| ErrorCode::TopicsMax)?;
-        }
         if mutations::on(Mutation::EvictedOnAppend)
             && let Some(slot) = self.logs.find_topic(&entry.topic)
         {
@@ -179,6 +174,7 @@ impl Partitions<'_> {
                     self.logs.values.apply(partition, *offset, entry);
                 }
                 let history = known.history(partition);
+                self.state.producers.set_time(self.turn.now);
                 self.state.producers.stored(
                     history,
                     entry.producer,
@@ -204,11 +200,9 @@ impl Partitions<'_> {
         entry: &Entry,
     ) -> Option<LogSlot> {
         let slot = self.logs.find_known(&entry.topic).or_else(|| {
-            // Another node leads, or the topic was evicted since the message was appended.
             let name = TopicLogName { text: entry.topic.clone(), partition, filter: false };
-            let (end, home) = (self.state.end_of_logs(partition, self.turn), self.turn.setup.id);
             name.is_placed(&self.turn.config.classes)
-                .then(|| self.logs.open_committed(&name, home, end, self.turn.config.topics_max))
+                .then(|| self.state.open_log(self.logs, self.turn, &name))
         });
         let slot = slot.filter(|slot| self.logs[*slot].partition == partition);
         if slot.is_none() {
@@ -233,6 +227,7 @@ impl Partitions<'_> {
         self.turn.work += work::of_bytes(entry.content_bytes()) + work::of_subscribers(log.subscribers.len());
         let head = log.head();
         if offset <= head.offset {
+            self.logs.touch(slot);
             return false;
         }
         let prev =

@@ -5,16 +5,20 @@
 //! other number within the window was overtaken by a later one and will never be stored, because a producer's messages must stay
 //! in order. A hash of the content detects a producer that reuses a number for a different message.
 //!
-//! All producers share one memory budget. At the limit, the least recently used producers are evicted.
+//! All producers share one memory budget. At the limit, producers that have been idle for an hour are evicted first. Then those of
+//! a user with more than an eighth of the budget follow, so that a flood of new producers evicts its own, and then the least recently used.
 
+use crate::broker::base::identity::owner_of;
+use crate::broker::base::shares::Ranking;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
+use crate::time::Time;
 use multibeam_random::mix;
 use multibeam_wire::limits::DEDUP_WINDOW;
 use multibeam_wire::{Offset, ProducerId};
 use std::cell::Cell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Identifies a partition since its last reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,8 +57,17 @@ pub(crate) struct Producers {
     newest: usize,
     bytes: usize,
     bytes_max: usize,
+    /// The bytes of each user, and the users that have more than their share.
+    owners: BTreeMap<u64, usize>,
+    large_owners: Ranking<u64>,
+    /// Where the search for a producer of such a user continues.
+    hand: usize,
+    /// The monotonic clock in seconds.
+    now_s: u32,
     /// Partitions from which a producer was evicted. In these, an unknown producer may have stored messages before.
     evicted_from: BTreeSet<History>,
+    /// Partitions and users of evicted producers. They are kept separately so that a flood does not make the retries of other users uncertain.
+    evicted_owners: BTreeSet<(History, u64)>,
 }
 
 /// A producer in one partition. It is linked into the LRU list, which is ordered by the time of the last stored message.
@@ -64,6 +77,10 @@ struct Recent {
     history: History,
     /// Whether `stored` has all sequence numbers that the producer ever stored in the partition.
     is_complete: bool,
+    /// It has stored another message since it was added, or since [`Producers::hand`] has passed it.
+    is_active: bool,
+    /// When it stored its last message.
+    used_s: u32,
     /// The highest stored number. Kept here because most lookups need nothing else, which saves a cache miss.
     last: u64,
     /// Sorted by sequence number, and so also by offset.
@@ -81,11 +98,20 @@ struct Numbered {
     content: Option<u32>,
 }
 
-/// Bytes per producer for its record and index entry, without its sequence numbers.
-pub(crate) const PRODUCER_BYTES: usize = size_of::<Recent>() + size_of::<u32>() + 1;
+/// Bytes per producer for its record, its index entry and the entry of its user, without its sequence numbers.
+pub(crate) const PRODUCER_BYTES: usize = size_of::<Recent>() + size_of::<u32>() + 1 + 32;
 
 /// Bytes per remembered sequence number.
 pub(crate) const NUMBER_BYTES: usize = size_of::<Numbered>();
+
+/// A producer that has stored nothing for this many seconds is probably gone for good.
+const IDLE_S: u32 = 3600;
+
+/// A user with more than this part of the budget loses producers before others do.
+const SHARE_PART: usize = 8;
+
+/// Users and partitions whose evictions are remembered separately. This is enough for one user in all partitions.
+const EVICTED_OWNERS_MAX: usize = multibeam_wire::limits::PARTITIONS_MAX;
 
 const NONE: usize = usize::MAX;
 
@@ -106,8 +132,18 @@ impl Producers {
             newest: NONE,
             bytes: 0,
             bytes_max,
+            owners: BTreeMap::new(),
+            large_owners: Ranking::new(bytes_max / SHARE_PART + 1),
+            hand: 0,
+            now_s: 0,
             evicted_from: BTreeSet::new(),
+            evicted_owners: BTreeSet::new(),
         }
+    }
+
+    /// Sets the time of the messages that are stored from now on.
+    pub(crate) fn set_time(&mut self, now: Time) {
+        self.now_s = (now.0 / 1_000_000) as u32;
     }
 
     /// Memory of all producers.
@@ -143,7 +179,7 @@ impl Producers {
         is_retry: bool,
     ) -> Verdict {
         let Some(at) = self.find(history, producer) else {
-            return if is_retry && self.evicted_from.contains(&history) {
+            return if is_retry && self.may_have_evicted(history, producer) {
                 Verdict::Expired
             } else {
                 Verdict::Fresh
@@ -183,15 +219,19 @@ impl Producers {
             recent.is_complete = false;
         }
         let before = recent.bytes();
-        recent.last = number;
+        (recent.last, recent.is_active, recent.used_s) = (number, !recent.stored.is_empty(), self.now_s);
         if recent.stored.len() == DEDUP_WINDOW {
             recent.stored.pop_front();
             recent.is_complete = false;
         }
         recent.stored.push_back(Numbered { number, offset, content });
-        self.bytes = self.bytes + recent.bytes() - before;
+        let after = recent.bytes();
+        if after != before {
+            self.book(producer, before, after);
+        }
         while self.bytes > self.bytes_max && self.oldest != self.newest {
-            self.evict_oldest();
+            let at = self.next_evicted();
+            self.evict(at);
         }
         self.invariants();
     }
@@ -220,6 +260,11 @@ impl Producers {
     /// Whether producers of this partition were evicted, so that their sequence numbers are unknown.
     pub(crate) fn has_evicted(&self, history: History) -> bool {
         self.evicted_from.contains(&history)
+            || self.evicted_owners.range((history, 0)..=(history, u64::MAX)).next().is_some()
+    }
+
+    fn may_have_evicted(&self, history: History, producer: ProducerId) -> bool {
+        self.evicted_from.contains(&history) || self.evicted_owners.contains(&(history, owner_of(producer)))
     }
 
     /// Records that another replica has evicted producers of this partition.
@@ -229,10 +274,20 @@ impl Producers {
 
     fn add(&mut self, history: History, producer: ProducerId) -> usize {
         let at = self.recent.len();
-        let is_complete = !self.evicted_from.contains(&history);
+        let is_complete = !self.may_have_evicted(history, producer);
         let (stored, older, newer) = (VecDeque::new(), NONE, NONE);
-        self.recent.push(Recent { producer, history, is_complete, last: 0, stored, older, newer });
-        self.bytes += PRODUCER_BYTES;
+        self.recent.push(Recent {
+            producer,
+            history,
+            is_complete,
+            is_active: false,
+            used_s: 0,
+            last: 0,
+            stored,
+            older,
+            newer,
+        });
+        self.book(producer, 0, PRODUCER_BYTES);
         let (secret, recent) = (self.secret, &self.recent);
         self.index.insert(Self::hash(secret, history, producer), at as u32, |at| {
             let known = &recent[*at as usize];
@@ -242,8 +297,39 @@ impl Producers {
         at
     }
 
-    fn evict_oldest(&mut self) {
-        let at = self.oldest;
+    fn book(&mut self, producer: ProducerId, released: usize, charged: usize) {
+        let owner = owner_of(producer);
+        let before = self.owners.remove(&owner).unwrap_or(0);
+        let after = before + charged - released;
+        self.owners.extend((after > 0).then_some((owner, after)));
+        self.large_owners.update(owner, before, after);
+        self.bytes = self.bytes + charged - released;
+    }
+
+    /// The oldest producer, or one of the user with more than its share. That is found as by the clock algorithm, which needs no list
+    /// for each user: a new record takes the slot of the evicted one, and so is the last that the hand reaches again.
+    fn next_evicted(&mut self) -> usize {
+        let largest =
+            self.large_owners.largest().filter(|_| !mutations::on(Mutation::ProducersOfOthersEvicted));
+        let oldest = &self.recent[self.oldest];
+        let is_idle = self.now_s.saturating_sub(oldest.used_s) >= IDLE_S;
+        let Some(owner) = largest.filter(|owner| !is_idle && *owner != owner_of(oldest.producer)) else {
+            return self.oldest;
+        };
+        for _ in 0..2 * self.recent.len() {
+            self.hand = if self.hand + 1 < self.recent.len() { self.hand + 1 } else { 0 };
+            let recent = &mut self.recent[self.hand];
+            if owner_of(recent.producer) == owner
+                && self.hand != self.newest
+                && !std::mem::take(&mut recent.is_active)
+            {
+                return self.hand;
+            }
+        }
+        self.oldest
+    }
+
+    fn evict(&mut self, at: usize) {
         self.unlink(at);
         self.remove_from_index(at);
         // The last record moves into the freed slot.
@@ -262,8 +348,13 @@ impl Producers {
             }
         }
         let Some(gone) = self.recent.pop() else { return };
-        self.bytes -= gone.bytes();
-        self.evicted_from.insert(gone.history);
+        self.book(gone.producer, gone.bytes(), 0);
+        let evicted = (gone.history, owner_of(gone.producer));
+        if self.evicted_owners.len() < EVICTED_OWNERS_MAX {
+            self.evicted_owners.insert(evicted);
+        } else if !self.evicted_owners.contains(&evicted) {
+            self.evicted_from.insert(gone.history);
+        }
         if at != end {
             let (secret, recent) = (self.secret, &self.recent);
             let hash_of = |at: &u32| {
@@ -326,7 +417,6 @@ mod tests {
     use super::*;
     use crate::class::ClassId;
     use proptest::prelude::*;
-    use std::collections::BTreeMap;
 
     const P: ProducerId = ProducerId(1);
     const A: History = History { partition: PartitionId { class: ClassId(0), index: 0 }, resets: 0 };
@@ -406,6 +496,15 @@ mod tests {
         );
     }
 
+    #[test]
+    fn evictions_of_one_user_leave_the_retries_of_others_certain() {
+        let mut producers = Producers::new(1, 4 * (PRODUCER_BYTES + 4 * NUMBER_BYTES));
+        let of = |user: u128, number| ProducerId(user << 100 | number);
+        (1..10).for_each(|number| producers.stored(A, of(1, number), 1, Offset(number as u64), None));
+        let verdicts = [1, 2].map(|user| producers.look_up(A, of(user, 99), 1, || 0, true));
+        assert_eq!(verdicts, [Verdict::Expired, Verdict::Fresh]);
+    }
+
     proptest! {
         /// Compares with a list of all numbers ever stored, per producer and partition.
         #[test]
@@ -428,7 +527,7 @@ mod tests {
                     Verdict::Reused => prop_assert!(false, "all messages have the same content"),
                     Verdict::Expired => {}
                 }
-                if producers.evicted_from.is_empty() && list.len() <= DEDUP_WINDOW {
+                if !producers.has_evicted(partition) && list.len() <= DEDUP_WINDOW {
                     prop_assert_ne!(verdict, Verdict::Expired);
                 }
                 if is_higher {

@@ -11,7 +11,6 @@ use crate::class::PartitionId;
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_token::Authorization;
 use multibeam_wire::{ErrorCode, Generation, Outcome, ProducerId, Publish, fill_template};
 use smol_str::SmolStr;
 use std::collections::VecDeque;
@@ -55,7 +54,7 @@ impl Partitions<'_> {
         &mut self,
         target: Target,
         producer: ProducerId,
-        token: Option<&Authorization>,
+        properties: PropertiesRef<'_>,
         publish: &Publish<'_>,
         origin: Origin,
         now: Time,
@@ -64,7 +63,7 @@ impl Partitions<'_> {
         let entry = self.outbox.entries().fill(|entry| {
             (entry.producer, entry.number, entry.ingress) = (producer, publish.number, now.into());
             entry.topic = target.topic;
-            entry.properties.set(PropertiesRef::of(publish, token));
+            entry.properties.set(properties);
             entry.body.extend_from_slice(publish.body);
         });
         self.store_entry(target.partition, entry, publish.retry_of, origin, (now, now));

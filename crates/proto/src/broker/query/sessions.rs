@@ -149,7 +149,8 @@ impl Queries<'_> {
         let draft = |client: ClientInfo,
                      ended: Option<(Ending, u64)>,
                      sent: DeliveryNumber,
-                     acked: DeliveryNumber| Draft {
+                     acked: DeliveryNumber,
+                     acknowledges: bool| Draft {
             report: SessionReport {
                 node: self.shard.turn.routes().own.node,
                 client,
@@ -158,6 +159,7 @@ impl Queries<'_> {
                 refusal: None,
                 is_blocked: false,
                 is_all_acked: sent == acked,
+                acknowledges,
                 reach_ms: (
                     self.shard.trace.history().events.reach_ms(now),
                     self.shard.trace.history().sends.reach_ms(now),
@@ -170,16 +172,22 @@ impl Queries<'_> {
         };
         let of_open = |session: &Client| {
             let ended = session.ending().map(|ending| (ending, 0));
-            let mut draft = draft(session.info(), ended, session.window.sent(), session.window.acked());
+            let mut draft = draft(
+                session.info(),
+                ended,
+                session.window.sent(),
+                session.window.acked(),
+                session.acknowledges,
+            );
             let (policy, authorization) = (&self.shard.turn.config.access.policy, session.authorization());
             draft.report.lacks_right = !policy.allows(authorization, |rights| rights.subscribe.allow(topic));
             draft.report.is_blocked = session.is_blocked;
             draft
         };
         let ended = self.shard.trace.history().events.iter().rev().filter_map(|entry| match &entry.what {
-            Event::Closed { client, ending, sent, acked } if name.matches(client) => {
+            Event::Closed { client, ending, sent, acked, acknowledges } if name.matches(client) => {
                 let ended = Some((*ending, now.ms_since(entry.at)));
-                Some((entry.connection, draft(client.clone(), ended, *sent, *acked)))
+                Some((entry.connection, draft(client.clone(), ended, *sent, *acked, *acknowledges)))
             }
             Event::Closed { .. }
             | Event::Began { .. }

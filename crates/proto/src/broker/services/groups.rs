@@ -25,10 +25,12 @@ mod claim;
 
 use super::topics::{Watched, Watcher};
 use super::{Services, ServicesState};
+use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, work};
+use crate::broker::clients::ledger::{AccountId, Exceeded};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Client, ClientsState};
 use crate::broker::subscription::partitions_of;
@@ -37,6 +39,7 @@ use crate::ids::{ConnectionId, Replica, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use claim::Claim;
+use multibeam_token::digest;
 use multibeam_wire::limits::GROUP_BYTES_MAX;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{ErrorCode, SubscriptionId, TopicName};
@@ -45,7 +48,16 @@ use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Maximum number of groups per client, so that one client cannot use up the shard's limit.
+/// The charge for a group on a shard, with its records and their watches.
+const GROUP_BYTES: usize = 4096;
+
+/// The charge for each partition of a group: its claim, and the watch on its progress.
+const PARTITION_BYTES: usize = 1024;
+
+/// The charge for each delivery that a member has not acknowledged, in a list that may be half empty.
+const SEND_BYTES: usize = 48;
+
+/// Maximum number of groups per client. They share its window.
 const GROUPS_PER_CLIENT_MAX: usize = 16;
 
 /// Maximum number of members of a group on one shard. They are all listed in the record of the shard.
@@ -72,6 +84,10 @@ pub(super) struct Groups {
 struct Group {
     /// Topic or filter.
     text: SmolStr,
+    /// The account of the user that has opened the group on this shard, and what is charged to it.
+    charge: (AccountId, usize),
+    /// The user for whom its records and its progress are stored.
+    user: UserId,
     watch: SubscriptionId,
     /// Members on this shard.
     members: BTreeMap<u64, Member>,
@@ -220,7 +236,13 @@ fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
     if name.contains('.') || name.len() > GROUP_BYTES_MAX || TopicName::check(name).is_err() {
         return Err(ErrorCode::GroupInvalid);
     }
-    Ok(format_smolstr!("$.{name}-{:016x}", stable_hash(text.as_bytes())))
+    // A user who could find another text with the same hash would change the progress of a group on topics that it may not read.
+    let hash = if mutations::on(Mutation::GroupHashWeak) {
+        stable_hash(text.as_bytes()).into()
+    } else {
+        digest(&[text.as_bytes()])
+    };
+    Ok(format_smolstr!("$.{name}-{hash:032x}"))
 }
 
 fn progress_topic(key: &GroupKey, partition: PartitionId) -> SmolStr {
@@ -277,23 +299,35 @@ impl Services<'_> {
         text: &str,
     ) -> Result<(), ErrorCode> {
         let key = key_of(name, text)?;
-        partitions_of(&self.turn.config.classes, text)?;
+        let partitions = partitions_of(&self.turn.config.classes, text)?.len();
         self.clients().check_subscribe(connection, text)?;
         self.clients().check_subscribe(connection, &right_of(name))?;
         if self.turn.config.classes.internal_class().is_none() {
             return Err(ErrorCode::GroupsUnavailable);
         }
-        let (groups, now) = (&mut self.state.groups, self.turn.now);
-        let has_capacity = match groups.all.get(&key) {
-            // Permissions were checked for this text only, so reject a different text with the same hash.
-            Some(group) => group.text == text && group.members.len() < MEMBERS_MAX,
-            None => groups.all.len() < self.turn.config.groups_max,
-        };
-        if !has_capacity || groups.of_client(connection.slot).count() >= GROUPS_PER_CLIENT_MAX {
+        let known = self.state.groups.all.get(&key);
+        if known.is_some_and(|group| group.members.len() >= MEMBERS_MAX)
+            || self.state.groups.of_client(connection.slot).count() >= GROUPS_PER_CLIENT_MAX
+        {
             return Err(ErrorCode::GroupsMax);
         }
+        let charge = match known {
+            Some(group) => group.charge,
+            None => {
+                let bytes = GROUP_BYTES + partitions * PARTITION_BYTES;
+                (
+                    self.clients
+                        .charge_group(connection.slot, bytes, &self.turn.config)
+                        .map_err(Exceeded::error_code)?,
+                    bytes,
+                )
+            }
+        };
+        let (groups, now) = (&mut self.state.groups, self.turn.now);
         let group = groups.all.entry(key.clone()).or_insert_with(|| Group {
             text: text.into(),
+            charge,
+            user: self.clients[connection.slot].user_id(),
             watch: self.state.topics.watch(format_smolstr!("{key}.shard.*"), Watcher::Members(key.clone())),
             members: BTreeMap::new(),
             records: BTreeMap::new(),
@@ -324,6 +358,9 @@ impl Services<'_> {
 
     /// Records, for the messages just sent to a member, which acknowledgement will cover each position.
     pub(crate) fn note_sent_to_member(&mut self, client: ClientSlot, now: Time) {
+        let window = &self.clients[client].window;
+        let in_flight = window.acked().distance(window.sent()).unsigned_abs() as usize;
+        self.clients.ledger.raise_member(client, in_flight * SEND_BYTES);
         let groups = &mut self.state.groups;
         for sends in self.subscriptions.take_sent_to_member().chunk_by(|a, b| a.sub == b.sub) {
             self.turn.work += work::SUBSCRIPTION + work::of_subscribers(sends.len());
@@ -415,7 +452,8 @@ impl Services<'_> {
         let record = Record { node, shard, version: group.own.version, members, claims };
         if record != group.own || group.must_repeat {
             (group.own, group.must_repeat) = (Record { version: record.version + 1, ..record }, false);
-            topics.put(&topic, postcard::to_extend(&group.own, Vec::new()).unwrap_or_default());
+            let body = postcard::to_extend(&group.own, Vec::new()).unwrap_or_default();
+            topics.put_for(group.user, &topic, body, None);
         }
         if !group.members.is_empty() || !group.claims.is_empty() {
             return pause;
@@ -424,6 +462,7 @@ impl Services<'_> {
             return Some(SAVE_EACH);
         }
         group.partitions_watch.into_iter().chain([group.watch]).for_each(|watch| topics.unwatch(watch));
+        self.clients.ledger.release_group(group.charge.0, group.charge.1);
         self.state.groups.all.remove(key);
         None
     }

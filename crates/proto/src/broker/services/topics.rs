@@ -5,6 +5,7 @@
 //! topics.
 
 use super::groups::GroupKey;
+use crate::broker::base::identity::UserId;
 use crate::class::PartitionId;
 use crate::time::Time;
 use multibeam_wire::{Cursors, Generation, Position, Replay, Start, SubscriptionId};
@@ -64,6 +65,7 @@ enum Progress {
 
 #[derive(Debug)]
 struct Value {
+    user: UserId,
     body: Vec<u8>,
     /// Set if it is published as the last value of its topic: the time to live of that.
     ttl_ms: Option<u32>,
@@ -87,13 +89,14 @@ pub(crate) struct ServiceTopics {
 /// For the services.
 impl ServiceTopics {
     pub(super) fn put(&mut self, topic: &SmolStr, body: Vec<u8>) {
-        self.put_value(topic, body, None);
+        self.put_for(UserId::default(), topic, body, None);
     }
 
-    /// As [`ServiceTopics::put`]. With a time to live, the message becomes the last value of the topic, so that it is never evicted.
-    pub(super) fn put_value(&mut self, topic: &SmolStr, body: Vec<u8>, ttl: Option<Duration>) {
+    /// As [`ServiceTopics::put`], in the share of a user. With a time to live, the message becomes the last value of the topic, so that
+    /// it is never evicted.
+    pub(super) fn put_for(&mut self, user: UserId, topic: &SmolStr, body: Vec<u8>, ttl: Option<Duration>) {
         let ttl_ms = ttl.map(|ttl| u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX));
-        if self.values.insert(topic.clone(), Value { body, ttl_ms, is_newer: true }).is_none() {
+        if self.values.insert(topic.clone(), Value { user, body, ttl_ms, is_newer: true }).is_none() {
             self.queued.push_back(Task::Publish(topic.clone()));
         }
     }
@@ -175,6 +178,11 @@ impl ServiceTopics {
     /// The value that a publish has to store, and its time to live if it is a last value.
     pub(crate) fn value(&self, topic: &str) -> (Vec<u8>, Option<u32>) {
         (self.values[topic].body.clone(), self.values[topic].ttl_ms)
+    }
+
+    /// The user for whom a value is stored.
+    pub(crate) fn user(&self, topic: &str) -> UserId {
+        self.values[topic].user
     }
 
     /// The topic or filter of a watch and its start, unless it has ended.

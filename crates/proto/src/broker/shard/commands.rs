@@ -23,6 +23,9 @@ impl Shard {
     pub fn command(&mut self, from: ShardId, command: Command, now: Time) {
         self.turn.work += work::FRAME;
         if command.is_reply() {
+            if matches!(command, Command::Followed { .. }) {
+                self.feeds().count_answer(from);
+            }
             self.outbox.quotas_mut().replied(from);
             self.resume_requests(from);
         }
@@ -37,8 +40,8 @@ impl Shard {
                 self.partitions().count_late_result(true);
                 self.clients().handle_reply(Reply::Request(request));
             }
-            Command::Follow { topic_log, name, client } => {
-                self.feeds().handle_follow(from, topic_log, name, client)
+            Command::Follow { topic_log, name, client, user_bytes } => {
+                self.feeds().handle_follow(from, topic_log, name, client, user_bytes)
             }
             Command::Followed { topic_log, result } => {
                 self.subscriptions().handle_followed(topic_log, result)
@@ -83,6 +86,7 @@ impl Shard {
             Command::SpareCapacity(nodes) => self.clients.set_other_nodes(&nodes),
             Command::SettingsChanged => {}
             Command::Query(id, query) => self.queries().handle_query(id, query),
+            Command::Call(number, call) => self.api().handle_call(number, call, now),
             Command::Stop => {
                 self.clients.stop();
                 self.close_all(CloseCode::Shutdown);
@@ -91,6 +95,7 @@ impl Shard {
             | Command::HandledFromPeer(_)
             | Command::RoutesApplied { .. }
             | Command::QueryResult(..)
+            | Command::CallResult(..)
             | Command::SlowReplica { .. }
             | Command::Propose(_)
             | Command::Probed { .. } => unreachable!("{command:?} is for another kind of thread"),

@@ -1,13 +1,22 @@
 //! The events of sockets. The event loop may still have the id of a connection that is gone, which these functions ignore.
+//!
+//! A connection speaks the native protocol while it has a native session, and server-sent events otherwise.
 
 use super::Shard;
+use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::ClientAddress;
 use crate::broker::clients::{Client, Denial, Phase, Stall};
 use crate::broker::mail::query::SocketId;
 use crate::broker::native::{FrameRange, Needs, Output, Received, Staged};
+use crate::broker::sse::StreamRules;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::CloseCode;
+
+enum Protocol {
+    Native,
+    Sse,
+}
 
 impl Shard {
     /// Whether the node is stopping, so that no connection may be accepted.
@@ -22,6 +31,15 @@ impl Shard {
         self.native.open(id, now);
     }
 
+    /// The connection asks for server-sent events. Its next input begins with the whole HTTP request. All its output has to be sent
+    /// once it is staged.
+    pub fn open_stream(&mut self, id: ConnectionId, rules: StreamRules, now: Time) {
+        if self.exists(id) {
+            self.native.remove(id);
+            self.sse().open(id, rules, now);
+        }
+    }
+
     /// The connection exceeds the limit of the shard, so its HELLO will be refused.
     pub fn mark_surplus(&mut self, id: ConnectionId) {
         self.clients.mark_surplus(id);
@@ -30,6 +48,49 @@ impl Shard {
     /// Sets the address of the client, before its HELLO.
     pub fn set_address(&mut self, id: ConnectionId, address: ClientAddress) {
         self.clients.set_address(id, address);
+    }
+
+    /// The user of the connection in a slot, for a [`crate::Scheduler`]. It changes when a token is accepted.
+    #[must_use]
+    #[inline]
+    pub fn user_key(&self, slot: u32) -> UserKey {
+        self.clients.ledger.user_key(slot)
+    }
+
+    /// Bytes that the protocol keeps for output that it has staged in part. They count as buffers of the connection.
+    #[must_use]
+    pub fn held_bytes(&self, slot: u32) -> usize {
+        self.sse.held_bytes(slot)
+    }
+
+    /// Changes the charge for the buffers that the event loop and the kernel hold for a connection. If they have grown beyond what its
+    /// user may have, the session is closed. The charge ends with the connection.
+    pub fn charge_buffers(&mut self, id: ConnectionId, released: usize, charged: usize) {
+        if released != charged && self.exists(id) {
+            self.broker().charge_buffers(id, released, charged);
+        }
+    }
+
+    /// Records work that the input of a connection has caused, in the units of [`Shard::turn_work`].
+    #[inline]
+    pub fn record_work(&mut self, slot: u32, work: u64) {
+        self.clients.record_work(slot, work, self.turn.now);
+    }
+
+    /// Chooses a connection that is not admitted and has to be closed at once, with its close code. It either gives its slot to a new
+    /// connection from the address `newcomer`, or only its socket if that is `None`.
+    pub fn displace_pending(
+        &mut self,
+        newcomer: Option<ClientAddress>,
+        now: Time,
+    ) -> Option<(ConnectionId, CloseCode)> {
+        self.clients.displace_pending(newcomer, now)
+    }
+
+    /// Whether a connection was admitted, so that [`Shard::displace_pending`] never chooses it.
+    #[must_use]
+    pub fn was_admitted(&self, id: ConnectionId) -> bool {
+        self.clients.get(id).is_some_and(|client| client.was_connected())
     }
 
     /// Sets which socket a connection has.
@@ -41,17 +102,19 @@ impl Shard {
     /// [`Shard::closing`].
     pub fn received(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         debug_assert!(self.stalled(id).is_none(), "{id:?} was read while it was stalled");
-        if self.exists(id) {
-            self.native().handle_input(id, bytes, now)
-        } else {
-            Received { used: bytes.len(), needed: 0 }
+        match self.protocol(id) {
+            Some(Protocol::Native) => self.native().handle_input(id, bytes, now),
+            Some(Protocol::Sse) => self.sse().handle_input(id, bytes, now),
+            None => Received { used: bytes.len(), needed: 0 },
         }
     }
 
     /// The client has shut down its sending direction. Its requests are still answered.
     pub fn peer_ended(&mut self, id: ConnectionId, now: Time) {
-        if self.exists(id) {
-            self.native().handle_end_of_input(id, now);
+        match self.protocol(id) {
+            Some(Protocol::Native) => self.native().handle_end_of_input(id, now),
+            Some(Protocol::Sse) => self.sse().handle_end_of_input(id, now),
+            None => {}
         }
     }
 
@@ -59,7 +122,11 @@ impl Shard {
     ///
     /// Returns true if the client has ended its input and the time for answers is over, so that the connection can be dropped.
     pub fn timeout(&mut self, id: ConnectionId, unread: bool, now: Time) -> bool {
-        self.exists(id) && self.native().handle_timeout(id, unread, now)
+        match self.protocol(id) {
+            Some(Protocol::Native) => self.native().handle_timeout(id, unread, now),
+            Some(Protocol::Sse) => self.sse().handle_timeout(id, now),
+            None => false,
+        }
     }
 
     /// Closes the session. It sends its queued answers, and then BYE with `code`.
@@ -69,11 +136,19 @@ impl Shard {
         }
     }
 
+    /// As [`Shard::close`], with a text that says what the client has done wrong.
+    pub fn close_with(&mut self, id: ConnectionId, code: CloseCode, detail: String) {
+        if self.exists(id) {
+            self.broker().close_with(id, code, detail);
+        }
+    }
+
     /// The connection is gone.
     pub fn closed(&mut self, id: ConnectionId) {
         if self.exists(id) {
             self.broker().remove(id);
             self.native.remove(id);
+            self.sse.remove(id);
             self.queries.remove_socket(id.slot);
         }
     }
@@ -82,16 +157,19 @@ impl Shard {
     pub fn poll_touched(&mut self) -> Option<ConnectionId> {
         loop {
             let id = self.clients.poll_touched()?;
-            if !id.is_internal() {
+            if id.has_socket() {
                 return Some(id);
+            } else if id.is_internal() {
+                self.internal.handle_touched();
+            } else {
+                self.api.handle_touched(id);
             }
-            self.internal.handle_touched();
         }
     }
 
-    /// The next client that was refused because of its token, its rights or a limit.
+    /// The next client that was refused because of its token, its rights or a limit. The admin thread logs those of the HTTP API.
     pub fn poll_denial(&mut self) -> Option<Denial> {
-        self.clients.poll_denial()
+        std::iter::from_fn(|| self.clients.poll_denial()).find(|denial| denial.connection.has_socket())
     }
 
     /// Appends up to `bytes_max` bytes of output to `out`, and at most one frame beyond that. There is at least one frame if there is any
@@ -105,10 +183,10 @@ impl Shard {
         staged: &mut Vec<Staged>,
         now: Time,
     ) -> Output {
-        if self.exists(id) {
-            self.native().stage(id, bytes_max, direct, out, staged, now)
-        } else {
-            Output::default()
+        match self.protocol(id) {
+            Some(Protocol::Native) => self.native().stage(id, bytes_max, direct, out, staged, now),
+            Some(Protocol::Sse) => Output { bytes: self.sse().stage(id, bytes_max, out, now), range: None },
+            None => Output::default(),
         }
     }
 
@@ -121,23 +199,37 @@ impl Shard {
     /// The socket has accepted the first `taken` bytes of the staged output. Returns the end of the last frame that was accepted at least
     /// in part. The event loop has to send the rest of that frame.
     pub fn commit(&mut self, id: ConnectionId, taken: usize, staged: &[Staged], now: Time) -> usize {
-        if self.exists(id) { self.native().commit(id, taken, staged, now) } else { taken }
+        match self.protocol(id) {
+            Some(Protocol::Native) => self.native().commit(id, taken, staged, now),
+            Some(Protocol::Sse) | None => taken,
+        }
     }
 
     /// What the event loop checks whenever a session may have changed.
     #[must_use]
     #[inline]
     pub fn needs(&self, id: ConnectionId) -> Needs {
-        let needs = |client| self.native[id.slot].needs(client, self.clients.redirects(), &self.turn.config);
-        self.clients.get(id).map_or_else(Needs::default, needs)
+        let (redirects, config) = (self.clients.redirects(), &self.turn.config);
+        match self.clients.get(id) {
+            Some(client) if self.native.has_session(id) => {
+                self.native[id.slot].needs(client, redirects, config)
+            }
+            Some(client) => self.sse[id.slot].needs(client, redirects, config),
+            None => Needs::default(),
+        }
     }
 
     /// Whether [`Shard::stage`] would produce output.
     #[must_use]
     pub fn wants_to_send(&self, id: ConnectionId) -> bool {
-        self.clients
-            .get(id)
-            .is_some_and(|client| self.native[id.slot].wants_to_send(client, self.clients.redirects()))
+        let redirects = self.clients.redirects();
+        match self.clients.get(id) {
+            Some(client) if self.native.has_session(id) => {
+                self.native[id.slot].wants_to_send(client, redirects)
+            }
+            Some(client) => self.sse[id.slot].wants_to_send(client, redirects),
+            None => false,
+        }
     }
 
     #[must_use]
@@ -154,16 +246,19 @@ impl Shard {
     /// Whether the socket has accepted BYE, at least in part. Nothing follows it.
     #[must_use]
     pub fn bye_sent(&self, id: ConnectionId) -> bool {
-        self.clients.get(id).is_some() && self.native[id.slot].is_bye_sent()
+        match self.clients.get(id) {
+            Some(_) if self.native.has_session(id) => self.native[id.slot].is_bye_sent(),
+            Some(_) => self.sse[id.slot].is_ended(),
+            None => false,
+        }
     }
 
     /// Whether the client has ended its input, and has got the answers to all its requests.
     #[must_use]
     pub fn finished(&self, id: ConnectionId) -> bool {
-        self.clients
-            .get(id)
-            .is_some_and(|client| client.phase() == Phase::Ending && client.requests.is_empty())
-            && !self.wants_to_send(id)
+        self.clients.get(id).is_some_and(|client| {
+            client.phase() == Phase::Ending && (client.requests.is_empty() || !self.native.has_session(id))
+        }) && !self.wants_to_send(id)
     }
 
     /// Why the input of the session must not be read, if it is stalled.
@@ -176,6 +271,12 @@ impl Shard {
     #[must_use]
     pub fn awaits_hello(&self, id: ConnectionId) -> bool {
         self.clients.get(id).is_some_and(|client| client.phase() == Phase::Connecting)
+    }
+
+    /// `None` if the connection is gone.
+    #[inline]
+    fn protocol(&mut self, id: ConnectionId) -> Option<Protocol> {
+        self.exists(id).then(|| if self.native.has_session(id) { Protocol::Native } else { Protocol::Sse })
     }
 
     #[inline]

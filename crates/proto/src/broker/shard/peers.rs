@@ -150,8 +150,8 @@ impl Shard {
             self.turn.stats.add(Stat::LinkBusy, self.has_messages(at).into());
         }
         let is_cut = |peer: &Peer| peer.has_free_buffer() && self.feeds.has_deliveries(peer.replica().node);
-        self.are_deliveries_cut = self.turn.work >= work_max && self.outbox.peers().iter().any(is_cut);
-        if self.are_deliveries_cut {
+        self.cut.deliveries = self.turn.work >= work_max && self.outbox.peers().iter().any(is_cut);
+        if self.cut.deliveries {
             // Another node comes first in the next turn.
             self.outbox.peers_mut().rotate_left(1);
         }

@@ -218,7 +218,12 @@ impl Nodes {
         self.command(
             node,
             READER,
-            Command::Follow { topic_log: copy(slot), name: name(text, self.partition), client: 0 },
+            Command::Follow {
+                topic_log: copy(slot),
+                name: name(text, self.partition),
+                client: 0,
+                user_bytes: 0,
+            },
         );
         self.run();
     }

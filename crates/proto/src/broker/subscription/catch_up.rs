@@ -147,6 +147,10 @@ impl HeldPage {
 }
 
 impl CatchUps {
+    pub(super) const fn held_bytes(&self) -> usize {
+        self.held_bytes
+    }
+
     /// Panics if the subscription does not read pages.
     pub(super) fn get(&self, subscriber: SubscriberRef) -> &CatchUp {
         &self.all[&subscriber]

@@ -3,7 +3,7 @@
 //!
 //! Refusing a subscription can remove topic logs and other cursors. So the functions here that take a slot accept an empty one.
 
-use super::Subscriptions;
+use super::{SUBSCRIBER_BYTES, Subscriptions, shared_bytes};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, work};
@@ -149,8 +149,7 @@ impl Subscriptions<'_> {
         };
         let text = SmolStr::new(self.turn.config.classes.class(class).pattern.as_filter());
         let name = TopicLogName { text, partition: PartitionId { class, index: 0 }, filter: true };
-        // If the cursor is invalid here, it starts with new messages, and its answer has the position. At the limit of topic
-        // logs, the client has no system subscription.
+        // If the cursor is invalid here, it starts with new messages, and its answer has the position.
         for cursor in [cursor, None] {
             if self
                 .add(
@@ -185,8 +184,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Adds a waiting cursor to a topic log, and returns its index, which is at least `from`. At the limit of topic logs, ends the whole
-    /// subscription.
+    /// Adds a waiting cursor to a topic log, and returns its index, which is at least `from`. If its user has reached a limit, ends the
+    /// whole subscription.
     fn join(
         &mut self,
         (id, from): (ConnectionId, SubIndex),
@@ -195,11 +194,19 @@ impl Subscriptions<'_> {
         (request, is_answered): (Option<RequestNumber>, bool),
     ) -> Result<SubIndex, ErrorCode> {
         self.turn.work += work::SUBSCRIPTION;
-        let Ok(slot) = self.feeds().open(&part.name) else {
+        let shared = shared_bytes(&part.name.text, part.name.filter, part.name.partition, self.turn);
+        if subscription == SubscriptionId::SYSTEM {
+            // It comes with the connection, and there is no request that could be refused.
+            self.clients.ledger.adjust(id.slot, 0, SUBSCRIBER_BYTES + shared);
+        } else if let Err(limit) = self.clients.charge(id.slot, SUBSCRIBER_BYTES + shared, &self.turn.config)
+        {
             self.end(id, subscription);
-            return Err(ErrorCode::TopicsMax);
-        };
+            return Err(limit.error_code());
+        }
+        let user_bytes = self.clients.ledger.bytes_of_user(id.slot);
+        let slot = self.feeds().open(&part.name, u32::try_from(user_bytes).unwrap_or(u32::MAX));
         let (client, log) = (&mut self.clients[id.slot], &mut self.logs[slot]);
+        let unneeded = client.cursors.memory() + if log.subscribers.is_empty() { 0 } else { shared };
         let waiting =
             Waiting { start: part.start, request, is_answered, is_hidden: is_answered, replies_needed: 0 };
         let sub = Sub::new(subscription, (slot, log.subscribers.len() as u32), part.cursor, waiting);
@@ -208,6 +215,8 @@ impl Subscriptions<'_> {
         self.state.waiting.insert((slot, subscriber), part.replay);
         self.turn.stats.add(Stat::Subscriptions, u64::from(!id.is_internal()));
         self.observer.handle_presence(self.turn, log, (id, client), subscription, true);
+        let memory = client.cursors.memory();
+        self.clients.ledger.adjust(id.slot, unneeded, memory);
         let replies_needed = self.feeds().follow(slot, sub.resumes_at());
         self.clients[id.slot].cursors[subscriber.sub].state =
             SubState::Waiting(Waiting { replies_needed, ..waiting });
@@ -493,6 +502,13 @@ impl Subscriptions<'_> {
     /// Moves subscribers and readers between the log of a replica and the proxied one, once the state of the new log is known.
     fn move_subscribers(&mut self, name: &TopicLogName) {
         let Some((from, to)) = self.feeds().move_readers(name) else { return };
+        if let Some(payer) =
+            self.logs[from].subscribers.first().filter(|_| !self.logs[to].subscribers.is_empty())
+        {
+            self.clients
+                .ledger
+                .release(payer.client, shared_bytes(&name.text, name.filter, name.partition, self.turn));
+        }
         for subscriber in std::mem::take(&mut self.logs[from].subscribers) {
             let (log, sub) =
                 (&mut self.logs[to], &mut self.clients[subscriber.client].cursors[subscriber.sub]);

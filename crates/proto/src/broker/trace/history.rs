@@ -109,6 +109,7 @@ pub(crate) enum Event {
         ending: Ending,
         sent: DeliveryNumber,
         acked: DeliveryNumber,
+        acknowledges: bool,
     },
 }
 

@@ -39,6 +39,8 @@ pub struct SessionReport {
     pub is_blocked: bool,
     /// The client has acknowledged all frames.
     pub is_all_acked: bool,
+    /// False for a stream of server-sent events, whose messages count as acknowledged once they are sent.
+    pub acknowledges: bool,
     /// How many milliseconds back the shard's delivery history has all events, and all sends.
     pub reach_ms: (u64, u64),
     /// Its subscriptions that include the topic.
@@ -77,6 +79,8 @@ pub struct Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     Acknowledged,
+    /// Sent to a client whose protocol has no acknowledgements.
+    Sent,
     InFlight,
     Conflated,
     /// The message is in a gap with this reason code.
@@ -202,7 +206,9 @@ impl Report {
                 >= *frames as usize
         };
         let send = span.unacked.iter().find(|(to, _)| position <= *to);
-        Some(if session.is_all_acked || span.acked_to >= Some(position) || send.is_some_and(is_covered) {
+        Some(if !session.acknowledges {
+            Verdict::Sent
+        } else if session.is_all_acked || span.acked_to >= Some(position) || send.is_some_and(is_covered) {
             Verdict::Acknowledged
         } else if span.acked_to.is_none() && age_ms >= session.reach_ms.1 {
             Verdict::Unknown

@@ -37,7 +37,7 @@ mod tests {
     fn revocations_survive_encoding() {
         let mut metadata = ClusterMetadata::default();
         let mut apply = |op| metadata.apply(&Batch { if_epoch: None, ops: vec![op] });
-        let revocation = Revocation::new("42", 5000, Duration::from_secs(1));
+        let revocation = Revocation::new("42", 5, 5, Duration::from_secs(1));
         apply(join(1));
         assert!(apply(Op::Revoke(revocation)).changed && !apply(Op::Revoke(revocation)).changed);
         assert!(ClusterMetadata::decode(&metadata.encode()).unwrap().revoked().has(&revocation));

@@ -184,7 +184,7 @@ impl Services<'_> {
             self.turn.work += work::MATCH;
             let (body, expiry) = (encode_progress(partition, progress), self.turn.config.group_expiry);
             (claim.stored, claim.renew_at) = (claim.progress, now + expiry / RENEWALS);
-            self.state.topics.put_value(&claim.topic, body, Some(expiry));
+            self.state.topics.put_for(group.user, &claim.topic, body, Some(expiry));
         }
         match (&mut claim.consumer, next) {
             (Some(Consumer { revoked_until: Some(_), .. }), _) => Some(HAND_OVER_EACH),

@@ -220,11 +220,28 @@ fn partition_out_of_reach_holds_no_reply_slots() {
 fn refusal_of_the_upstream_reaches_the_readers() {
     let mut nodes = Nodes::new(2);
     nodes.set_replicas(1, 1, &[1]);
-    nodes.shard(1).turn.config.topics_max = 0;
+    nodes.shard(1).turn.config.topics_bytes_max = 0;
     nodes.follow(2, 0, "a.*");
     let is_refused =
         |command: &Command| matches!(command, Command::Followed { result: Err(ErrorCode::TopicsMax), .. });
     assert_eq!((nodes.read.values().flatten().any(is_refused), nodes.shards[&2].topics()), (true, 0));
+}
+
+#[test]
+fn upstream_refuses_the_topics_of_large_users_first() {
+    let mut nodes = Nodes::new(2);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.shard(1).turn.config.topics_bytes_max = 64 << 10;
+    let partition = nodes.partition;
+    let mut is_refused = |slot, user_bytes| {
+        let name = name(&format!("a.{slot}.*"), partition);
+        nodes.command(2, READER, Command::Follow { topic_log: copy(slot), name, client: 0, user_bytes });
+        nodes.run();
+        let is_refusal = |command: &Command| matches!(command, Command::Followed { result: Err(_), .. });
+        std::mem::take(&mut nodes.read).values().flatten().any(is_refusal)
+    };
+    let refused = (0..200).find(|slot| is_refused(*slot, 1 << 20)).unwrap();
+    assert!(refused > 64 && !is_refused(refused + 1, 0), "{refused}");
 }
 
 /// A client that fills the topics of one node does not end the subscriptions of another.
@@ -235,7 +252,7 @@ fn readers_continue_at_a_node_that_is_full() {
     let topic = topic();
     nodes.follow(2, 0, &topic);
     nodes.follow(2, 1, "a.*");
-    nodes.shard(1).turn.config.topics_max = 0;
+    nodes.shard(1).turn.config.topics_bytes_max = 0;
     nodes.set_replicas(2, 1, &[1]);
     nodes.publish(1, 1);
     assert_eq!([0, 1].map(|slot| nodes.positions(2, slot)), [vec![(1, 1)], vec![(1, 1)]]);
@@ -294,10 +311,7 @@ fn invalid_messages_of_the_upstream_node_are_ignored() {
     nodes.follow(2, 0, "a.*");
     let (partition, shard) = (nodes.partition, nodes.shard(2));
     let proxied = shard.logs.id(shard.logs.find_proxied(&name("a.*", partition)).unwrap());
-    let other = shard
-        .logs
-        .open_home(&name("b.*", PartitionId::default()), ShardId(0), Position::new(1, 0), 10)
-        .unwrap();
+    let other = shard.logs.open_home(&name("b.*", PartitionId::default()), ShardId(0), Position::new(1, 0));
     let (other, state) = (shard.logs.id(other), shard.logs[proxied.slot].state());
     let delivered = |to| PeerMessage::Delivered {
         position: Position::new(1, 5),
@@ -310,6 +324,7 @@ fn invalid_messages_of_the_upstream_node_are_ignored() {
             text: String::new(),
             filter: true,
             after: None,
+            user_bytes: 0,
         }]),
         delivered((other, Offset(0))),
         delivered((proxied, Offset(9))),

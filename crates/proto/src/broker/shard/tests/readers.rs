@@ -6,7 +6,7 @@ use crate::broker::feed::shared_entries::SharedEntries;
 use crate::broker::mail::command::PublishRequest;
 
 fn follow(slot: u32, name: TopicLogName, client: u32) -> (ShardId, Command) {
-    (READER, Command::Follow { topic_log: copy(slot), name, client })
+    (READER, Command::Follow { topic_log: copy(slot), name, client, user_bytes: 0 })
 }
 
 /// For each message among these commands, its copy and its offset. Lost messages are errors.
@@ -95,7 +95,7 @@ fn reader_is_told_that_the_last_message_was_evicted() {
 
 /// Opens a copy of a filter on another shard, which has answered.
 fn open_copy(shard: &mut Shard, filter: &str) -> TopicLogId {
-    let slot = shard.logs.open_copy(&name(filter, PartitionId::default()), READER, false, 1000).unwrap();
+    let slot = shard.logs.open_copy(&name(filter, PartitionId::default()), READER, false);
     shard.logs[slot].followed(TopicLogState { generation: Generation(1), ..TopicLogState::default() });
     shard.logs.id(slot)
 }

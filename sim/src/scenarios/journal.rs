@@ -1,4 +1,4 @@
-//! The ledger: last values, history and a consumer group, in ordinary plans and under their faults.
+//! The journal: last values, history and a consumer group, in ordinary plans and under their faults.
 //!
 //! One writer sets and deletes values, and publishes other messages in between. It writes down what became of each publish. Readers at
 //! all nodes are checked against that record:
@@ -40,7 +40,7 @@ enum Kind {
     Deletion,
 }
 
-/// A publish. Its index in the ledger is its header.
+/// A publish. Its index in the journal is its header.
 #[derive(Clone, Debug)]
 struct Write {
     topic: String,
@@ -50,7 +50,7 @@ struct Write {
 }
 
 #[derive(Default)]
-struct Ledger {
+struct Journal {
     writes: Vec<Write>,
     times: BTreeMap<Place, SystemTime>,
     /// For each partition that the group has had, the number of writes before it first got it.
@@ -82,7 +82,7 @@ impl Received {
     }
 }
 
-impl Ledger {
+impl Journal {
     /// The writes that are known to be stored in a topic, or in those of [`FILTER`].
     fn stored<'a>(&'a self, text: &'a str) -> impl Iterator<Item = (usize, &'a Write, Place)> {
         let writes =
@@ -169,13 +169,13 @@ impl Ledger {
 }
 
 impl Plan {
-    /// Whether the seed's plan has the ledger: in one of seven, unless it has a scenario.
+    /// Whether the seed's plan has the journal: in one of seven, unless it has a scenario.
     #[must_use]
-    pub fn has_ledger(seed: u64) -> bool {
+    pub fn has_journal(seed: u64) -> bool {
         seed % 7 == 3 && super::Scenario::of(seed).is_none()
     }
 
-    pub(crate) fn add_ledger(&mut self, random: &mut Random) {
+    pub(crate) fn add_journal(&mut self, random: &mut Random) {
         let class = |pattern: &str, partitions, messages| ClassPlan {
             pattern: pattern.to_owned(),
             partitions,
@@ -193,19 +193,19 @@ impl Plan {
         // Its clients and their topics come in addition to those that the limits were drawn for.
         node.connections_max += 8;
         node.topics_max = node.topics_max.max(256);
-        (self.has_ledger, self.host.backlog) = (true, self.host.backlog.max(8));
+        (self.has_journal, self.host.backlog) = (true, self.host.backlog.max(8));
     }
 }
 
 #[derive(Clone)]
 struct Run {
     stage: Rc<Stage>,
-    ledger: Rc<RefCell<Ledger>>,
+    journal: Rc<RefCell<Journal>>,
 }
 
 /// Runs until the faults are over and the group has caught up. The plan's recovery waits for that.
 pub(super) async fn run(stage: Rc<Stage>) {
-    let run = Run { stage, ledger: Rc::default() };
+    let run = Run { stage, journal: Rc::default() };
     tokio::task::spawn_local(run.clone().read());
     tokio::task::spawn_local(run.clone().consume());
     run.write().await;
@@ -225,7 +225,7 @@ pub(super) async fn run(stage: Rc<Stage>) {
     }
     loop {
         let unhandled =
-            run.ledger.borrow().unhandled().map(|write| format!("the group has missed write {write:?}"));
+            run.journal.borrow().unhandled().map(|write| format!("the group has missed write {write:?}"));
         let is_done = unhandled.is_none();
         *run.world().story_awaits.borrow_mut() = unhandled;
         if is_done {
@@ -256,16 +256,16 @@ impl Run {
         format!("ledger.{}", self.stage.draw(1..=TOPICS))
     }
 
-    fn check(&self, check: impl FnOnce(&mut Ledger) -> Result<(), String>) {
-        if let Err(detail) = check(&mut self.ledger.borrow_mut()) {
-            self.world().fail("ledger", detail);
+    fn check(&self, check: impl FnOnce(&mut Journal) -> Result<(), String>) {
+        if let Err(detail) = check(&mut self.journal.borrow_mut()) {
+            self.world().fail("journal", detail);
         }
     }
 
     fn receive(&self, event: &Event, received: &mut Received) {
         received.add(event);
         if let Event::Message(message) = event {
-            self.check(|ledger| ledger.check_message(message));
+            self.check(|journal| journal.check_message(message));
         }
     }
 
@@ -284,7 +284,7 @@ impl Run {
             let (topic, kind, index) = (
                 self.topic(),
                 self.stage.random.borrow_mut().pick(&kinds),
-                self.ledger.borrow().writes.len(),
+                self.journal.borrow().writes.len(),
             );
             let publish = Publish::to(&topic, if kind == Kind::Deletion { "" } else { "body" });
             let publish = publish.header("write", index.to_string()).deadline(READ_MAX);
@@ -293,17 +293,17 @@ impl Run {
                 Kind::Value | Kind::Deletion => publish.last_value(),
                 Kind::ExpiringValue => publish.last_value().ttl(Duration::from_millis(700)),
             };
-            self.ledger.borrow_mut().writes.push(Write { topic, kind, stored: None });
+            self.journal.borrow_mut().writes.push(Write { topic, kind, stored: None });
             let result = client.publish_with(publish).await;
             match result {
                 Ok(published) => {
                     let stored =
                         published.receipt().map(|receipt| (PartitionId(receipt.partition), receipt.position));
-                    self.ledger.borrow_mut().writes[index].stored = stored;
+                    self.journal.borrow_mut().writes[index].stored = stored;
                 }
                 // It can't have replaced a value.
                 Err(error) if error.is_not_stored() => {
-                    self.ledger.borrow_mut().writes[index].kind = Kind::Message
+                    self.journal.borrow_mut().writes[index].kind = Kind::Message
                 }
                 Err(_) => {}
             }
@@ -352,13 +352,13 @@ impl Run {
             open.retain(|of, head| *of != partition || reached < *head);
         }
         parts.iter().for_each(|part| {
-            self.check(|ledger| ledger.check_values(text, (part.partition, part.head), &received))
+            self.check(|journal| journal.check_values(text, (part.partition, part.head), &received))
         });
         Some(())
     }
 
     async fn read_history(&self, client: &Client, text: &str) -> Option<()> {
-        let since = self.ledger.borrow().times.values().rev().nth(self.stage.draw(0..=10) as usize).copied();
+        let since = self.journal.borrow().times.values().rev().nth(self.stage.draw(0..=10) as usize).copied();
         let since = since.filter(|_| self.stage.draw(0..=1) == 0);
         let (mut range, mut received) =
             (since.map_or(HistoryRange::Newest, HistoryRange::Since), Received::default());
@@ -370,11 +370,11 @@ impl Run {
             );
             page.events.iter().for_each(|event| self.receive(event, &mut received));
             if received.messages.len() != before + count {
-                self.world().fail("ledger", format!("{page:?} repeats a message of the page before"));
+                self.world().fail("journal", format!("{page:?} repeats a message of the page before"));
             }
             let mut own = Received::default();
             page.events.iter().for_each(|event| own.add(event));
-            self.check(|ledger| ledger.check_page(text, since.filter(|_| before == 0), &own));
+            self.check(|journal| journal.check_page(text, since.filter(|_| before == 0), &own));
             let Some(cursor) = page.cursor.filter(|_| page.more && count > 0) else { break };
             range = if since.is_some() { HistoryRange::After(cursor) } else { HistoryRange::Before(cursor) };
         }
@@ -391,13 +391,13 @@ impl Run {
                 let Ok(event) = timeout(Duration::from_millis(200), member.next()).await else { continue };
                 let Some(event) = event else { break };
                 if let Event::Message(message) = &event {
-                    self.check(|ledger| ledger.check_message(message));
+                    self.check(|journal| journal.check_message(message));
                 }
-                let ledger = &mut *self.ledger.borrow_mut();
-                ledger.group.add(&event);
+                let journal = &mut *self.journal.borrow_mut();
+                journal.group.add(&event);
                 if let Event::Subscribed { parts } = event {
                     parts.iter().for_each(|part| {
-                        _ = ledger.group_began.entry(part.partition).or_insert(ledger.writes.len())
+                        _ = journal.group_began.entry(part.partition).or_insert(journal.writes.len())
                     });
                 }
             }

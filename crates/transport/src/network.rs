@@ -1,4 +1,4 @@
-//! Networks of load balancers.
+//! Networks of trusted proxies and load balancers.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

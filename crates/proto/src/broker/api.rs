@@ -1,0 +1,343 @@
+//! [`Api`]: the protocol of the HTTP API on the [`Broker`] interface. It runs each [`Call`] of the admin thread on a client without a
+//! socket, which has the token and the address of the caller. So admission, rights and the shares of a user apply as for any client.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `publish` | publishes the messages of a call, and collects their results |
+//! | `history` | reads the events of a temporary subscription |
+//! | `page` | keeps those that belong to the page |
+//!
+//! A client has one call at a time, and then waits a while for the next one of its caller. That saves a busy caller the admission, the
+//! check of its token and a new producer for each request. Results wait until the ring has a free slot. The admin thread limits them,
+//! because it charges each call to its user until the result has arrived.
+
+mod history;
+mod page;
+mod publish;
+
+use crate::broker::base::columns::{Table, socketless_index, socketless_slot};
+use crate::broker::base::identity::{ClientAddress, User};
+use crate::broker::base::round_robin::RoundRobin;
+use crate::broker::base::work;
+use crate::broker::clients::{ClientsState, CloseDetail, Credentials, Phase};
+use crate::broker::interface::Broker;
+use crate::broker::mail::Outbox;
+use crate::broker::mail::call::{CALL_MAX, Call, CallRequest, CallResult};
+use crate::broker::mail::command::Command;
+use crate::ids::{ConnectionId, ShardId};
+use crate::time::Time;
+use history::Reading;
+use multibeam_random::mix;
+use multibeam_wire::{CloseCode, ProducerId, SystemStart};
+use publish::Publishing;
+use smol_str::SmolStr;
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// Time for which a client waits for the next call of its caller.
+const IDLE_MAX: Duration = Duration::from_secs(10);
+
+/// Clients that wait like that. Further ones are removed after their calls.
+const IDLE_CLIENTS_MAX: usize = 256;
+
+/// The calls that a client can take: those with this subject and address.
+type Caller = (Option<SmolStr>, ClientAddress);
+
+/// The state that [`Api`] works on.
+#[derive(Debug, Default)]
+pub(crate) struct ApiState {
+    sessions: Table<Box<Session>>,
+    idle: BTreeSet<(Caller, ConnectionId)>,
+    /// Clients that have to run, by user.
+    due: RoundRobin<ConnectionId, User>,
+    timers: BTreeSet<(Time, ConnectionId)>,
+    /// Results that wait for the ring, with the numbers of their calls.
+    results: VecDeque<(u64, CallResult)>,
+}
+
+/// What the protocol keeps beside the row of a client.
+#[derive(Debug)]
+struct Session {
+    caller: Caller,
+    /// The token that the client has.
+    token: String,
+    /// The sequence number of its last message without an idempotency key.
+    last_number: u64,
+    call: Option<OpenCall>,
+    /// The end of its call, or of its wait for the next one.
+    deadline: Time,
+    /// Its entry in [`ApiState::timers`].
+    timer: Time,
+    is_due: bool,
+}
+
+#[derive(Debug)]
+struct OpenCall {
+    number: u64,
+    call: Box<Call>,
+    /// `None` until the client is admitted.
+    progress: Option<Progress>,
+}
+
+#[derive(Debug)]
+enum Progress {
+    Publishing(Publishing),
+    Reading(Reading),
+}
+
+/// The clients of the HTTP API on a shard.
+pub(crate) struct Api<'a> {
+    pub(crate) state: &'a mut ApiState,
+    pub(crate) broker: Broker<'a>,
+}
+
+/// The highest bit keeps the numbers of these sessions apart from those of sockets.
+const fn client_id(index: u32, used: u32) -> ConnectionId {
+    ConnectionId { slot: socketless_slot(index), generation: used | 1 << 31 }
+}
+
+impl ApiState {
+    /// `None` if the client is gone.
+    fn session(&mut self, id: ConnectionId) -> Option<&mut Session> {
+        let index = socketless_index(id.slot);
+        self.sessions.used(index).filter(|used| client_id(index, *used) == id)?;
+        self.sessions.at_mut(index).map(|session| &mut **session)
+    }
+
+    /// A client may have output, or may send requests again.
+    pub(crate) fn handle_touched(&mut self, id: ConnectionId) {
+        let Some(session) = self.session(id).filter(|session| !session.is_due) else { return };
+        session.is_due = true;
+        let user = session.caller.0.clone().map_or(User::Address(session.caller.1), User::Subject);
+        self.due.push(user, id);
+    }
+
+    /// Sends results while the ring to the admin thread has free slots.
+    pub(crate) fn send_results(&mut self, outbox: &mut Outbox, admin: ShardId) {
+        while let Some((number, result)) = self.results.pop_front_if(|_| outbox.quotas_mut().take(admin)) {
+            outbox.send(admin, Command::CallResult(number, Box::new(result)));
+        }
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.due.is_empty()
+    }
+
+    pub(crate) fn next_tick(&self) -> Option<Time> {
+        self.timers.first().map(|(at, _)| *at)
+    }
+
+    /// Number of clients.
+    pub(crate) fn clients(&self) -> usize {
+        self.sessions.len()
+    }
+
+    pub(crate) fn invariants(&self, clients: &ClientsState) {
+        for (index, used, session) in self.sessions.iter() {
+            let id = client_id(index, used);
+            assert!(clients.get(id).is_some(), "{id:?} has no row");
+            assert!(session.is_due || self.timers.contains(&(session.timer, id)), "{id:?} has no timer");
+            assert_eq!(session.call.is_none(), self.idle.contains(&(session.caller.clone(), id)), "{id:?}");
+        }
+        assert!(self.idle.len() <= IDLE_CLIENTS_MAX && self.timers.len() <= self.sessions.len());
+    }
+}
+
+impl Api<'_> {
+    /// Gives a call to an idle client of its caller, or to a new one.
+    pub(crate) fn handle_call(&mut self, number: u64, call: Box<Call>, now: Time) {
+        let caller = (call.subject.clone(), call.address);
+        let idle = self.state.idle.range((caller.clone(), ConnectionId::default())..).next();
+        let id = match idle.filter(|(known, _)| *known == caller).cloned() {
+            Some(entry) => {
+                self.state.idle.remove(&entry);
+                entry.1
+            }
+            None => self.open(caller, now),
+        };
+        let session = self.state.session(id).expect("the client exists");
+        (session.call, session.deadline) = (Some(OpenCall { number, call, progress: None }), now + CALL_MAX);
+        self.state.handle_touched(id);
+    }
+
+    fn open(&mut self, caller: Caller, now: Time) -> ConnectionId {
+        let (address, token) = (caller.1, String::new());
+        let session =
+            Session { caller, token, last_number: 0, call: None, deadline: now, timer: now, is_due: false };
+        let (index, used) = self.state.sessions.insert(Box::new(session));
+        let id = client_id(index, used);
+        self.broker.open(id, address, now);
+        id
+    }
+
+    /// Runs the clients that are due. Together they have the share of one connection in a turn.
+    pub(crate) fn advance(&mut self, now: Time) {
+        while let Some(&(at, id)) = self.state.timers.first()
+            && at <= now
+        {
+            self.state.timers.pop_first();
+            self.state.handle_touched(id);
+        }
+        let work_max = self.broker.turn().end_of_share();
+        while let Some(id) = self.state.due.pop() {
+            let before = self.broker.turn().work;
+            self.broker.turn().work += work::FRAME;
+            self.run(id, now);
+            self.broker.record_work(id, before);
+            if self.broker.turn().work >= work_max {
+                break;
+            }
+        }
+    }
+
+    fn run(&mut self, id: ConnectionId, now: Time) {
+        let session = self.state.session(id).expect("only its own run removes a client");
+        session.is_due = false;
+        let timer = session.timer;
+        self.state.timers.remove(&(timer, id));
+        let session = self.state.session(id).expect("the client exists");
+        let ended = session.advance(&mut self.broker, id, now);
+        let out = self.broker.outgoing(id, now);
+        // A node that drains waits for its clients to leave.
+        let is_usable = out.client.phase() == Phase::Open
+            && out.client.requests.is_empty()
+            && !out.client.requests.has_answers()
+            && !out.redirects.is_owed(out.client)
+            && now < session.deadline;
+        let (request_deadline, caller) = (out.client.requests.next_deadline(), session.caller.clone());
+        match ended {
+            Some((
+                OpenCall { number, call, .. },
+                CallResult::Closed { code: CloseCode::TopicsMoved, .. },
+            )) if now < session.deadline => {
+                let deadline = session.deadline;
+                self.remove(id);
+                let id = self.open(caller, now);
+                let session = self.state.session(id).expect("the client exists");
+                (session.call, session.deadline) =
+                    (Some(OpenCall { number, call, progress: None }), deadline);
+                return self.state.handle_touched(id);
+            }
+            Some((OpenCall { number, .. }, result)) => {
+                session.deadline = now + IDLE_MAX;
+                self.state.results.push_back((number, result));
+                if !is_usable || self.state.idle.len() >= IDLE_CLIENTS_MAX {
+                    return self.remove(id);
+                }
+                self.state.idle.insert((caller, id));
+            }
+            None if session.call.is_none() && !is_usable => return self.remove(id),
+            None => {}
+        }
+        let session = self.state.session(id).expect("the client exists");
+        let timer = request_deadline.map_or(session.deadline, |at| at.min(session.deadline));
+        session.timer = timer;
+        self.state.timers.insert((timer, id));
+    }
+
+    fn remove(&mut self, id: ConnectionId) {
+        let session = self.state.sessions.remove(socketless_index(id.slot)).expect("the client exists");
+        self.state.idle.remove(&(session.caller, id));
+        self.broker.close(id, CloseCode::Normal);
+        self.broker.remove(id);
+    }
+}
+
+impl Session {
+    /// Continues the call, if there is one. Returns it with its result once it has ended.
+    fn advance(
+        &mut self,
+        broker: &mut Broker<'_>,
+        id: ConnectionId,
+        now: Time,
+    ) -> Option<(OpenCall, CallResult)> {
+        let (mut open, is_late) = (self.call.take()?, now >= self.deadline);
+        self.authenticate(broker, id, &open.call.token, now);
+        match broker.outgoing(id, now).client.phase() {
+            Phase::Open if open.progress.is_none() => {
+                open.progress = Some(self.begin(broker, id, &open.call, now))
+            }
+            Phase::Connecting if is_late => broker.time_out(id, CloseCode::Surge, now),
+            Phase::Connecting | Phase::Open | Phase::Ending | Phase::Closing(_) => {}
+        }
+        let result = match (&mut open.progress, &open.call.request) {
+            (Some(Progress::Publishing(publishing)), CallRequest::Publish { key, messages }) => {
+                let mut result = publishing.advance(broker, id, messages, is_late, now);
+                if let (Some(CallResult::Published(results)), Some(_)) = (&mut result, key) {
+                    publish::allow_for_earlier_attempts(results);
+                }
+                result
+            }
+            (Some(Progress::Reading(reading)), CallRequest::History(request)) => {
+                reading.advance(broker, id, request, is_late, now)
+            }
+            _ => None,
+        };
+        if let Some(result) = result.or_else(|| closed(broker, id, now)) {
+            return Some((open, result));
+        }
+        self.call = Some(open);
+        None
+    }
+
+    /// Gives the client the token of its call, and closes it if that is not valid any more.
+    fn authenticate(&mut self, broker: &mut Broker<'_>, id: ConnectionId, token: &str, now: Time) {
+        let client = broker.client(id).expect("the client exists");
+        match (client.phase(), client.stalled()) {
+            (Phase::Connecting, None) => {
+                let credentials = Credentials {
+                    token,
+                    producer: own_producer(broker, id),
+                    is_returning: false,
+                    wants_receipts: true,
+                    wants_nodes: false,
+                };
+                let _ = broker.connect(id, &credentials, SystemStart::None, now);
+            }
+            (Phase::Open, _) if self.token != token => broker.renew(id, token, now),
+            (Phase::Open, _) => {
+                // The check of all clients after a revocation only covers those with a socket.
+                if broker.check_expiry(id, now).is_ok() {
+                    broker.check_rights(id);
+                }
+                return;
+            }
+            (Phase::Connecting | Phase::Ending | Phase::Closing(_), _) => return,
+        }
+        token.clone_into(&mut self.token);
+    }
+
+    fn begin(&mut self, broker: &mut Broker<'_>, id: ConnectionId, call: &Call, now: Time) -> Progress {
+        match &call.request {
+            CallRequest::Publish { key: Some(key), messages } => {
+                broker.outgoing(id, now).client.use_key(key);
+                Progress::Publishing(Publishing::new(broker, id, messages, &mut 0, now))
+            }
+            CallRequest::Publish { key: None, messages } => {
+                let producer = own_producer(broker, id);
+                broker.outgoing(id, now).client.use_producer(producer);
+                Progress::Publishing(Publishing::new(broker, id, messages, &mut self.last_number, now))
+            }
+            CallRequest::History(_) => Progress::Reading(Reading::default()),
+        }
+    }
+}
+
+/// The producer of a client's messages without an idempotency key. No other client of this process has it.
+fn own_producer(broker: &mut Broker<'_>, id: ConnectionId) -> ProducerId {
+    let setup = &broker.turn().setup;
+    let seed = mix(mix(!setup.seed) ^ u64::from(setup.id.0));
+    ProducerId(u128::from(mix(seed)) << 64 | u128::from(mix(seed ^ u64::from(id.generation))))
+}
+
+/// The result for a call whose client is closing.
+fn closed(broker: &mut Broker<'_>, id: ConnectionId, now: Time) -> Option<CallResult> {
+    let out = broker.outgoing(id, now);
+    let code = out.client.close_code()?;
+    let (detail, retry_after_ms) = match out.close_detail {
+        None => (code.sentence(), 0),
+        Some(CloseDetail::Text(detail)) => (detail.as_str(), 0),
+        Some(CloseDetail::Retry { after_ms, .. }) => (code.sentence(), *after_ms),
+    };
+    Some(CallResult::Closed { code, detail: detail.to_owned(), retry_after_ms })
+}

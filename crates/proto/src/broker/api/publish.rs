@@ -1,0 +1,156 @@
+//! [`Publishing`]: passes the messages of a call to the broker, and collects their results.
+
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::work;
+use crate::broker::clients::requests::{Answer, Receipt};
+use crate::broker::interface::{Broker, Halted};
+use crate::broker::mail::call::{CallMessage, CallResult};
+use crate::broker::mail::command::{PublishRefusal, PublishResult};
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_wire::{ErrorCode, Headers, Keys, Outcome, Publish, flow};
+use std::ops::Range;
+
+/// The result of a message that was not passed on when the call ended.
+const UNSENT: PublishRefusal = PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::NotStored };
+
+/// The result of one that was passed on, and has no answer yet.
+const UNANSWERED: PublishRefusal = PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown };
+
+#[derive(Debug)]
+pub(super) struct Publishing {
+    /// The request and the sequence number of the first message.
+    first_request: RequestNumber,
+    first_number: u64,
+    /// For each message that was passed on, where its topics are in `results`.
+    sent: Vec<Range<usize>>,
+    results: Vec<PublishResult>,
+    /// The call exceeds the publish rate, so no message is passed on.
+    is_refused: bool,
+}
+
+/// Adapts the results of a call with an idempotency key, which may be a retry. An earlier attempt may have stored any valid message.
+pub(super) fn allow_for_earlier_attempts(results: &mut [PublishResult]) {
+    for refusal in results.iter_mut().filter_map(|result| result.as_mut().err()) {
+        let is_invalid = matches!(
+            refusal.code,
+            ErrorCode::BodyTooLong
+                | ErrorCode::HeadersInvalid
+                | ErrorCode::TopicInvalid
+                | ErrorCode::KeysInvalid
+                | ErrorCode::TopicReserved
+        );
+        if !is_invalid {
+            refusal.outcome = Outcome::Unknown;
+        }
+    }
+}
+
+impl Publishing {
+    /// Takes the sequence numbers after `last_number`. The publish rate applies to the call as a whole: a retry could never store a
+    /// refused message once a later one is stored.
+    pub(super) fn new(
+        broker: &mut Broker<'_>,
+        id: ConnectionId,
+        messages: &[CallMessage],
+        last_number: &mut u64,
+        now: Time,
+    ) -> Self {
+        let topics = messages.iter().map(CallMessage::topics).sum();
+        let first_request = broker.client(id).expect("the client exists").requests.last().plus(1);
+        let first_number = std::mem::replace(last_number, *last_number + topics as u64) + 1;
+        let refused = broker.count_batch(id, topics, now).err();
+        let results =
+            vec![Err(refused.map_or(UNSENT, |code| PublishRefusal::of_attempt(code, false))); topics];
+        Self { first_request, first_number, sent: Vec::new(), results, is_refused: refused.is_some() }
+    }
+
+    /// Returns the result once all messages have theirs, or the call can't go on. A client that was closed before its first message
+    /// has none.
+    pub(super) fn advance(
+        &mut self,
+        broker: &mut Broker<'_>,
+        id: ConnectionId,
+        messages: &[CallMessage],
+        is_late: bool,
+        now: Time,
+    ) -> Option<CallResult> {
+        broker.expire_requests(id, now);
+        self.receive(broker, id, now);
+        if self.is_refused {
+            return Some(CallResult::Published(std::mem::take(&mut self.results)));
+        }
+        while let Some(message) = messages.get(self.sent.len())
+            && !is_late
+            && broker.client(id).is_some_and(|client| client.accepts_input() && client.stalled().is_none())
+            && self.send(broker, id, message, now).is_ok()
+        {}
+        let client = broker.client(id).expect("the client exists");
+        let has_ended = if client.accepts_input() {
+            is_late || (self.sent.len() == messages.len() && client.requests.is_empty())
+        } else {
+            !self.sent.is_empty()
+        };
+        has_ended.then(|| CallResult::Published(std::mem::take(&mut self.results)))
+    }
+
+    fn send(
+        &mut self,
+        broker: &mut Broker<'_>,
+        id: ConnectionId,
+        message: &CallMessage,
+        now: Time,
+    ) -> Result<(), Halted> {
+        broker.check_share(id, true)?;
+        broker.check_request(id, now)?;
+        broker.turn().work += work::FRAME;
+        let start = self.sent.last().map_or(0, |range| range.end);
+        let keys: Vec<&str> = message.keys.iter().map(String::as_str).collect();
+        let publish = Publish {
+            keys: Keys::new(&keys),
+            ttl_ms: message.ttl_ms,
+            headers: Headers::from_encoded(&message.headers),
+            is_last_value: message.is_last_value,
+            ..Publish::new(self.first_number + start as u64, &message.topic, &message.body)
+        };
+        broker.publish_at_rate(
+            id,
+            &publish,
+            None,
+            flow::credit((message.headers.len() + message.body.len()) as u32),
+            now,
+        )?;
+        self.results[start..start + message.topics()].fill(Err(UNANSWERED));
+        self.sent.push(start..start + message.topics());
+        Ok(())
+    }
+
+    fn receive(&mut self, broker: &mut Broker<'_>, id: ConnectionId, now: Time) {
+        let requests = &mut broker.outgoing(id, now).client.requests;
+        for Receipt { first, count, mut stored } in requests.receipts().copied() {
+            for request in (0..count).map(|step| first.plus(step)) {
+                self.results_of(request).fill(Ok(stored));
+                stored.position.offset.0 += 1;
+            }
+        }
+        requests.receipts_sent(requests.receipts().count());
+        while let Some(answer) = { requests.answers().next() } {
+            match answer {
+                Answer::Refused { request, code, outcome } => {
+                    self.results_of(request).fill(Err(PublishRefusal { code, outcome }));
+                }
+                Answer::Results { request } => {
+                    self.results_of(request).copy_from_slice(requests.results(request))
+                }
+                Answer::Connected { .. } | Answer::Authorized | Answer::Subscribed { .. } => {}
+            }
+            requests.answer_sent();
+        }
+        broker.end_output(id, now);
+    }
+
+    fn results_of(&mut self, request: RequestNumber) -> &mut [PublishResult] {
+        let topics = self.sent[self.first_request.distance(request) as usize].clone();
+        &mut self.results[topics]
+    }
+}

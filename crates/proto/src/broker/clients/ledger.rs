@@ -1,0 +1,541 @@
+//! [`Ledger`]: one account for each user of a shard, with the connections and the bytes that the shard holds for that user.
+//!
+//! All users share one budget, and one user may take nearly all of it:
+//!
+//! ```text
+//!  0                                          15/16          31/32           users_bytes_max
+//!  ├──────────────── any user ──────────────────┼──────── smaller users ────────┤
+//!                                                              └─ the largest user loses connections
+//! ```
+//!
+//! A user is *smaller* if another one has more than twice as much, so two users never displace each other in turn. That other user
+//! must also have a 64th of the budget, so that a shard full of small users does not close the few connections of a back end.
+//!
+//! The same rule divides the part of the budget that groups may take. When the shard has no slot for another connection, a smaller user gets
+//! the slot of the user with the most connections.
+//!
+//! Every charge but that for a group belongs to a connection, and ends with it at the latest. The internal client has no account.
+
+use super::ClientsState;
+use crate::broker::base::ClientSlot;
+use crate::broker::base::columns::{Column, Table, has_socket};
+use crate::broker::base::config::ShardConfig;
+use crate::broker::base::fair_queue::UserKey;
+use crate::broker::base::identity::{ClientAddress, User};
+use crate::broker::base::shares::Ranking;
+use crate::broker::base::slot_index::SlotIndex;
+use crate::broker::log::hash;
+use crate::mutations::{self, Mutation};
+use multibeam_random::mix;
+use multibeam_token::Authorization;
+use multibeam_wire::{CloseCode, ErrorCode};
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+
+/// One part in this many of a budget is kept for smaller users.
+pub const RESERVE_PART: usize = 16;
+
+/// A user with less than one part in this many of a budget never has to give way.
+const LARGE_PART: usize = 64;
+
+/// The charge for a connection before it is admitted. It is small, so that unknown clients can't displace admitted ones.
+const PENDING_BYTES: usize = 512;
+
+/// A user with fewer bytes never has to give way. This keeps users with one idle connection out of the ranking.
+const RANKED_BYTES_MIN: usize = 16 << 10;
+
+/// The same for connections.
+const RANKED_CONNECTIONS_MIN: usize = 3;
+
+/// The end of a list of connections.
+const NONE: ClientSlot = ClientSlot::MAX;
+
+/// The limit that a user has reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exceeded {
+    /// The budget for all users.
+    Bytes,
+    /// The part of that budget for groups.
+    Groups,
+    /// The connections of the shard.
+    Connections,
+    /// A limit in the user's token.
+    Token,
+}
+
+impl Exceeded {
+    /// The code for a request that is refused.
+    pub(crate) const fn error_code(self) -> ErrorCode {
+        match self {
+            Self::Bytes | Self::Connections => ErrorCode::UsersBytesMax,
+            Self::Groups => ErrorCode::GroupsMax,
+            Self::Token => ErrorCode::TokenLimit,
+        }
+    }
+
+    /// The code for a connection that is refused or closed.
+    pub(crate) const fn close_code(self) -> CloseCode {
+        match self {
+            Self::Bytes | Self::Groups => CloseCode::UsersBytesMax,
+            Self::Connections => CloseCode::ConnectionsMax,
+            Self::Token => CloseCode::TokenLimit,
+        }
+    }
+}
+
+/// The slot of an account. Another user may get it once nothing is charged to the account.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct AccountId(u32);
+
+/// Its size adds to the memory per connection, see `docs/CAPACITY.md`.
+#[derive(Debug)]
+pub(crate) struct Account {
+    pub(crate) user: User,
+    pub(crate) bytes: usize,
+    /// Connections that are not closing. The clients of the HTTP API are in the list, but have no socket and do not count.
+    pub(crate) connections: u32,
+    /// The head of the list of these connections.
+    newest: ClientSlot,
+    /// The part of `bytes` for the groups that the user has opened on this shard.
+    group_bytes: u32,
+}
+
+/// A connection in the account of its user.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Link {
+    account: AccountId,
+    /// All that is charged for this connection.
+    bytes: NonZeroU32,
+    /// Its neighbours in the list. A connection that is closing has left the list, and is its own neighbour.
+    newer: ClientSlot,
+    older: ClientSlot,
+}
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(crate) struct Ledger {
+    /// Key of the hash, secret because clients choose their addresses, and maybe their subjects.
+    secret: u64,
+    index: SlotIndex,
+    accounts: Table<Account>,
+    links: Column<Link>,
+    bytes: usize,
+    /// Connections that are not closing.
+    connections: usize,
+    /// The part of `bytes` for connections that are closing, which will be free soon.
+    closing_bytes: usize,
+    /// The part of `bytes` for groups, without their members.
+    group_bytes: usize,
+    /// What is charged for the unacknowledged deliveries of each member of groups.
+    members: BTreeMap<ClientSlot, usize>,
+    by_bytes: Ranking<AccountId>,
+    by_connections: Ranking<AccountId>,
+    by_group_bytes: Ranking<AccountId>,
+    /// A smaller user has got something beyond this limit, for which the largest user has yet to give up a connection.
+    owed: Option<Exceeded>,
+}
+
+impl Default for Ledger {
+    fn default() -> Self {
+        Self::new(0)
+    }
+}
+
+/// Whether the largest user has to give way to one that would have `own`.
+const fn gives_way(largest: usize, own: usize, max: usize) -> bool {
+    largest > 2 * own && largest > max / LARGE_PART
+}
+
+/// Whether a user that would have `own` may bring a budget to `total`.
+fn fits(own: usize, total: usize, largest: usize, max: usize) -> bool {
+    total <= max - max / RESERVE_PART
+        || (total <= max && (gives_way(largest, own, max) || mutations::on(Mutation::ReserveForAnyUser)))
+}
+
+/// Whether smaller users have taken half of the reserve.
+const fn is_short(total: usize, max: usize) -> bool {
+    total > max - max / RESERVE_PART / 2
+}
+
+fn user_hash(secret: u64, user: &User) -> u64 {
+    match user {
+        User::Subject(subject) => hash(secret, subject, 0),
+        User::Address(address) => mix(mix(secret ^ address.bits()) ^ secret),
+    }
+}
+
+fn rehash(secret: u64, accounts: &Table<Account>) -> impl Fn(&u32) -> u64 + '_ {
+    move |slot| accounts.at(*slot).map_or(0, |account| user_hash(secret, &account.user))
+}
+
+/// Memory of a verified token.
+pub(super) fn token_bytes(token: &Authorization) -> usize {
+    let texts = [token.rights.publish.bytes(), token.rights.subscribe.bytes(), token.topics.bytes()];
+    size_of::<Authorization>() + token.subject.len() + texts.iter().sum::<usize>()
+}
+
+impl Ledger {
+    pub(super) fn new(secret: u64) -> Self {
+        Self {
+            secret,
+            index: SlotIndex::default(),
+            accounts: Table::default(),
+            links: Column::default(),
+            bytes: 0,
+            connections: 0,
+            closing_bytes: 0,
+            group_bytes: 0,
+            members: BTreeMap::new(),
+            by_bytes: Ranking::new(RANKED_BYTES_MIN),
+            by_connections: Ranking::new(RANKED_CONNECTIONS_MIN),
+            by_group_bytes: Ranking::new(1),
+            owed: None,
+        }
+    }
+
+    /// Bytes that are charged to all users.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn users(&self) -> usize {
+        self.accounts.len()
+    }
+
+    /// The account of a connection. `None` for the internal client, and before a connection has an address.
+    #[inline]
+    pub(crate) fn account_of(&self, slot: ClientSlot) -> Option<AccountId> {
+        self.links.at(slot).map(|link| link.account)
+    }
+
+    /// The key of a connection's user in fair queues. Connections without an account share one.
+    #[inline]
+    pub(crate) fn user_key(&self, slot: ClientSlot) -> UserKey {
+        UserKey(self.account_of(slot).map_or(u32::MAX, |account| account.0))
+    }
+
+    /// The bytes of the user of a connection.
+    pub(crate) fn bytes_of_user(&self, slot: ClientSlot) -> usize {
+        self.account_of(slot).map_or(0, |id| self.account(id).bytes)
+    }
+
+    pub(crate) fn account(&self, id: AccountId) -> &Account {
+        self.accounts.at(id.0).expect("the account exists")
+    }
+
+    /// All accounts have a slot below this.
+    pub(crate) fn slots(&self) -> u32 {
+        self.accounts.end()
+    }
+
+    pub(crate) fn at(&self, slot: u32) -> Option<&Account> {
+        self.accounts.at(slot)
+    }
+
+    pub(crate) fn find(&self, user: &User) -> Option<&Account> {
+        self.at(self
+            .index
+            .find(user_hash(self.secret, user), |slot| self.account(AccountId(*slot)).user == *user)?)
+    }
+
+    fn account_mut(&mut self, id: AccountId) -> &mut Account {
+        self.accounts.at_mut(id.0).expect("the account exists")
+    }
+
+    /// Gives a connection to a user, with all that is charged for it. A connection that is closing stays where it is.
+    pub(super) fn assign(&mut self, slot: ClientSlot, user: User) {
+        let known = self.links.at(slot);
+        if known.is_some_and(|link| link.older == slot || self.account(link.account).user == user) {
+            return;
+        }
+        let bytes = known.map_or(PENDING_BYTES, |link| link.bytes.get() as usize);
+        self.remove(slot);
+        let account = self.open_account(user);
+        let older = std::mem::replace(&mut self.account_mut(account).newest, slot);
+        if older != NONE {
+            self.links[older].newer = slot;
+        }
+        self.links.put(slot, Link { account, bytes: link_bytes(bytes), newer: NONE, older });
+        self.count_connection(account, has_socket(slot).into());
+        self.book(account, 0, bytes);
+    }
+
+    fn open_account(&mut self, user: User) -> AccountId {
+        let hash = user_hash(self.secret, &user);
+        let known = self.index.find(hash, |slot| self.account(AccountId(*slot)).user == user);
+        AccountId(known.unwrap_or_else(|| {
+            let (slot, _) = self.accounts.insert(Account {
+                user,
+                bytes: 0,
+                connections: 0,
+                newest: NONE,
+                group_bytes: 0,
+            });
+            self.index.insert(hash, slot, rehash(self.secret, &self.accounts));
+            slot
+        }))
+    }
+
+    /// A connection is closing. It no longer counts as one of its user, but its bytes do until it is removed.
+    pub(super) fn begin_close(&mut self, slot: ClientSlot) {
+        let Some(link) = self.links.at_mut(slot).filter(|link| link.older != slot) else { return };
+        let Link { account, bytes, newer, older } = *link;
+        (link.newer, link.older) = (slot, slot);
+        match newer {
+            NONE => self.account_mut(account).newest = older,
+            newer => self.links[newer].older = older,
+        }
+        if older != NONE {
+            self.links[older].newer = newer;
+        }
+        self.closing_bytes += bytes.get() as usize;
+        self.count_connection(account, -i32::from(has_socket(slot)));
+    }
+
+    /// Removes a connection, and releases all that is still charged for it.
+    pub(super) fn remove(&mut self, slot: ClientSlot) {
+        self.begin_close(slot);
+        if let Some(Link { account, bytes, .. }) = self.links.take(slot) {
+            self.closing_bytes -= bytes.get() as usize;
+            self.book(account, bytes.get() as usize, 0);
+        }
+    }
+
+    fn count_connection(&mut self, id: AccountId, change: i32) {
+        let account = self.account_mut(id);
+        let (before, after) = (account.connections, account.connections.saturating_add_signed(change));
+        account.connections = after;
+        self.connections = self.connections + after as usize - before as usize;
+        self.by_connections.update(id, before as usize, after as usize);
+    }
+
+    /// Changes the bytes of an account, and removes it if it has none left.
+    fn book(&mut self, id: AccountId, released: usize, charged: usize) {
+        let account = self.account_mut(id);
+        let (before, after) = (account.bytes, account.bytes + charged - released);
+        account.bytes = after;
+        self.bytes = self.bytes + charged - released;
+        self.by_bytes.update(id, before, after);
+        if after == 0 {
+            let hash = user_hash(self.secret, &self.account(id).user);
+            self.index.remove(hash, id.0, rehash(self.secret, &self.accounts));
+            self.accounts.remove(id.0);
+        }
+    }
+
+    /// Charges bytes that are in use already, or releases bytes. If that exceeds the budget, the largest user loses connections.
+    pub(crate) fn adjust(&mut self, slot: ClientSlot, released: usize, charged: usize) {
+        let Some(link) = self.links.at_mut(slot).filter(|_| released != charged) else { return };
+        link.bytes = link_bytes(link.bytes.get() as usize + charged - released);
+        let Link { account, older, .. } = *link;
+        if older == slot {
+            self.closing_bytes = self.closing_bytes + charged - released;
+        }
+        self.book(account, released, charged);
+    }
+
+    pub(crate) fn release(&mut self, slot: ClientSlot, bytes: usize) {
+        self.adjust(slot, bytes, 0);
+    }
+
+    /// Raises the charge for what groups remember of their deliveries to a member.
+    pub(crate) fn raise_member(&mut self, slot: ClientSlot, bytes: usize) {
+        let charged = self.members.entry(slot).or_default();
+        let more = bytes.saturating_sub(*charged);
+        *charged += more;
+        self.adjust(slot, 0, more);
+    }
+
+    /// A client has left its last group.
+    pub(crate) fn release_member(&mut self, slot: ClientSlot) {
+        let bytes = self.members.remove(&slot).unwrap_or(0);
+        self.release(slot, bytes);
+    }
+
+    /// Whether an account may take further bytes.
+    fn check(
+        &self,
+        id: AccountId,
+        bytes: usize,
+        token: Option<&Authorization>,
+        config: &ShardConfig,
+    ) -> Result<(), Exceeded> {
+        let own = self.account(id).bytes + bytes;
+        if token.and_then(|token| token.limits.bytes).is_some_and(|max| own as u64 > max.get()) {
+            return Err(Exceeded::Token);
+        }
+        let largest = self.by_bytes.largest().map_or(0, |largest| self.account(largest).bytes);
+        if fits(own, self.bytes + bytes, largest, config.users_bytes_max) {
+            Ok(())
+        } else {
+            Err(Exceeded::Bytes)
+        }
+    }
+
+    /// Whether some user has so many connections that a smaller user could get the slot of one.
+    pub(super) fn can_free_slot(&self) -> bool {
+        self.can_free_slot_for(1) && !mutations::on(Mutation::LargestUserStays)
+    }
+
+    fn can_free_slot_for(&self, own: u32) -> bool {
+        let largest = self.by_connections.largest().map_or(0, |largest| self.account(largest).connections);
+        gives_way(largest as usize, own as usize, self.connections)
+    }
+
+    /// Whether the user of a connection has more connections than this token allows.
+    pub(crate) fn exceeds_connections(&self, slot: ClientSlot, token: Option<&Authorization>) -> bool {
+        let own = self.account_of(slot).map_or(0, |id| self.account(id).connections);
+        token.and_then(|token| token.limits.connections).is_some_and(|max| own > max.get())
+    }
+
+    /// Gives a connection to the user that its handshake has shown, and charges for it. `is_surplus` means that the shard has no
+    /// slot for it.
+    pub(super) fn admit(
+        &mut self,
+        (slot, address): (ClientSlot, ClientAddress),
+        token: Option<&Authorization>,
+        is_surplus: bool,
+        config: &ShardConfig,
+    ) -> Result<(), Exceeded> {
+        self.assign(slot, token.map_or(User::Address(address), |token| User::Subject(token.subject.clone())));
+        let id = self.links[slot].account;
+        let own = self.account(id).connections;
+        if self.exceeds_connections(slot, token) {
+            return Err(Exceeded::Token);
+        }
+        if is_surplus && !self.can_free_slot_for(own) {
+            return Err(Exceeded::Connections);
+        }
+        let bytes = config.connection_bytes.saturating_sub(PENDING_BYTES) + token.map_or(0, token_bytes);
+        self.check(id, bytes, token, config)?;
+        self.adjust(slot, 0, bytes);
+        self.owed = is_surplus.then_some(Exceeded::Connections);
+        Ok(())
+    }
+
+    /// Releases what [`ClientsState::charge_group`] has charged.
+    pub(crate) fn release_group(&mut self, id: AccountId, bytes: usize) {
+        self.book_group(id, bytes, 0);
+    }
+
+    fn book_group(&mut self, id: AccountId, released: usize, charged: usize) {
+        let account = self.account_mut(id);
+        let before = account.group_bytes as usize;
+        account.group_bytes = (before + charged - released) as u32;
+        self.group_bytes = self.group_bytes + charged - released;
+        self.by_group_bytes.update(id, before, before + charged - released);
+        self.book(id, released, charged);
+    }
+
+    /// The connections of an account that are not closing, newest first.
+    fn connections(&self, id: AccountId) -> impl Iterator<Item = ClientSlot> {
+        let linked = |slot: ClientSlot| (slot != NONE).then_some(slot);
+        std::iter::successors(linked(self.account(id).newest), move |slot| linked(self.links[*slot].older))
+    }
+
+    pub(super) fn invariants(&self) {
+        let accounts = || self.accounts.iter().map(|(slot, _, account)| (AccountId(slot), account));
+        let bytes_of = |(_, link): (ClientSlot, &Link)| link.bytes.get() as usize;
+        assert_eq!(self.index.len(), self.accounts.len(), "an account is not in the index");
+        assert_eq!(self.bytes, accounts().map(|(_, account)| account.bytes).sum::<usize>());
+        assert_eq!(self.bytes, self.links.iter().map(bytes_of).sum::<usize>() + self.group_bytes);
+        let closing = self.links.iter().filter(|(slot, link)| link.older == *slot);
+        assert_eq!(self.closing_bytes, closing.map(bytes_of).sum::<usize>());
+        for (id, account) in accounts() {
+            assert_eq!(
+                self.connections(id).filter(|slot| has_socket(*slot)).count(),
+                account.connections as usize,
+                "{account:?}"
+            );
+        }
+        self.by_bytes.invariants(accounts().map(|(id, account)| (id, account.bytes)));
+        self.by_connections.invariants(accounts().map(|(id, account)| (id, account.connections as usize)));
+        self.by_group_bytes.invariants(accounts().map(|(id, account)| (id, account.group_bytes as usize)));
+    }
+}
+
+fn link_bytes(bytes: usize) -> NonZeroU32 {
+    u32::try_from(bytes)
+        .ok()
+        .and_then(NonZeroU32::new)
+        .expect("a connection has some bytes, and less than 4 GiB")
+}
+
+impl ClientsState {
+    /// Charges bytes to the user of a client, unless that exceeds a limit.
+    pub(crate) fn charge(
+        &mut self,
+        slot: ClientSlot,
+        bytes: usize,
+        config: &ShardConfig,
+    ) -> Result<(), Exceeded> {
+        let Some(id) = self.ledger.account_of(slot) else { return Ok(()) };
+        self.ledger.check(id, bytes, self.rows[slot].authorization(), config)?;
+        self.ledger.adjust(slot, 0, bytes);
+        Ok(())
+    }
+
+    /// Whether a connection may keep buffers that were just charged to it. It may not if its user has exceeded the limit of its token,
+    /// or is among the largest while the budget is short. The connection that grows is a better one to close than the newest.
+    pub(crate) fn check_buffers(&self, slot: ClientSlot, config: &ShardConfig) -> Result<(), Exceeded> {
+        let (ledger, token) = (&self.ledger, self.rows[slot].authorization());
+        let Some(id) = ledger.account_of(slot) else { return Ok(()) };
+        let is_spared = ledger.account(id).bytes < RANKED_BYTES_MIN
+            || !is_short(ledger.bytes - ledger.closing_bytes, config.users_bytes_max);
+        let is_largest = || {
+            ledger
+                .by_bytes
+                .largest()
+                .is_none_or(|largest| ledger.account(largest).bytes <= 2 * ledger.account(id).bytes)
+        };
+        match ledger.check(id, 0, token, config) {
+            Err(Exceeded::Token) => Err(Exceeded::Token),
+            Ok(()) | Err(_) if is_spared || !is_largest() => Ok(()),
+            Ok(()) | Err(_) => Err(Exceeded::Bytes),
+        }
+    }
+
+    /// Charges for a group that a client opens on this shard. The group may outlive the client, so the charge stays with the
+    /// returned account.
+    pub(crate) fn charge_group(
+        &mut self,
+        slot: ClientSlot,
+        bytes: usize,
+        config: &ShardConfig,
+    ) -> Result<AccountId, Exceeded> {
+        let ledger = &mut self.ledger;
+        let id = ledger.account_of(slot).expect("a member of a group has an account");
+        ledger.check(id, bytes, self.rows[slot].authorization(), config)?;
+        let of = |id| ledger.account(id).group_bytes as usize;
+        let (total, largest) = (ledger.group_bytes + bytes, ledger.by_group_bytes.largest().map_or(0, of));
+        if !fits(of(id) + bytes, total, largest, config.groups_bytes_max) {
+            return Err(Exceeded::Groups);
+        }
+        ledger.book_group(id, 0, bytes);
+        ledger.owed = is_short(total, config.groups_bytes_max).then_some(Exceeded::Groups);
+        Ok(id)
+    }
+
+    /// The next connection that has to be closed, because its user is the largest and others need what it holds.
+    pub(crate) fn poll_displaced(&mut self, config: &ShardConfig) -> Option<(ClientSlot, Exceeded)> {
+        let is_short = is_short(self.ledger.bytes - self.ledger.closing_bytes, config.users_bytes_max);
+        let limit = self.ledger.owed.take().or(is_short.then_some(Exceeded::Bytes))?;
+        let ranking = match limit {
+            Exceeded::Bytes | Exceeded::Token => &self.ledger.by_bytes,
+            Exceeded::Groups => &self.ledger.by_group_bytes,
+            Exceeded::Connections => &self.ledger.by_connections,
+        };
+        let largest = ranking.largest().filter(|_| !mutations::on(Mutation::LargestUserStays))?;
+        if limit == Exceeded::Bytes
+            && !gives_way(self.ledger.account(largest).bytes, 0, config.users_bytes_max)
+        {
+            return None;
+        }
+        let slot = self
+            .ledger
+            .connections(largest)
+            .filter(|slot| limit != Exceeded::Connections || has_socket(*slot))
+            .find(|slot| limit != Exceeded::Groups || self.rows[*slot].is_in_group)?;
+        Some((slot, limit))
+    }
+}

@@ -1,0 +1,120 @@
+//! Pending connections: those that are accepted, but have not been admitted. They are counted by address.
+//!
+//! Anybody can open one, so they have to give way when the slots of a shard run short: the address with the most pending connections
+//! loses its oldest one. A connection that was refused counts until its socket is closed, and is the first of its address to go.
+
+use super::ClientsState;
+use super::client::Gate;
+use crate::broker::base::ClientSlot;
+use crate::broker::base::identity::ClientAddress;
+use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::CloseCode;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Time for a handshake while the shard has no free slot.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// An address with more pending connections does not get this time.
+const FEW: u32 = 16;
+
+/// Stands for the time of acceptance of a connection that is closing, and sorts before all others.
+const REFUSED: Time = Time(0);
+
+#[derive(Debug, Default)]
+pub(super) struct Pending {
+    /// The address of each connection, and when it was accepted.
+    by_slot: BTreeMap<ClientSlot, (ClientAddress, Time)>,
+    by_address: BTreeSet<(ClientAddress, Time, ClientSlot)>,
+    counts: BTreeMap<ClientAddress, u32>,
+    /// One entry for each address. The last one loses a connection first.
+    ranks: BTreeSet<Rank>,
+}
+
+/// The number of pending connections of an address, and the oldest of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    count: u32,
+    oldest: Reverse<(Time, ClientSlot)>,
+}
+
+impl Pending {
+    pub(super) fn insert(&mut self, slot: ClientSlot, address: ClientAddress, accepted_at: Time) {
+        self.by_slot.insert(slot, (address, accepted_at));
+        self.change(address, |pending| {
+            pending.by_address.insert((address, accepted_at, slot));
+            *pending.counts.entry(address).or_default() += 1;
+        });
+    }
+
+    /// Returns when the connection was accepted, or `None` if it is not pending.
+    pub(super) fn remove(&mut self, slot: ClientSlot) -> Option<Time> {
+        let (address, accepted_at) = self.by_slot.remove(&slot)?;
+        self.change(address, |pending| {
+            pending.by_address.remove(&(address, accepted_at, slot));
+            if let Some(count @ 2..) = pending.counts.remove(&address) {
+                pending.counts.insert(address, count - 1);
+            }
+        });
+        Some(accepted_at)
+    }
+
+    /// A connection is closing, so it needs no more time for its handshake.
+    pub(super) fn end_grace(&mut self, slot: ClientSlot) {
+        if let Some((address, _)) = self.by_slot.get(&slot).copied() {
+            self.remove(slot);
+            self.insert(slot, address, REFUSED);
+        }
+    }
+
+    /// Keeps the rank of an address up to date while its connections change.
+    fn change(&mut self, address: ClientAddress, change: impl FnOnce(&mut Self)) {
+        if let Some(rank) = self.rank(address) {
+            self.ranks.remove(&rank);
+        }
+        change(self);
+        self.ranks.extend(self.rank(address));
+    }
+
+    fn rank(&self, address: ClientAddress) -> Option<Rank> {
+        let count = *self.counts.get(&address)?;
+        let (_, accepted_at, slot) = self.by_address.range((address, Time(0), 0)..).next()?;
+        Some(Rank { count, oldest: Reverse((*accepted_at, *slot)) })
+    }
+
+    pub(super) fn invariants(&self, clients: &ClientsState) {
+        for (slot, (address, _)) in &self.by_slot {
+            let client = &clients[*slot];
+            assert!(!client.was_connected && client.address == *address, "slot {slot} is not pending");
+        }
+        assert_eq!(self.counts.values().sum::<u32>() as usize, self.by_slot.len());
+        assert!(
+            self.counts.keys().filter_map(|address| self.rank(*address)).collect::<BTreeSet<_>>()
+                == self.ranks
+        );
+    }
+}
+
+impl ClientsState {
+    /// Chooses a pending connection that has to be closed, with its close code. It either gives its slot to a new connection from the
+    /// address `newcomer`, or only its socket if that is `None`.
+    pub(crate) fn displace_pending(
+        &mut self,
+        newcomer: Option<ClientAddress>,
+        now: Time,
+    ) -> Option<(ConnectionId, CloseCode)> {
+        let Rank { count, oldest: Reverse((accepted_at, slot)) } = *self.pending.ranks.last()?;
+        let has_slot = self[slot].gate != Gate::Full;
+        let is_due = self[slot].close_code().is_some()
+            || now >= accepted_at + GRACE
+            || (count > FEW && newcomer != Some(self[slot].address));
+        if !is_due || (newcomer.is_some() && !has_slot) || mutations::on(Mutation::PendingKept) {
+            return None;
+        }
+        self.pending.remove(slot);
+        Some((self.id(slot), if has_slot { CloseCode::HandshakesMax } else { CloseCode::ConnectionsMax }))
+    }
+}

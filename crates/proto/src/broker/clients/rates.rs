@@ -1,0 +1,91 @@
+//! Publish rates: a token bucket for each user that has a limit and has published lately.
+//!
+//! A bucket holds the messages of one second. It is not part of the user's account, because it has to outlast the connections of the
+//! user. Each shard has its own buckets, and allows the whole rate: a user usually has only one connection.
+
+use super::Clients;
+use crate::broker::base::config::RATE_UNLIMITED;
+use crate::broker::base::identity::User;
+use crate::broker::base::stats::Stat;
+use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::ErrorCode;
+use std::collections::BTreeMap;
+
+const SECOND_NS: u64 = 1_000_000_000;
+
+/// Full buckets are not removed from a table with fewer entries.
+const TIDY_MIN: usize = 1024;
+
+#[derive(Debug, Default)]
+pub(super) struct Rates {
+    /// When the bucket of each user is full again, in nanoseconds.
+    full_at_ns: BTreeMap<User, u64>,
+    /// Number of entries at which the full buckets are removed.
+    tidy_at: usize,
+}
+
+impl Rates {
+    /// Whether a user may publish `count` messages. More than a bucket holds are allowed when it is full.
+    fn allows(&self, user: &User, rate: u32, count: usize, now_ns: u64) -> bool {
+        let used_ns = self.full_at_ns.get(user).map_or(0, |full_at_ns| full_at_ns.saturating_sub(now_ns));
+        used_ns == 0 || used_ns + cost_ns(rate, count) <= SECOND_NS
+    }
+
+    fn take(&mut self, user: &User, rate: u32, count: usize, now_ns: u64) {
+        if let Some(full_at_ns) = self.full_at_ns.get_mut(user) {
+            *full_at_ns = now_ns.max(*full_at_ns) + cost_ns(rate, count);
+            return;
+        }
+        if self.full_at_ns.len() >= self.tidy_at {
+            self.full_at_ns.retain(|_, full_at_ns| *full_at_ns > now_ns);
+            self.tidy_at = TIDY_MIN.max(2 * self.full_at_ns.len());
+        }
+        self.full_at_ns.insert(user.clone(), now_ns + cost_ns(rate, count));
+    }
+}
+
+fn cost_ns(rate: u32, count: usize) -> u64 {
+    count as u64 * SECOND_NS / u64::from(rate.max(1))
+}
+
+impl Clients<'_> {
+    /// The messages per second that the user of a client may publish, if that is limited.
+    #[inline]
+    pub(crate) fn publish_rate(&self, id: ConnectionId) -> Option<u32> {
+        let of_token =
+            self.state[id.slot].authorization().and_then(|token| token.limits.publishes_per_second);
+        Some(of_token.map_or(self.turn.config.publishes_per_second, u32::from))
+            .filter(|rate| *rate < RATE_UNLIMITED)
+    }
+
+    /// Fails with [`ErrorCode::PublishRate`] if the user of a client may not publish `count` more messages now.
+    pub(crate) fn check_rate(
+        &mut self,
+        id: ConnectionId,
+        rate: u32,
+        count: usize,
+        now: Time,
+    ) -> Result<(), ErrorCode> {
+        let Some(account) = self.state.ledger.account_of(id.slot) else { return Ok(()) };
+        let user = &self.state.ledger.account(account).user;
+        if self.state.rates.allows(user, rate, count, now.0.saturating_mul(1000)) {
+            return Ok(());
+        }
+        self.turn.stats.add(Stat::RateLimited, 1);
+        Err(ErrorCode::PublishRate)
+    }
+
+    /// Counts messages that a client has published.
+    pub(crate) fn count_published(&mut self, id: ConnectionId, rate: u32, count: usize, now: Time) {
+        let Some(account) = self.state.ledger.account_of(id.slot) else { return };
+        let count = if mutations::on(Mutation::KeysNotCounted) { 1 } else { count };
+        self.state.rates.take(
+            &self.state.ledger.account(account).user,
+            rate,
+            count,
+            now.0.saturating_mul(1000),
+        );
+    }
+}

@@ -1,0 +1,93 @@
+//! Calls: requests of the HTTP API that the admin thread passes to a shard, and their results. `api/` runs them.
+
+use super::command::{PublishRefusal, Stored};
+use crate::broker::base::identity::ClientAddress;
+use multibeam_wire::{CloseCode, ErrorCode, SavedCursor};
+use smol_str::SmolStr;
+use std::time::Duration;
+
+/// A shard answers each call within this time. It includes the failover of a partition, which takes up to 2 s.
+pub const CALL_MAX: Duration = Duration::from_secs(8);
+
+/// A page of history takes no further message once its messages have this many bytes of JSON.
+pub const HISTORY_BYTES_MAX: usize = 1 << 20;
+
+/// A request, and who has sent it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Call {
+    /// Empty for an anonymous caller.
+    pub token: String,
+    /// The subject of that token. The shard finds an idle client by it, and then checks the token itself.
+    pub subject: Option<SmolStr>,
+    pub address: ClientAddress,
+    pub request: CallRequest,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum CallRequest {
+    Publish {
+        /// With an idempotency key, the messages have the same producer and sequence numbers whenever the user repeats the call.
+        key: Option<Vec<u8>>,
+        /// They go to at most [`multibeam_wire::limits::DEDUP_WINDOW`] topics together.
+        messages: Vec<CallMessage>,
+    },
+    History(HistoryRequest),
+}
+
+/// The fields of a [`multibeam_wire::Publish`] that a caller chooses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct CallMessage {
+    pub topic: String,
+    /// At most [`multibeam_wire::limits::KEYS_MAX`].
+    pub keys: Vec<String>,
+    pub ttl_ms: Option<u32>,
+    /// As [`multibeam_wire::Headers::as_bytes`].
+    pub headers: Vec<u8>,
+    pub is_last_value: bool,
+    pub body: Vec<u8>,
+}
+
+impl CallMessage {
+    /// Number of topics that it goes to.
+    #[must_use]
+    pub fn topics(&self) -> usize {
+        self.keys.len().max(1)
+    }
+}
+
+/// Asks for one page of the retained messages of a topic or filter.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct HistoryRequest {
+    pub topic: SmolStr,
+    pub range: HistoryRange,
+    /// 1 to [`multibeam_wire::limits::RECENT_MAX`] messages.
+    pub limit: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum HistoryRange {
+    /// Backwards: the newest messages.
+    Newest,
+    /// Backwards: the newest messages up to and including the positions of the cursor.
+    Before(SavedCursor),
+    /// Forwards: the oldest messages that the cluster still has.
+    Oldest,
+    /// Forwards: the oldest messages from this time on, in milliseconds since 1970.
+    Since(u64),
+    /// Forwards: the oldest messages after the cursor.
+    After(SavedCursor),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum CallResult {
+    /// One result for each topic of each message, in order.
+    Published(Vec<Result<Stored, PublishRefusal>>),
+    /// A page of history, as the JSON object that the caller gets.
+    Page(Vec<u8>),
+    /// The history can't be read.
+    Refused(ErrorCode),
+    /// The node is cut off from its cluster, so its history may be out of date.
+    Isolated,
+    /// The caller was not admitted, or has lost its access. None of its messages was passed on.
+    Closed { code: CloseCode, detail: String, retry_after_ms: u32 },
+}

@@ -1,0 +1,48 @@
+//! The users of a shard that take the most, for `multibeam top`.
+
+use super::{OpenQuery, Queries};
+use crate::broker::base::work;
+use crate::broker::clients::ledger::Account;
+use crate::broker::mail::query::UserRow;
+use crate::time::Time;
+
+fn row_of(account: &Account) -> UserRow {
+    UserRow {
+        user: account.user.clone(),
+        bytes: account.bytes as u64,
+        connections: account.connections.into(),
+        work_us: 0,
+    }
+}
+
+impl Queries<'_> {
+    /// Continues the search. Returns whether it is complete.
+    pub(super) fn find_users(&mut self, listed: usize, query: &mut OpenQuery, now: Time) -> bool {
+        let (work_max, clients, rows) =
+            (self.shard.turn.end_of_share(), &*self.shard.clients, &mut query.users);
+        while self.shard.turn.work < work_max
+            && let Some(slot) = query.unchecked.checked_sub(1)
+        {
+            query.unchecked = slot;
+            self.shard.turn.work += work::MATCH;
+            rows.extend(clients.ledger.at(slot).map(row_of));
+            if rows.len() > 8 * listed {
+                UserRow::keep_largest(rows, listed);
+            }
+        }
+        if query.unchecked > 0 {
+            return false;
+        }
+        for (user, work) in clients.busiest.iter(now) {
+            // A busy user may have no connection at the moment.
+            let idle = || UserRow { user: user.clone(), bytes: 0, connections: 0, work_us: 0 };
+            rows.retain(|row| row.user != *user);
+            rows.push(UserRow {
+                work_us: work.as_micros() as u64,
+                ..clients.ledger.find(user).map_or_else(idle, row_of)
+            });
+        }
+        UserRow::keep_largest(rows, listed);
+        true
+    }
+}

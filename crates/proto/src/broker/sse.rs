@@ -1,0 +1,404 @@
+//! [`Sse`]: server-sent events, as one user of the [`Broker`] interface. `docs/ACCESS.md` describes them.
+//!
+//! ```text
+//!  Requesting ──admitted──► Starting ──all topics answered──► Streaming ──close code──► Ended
+//!       └──────────────────────┴──────────────refused─────────────────────────────────────┘
+//! ```
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `request` | parses `GET /v1/subscribe` |
+//! | `response` | the head of the response, and the problems that end it |
+//! | `id` | the id of an event, from which a stream resumes |
+//! | `encoded` | recent messages as events, which the streams of a shard share |
+//! | `output` | writes events while the socket is writable |
+//!
+//! A stream always has a transport, so its output counts as sent once it is staged. Its client acknowledges nothing. Comments keep data
+//! in flight, so TCP notices a dead peer, and a stream is closed if its socket has no room for a comment in time.
+
+mod encoded;
+mod id;
+mod output;
+mod request;
+mod response;
+
+use crate::broker::base::columns::Column;
+use crate::broker::base::config::ShardConfig;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{ClientSlot, work};
+use crate::broker::clients::{Client, Credentials, Phase, Redirects};
+use crate::broker::interface::{Broker, Halted};
+use crate::broker::native::{Needs, Received};
+use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use encoded::{EncodedMessages, LongBody};
+use multibeam_wire::limits::TOKEN_TOPICS_MAX;
+use multibeam_wire::{
+    CloseCode, Cursor, Cursors, ErrorCode, ProducerId, SavedCursor, Start, Subscribe, SubscriptionId,
+    SystemStart, TopicFilter, TopicName,
+};
+use request::{Head, Parameters};
+use response::StreamError;
+use std::ops::Index;
+use std::time::Duration;
+
+/// Time for the subscriptions of a stream to start. It includes a failover of a partition, which takes up to 2 s.
+const START_MAX: Duration = Duration::from_secs(8);
+
+/// What the transport has concluded from the origin and the host of a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StreamRules {
+    /// The token may come from the cookie.
+    pub takes_cookie: bool,
+    /// The request may come from a web page that is not allowed, so it has no anonymous rights.
+    pub needs_token: bool,
+}
+
+/// The state that [`Sse`] works on. Indexing by the slot of a client gives its stream.
+#[derive(Debug, Default)]
+pub(crate) struct SseState {
+    streams: Column<Stream>,
+    encoded: EncodedMessages,
+}
+
+/// What this protocol keeps for one connection, beside the row of its client.
+#[derive(Debug)]
+pub(crate) struct Stream {
+    step: Step,
+    /// Its ids have a tag for each topic.
+    is_tagged: bool,
+    /// Number of its subscriptions, whose ids count from 0.
+    topics: u8,
+    is_heartbeat_owed: bool,
+    /// A cursor has moved without an event since the last id.
+    is_id_owed: bool,
+    /// When the next heartbeat is due, or was due if it is owed. Before [`Step::Streaming`], when the present step began.
+    timer: Time,
+    rare: Option<Box<Rare>>,
+}
+
+// It takes the place of a native session.
+const _: () = assert!(size_of::<Option<Stream>>() <= 24);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// The client is not admitted yet.
+    Requesting(StreamRules),
+    /// The response waits for all subscriptions, so that a refusal can have a status.
+    Starting {
+        unanswered: u8,
+    },
+    Streaming,
+    /// The response is complete.
+    Ended,
+}
+
+/// State that an idle stream does not have.
+#[derive(Debug, Default)]
+struct Rare {
+    /// The web page that has asked, until the head of the response is written.
+    origin: Option<Box<str>>,
+    /// Why the stream ends, if its close code does not say it.
+    problem: Option<StreamError>,
+    /// The rest of an event that is written in pieces.
+    long: Option<LongBody>,
+    /// When the stream ends because the node drains.
+    leaves_at: Option<Time>,
+}
+
+/// The event streams of a shard. Its functions panic if the connection is gone.
+pub(crate) struct Sse<'a> {
+    pub(crate) state: &'a mut SseState,
+    pub(crate) broker: Broker<'a>,
+}
+
+impl Index<ClientSlot> for SseState {
+    type Output = Stream;
+
+    #[track_caller]
+    fn index(&self, slot: ClientSlot) -> &Stream {
+        &self.streams[slot]
+    }
+}
+
+impl SseState {
+    pub(crate) fn remove(&mut self, id: ConnectionId) {
+        self.streams.take(id.slot);
+    }
+
+    /// Bytes that a stream keeps for an event that it has written in part.
+    pub(crate) fn held_bytes(&self, slot: ClientSlot) -> usize {
+        let long = self.streams.at(slot).and_then(|stream| stream.rare.as_ref()?.long.as_ref());
+        long.map_or(0, LongBody::bytes)
+    }
+
+    pub(crate) fn release_memory(&mut self) {
+        self.encoded = EncodedMessages::default();
+    }
+
+    /// `clients` are those without a native session.
+    pub(crate) fn invariants(&self, clients: impl Iterator<Item = ConnectionId>) {
+        assert!(
+            self.streams.iter().map(|(slot, _)| slot).eq(clients.map(|id| id.slot)),
+            "streams and clients differ"
+        );
+    }
+}
+
+impl Stream {
+    pub(crate) fn is_ended(&self) -> bool {
+        self.step == Step::Ended
+    }
+
+    pub(crate) fn needs(&self, client: &Client, redirects: &Redirects, config: &ShardConfig) -> Needs {
+        Needs {
+            is_ending: !client.accepts_input(),
+            wants_to_send: self.wants_to_send(client, redirects),
+            is_stalled: client.stalled().is_some(),
+            deadline: self.next_deadline(client, config),
+        }
+    }
+
+    pub(crate) fn wants_to_send(&self, client: &Client, redirects: &Redirects) -> bool {
+        match client.phase() {
+            Phase::Connecting | Phase::Ending => false,
+            Phase::Open if self.step != Step::Streaming => client.requests.has_answers(),
+            Phase::Open => {
+                client.cursors.first_pending().is_some()
+                    || client.requests.has_answers()
+                    || self.is_heartbeat_owed
+                    || redirects.is_owed(client)
+                    || self.rare.as_ref().is_some_and(|rare| rare.long.is_some())
+            }
+            Phase::Closing(_) => !self.is_ended(),
+        }
+    }
+
+    fn next_deadline(&self, client: &Client, config: &ShardConfig) -> Option<Time> {
+        // The event loop has a linger deadline.
+        client.close_code().is_none().then(|| {
+            let others = Time::earliest(client.token_deadline(config), self.leaves_at());
+            others.map_or(self.own_deadline(client, config), |at| at.min(self.own_deadline(client, config)))
+        })
+    }
+
+    /// When the present step is overdue, or a heartbeat is.
+    fn own_deadline(&self, client: &Client, config: &ShardConfig) -> Time {
+        match self.step {
+            _ if client.phase() == Phase::Ending => self.timer + config.ack_timeout,
+            Step::Requesting(_) => self.timer + client.handshake_timeout(config).0,
+            Step::Starting { .. } => self.timer + START_MAX,
+            Step::Streaming | Step::Ended if self.is_heartbeat_owed => {
+                self.timer
+                    + config.ack_timeout * if mutations::on(Mutation::UnreadStreamKept) { 1000 } else { 1 }
+            }
+            Step::Streaming | Step::Ended => self.timer,
+        }
+    }
+
+    fn leaves_at(&self) -> Option<Time> {
+        self.rare.as_ref()?.leaves_at
+    }
+
+    fn rare(&mut self) -> &mut Rare {
+        self.rare.get_or_insert_default()
+    }
+
+    fn free_unused(&mut self) {
+        self.rare.take_if(|rare| {
+            rare.origin.is_none() && rare.problem.is_none() && rare.long.is_none() && rare.leaves_at.is_none()
+        });
+    }
+}
+
+impl Sse<'_> {
+    /// See [`crate::Shard::open_stream`].
+    pub(crate) fn open(&mut self, id: ConnectionId, rules: StreamRules, now: Time) {
+        let stream = Stream {
+            step: Step::Requesting(rules),
+            is_tagged: false,
+            topics: 0,
+            is_heartbeat_owed: false,
+            is_id_owed: false,
+            timer: now,
+            rare: None,
+        };
+        self.state.streams.put(id.slot, stream);
+        self.broker.outgoing(id, now).client.acknowledges = false;
+        self.broker.turn().stats.add(Stat::EventStreams, 1);
+    }
+
+    #[track_caller]
+    fn stream(&mut self, id: ConnectionId) -> (&mut Stream, &Client) {
+        (&mut self.state.streams[id.slot], self.broker.client(id).expect("the connection exists"))
+    }
+
+    /// See [`crate::Shard::received`]. The first input has the whole request, and all that follows it is discarded.
+    pub(crate) fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
+        let (stream, client) = self.stream(id);
+        if let (Step::Requesting(rules), Phase::Connecting) = (stream.step, client.phase())
+            && self.broker.check_share(id, true).is_ok()
+            && let Err(problem) = self.handle_request(id, bytes, rules, now)
+        {
+            self.end(id, problem);
+        }
+        // A request that has to wait is passed again.
+        let is_stalled = self.stream(id).1.stalled().is_some();
+        Received { used: if is_stalled { 0 } else { bytes.len() }, needed: 0 }
+    }
+
+    fn handle_request(
+        &mut self,
+        id: ConnectionId,
+        bytes: &[u8],
+        rules: StreamRules,
+        now: Time,
+    ) -> Result<(), StreamError> {
+        self.broker.turn().work += work::FRAME + work::of_parsed(bytes.len());
+        let head = Head::parse(bytes, rules.takes_cookie)?;
+        if let Some(origin) = head.origin {
+            self.state.streams[id.slot].rare().origin = Some(origin.into());
+        }
+        if head.is_preflight {
+            return Err(StreamError::PREFLIGHT);
+        }
+        let parameters = Parameters::parse(&head)?;
+        let random = &mut self.broker.turn().random;
+        let credentials = Credentials {
+            token: head.token,
+            // It publishes nothing, but operators name a client by a hash of this.
+            producer: ProducerId(random.next_u64().into()),
+            is_returning: false,
+            wants_receipts: false,
+            wants_nodes: false,
+        };
+        if let Err(Halted) = self.broker.connect(id, &credentials, SystemStart::None, now) {
+            return Ok(());
+        }
+        let authorization = self.stream(id).1.authorization();
+        if rules.needs_token && authorization.is_none() && !mutations::on(Mutation::StreamHostIgnored) {
+            return Err(StreamError::closed(
+                CloseCode::OriginRefused,
+                "without a token, the header host must name a loopback address, localhost or one of the origins in \
+                 [websocket], so that other web pages can't use this node",
+            ));
+        }
+        let mut topics = parameters.topics.clone();
+        if let (true, Some(authorization)) = (topics.is_empty(), authorization) {
+            topics.extend(authorization.topics.iter().map(str::to_owned));
+        }
+        self.subscribe(id, topics, &parameters, now)
+    }
+
+    fn subscribe(
+        &mut self,
+        id: ConnectionId,
+        mut topics: Vec<String>,
+        parameters: &Parameters,
+        now: Time,
+    ) -> Result<(), StreamError> {
+        topics.sort();
+        topics.dedup();
+        if !(1..=TOKEN_TOPICS_MAX).contains(&topics.len()) {
+            return Err(StreamError::malformed(format!(
+                "name 1 to {TOKEN_TOPICS_MAX} topics, such as ?topic=alarm.fire"
+            )));
+        }
+        let (stream, count) = (&mut self.state.streams[id.slot], topics.len() as u8);
+        (stream.step, stream.timer) = (Step::Starting { unanswered: count }, now);
+        (stream.topics, stream.is_tagged) = (count, parameters.topics.len() != 1);
+        let is_tagged = stream.is_tagged;
+        for (number, topic) in (0..).zip(&topics) {
+            if TopicFilter::has_wildcard(topic) {
+                TopicFilter::check(topic)
+                    .map_err(|error| StreamError::refused(ErrorCode::FilterInvalid, error))?;
+            } else {
+                TopicName::check(topic)
+                    .map_err(|error| StreamError::refused(ErrorCode::TopicInvalid, error))?;
+            }
+            let after = parameters.after.as_deref().map(|after| id::cursor_of(topic, after, is_tagged));
+            let (start, cursors) = match after.transpose()?.flatten() {
+                None => (parameters.start, Vec::new()),
+                Some(SavedCursor::Topic(position)) => (Start::After(position), Vec::new()),
+                Some(SavedCursor::Filter(positions)) => {
+                    let cursors = positions.into_iter().map(|(partition, position)| Cursor {
+                        partition: partition.0,
+                        position,
+                        replay_to: None,
+                    });
+                    (Start::AfterEach(Cursors::new(&[])), cursors.collect())
+                }
+            };
+            self.broker.turn().work += work::FRAME + work::SUBSCRIPTION * cursors.len() as u64;
+            self.broker.subscribe(
+                id,
+                &Subscribe { subscription: SubscriptionId(number), topic, start },
+                &cursors,
+            );
+        }
+        Ok(())
+    }
+
+    /// Closes a stream, whose last output is this problem.
+    fn end(&mut self, id: ConnectionId, problem: StreamError) {
+        let (stream, client) = self.stream(id);
+        if client.close_code().is_none() {
+            let code = problem.close_code();
+            stream.rare().problem = Some(problem);
+            self.broker.close(id, code);
+        }
+    }
+
+    /// See [`crate::Shard::peer_ended`]. That is how a client leaves a stream.
+    pub(crate) fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
+        let (stream, client) = self.stream(id);
+        if client.accepts_input() {
+            (stream.timer, stream.rare) = (now, None);
+            self.broker.end_input(id);
+        }
+        self.broker.touch(id);
+    }
+
+    /// See [`crate::Shard::timeout`].
+    pub(crate) fn handle_timeout(&mut self, id: ConnectionId, now: Time) -> bool {
+        self.broker.turn().work += work::FRAME / 2;
+        self.broker.touch(id);
+        if self.broker.check_expiry(id, now).is_err() {
+            return false;
+        }
+        let (stream, out) = (&mut self.state.streams[id.slot], self.broker.outgoing(id, now));
+        let is_due = now >= stream.own_deadline(out.client, &out.turn.config);
+        match (out.client.phase(), stream.step) {
+            (Phase::Ending, _) => return is_due,
+            (Phase::Open, _) if stream.leaves_at().is_some_and(|at| now >= at) => {
+                self.end(
+                    id,
+                    StreamError::closed(CloseCode::Shutdown, "this node is about to stop; use another"),
+                );
+            }
+            (Phase::Connecting, _) if is_due => {
+                let (_, code) = out.client.handshake_timeout(&out.turn.config);
+                self.broker.time_out(id, code, now);
+            }
+            (Phase::Open, Step::Starting { .. }) if is_due => {
+                self.end(
+                    id,
+                    StreamError::refused(
+                        ErrorCode::Deadline,
+                        "the subscription did not begin in time; retry",
+                    ),
+                );
+            }
+            (Phase::Open, _) if is_due && stream.is_heartbeat_owed => {
+                self.end(
+                    id,
+                    StreamError::closed(CloseCode::AckTimeout, "the client does not read the stream"),
+                );
+            }
+            (Phase::Open, _) if is_due => (stream.is_heartbeat_owed, stream.timer) = (true, now),
+            (Phase::Connecting | Phase::Open | Phase::Closing(_), _) => {}
+        }
+        false
+    }
+}

@@ -1,0 +1,98 @@
+//! Recent messages as events. All streams of a shard share them, so a broadcast is encoded once.
+//!
+//! A long body can take six times its length as JSON. It is kept as it is, and each stream escapes only the pieces that its socket has
+//! room for.
+
+use crate::broker::base::{Turn, work};
+use crate::broker::log::topic_log::TopicLog;
+use crate::class::PartitionId;
+use crate::http::{BodyEncoding, Message};
+use crate::mutations::{self, Mutation};
+use multibeam_wire::Position;
+use std::sync::Arc;
+
+/// The longest stored message that is encoded as a whole, and the piece of a longer body that is encoded at once.
+const PIECE_BYTES: usize = 3 * 1024;
+
+/// Short messages that are remembered. They take at most 2 MiB. Of the long ones, only the last is remembered.
+const SHORT_MAX: usize = 64;
+
+const END_OF_DATA: &[u8] = b"\"}\n";
+
+#[derive(Debug, Default)]
+pub(super) struct EncodedMessages {
+    /// By offset and partition, followed by the long message. Empty until it is needed.
+    slots: Vec<Encoded>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Encoded {
+    key: Option<(PartitionId, Position)>,
+    /// The lines `event` and `data`. If the body is long, they end before it.
+    pub(super) lines: Vec<u8>,
+    long: Option<(Arc<[u8]>, BodyEncoding)>,
+}
+
+/// The unwritten part of an event with a long body. It does not depend on the log, which may evict the message meanwhile.
+#[derive(Debug)]
+pub(super) struct LongBody {
+    body: Arc<[u8]>,
+    encoding: BodyEncoding,
+    written: usize,
+    /// What follows the line `data`.
+    pub(super) last_lines: Vec<u8>,
+}
+
+impl EncodedMessages {
+    /// The message at an index of a log.
+    pub(super) fn get(&mut self, log: &TopicLog, index: u64, turn: &mut Turn) -> &Encoded {
+        let position = log.position(log.offset(index).expect("the message is in the log"));
+        let is_long = log.frame_len(index) > PIECE_BYTES && !mutations::on(Mutation::LongEventWhole);
+        let spread = position.offset.0.wrapping_add(u64::from(log.partition.number()) * 17);
+        self.slots.resize_with(SHORT_MAX + 1, Encoded::default);
+        let slot = &mut self.slots[if is_long { SHORT_MAX } else { (spread % SHORT_MAX as u64) as usize }];
+        if slot.key.replace((log.partition, position)) != Some((log.partition, position)) {
+            let (_, delivery) = log.message(index).expect("the message is in the log");
+            let (topic, metadata, body) =
+                (delivery.topic.unwrap_or(&log.text), delivery.metadata, delivery.body);
+            slot.lines.clear();
+            slot.lines.extend_from_slice(b"event: message\ndata: ");
+            let encoding = Message { topic, partition: log.partition, position, metadata, body }
+                .write_head(&mut slot.lines);
+            slot.long = is_long.then(|| (body.into(), encoding));
+            if !is_long {
+                encoding.write(body, &mut slot.lines);
+                slot.lines.extend_from_slice(END_OF_DATA);
+            }
+            turn.work += work::MESSAGE + work::of_parsed(slot.lines.len()) + work::of_bytes(body.len());
+        }
+        slot
+    }
+}
+
+impl Encoded {
+    pub(super) fn long_body(&self) -> Option<LongBody> {
+        let (body, encoding) = self.long.clone()?;
+        Some(LongBody { body, encoding, written: 0, last_lines: Vec::new() })
+    }
+}
+
+impl LongBody {
+    /// Other streams may share the body, but each of them may be the last to keep it.
+    pub(super) fn bytes(&self) -> usize {
+        self.body.len() + self.last_lines.capacity()
+    }
+
+    /// Writes the next piece. Returns true if that completes the event.
+    pub(super) fn write_piece(&mut self, out: &mut Vec<u8>, turn: &mut Turn) -> bool {
+        let (before, end) = (out.len(), self.body.len().min(self.written + PIECE_BYTES));
+        self.encoding.write(&self.body[self.written..end], out);
+        self.written = end;
+        turn.work += work::of_parsed(out.len() - before);
+        if end == self.body.len() {
+            out.extend_from_slice(END_OF_DATA);
+            out.extend_from_slice(&self.last_lines);
+        }
+        end == self.body.len()
+    }
+}

@@ -1,0 +1,83 @@
+//! The id of an event is the cursor of its stream, so `Last-Event-ID` resumes the stream at any node.
+//!
+//! With more than one topic, or those of a token, the id lists `TAG@CURSOR` for each, separated by `;`. The tag is a hash of the topic.
+//! A filter has the short form of a cursor. Partitions that do not fit are left out, so they resume with their oldest messages: the client
+//! may then get messages twice, but loses none without a gap.
+
+use super::Stream;
+use super::response::StreamError;
+use crate::broker::base::work;
+use crate::broker::subscription::delivery::Outgoing;
+use crate::class::stable_hash;
+use crate::http::put;
+use crate::mutations::{self, Mutation};
+use multibeam_wire::limits::TOKEN_TOPICS_MAX;
+use multibeam_wire::{PartitionId, SavedCursor, ShortCursor};
+
+/// A quarter of what nginx allows for a line of a request. It holds 400 partitions with millions of messages each.
+const ID_BYTES_MAX: usize = 2048;
+
+/// Kept free for each further topic: separator, tag, and one position in either form.
+const TOPIC_BYTES: usize = 1 + 13 + 41;
+
+const _: () =
+    assert!(ShortCursor::ENTRY_BYTES_MAX <= 41 && TOKEN_TOPICS_MAX * TOPIC_BYTES < ID_BYTES_MAX / 2);
+
+fn tag(topic: &str) -> u64 {
+    stable_hash(topic.as_bytes()) >> 16
+}
+
+/// Writes the line with the id, unless no subscription has a position yet.
+pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, out: &mut Vec<u8>) {
+    stream.is_id_owed = false;
+    let (mut start, mut current, mut short) = (out.len(), None, ShortCursor::default());
+    // The cursors of a subscription are consecutive, because a stream never replaces one.
+    for (_, sub) in from.client.cursors.iter() {
+        let Some(position) = (if sub.is_waiting() { sub.resumes_at() } else { Some(sub.cursor) }) else {
+            continue;
+        };
+        let later_topics = usize::from(stream.topics) - 1 - sub.id.0 as usize;
+        let is_full =
+            out.len() - start + ShortCursor::ENTRY_BYTES_MAX + later_topics * TOPIC_BYTES > ID_BYTES_MAX;
+        let log = &from.logs[sub.log];
+        if current != Some(sub.id) {
+            if current.replace(sub.id).is_none() {
+                out.extend_from_slice(b"id: ");
+                start = out.len();
+            } else {
+                out.push(b';');
+            }
+            if stream.is_tagged {
+                put(out, format_args!("{:012x}@", tag(&log.text)));
+            }
+            short = ShortCursor::default();
+        } else if is_full && !mutations::on(Mutation::EventIdUnlimited) {
+            if later_topics == 0 {
+                break;
+            }
+            continue;
+        }
+        if log.filter {
+            short.push(PartitionId(log.partition.number()), position, out);
+        } else {
+            put(out, format_args!("{position}"));
+        }
+    }
+    if current.is_some() {
+        out.push(b'\n');
+    }
+    from.turn.work += work::of_subscribers(from.client.cursors.end() as usize);
+}
+
+/// The cursor of a topic in an id, if it has one.
+pub(super) fn cursor_of(topic: &str, id: &str, is_tagged: bool) -> Result<Option<SavedCursor>, StreamError> {
+    let mut text = Some(id);
+    if is_tagged {
+        let entries: Option<Vec<_>> = id.split(';').map(|entry| entry.split_once('@')).collect();
+        let entries =
+            entries.ok_or_else(|| StreamError::malformed("the id is not one of a stream of these topics"))?;
+        let own = format!("{:012x}", tag(topic));
+        text = entries.into_iter().find_map(|(tag, cursor)| (tag == own).then_some(cursor));
+    }
+    text.map(|text| text.parse().map_err(StreamError::malformed)).transpose()
+}

@@ -1,0 +1,124 @@
+//! The request for a stream: its headers, and the parameters in its URL.
+
+use super::response::StreamError;
+use crate::http::{bearer_token, cookie_token, since_ms};
+use multibeam_wire::limits::TOKEN_TOPICS_MAX;
+use multibeam_wire::{Cursors, Replay, Start};
+
+/// As many as the transport accepts.
+const HEADERS_MAX: usize = 96;
+
+/// Scheme, host name and port. A stream keeps the origin until it has started.
+const ORIGIN_BYTES_MAX: usize = 300;
+
+/// What matters of the request line and the headers.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Head<'a> {
+    pub(super) is_preflight: bool,
+    pub(super) origin: Option<&'a str>,
+    /// Empty if there is none.
+    pub(super) token: &'a str,
+    query: &'a str,
+    last_event_id: Option<&'a [u8]>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Parameters {
+    pub(super) topics: Vec<String>,
+    pub(super) start: Start<'static>,
+    /// The id of the last event that the client has.
+    pub(super) after: Option<String>,
+}
+
+impl<'a> Head<'a> {
+    pub(super) fn parse(bytes: &'a [u8], takes_cookie: bool) -> Result<Self, StreamError> {
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut request = httparse::Request::new(&mut headers);
+        if !request.parse(bytes).is_ok_and(|status| status.is_complete()) {
+            return Err(StreamError::malformed("the request is not valid HTTP/1.1"));
+        }
+        let values = |name: &'static str| {
+            let named = request.headers.iter().filter(move |header| header.name.eq_ignore_ascii_case(name));
+            named.map(|header| header.value)
+        };
+        let origin = values("origin").next().map(|origin| {
+            let is_valid = origin.len() <= ORIGIN_BYTES_MAX && origin.iter().all(u8::is_ascii_graphic);
+            let origin = str::from_utf8(origin).ok().filter(|_| is_valid);
+            origin.ok_or_else(|| StreamError::malformed("the header Origin is invalid"))
+        });
+        let cookie = || cookie_token(values("cookie")).filter(|_| takes_cookie);
+        let token = values("authorization").next().map(bearer_token).or_else(cookie);
+        Ok(Self {
+            is_preflight: request.method == Some("OPTIONS"),
+            origin: origin.transpose()?,
+            token: token.unwrap_or_default(),
+            query: request.path.and_then(|path| path.split_once('?')).map_or("", |(_, query)| query),
+            last_event_id: values("last-event-id").next().filter(|id| !id.is_empty()),
+        })
+    }
+}
+
+impl Parameters {
+    pub(super) fn parse(head: &Head<'_>) -> Result<Self, StreamError> {
+        let (mut topics, mut start, mut since, mut after) = (Vec::new(), None, None, None);
+        for (name, value) in form_urlencoded::parse(head.query.as_bytes()) {
+            match (&*name, &*value) {
+                ("topic", _) if topics.len() == TOKEN_TOPICS_MAX => {
+                    return Err(StreamError::malformed(format!(
+                        "a stream has at most {TOKEN_TOPICS_MAX} topics"
+                    )));
+                }
+                ("topic", _) => topics.push(value.into_owned()),
+                ("after", _) => after = Some(value.into_owned()),
+                ("start", "new") => start = Some(Start::New),
+                ("start", "last") => start = Some(Start::Last),
+                ("start", "first") => start = Some(Start::First),
+                ("start", "values") => start = Some(Start::Replay(Replay::Values, Cursors::new(&[]))),
+                ("since", _) => {
+                    let time_ms = since_ms(&value).map_err(StreamError::malformed)?;
+                    since = Some(Start::Replay(Replay::Since(time_ms), Cursors::new(&[])));
+                }
+                _ => {
+                    return Err(StreamError::malformed(
+                        "the parameters are topic, after, since, and start=new, last, first or values",
+                    ));
+                }
+            }
+        }
+        if start.is_some() && since.is_some() {
+            return Err(StreamError::malformed(
+                "start and since both say where the stream begins; use only one",
+            ));
+        }
+        // `EventSource` reconnects with the same URL, so the header is the newer one.
+        let after = head.last_event_id.map(|id| String::from_utf8_lossy(id).into_owned()).or(after);
+        Ok(Self { topics, start: start.or(since).unwrap_or(Start::New), after })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_comes_from_the_header_or_else_from_the_cookie() {
+        let token = |headers: &str, takes_cookie| {
+            let request = format!("GET /v1/subscribe HTTP/1.1\r\n{headers}\r\n\r\n");
+            Head::parse(request.as_bytes(), takes_cookie).unwrap().token.to_owned()
+        };
+        let cookie = "Cookie: a=ä\r\nCookie: x_multibeam_token=no; multibeam_token=c";
+        assert_eq!([token(cookie, true), token(cookie, false)], ["c", ""]);
+        assert_eq!(token(&format!("{cookie}\r\nauthorization: BEARER  h"), true), "h");
+        assert_eq!(token(&format!("{cookie}\r\nAuthorization: Basic h"), true), "-");
+    }
+
+    #[test]
+    fn last_event_id_replaces_the_parameter_after() {
+        let request =
+            b"GET /v1/subscribe?topic=a.%3E&after=1:1&start=last HTTP/1.1\r\nLast-Event-ID: 1:2\r\n\r\n";
+        assert_eq!(
+            Parameters::parse(&Head::parse(request, true).unwrap()).unwrap(),
+            Parameters { topics: vec!["a.>".to_owned()], start: Start::Last, after: Some("1:2".to_owned()) }
+        );
+    }
+}

@@ -1,0 +1,116 @@
+//! The head of a response, and the problem that ends it.
+//!
+//! `EventSource` gives up after any status but 200. So only a problem that a retry would meet again gets a status. A temporary one gets
+//! a stream whose only event is `end`.
+
+use crate::http::{put, put_string, status_of_close, status_of_refusal};
+use crate::mutations::{self, Mutation};
+use multibeam_wire::{CloseCode, ErrorCode};
+
+const NO_CONTENT: u16 = 204;
+
+/// Why a stream ends, or does not begin.
+#[derive(Debug)]
+pub(super) struct StreamError {
+    status: u16,
+    error: String,
+    code: Option<Code>,
+    /// When the client should return, if the node has planned that.
+    pub(super) retry_ms: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Code {
+    Closed(CloseCode),
+    Refused(ErrorCode),
+}
+
+impl StreamError {
+    /// Ends a preflight request of CORS, which only asks for headers.
+    pub(super) const PREFLIGHT: Self =
+        Self { status: NO_CONTENT, error: String::new(), code: None, retry_ms: None };
+
+    pub(super) fn malformed(error: impl ToString) -> Self {
+        Self { status: 400, error: error.to_string(), code: None, retry_ms: None }
+    }
+
+    pub(super) fn refused(code: ErrorCode, error: impl ToString) -> Self {
+        Self { status: status_of_refusal(code), code: Some(Code::Refused(code)), ..Self::malformed(error) }
+    }
+
+    pub(super) fn closed(code: CloseCode, error: impl ToString) -> Self {
+        Self { status: status_of_close(code), code: Some(Code::Closed(code)), ..Self::malformed(error) }
+    }
+
+    /// The code with which the connection is counted.
+    pub(super) const fn close_code(&self) -> CloseCode {
+        match self.code {
+            Some(Code::Closed(code)) => code,
+            None if self.status != NO_CONTENT => CloseCode::BadUpgrade,
+            Some(Code::Refused(_)) | None => CloseCode::Normal,
+        }
+    }
+
+    pub(super) fn is_temporary(&self) -> bool {
+        matches!(self.status, 429 | 503) && !mutations::on(Mutation::TemporaryStatusSent)
+    }
+
+    /// Writes a whole response with the status of the problem.
+    pub(super) fn write_response(&self, origin: Option<&str>, out: &mut Vec<u8>) {
+        if self.status == NO_CONTENT {
+            write_start("204 No Content", origin, out);
+            return out.extend_from_slice(
+                b"Access-Control-Allow-Headers: authorization, cache-control, last-event-id\r\n\
+                  Access-Control-Max-Age: 3600\r\n\r\n",
+            );
+        }
+        let reason = match self.status {
+            400 => "Bad Request",
+            401 => "Unauthorized\r\nWWW-Authenticate: Bearer",
+            403 => "Forbidden",
+            409 => "Conflict",
+            _ => "Error",
+        };
+        let mut body = b"{".to_vec();
+        self.write_fields(&mut body);
+        body.extend_from_slice(b"}\n");
+        write_start(&format!("{} {reason}", self.status), origin, out);
+        put(out, format_args!("Content-Type: application/json\r\nContent-Length: {}\r\n\r\n", body.len()));
+        out.extend_from_slice(&body);
+    }
+
+    /// Writes the last event of a stream.
+    pub(super) fn write_event(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(b"event: end\ndata: {\"type\":\"end\",");
+        self.write_fields(out);
+        out.extend_from_slice(b"}\n\n");
+    }
+
+    fn write_fields(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(br#""error":"#);
+        put_string(&self.error, out);
+        let (code, name) = match self.code {
+            None => return,
+            Some(Code::Closed(code)) => (code as u16, code.label()),
+            Some(Code::Refused(code)) => (code as u16, code.label()),
+        };
+        put(out, format_args!(r#","code":{code},"name":"{name}""#));
+    }
+}
+
+/// Writes the head of a response with events. Its body ends with the connection.
+pub(super) fn write_stream_head(origin: Option<&str>, out: &mut Vec<u8>) {
+    write_start("200 OK", origin, out);
+    // nginx would collect the events in a buffer.
+    out.extend_from_slice(b"Content-Type: text/event-stream\r\nX-Accel-Buffering: no\r\n\r\n");
+}
+
+/// The transport has checked the origin.
+fn write_start(status: &str, origin: Option<&str>, out: &mut Vec<u8>) {
+    put(out, format_args!("HTTP/1.1 {status}\r\nConnection: close\r\nCache-Control: no-store\r\n"));
+    out.extend_from_slice(b"X-Content-Type-Options: nosniff\r\n");
+    if let Some(origin) = origin {
+        put(out, format_args!("Access-Control-Allow-Origin: {origin}\r\n"));
+        out.extend_from_slice(b"Access-Control-Allow-Credentials: true\r\nVary: origin\r\n");
+    }
+}

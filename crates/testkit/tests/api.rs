@@ -1,0 +1,223 @@
+//! Calls of the HTTP API on one shard: publishes, idempotency keys, history, and the clients that run them.
+
+use crate::support::Node;
+use crate::tokens::{SECRET, START_S, access, claims, sign};
+use multibeam_node::config::LoopLimits;
+use multibeam_node::shard::kernel::Mailbox;
+use multibeam_proto::mutations::Mutation;
+use multibeam_proto::{
+    Call, CallMessage, CallRequest, CallResult, Command, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest,
+    ShardConfig, Stat,
+};
+use multibeam_testkit::detects;
+use multibeam_testkit::sockets::Caps;
+use multibeam_token::Claims;
+use multibeam_wire::{CloseCode, ErrorCode, Outcome};
+use serde_json::Value;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// The admin thread of a node with one shard.
+const ADMIN: usize = 3;
+
+fn node(config: ShardConfig) -> Node {
+    Node::new(config, LoopLimits::default(), Caps::default())
+}
+
+fn node_with_keys(config: ShardConfig) -> Node {
+    node(ShardConfig { access: access(SECRET, START_S), ..config })
+}
+
+/// The token of a caller, or the last byte of its address.
+#[derive(Clone, Copy)]
+enum Caller<'a> {
+    Token(&'a Claims),
+    Host(u8),
+}
+
+fn send(node: &mut Node, from: Caller<'_>, request: CallRequest) {
+    let (claims, host) = match from {
+        Caller::Token(claims) => (Some(claims), 1),
+        Caller::Host(host) => (None, host),
+    };
+    let (token, subject) = (claims.map(sign).unwrap_or_default(), claims.map(|it| it.sub.as_str().into()));
+    let call = Call { token, subject, address: IpAddr::from([192, 0, 2, host]).into(), request };
+    let mut admin = node.mailbox_of(ADMIN);
+    admin.push(0, Command::Call(1, Box::new(call)));
+    admin.flush();
+    node.run();
+}
+
+fn result(node: &Node) -> Option<CallResult> {
+    let mut admin = node.mailbox_of(ADMIN);
+    let Command::CallResult(1, result) = admin.pop()?.1 else { panic!("not a result") };
+    admin.drained();
+    Some(*result)
+}
+
+fn call(node: &mut Node, from: Caller<'_>, request: CallRequest) -> CallResult {
+    send(node, from, request);
+    result(node).unwrap()
+}
+
+fn message(topic: &str, body: &str) -> CallMessage {
+    CallMessage { topic: topic.to_owned(), body: body.into(), ..CallMessage::default() }
+}
+
+fn request(key: &str, messages: Vec<CallMessage>) -> CallRequest {
+    CallRequest::Publish { key: (!key.is_empty()).then(|| key.into()), messages }
+}
+
+/// The offset of each message, or why it was refused.
+fn publish(
+    node: &mut Node,
+    from: Caller<'_>,
+    key: &str,
+    messages: Vec<CallMessage>,
+) -> Vec<Result<u64, ErrorCode>> {
+    let result = call(node, from, request(key, messages));
+    let CallResult::Published(results) = result else { panic!("{result:?}") };
+    results
+        .iter()
+        .map(|it| it.map(|stored| stored.position.offset.0).map_err(|refusal| refusal.code))
+        .collect()
+}
+
+fn history(node: &mut Node, topic: &str, range: HistoryRange, limit: u32) -> Value {
+    let request = CallRequest::History(HistoryRequest { topic: topic.into(), range, limit });
+    let result = call(node, Caller::Host(1), request);
+    let CallResult::Page(page) = result else { panic!("{result:?}") };
+    serde_json::from_slice(&page).unwrap()
+}
+
+/// The bodies of all pages in one direction, oldest first, and the number of pages.
+fn all_pages(node: &mut Node, topic: &str, is_backwards: bool, limit: u32) -> (Vec<String>, usize) {
+    let mut range = if is_backwards { HistoryRange::Newest } else { HistoryRange::Oldest };
+    let (mut bodies, mut pages) = (Vec::new(), 0);
+    loop {
+        let page = history(node, topic, range, limit);
+        let texts = page["events"].as_array().unwrap().iter().filter_map(|event| event["text"].as_str());
+        let at = if is_backwards { 0 } else { bodies.len() };
+        bodies.splice(at..at, texts.map(str::to_owned));
+        pages += 1;
+        if page["more"] == false {
+            return (bodies, pages);
+        }
+        let cursor = page["cursor"].as_str().unwrap().parse().unwrap();
+        range = if is_backwards { HistoryRange::Before(cursor) } else { HistoryRange::After(cursor) };
+    }
+}
+
+#[test]
+fn each_topic_of_a_batch_gets_its_result_although_the_client_stalls() {
+    let mut node = node(ShardConfig { requests_in_flight_max: 2, ..ShardConfig::default() });
+    let with_keys = CallMessage { keys: vec!["a".into(), "b".into()], ..message("alarm.*", "") };
+    let plain = message("alarm.fire", "");
+    let batch = vec![plain.clone(), with_keys, message("sys.news", ""), plain.clone(), plain];
+    let expected = [Ok(1), Ok(2), Ok(3), Err(ErrorCode::TopicReserved), Ok(4), Ok(5)];
+    assert_eq!(publish(&mut node, Caller::Host(1), "key", batch.clone()), expected);
+    assert_eq!(publish(&mut node, Caller::Host(1), "key", batch), expected);
+}
+
+#[test]
+fn publish_rate_applies_to_a_whole_batch_and_leaves_the_outcome_of_a_retry_unknown() {
+    let mut node = node(ShardConfig { publishes_per_second: 2, ..ShardConfig::default() });
+    let (batch, stored) = (vec![message("alarm.fire", ""); 3], [Ok(1), Ok(2), Ok(3)]);
+    assert_eq!(publish(&mut node, Caller::Host(1), "key", batch.clone()), stored);
+    for (key, outcome) in [("key", Outcome::Unknown), ("", Outcome::NotStored)] {
+        let result = call(&mut node, Caller::Host(1), request(key, batch.clone()));
+        let CallResult::Published(results) = result else { panic!("{result:?}") };
+        let refusals: Vec<_> = results.iter().map(|it| it.err().map(|it| (it.code, it.outcome))).collect();
+        assert_eq!(refusals, [Some((ErrorCode::PublishRate, outcome)); 3]);
+    }
+    node.advance(Duration::from_secs(2));
+    assert_eq!(publish(&mut node, Caller::Host(1), "key", batch), stored);
+}
+
+#[test]
+fn idempotency_key_belongs_to_its_subject_or_address() {
+    detects(Mutation::KeyOfAnyUser, || {
+        let [alice, bob] = ["alice", "bob"].map(|sub| Claims { publish: vec![">".into()], ..claims(sub) });
+        for (mut node, own, other) in [
+            (node_with_keys(ShardConfig::default()), Caller::Token(&alice), Caller::Token(&bob)),
+            (node(ShardConfig::default()), Caller::Host(1), Caller::Host(2)),
+        ] {
+            let mut store =
+                |from, body| publish(&mut node, from, "order-1", vec![message("alarm.fire", body)])[0];
+            assert_eq!([store(other, "mine"), store(own, "fire"), store(own, "fire")], [Ok(1), Ok(2), Ok(2)]);
+            assert_eq!(store(own, "water"), Err(ErrorCode::NumberReused));
+        }
+    });
+}
+
+#[test]
+fn flood_of_keys_evicts_no_producer_of_another_user() {
+    detects(Mutation::ProducersOfOthersEvicted, || {
+        let mut node = node(ShardConfig { dedup_bytes_max: 16 << 10, ..ShardConfig::default() });
+        let mut store =
+            |host, key: &str| publish(&mut node, Caller::Host(host), key, vec![message("alarm.fire", "")])[0];
+        assert_eq!(store(1, "order-1"), Ok(1));
+        (2..500).for_each(|offset| assert_eq!(store(66, &offset.to_string()), Ok(offset)));
+        assert_eq!([store(1, "order-1"), store(66, "480")], [Ok(1), Ok(480)]);
+    });
+}
+
+#[test]
+fn calls_of_a_caller_share_one_client_with_the_rights_of_the_latest_token() {
+    let (mut node, wide) = (node_with_keys(ShardConfig::default()), claims("42"));
+    let narrow = Claims { publish: Vec::new(), ..wide.clone() };
+    let results = [(&wide, ""), (&wide, "key"), (&narrow, ""), (&wide, "")].map(|(claims, key)| {
+        publish(&mut node, Caller::Token(claims), key, vec![message("chat.42.a", "")])[0]
+    });
+    assert_eq!(results, [Ok(1), Ok(2), Err(ErrorCode::Forbidden), Ok(3)]);
+    assert_eq!([Stat::Admitted, Stat::Connections].map(|stat| node.stat(stat)), [1, 1]);
+
+    node.advance(Duration::from_secs(6));
+    let late = call(&mut node, Caller::Token(&wide), request("", vec![message("chat.42.a", "")]));
+    assert!(matches!(late, CallResult::Closed { code: CloseCode::TokenExpired, .. }), "{late:?}");
+    assert_eq!(node.stat(Stat::Connections), 0);
+}
+
+#[test]
+fn idle_client_is_removed_and_a_call_without_a_lease_ends() {
+    let mut node = node(ShardConfig::default());
+    publish(&mut node, Caller::Host(1), "", vec![message("a", "")]);
+    node.advance(Duration::from_secs(11));
+    assert_eq!([Stat::Connections, Stat::UsersBytes].map(|stat| node.stat(stat)), [0, 0]);
+
+    node.lease.set(multibeam_proto::Time(0));
+    send(&mut node, Caller::Host(1), request("", vec![message("a", "")]));
+    assert_eq!(result(&node), None);
+    node.advance(Duration::from_secs(6));
+    let Some(CallResult::Published(results)) = result(&node) else { panic!("no result") };
+    assert_eq!(results[0].unwrap_err().code, ErrorCode::Deadline);
+}
+
+#[test]
+fn pages_of_a_filter_or_topic_have_each_message_once_in_both_directions() {
+    let (mut node, bodies) = (node(ShardConfig::default()), (0..25).map(|number| number.to_string()));
+    for (number, body) in bodies.clone().enumerate() {
+        let topics = [format!("user.{}.msg", number % 7), "alarm.fire".to_owned()];
+        publish(&mut node, Caller::Host(1), "", topics.iter().map(|topic| message(topic, &body)).collect());
+        node.advance(Duration::from_millis(2));
+    }
+    for (topic, is_backwards) in
+        ["user.*.msg", "alarm.fire"].into_iter().flat_map(|it| [(it, false), (it, true)])
+    {
+        assert_eq!(all_pages(&mut node, topic, is_backwards, 4), (bodies.clone().collect(), 7), "{topic}");
+    }
+    assert_eq!(node.stat(Stat::Subscriptions), 0);
+}
+
+#[test]
+fn page_has_a_limit_in_bytes() {
+    detects(Mutation::HistoryUnbounded, || {
+        // JSON takes six bytes for each of these.
+        let (mut node, body) = (node(ShardConfig::default()), "\u{1}".repeat(HISTORY_BYTES_MAX / 6 / 4));
+        publish(&mut node, Caller::Host(1), "", vec![message("alarm.fire", &body); 12]);
+        for is_backwards in [false, true] {
+            let (bodies, pages) = all_pages(&mut node, "alarm.fire", is_backwards, 1000);
+            assert_eq!((bodies.len(), pages), (12, 3));
+        }
+    });
+}

@@ -1,0 +1,62 @@
+//! Recognises a request for server-sent events, and decides which web pages may send it. The shard parses the rest, and answers.
+
+use crate::transport::End;
+use crate::websocket::{HEADERS_MAX, Origins, REQUEST_BYTES_MAX};
+use crate::{Decoded, Settings, forwarded_for};
+use multibeam_wire::CloseCode;
+
+/// A reverse proxy may put a prefix before it.
+const PATH: &str = "/v1/subscribe";
+
+/// A complete request for server-sent events, or the preflight request of CORS for one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EventRequest {
+    /// Its token may come from a cookie. A browser sends cookies for any page, so with `*` among the origins it may not.
+    pub takes_cookie: bool,
+    /// It names no origin, and a host that this node should not have. The name of a web page may have been changed to resolve to a
+    /// loopback address (DNS rebinding), and a browser names no origin in requests to the page's own server.
+    pub needs_token: bool,
+    pub refusal: Option<End>,
+}
+
+impl EventRequest {
+    /// `None` if `input` does not begin with such a request, or not yet.
+    pub(crate) fn decode(
+        input: &[u8],
+        settings: &Settings,
+        has_tls: bool,
+        done: &mut Decoded,
+    ) -> Option<Self> {
+        let input = &input[..input.len().min(REQUEST_BYTES_MAX)];
+        let target = input.split(|byte| *byte == b' ').nth(1)?;
+        target.split(|byte| *byte == b'?').next()?.strip_suffix(PATH.as_bytes())?;
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut request = httparse::Request::new(&mut headers);
+        request.parse(input).ok().filter(httparse::Status::is_complete)?;
+        let values = |name: &'static str| {
+            let named = request.headers.iter().filter(move |header| header.name.eq_ignore_ascii_case(name));
+            named.map(|header| header.value)
+        };
+        if values("upgrade").any(|value| value.eq_ignore_ascii_case(b"websocket")) {
+            return None;
+        }
+        let pairs = request.headers.iter().map(|header| (header.name, header.value));
+        done.forwarded_for = forwarded_for(pairs, &settings.trusted_proxies);
+        let (origins, has_origin) = (&settings.origins, values("origin").next().is_some());
+        let refusal = if settings.requires_tls && !has_tls {
+            Some(End::new(CloseCode::TlsRequired, "this node needs TLS; use https://"))
+        } else {
+            let refused = values("origin").find(|origin| !origins.allow(origin));
+            refused.map(|origin| End::new(CloseCode::OriginRefused, Origins::refusal(origin)))
+        };
+        let is_allowed = |host: &[u8]| {
+            [&b"http://"[..], b"https://"].iter().any(|scheme| origins.allow(&[scheme, host].concat()))
+        };
+        Some(Self {
+            takes_cookie: !(has_origin && origins.allow_all()),
+            // With TLS, the browser has checked the name.
+            needs_token: settings.is_local && !has_tls && !has_origin && !values("host").all(is_allowed),
+            refusal,
+        })
+    }
+}

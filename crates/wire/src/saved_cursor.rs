@@ -1,0 +1,236 @@
+//! [`SavedCursor`]: the position of a subscription as text, which SDKs store and the HTTP API passes on.
+//!
+//! ```text
+//!  1:42                    topic: after offset 42 of generation 1
+//!  0/3=1:42,0/4=1:7        filter: the same for each partition, as class/number=generation:offset
+//!  ~1CGCO                  the same in the short form, see `ShortCursor`
+//! ```
+
+use crate::ids::{Generation, Offset, Position};
+use crate::limits::PARTITIONS_MAX;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+/// The digits of the short form. Each has five bits of a number, lowest first, and one bit that says whether more follow.
+const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+
+/// Identifies a partition of the cluster: topic class in the upper 16 bits, partition number within the class
+/// in the lower 16.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PartitionId(pub u32);
+
+impl fmt::Display for PartitionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.0 >> 16, self.0 & 0xFFFF)
+    }
+}
+
+/// Position of a subscription. `Display` and `FromStr` convert it to and from text without white space.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum SavedCursor {
+    Topic(Position),
+    /// 1 to [`PARTITIONS_MAX`] entries.
+    Filter(BTreeMap<PartitionId, Position>),
+}
+
+/// Why a text or a list of positions is not a valid cursor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CursorError {
+    /// The text is neither of the form `1:42` nor `0/3=1:42,0/4=1:7`.
+    #[error("invalid cursor; expected the form 1:42 for a topic, or 0/3=1:42,0/4=1:7 for a filter")]
+    Malformed,
+    /// The cursor of a filter has no partition.
+    #[error("the cursor of a filter needs at least one partition")]
+    Empty,
+    /// The cursor of a filter has more partitions than a filter can cover.
+    #[error("the cursor of a filter has at most {PARTITIONS_MAX} partitions")]
+    TooManyPartitions,
+    /// A partition is listed more than once.
+    #[error("duplicate partition {0} in the cursor")]
+    DuplicatePartition(PartitionId),
+}
+
+impl SavedCursor {
+    /// Creates the cursor of a filter.
+    ///
+    /// # Errors
+    /// [`CursorError::Empty`], [`CursorError::TooManyPartitions`] or [`CursorError::DuplicatePartition`].
+    pub fn of_filter(parts: impl IntoIterator<Item = (PartitionId, Position)>) -> Result<Self, CursorError> {
+        let mut positions = BTreeMap::new();
+        for (partition, position) in parts {
+            if positions.insert(partition, position).is_some() {
+                return Err(CursorError::DuplicatePartition(partition));
+            }
+            if positions.len() > PARTITIONS_MAX {
+                return Err(CursorError::TooManyPartitions);
+            }
+        }
+        if positions.is_empty() { Err(CursorError::Empty) } else { Ok(Self::Filter(positions)) }
+    }
+}
+
+impl fmt::Display for SavedCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Topic(position) => position.fmt(f),
+            Self::Filter(positions) => {
+                positions.iter().enumerate().try_for_each(|(at, (partition, position))| {
+                    let comma = if at > 0 { "," } else { "" };
+                    write!(f, "{comma}{partition}={position}")
+                })
+            }
+        }
+    }
+}
+
+impl FromStr for SavedCursor {
+    type Err = CursorError;
+
+    fn from_str(text: &str) -> Result<Self, CursorError> {
+        if let Some(digits) = text.strip_prefix('~') {
+            return Self::of_filter(ShortCursor::read(digits).ok_or(CursorError::Malformed)?);
+        }
+        if !text.contains('=') {
+            return position(text).map(Self::Topic).ok_or(CursorError::Malformed);
+        }
+        let part = |part: &str| {
+            let (partition_text, position_text) = part.split_once('=')?;
+            Some((partition(partition_text)?, position(position_text)?))
+        };
+        let parts: Option<Vec<_>> = text.split(',').take(PARTITIONS_MAX + 1).map(part).collect();
+        Self::of_filter(parts.ok_or(CursorError::Malformed)?)
+    }
+}
+
+/// Writes the cursor of a filter in its short form, one partition after the other. Most partitions take 1 to 6 bytes.
+///
+/// After `~`, each partition has a number: twice its offset, plus one if two more numbers follow. These say how far its partition is
+/// from the one after the previous entry, and its generation from that of the previous entry. Both are zigzag-encoded.
+#[derive(Debug, Default)]
+pub struct ShortCursor {
+    /// What the next entry has, unless it says otherwise.
+    partition: u32,
+    generation: u64,
+    has_begun: bool,
+}
+
+impl ShortCursor {
+    /// The longest text that [`ShortCursor::push`] appends.
+    pub const ENTRY_BYTES_MAX: usize = 1 + 13 + 7 + 13;
+
+    /// Appends the position in one more partition.
+    pub fn push(&mut self, partition: PartitionId, position: Position, out: &mut Vec<u8>) {
+        if !std::mem::replace(&mut self.has_begun, true) {
+            out.push(b'~');
+        }
+        let steps = [
+            i64::from(partition.0) - i64::from(self.partition),
+            position.generation.0.wrapping_sub(self.generation).cast_signed(),
+        ];
+        let has_steps = steps != [0, 0];
+        put_digits(u128::from(position.offset.0) << 1 | u128::from(has_steps), out);
+        for step in steps.into_iter().filter(|_| has_steps) {
+            put_digits((step << 1 ^ step >> 63).cast_unsigned().into(), out);
+        }
+        (self.partition, self.generation) = (partition.0.wrapping_add(1), position.generation.0);
+    }
+
+    fn read(text: &str) -> Option<Vec<(PartitionId, Position)>> {
+        let (mut digits, mut next, mut parts) = (text.as_bytes(), Self::default(), Vec::new());
+        while !digits.is_empty() && parts.len() <= PARTITIONS_MAX {
+            let first = take_digits(&mut digits)?;
+            if first & 1 == 1 {
+                let mut step = || {
+                    let zigzag = u64::try_from(take_digits(&mut digits)?).ok()?;
+                    Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
+                };
+                next.partition = i64::from(next.partition).checked_add(step()?)?.try_into().ok()?;
+                next.generation = next.generation.wrapping_add_signed(step()?);
+            }
+            parts.push((
+                PartitionId(next.partition),
+                Position::new(next.generation, (first >> 1).try_into().ok()?),
+            ));
+            next.partition = next.partition.wrapping_add(1);
+        }
+        Some(parts)
+    }
+}
+
+fn put_digits(mut number: u128, out: &mut Vec<u8>) {
+    while number >= 32 {
+        out.push(DIGITS[32 + (number % 32) as usize]);
+        number /= 32;
+    }
+    out.push(DIGITS[number as usize]);
+}
+
+/// Reads a number of up to 65 bits.
+fn take_digits(digits: &mut &[u8]) -> Option<u128> {
+    let mut number = 0;
+    for shift in (0..65).step_by(5) {
+        let digit = digits.split_off_first()?;
+        let value = DIGITS.iter().position(|known| known == digit)? as u128;
+        number |= (value % 32) << shift;
+        if value < 32 {
+            return Some(number);
+        }
+    }
+    None
+}
+
+fn position(text: &str) -> Option<Position> {
+    let (generation, offset) = text.split_once(':')?;
+    Some(Position { generation: Generation(number(generation)?), offset: Offset(number(offset)?) })
+}
+
+fn partition(text: &str) -> Option<PartitionId> {
+    let (class, index) = text.split_once('/')?;
+    let (class, index) = (u16::try_from(number(class)?).ok()?, u16::try_from(number(index)?).ok()?);
+    Some(PartitionId(u32::from(class) << 16 | u32::from(index)))
+}
+
+/// Accepts digits only, without a sign.
+fn number(text: &str) -> Option<u64> {
+    if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn short(parts: &BTreeMap<PartitionId, Position>) -> String {
+        let (mut cursor, mut text) = (ShortCursor::default(), Vec::new());
+        for (partition, position) in parts {
+            let before = text.len();
+            cursor.push(*partition, *position, &mut text);
+            assert!(text.len() - before <= ShortCursor::ENTRY_BYTES_MAX);
+        }
+        String::from_utf8(text).unwrap()
+    }
+
+    #[test]
+    fn both_forms_of_the_example_are_the_same_cursor() {
+        assert_eq!("~1CGCO".parse::<SavedCursor>().unwrap().to_string(), "0/3=1:42,0/4=1:7");
+    }
+
+    proptest! {
+        #[test]
+        fn short_form_is_read_as_it_was_written(
+            parts in proptest::collection::btree_map(
+                prop_oneof![0u32..8, any::<u32>(), Just(u32::MAX)].prop_map(PartitionId),
+                (prop_oneof![0u64..2, any::<u64>()], any::<u64>()).prop_map(|(generation, offset)| Position::new(generation, offset)),
+                1..8,
+            ),
+        ) {
+            prop_assert_eq!(short(&parts).parse(), Ok(SavedCursor::Filter(parts)));
+        }
+
+        #[test]
+        fn any_short_text_is_read_without_a_panic(text in "~[A-Za-z0-9_-]{0,60}") {
+            let _ = text.parse::<SavedCursor>();
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Reads the messages of a publish from its request, and checks them.
+//!
+//! Lists are counted while they are parsed, and a topic is checked before it is combined with its keys. So the work for a request,
+//! and the size of its answer, have limits that its content does not multiply.
+
+use super::super::problem::Problem;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use multibeam_proto::CallMessage;
+use multibeam_proto::mutations::{self, Mutation};
+use multibeam_wire::limits::{BODY_BYTES_MAX, DEDUP_WINDOW, KEYS_MAX, TOPIC_BYTES_MAX};
+use multibeam_wire::{ErrorCode, Headers, TopicName, fill_template};
+use serde::de::{Error, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use std::fmt;
+use std::marker::PhantomData;
+use std::num::NonZeroU32;
+
+/// Items of any list in a request. The node must remember all messages of a request to recognise them when it is repeated.
+const ITEMS_MAX: usize = DEDUP_WINDOW;
+
+/// One message of a request.
+pub(super) struct Checked {
+    /// The topics that the answer names. Invalid ones are cut to the length of the longest valid one.
+    pub(super) topics: Vec<String>,
+    pub(super) message: Result<CallMessage, Problem>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Batch {
+    #[serde(deserialize_with = "list")]
+    messages: Vec<Message>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Message {
+    topic: String,
+    text: Option<String>,
+    base64: Option<String>,
+    keys: Option<Keys>,
+    ttl_ms: Option<NonZeroU32>,
+    #[serde(default, deserialize_with = "pairs")]
+    headers: Vec<(String, String)>,
+    #[serde(default)]
+    last_value: bool,
+}
+
+#[derive(Deserialize)]
+struct Keys(#[serde(deserialize_with = "list")] Vec<String>);
+
+/// What a publish has besides its topic and body.
+#[derive(Default)]
+pub(super) struct Options {
+    ttl_ms: Option<NonZeroU32>,
+    headers: Vec<(String, String)>,
+    is_last_value: bool,
+}
+
+/// The messages in the body of `POST /v1/publish`.
+pub(super) fn batch(body: &[u8]) -> Result<Vec<Checked>, Problem> {
+    let Batch { messages } = serde_json::from_slice(body).map_err(|error| {
+        Problem::malformed(format!(
+            r#"expected {{"messages": [{{"topic": "alarm.fire", "text": "roof"}}]}}: {error}"#
+        ))
+    })?;
+    let topics = |message: &Message| message.keys.as_ref().map_or(0, |keys| keys.0.len()).max(1);
+    if !(1..=ITEMS_MAX).contains(&messages.iter().map(topics).sum()) {
+        return Err(Problem::malformed(format!("a request has 1 to {ITEMS_MAX} messages; each key counts")));
+    }
+    let check = |message: Message| {
+        let body = match (message.text, message.base64) {
+            (Some(text), None) => text.into_bytes(),
+            (None, Some(text)) => {
+                STANDARD.decode(text).map_err(|error| Problem::malformed(format!("base64: {error}")))?
+            }
+            _ => return Err(Problem::malformed("a message has either text or base64")),
+        };
+        let options =
+            Options { ttl_ms: message.ttl_ms, headers: message.headers, is_last_value: message.last_value };
+        Ok(options.check(message.topic, message.keys.map(|keys| keys.0), body))
+    };
+    messages.into_iter().map(check).collect()
+}
+
+impl Options {
+    pub(super) fn from_query(parameters: Vec<(String, String)>) -> Result<Self, Problem> {
+        let mut options = Self::default();
+        for (name, value) in parameters {
+            let expected = |what: &str| Problem::malformed(format!("{name} must be {what}"));
+            match name.as_str() {
+                "ttl_ms" => options.ttl_ms = Some(value.parse().map_err(|_| expected("1 to 4294967295"))?),
+                "last_value" => {
+                    options.is_last_value = value.parse().map_err(|_| expected("true or false"))?
+                }
+                "header" => {
+                    let (name, value) = value.split_once(':').ok_or_else(|| expected("NAME:VALUE"))?;
+                    options.headers.push((name.to_owned(), value.to_owned()));
+                }
+                _ => return Err(Problem::malformed("the parameters are ttl_ms, header and last_value")),
+            }
+        }
+        Ok(options)
+    }
+
+    pub(super) fn check(self, topic: String, keys: Option<Vec<String>>, body: Vec<u8>) -> Checked {
+        let topics = match keys.as_deref() {
+            None | Some([]) => vec![cut(&topic).to_owned()],
+            Some(keys) => {
+                keys.iter().map(|key| cut(&cut(&topic).replacen('*', cut(key), 1)).to_owned()).collect()
+            }
+        };
+        let message = self.message(topic, keys, body).map_err(|problem| problem.with_outcome(true));
+        Checked { topics, message }
+    }
+
+    fn message(
+        self,
+        topic: String,
+        keys: Option<Vec<String>>,
+        body: Vec<u8>,
+    ) -> Result<CallMessage, Problem> {
+        let mut headers = Vec::new();
+        let pairs = self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let checked = Headers::encode(pairs, &mut headers).check();
+        checked.map_err(|error| Problem::refused(ErrorCode::HeadersInvalid, error))?;
+        match &keys {
+            None => {
+                TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?
+            }
+            Some(keys) => {
+                check_keys(&topic, keys).map_err(|error| Problem::refused(ErrorCode::KeysInvalid, error))?
+            }
+        }
+        if headers.len() + body.len() > BODY_BYTES_MAX {
+            let error =
+                format!("the body and the headers of a message may have {BODY_BYTES_MAX} bytes together");
+            return Err(Problem::refused(ErrorCode::BodyTooLong, error));
+        }
+        let (keys, ttl_ms) = (keys.unwrap_or_default(), self.ttl_ms.map(NonZeroU32::get));
+        Ok(CallMessage { topic, keys, ttl_ms, headers, is_last_value: self.is_last_value, body })
+    }
+}
+
+fn check_keys(template: &str, keys: &[String]) -> Result<(), String> {
+    if !(1..=KEYS_MAX).contains(&keys.len()) {
+        return Err(format!("a message has 1 to {KEYS_MAX} keys, or no field keys"));
+    }
+    if template.len() > TOPIC_BYTES_MAX {
+        return Err(format!("a topic may have {TOPIC_BYTES_MAX} bytes"));
+    }
+    let mut topic = String::new();
+    keys.iter()
+        .try_for_each(|key| fill_template(template, key, &mut topic))
+        .map_err(|error| error.to_string())
+}
+
+fn cut(topic: &str) -> &str {
+    let bytes_max =
+        if mutations::on(Mutation::TopicExpandedUnchecked) { usize::MAX } else { TOPIC_BYTES_MAX };
+    &topic[..topic.floor_char_boundary(bytes_max)]
+}
+
+/// Collects at most [`ITEMS_MAX`] items.
+fn collect<T, E: Error>(mut next: impl FnMut() -> Result<Option<T>, E>) -> Result<Vec<T>, E> {
+    let mut items = Vec::new();
+    while let Some(item) = next()? {
+        if items.len() == ITEMS_MAX {
+            return Err(E::custom(format_args!(
+                "a request has at most {ITEMS_MAX} messages, keys or headers"
+            )));
+        }
+        items.push(item);
+    }
+    Ok(items)
+}
+
+fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+    struct List<T>(PhantomData<T>);
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("an array")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Vec<T>, A::Error> {
+            collect(|| items.next_element())
+        }
+    }
+    deserializer.deserialize_seq(List(PhantomData))
+}
+
+/// Sorts by name, so that the order in the object does not make a repeated request differ.
+fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<(String, String)>, D::Error> {
+    struct Pairs;
+    impl<'de> Visitor<'de> for Pairs {
+        type Value = Vec<(String, String)>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("an object of strings")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
+            collect(|| entries.next_entry())
+        }
+    }
+    let mut pairs = deserializer.deserialize_map(Pairs)?;
+    pairs.sort_unstable();
+    Ok(pairs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use multibeam_testkit::detects;
+    use serde_json::json;
+
+    #[test]
+    fn long_topic_is_not_repeated_for_each_key() {
+        detects(Mutation::TopicExpandedUnchecked, || {
+            let topic = "x".repeat(10_000) + ".*";
+            let request = json!({"messages": [{"topic": topic, "text": "", "keys": vec!["k"; KEYS_MAX]}]});
+            let Checked { topics, message } = batch(request.to_string().as_bytes()).unwrap().remove(0);
+            assert_eq!(message.unwrap_err().code.unwrap().name, "KEYS_INVALID");
+            assert!(topics.len() == KEYS_MAX && topics.iter().all(|topic| topic.len() == TOPIC_BYTES_MAX));
+        });
+    }
+
+    #[test]
+    fn long_lists_and_names_get_a_short_error() {
+        let headers: serde_json::Map<_, _> = (0..1000).map(|at| (at.to_string(), json!(""))).collect();
+        let message = json!({"topic": "a", "text": ""});
+        for (request, part) in [
+            (json!({"messages": vec![message; 1000]}), "at most 256"),
+            (json!({"messages": [{"topic": "*", "text": "", "keys": vec![""; 1000]}]}), "at most 256"),
+            (json!({"messages": [{"topic": "a", "text": "", "headers": headers}]}), "at most 256"),
+            (json!({ "x".repeat(100_000): 1 }), "unknown field"),
+        ] {
+            let error = batch(request.to_string().as_bytes()).err().unwrap().error;
+            assert!(error.contains(part) && error.len() <= 1024, "{error}");
+        }
+    }
+}

@@ -1,0 +1,350 @@
+//! [`HttpShares`]: divides the connections of the admin server, and the memory for API requests and responses, among users.
+//!
+//! A connection belongs to its address until a request on it has a valid token, and then to the subject. A new connection is always
+//! accepted; at the limit, the user with the most connections loses one.
+//!
+//! Callers with and without a token each have a budget of bytes, so anonymous callers can't take anything from the others:
+//!
+//! ```text
+//!  0                                    3/4          7/8            1
+//!  ├────────────── any user ─────────────┼────── smaller users ──────┤
+//!                                                     └─ the largest user loses its slow connections
+//! ```
+//!
+//! As in the ledger of a shard, a user is *smaller* if another one has more than twice as much. Health checks and revocations are not charged.
+
+use super::lock;
+use super::problem::Problem;
+use axum::http::StatusCode;
+use multibeam_proto::User;
+use multibeam_proto::mutations::{self, Mutation};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::AbortHandle;
+
+/// Costly requests, such as those for history, that one user has in progress. Its others wait.
+const COSTLY_MAX: usize = 4;
+
+/// The longest such wait.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(4);
+
+#[derive(Clone, Debug)]
+pub(super) struct HttpShares(Arc<Mutex<State>>);
+
+#[derive(Debug)]
+struct State {
+    connections_max: usize,
+    /// Each of the two budgets.
+    bytes_max: usize,
+    /// The sums for users with a token, and for those without, see [`group`].
+    totals: [Total; 2],
+    accounts: BTreeMap<User, Account>,
+    /// The user of each connection.
+    users: BTreeMap<u64, User>,
+    /// Numbers the connections and their changes, so that smaller numbers are older.
+    clock: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Total {
+    connections: usize,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Account {
+    connections: BTreeMap<u64, Connection>,
+    bytes: usize,
+    costly: Arc<Semaphore>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    task: Option<AbortHandle>,
+    /// The node has a whole request and works on it. Otherwise it waits for the client to send or to read.
+    is_served: bool,
+    since: u64,
+    bytes: usize,
+}
+
+/// The slot of one connection. Its functions do nothing once the connection is closed.
+#[derive(Clone, Debug)]
+pub(super) struct Slot {
+    shares: HttpShares,
+    id: u64,
+}
+
+/// Bytes that are charged to a user until this is dropped, which may be after the connection was closed.
+#[derive(Debug)]
+pub(super) struct Charge {
+    slot: Slot,
+    user: User,
+    bytes: usize,
+}
+
+const fn group(user: &User) -> usize {
+    match user {
+        User::Subject(_) => 0,
+        User::Address(_) => 1,
+    }
+}
+
+impl HttpShares {
+    pub(super) fn new(connections_max: usize, bytes_max: usize) -> Self {
+        let (accounts, users, totals) = (BTreeMap::new(), BTreeMap::new(), Default::default());
+        Self(Arc::new(Mutex::new(State { connections_max, bytes_max, totals, accounts, users, clock: 0 })))
+    }
+
+    /// Adds a connection. Also returns whether another one was closed for it.
+    pub(super) fn open(&self, user: User) -> (Slot, bool) {
+        let mut state = lock(&self.0);
+        let is_full = state.users.len() >= state.connections_max;
+        if let Some(id) = is_full.then(|| state.least_needed()).flatten() {
+            state.close(id);
+        }
+        state.clock += 1;
+        let id = state.clock;
+        state.add(id, user, Connection { task: None, is_served: false, since: id, bytes: 0 });
+        (Slot { shares: self.clone(), id }, is_full)
+    }
+}
+
+impl State {
+    fn account(&mut self, user: &User) -> &mut Account {
+        self.accounts.entry(user.clone()).or_insert_with(|| Account {
+            connections: BTreeMap::new(),
+            bytes: 0,
+            costly: Arc::new(Semaphore::new(COSTLY_MAX)),
+        })
+    }
+
+    fn remove_if_unused(&mut self, user: &User) {
+        if self.accounts.get(user).is_some_and(|account| account.connections.is_empty() && account.bytes == 0)
+        {
+            self.accounts.remove(user);
+        }
+    }
+
+    fn connection(&mut self, id: u64) -> Option<&mut Connection> {
+        self.accounts.get_mut(self.users.get(&id)?)?.connections.get_mut(&id)
+    }
+
+    fn add(&mut self, id: u64, user: User, connection: Connection) {
+        self.totals[group(&user)].connections += 1;
+        self.account(&user).connections.insert(id, connection);
+        self.users.insert(id, user);
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Connection> {
+        let user = self.users.remove(&id)?;
+        self.totals[group(&user)].connections -= 1;
+        let connection = self.account(&user).connections.remove(&id);
+        self.remove_if_unused(&user);
+        connection
+    }
+
+    fn close(&mut self, id: u64) {
+        if let Some(task) = self.remove(id).and_then(|connection| connection.task) {
+            task.abort();
+        }
+    }
+
+    /// The connection that gives way to a new one: of the user with the most, the one that has waited longest for its client. Users
+    /// without a token come first while they have more than a quarter. That quarter protects new connections until their first request.
+    fn least_needed(&self) -> Option<u64> {
+        let are_many_anonymous = self.totals[1].connections > self.connections_max / 4
+            && !mutations::on(Mutation::AnonymousCallersEqual);
+        let (_, account) = self.accounts.iter().max_by_key(|(user, account)| {
+            let oldest = account.connections.first_key_value().map(|(id, _)| *id);
+            let is_first = are_many_anonymous && group(user) == 1;
+            (oldest.is_some(), is_first, account.connections.len(), Reverse(oldest))
+        })?;
+        let least = account.connections.iter().min_by_key(|(_, it)| (it.is_served, it.since));
+        least.map(|(id, _)| *id)
+    }
+
+    /// Whether a user may take further bytes. If it takes them from the end of the budget, the largest user has to give them up.
+    fn make_room(&mut self, user: &User, bytes: usize) -> bool {
+        let (total, max) = (self.totals[group(user)].bytes + bytes, self.bytes_max);
+        if total <= max / 4 * 3 || mutations::on(Mutation::HttpBytesUnlimited) {
+            return true;
+        }
+        let own = self.accounts.get(user).map_or(0, |account| account.bytes) + bytes;
+        let of_group = self.accounts.iter().filter(|(other, _)| group(other) == group(user));
+        let largest = of_group.map(|(_, account)| account).max_by_key(|account| account.bytes);
+        let Some(largest) = largest.filter(|largest| largest.bytes > 2 * own) else { return false };
+        let mut owed = if total > max / 8 * 7 { bytes } else { 0 };
+        let slow = largest.connections.iter().filter(|(_, it)| !it.is_served && it.bytes > 0);
+        let closed = slow.map_while(|(id, it)| {
+            let is_needed = owed > 0;
+            owed = owed.saturating_sub(it.bytes);
+            is_needed.then_some(*id)
+        });
+        closed.collect::<Vec<_>>().into_iter().for_each(|id| self.close(id));
+        total <= max
+    }
+
+    fn book(&mut self, id: u64, user: &User, released: usize, charged: usize) {
+        let change = |bytes: &mut usize| *bytes = *bytes + charged - released;
+        change(&mut self.totals[group(user)].bytes);
+        change(&mut self.account(user).bytes);
+        self.connection(id).into_iter().for_each(|connection| change(&mut connection.bytes));
+        self.remove_if_unused(user);
+    }
+}
+
+impl Slot {
+    /// Sets the task that is aborted when the connection has to give way.
+    pub(super) fn set_task(&self, task: AbortHandle) {
+        if let Some(connection) = lock(&self.shares.0).connection(self.id) {
+            connection.task = Some(task);
+        }
+    }
+
+    /// Gives the connection to the user of its latest request.
+    pub(super) fn assign(&self, user: &User) {
+        let mut state = lock(&self.shares.0);
+        if state.users.get(&self.id) != Some(user)
+            && let Some(connection) = state.remove(self.id)
+        {
+            state.add(self.id, user.clone(), connection);
+        }
+    }
+
+    /// Sets whether the node works on a whole request, or waits for the client.
+    pub(super) fn set_served(&self, is_served: bool) {
+        let mut state = lock(&self.shares.0);
+        state.clock += 1;
+        let since = state.clock;
+        if let Some(connection) = state.connection(self.id) {
+            (connection.is_served, connection.since) = (is_served, since);
+        }
+    }
+
+    /// The connection has ended.
+    pub(super) fn free(&self) {
+        lock(&self.shares.0).remove(self.id);
+    }
+
+    /// # Errors
+    /// The user has its share.
+    pub(super) fn charge(&self, user: &User, bytes: usize) -> Result<Charge, Problem> {
+        let mut charge = Charge { slot: self.clone(), user: user.clone(), bytes: 0 };
+        charge.add(bytes).map(|()| charge)
+    }
+}
+
+impl Charge {
+    /// # Errors
+    /// The user has its share.
+    pub(super) fn add(&mut self, bytes: usize) -> Result<(), Problem> {
+        self.resize(self.bytes + bytes)
+    }
+
+    /// # Errors
+    /// The charge would grow, and the user has its share.
+    pub(super) fn resize(&mut self, bytes: usize) -> Result<(), Problem> {
+        let mut state = lock(&self.slot.shares.0);
+        if bytes > self.bytes && !state.make_room(&self.user, bytes - self.bytes) {
+            let error = format!(
+                "this user has its share of the {} MiB for HTTP requests and responses in progress; send fewer at a time, and read the responses",
+                state.bytes_max >> 20
+            );
+            return Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, error));
+        }
+        state.book(self.slot.id, &self.user, self.bytes, bytes);
+        self.bytes = bytes;
+        Ok(())
+    }
+
+    /// Waits until the user has fewer costly requests in progress. This one counts until the permit is dropped.
+    ///
+    /// # Errors
+    /// That took too long.
+    pub(super) async fn begin_costly(&self) -> Result<OwnedSemaphorePermit, Problem> {
+        let costly = Arc::clone(&lock(&self.slot.shares.0).account(&self.user).costly);
+        let permit = tokio::time::timeout(WAIT_MAX, costly.acquire_owned()).await;
+        permit.ok().and_then(Result::ok).ok_or_else(|| {
+            let error = format!(
+                "a user has at most {COSTLY_MAX} requests for history, presence or large batches in progress, and this one has waited too long; send fewer at a time"
+            );
+            Problem::new(StatusCode::TOO_MANY_REQUESTS, error)
+        })
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        lock(&self.slot.shares.0).book(self.slot.id, &self.user, self.bytes, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use multibeam_testkit::detects;
+    use std::net::IpAddr;
+
+    fn address(host: u8) -> User {
+        User::Address(IpAddr::from([10, 0, 0, host]).into())
+    }
+
+    /// A connection on which this user has sent a request.
+    fn connect(shares: &HttpShares, user: &User) -> Slot {
+        let (slot, _) = shares.open(address(0));
+        slot.assign(user);
+        slot
+    }
+
+    fn is_open(slot: &Slot) -> bool {
+        lock(&slot.shares.0).users.contains_key(&slot.id)
+    }
+
+    #[test]
+    fn anonymous_callers_never_displace_connections_with_a_token() {
+        detects(Mutation::AnonymousCallersEqual, || {
+            let shares = HttpShares::new(16, 0);
+            let backend: Vec<Slot> =
+                (0..8).map(|_| connect(&shares, &User::Subject("backend".into()))).collect();
+            (1..200).for_each(|host| connect(&shares, &address(host)).set_served(true));
+            assert!(backend.iter().all(is_open));
+        });
+    }
+
+    #[test]
+    fn new_connection_outlasts_a_flood_of_one_user() {
+        for flooder in [User::Subject("evil".into()), address(66)] {
+            let shares = HttpShares::new(16, 0);
+            let flood = || (0..100).for_each(|_| connect(&shares, &flooder).set_served(true));
+            flood();
+            let (health_check, is_full) = shares.open(address(1));
+            flood();
+            assert!(is_full && is_open(&health_check) && lock(&shares.0).users.len() == 16);
+        }
+    }
+
+    #[test]
+    fn largest_user_is_refused_first_and_loses_its_slow_connections() {
+        detects(Mutation::HttpBytesUnlimited, || {
+            let (shares, evil) = (HttpShares::new(1000, 1600), User::Subject("evil".into()));
+            let take = |user: &User, bytes| connect(&shares, user).charge(user, bytes).ok();
+            let anonymous: Vec<Charge> = (1..200).filter_map(|host| take(&address(host), 100)).collect();
+            let mut held: Vec<Charge> = (0..20).filter_map(|_| take(&evil, 100)).collect();
+            assert_eq!((anonymous.len(), held.len()), (12, 12));
+            let others: Vec<Charge> = (0..10)
+                .map(|user| {
+                    let charge = take(&User::Subject(user.to_string().into()), 100).unwrap();
+                    // A connection that is closed drops its request.
+                    held.retain(|charge| is_open(&charge.slot));
+                    charge
+                })
+                .collect();
+            assert_eq!(held.len(), 4);
+            drop((anonymous, held, others));
+            assert!(lock(&shares.0).totals.iter().all(|total| total.bytes == 0));
+        });
+    }
+}

@@ -1,0 +1,48 @@
+//! `GET /top`: the users of this node that take the most memory, connections and work.
+
+use super::api::query;
+use super::problem::Problem;
+use super::{Admin, json};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query as UrlQuery, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use multibeam_proto::{Query, QueryResult, User, UserRow};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::cmp::Reverse;
+
+const LISTED_DEFAULT: usize = 10;
+
+/// Each shard reports this many users for each resource, however few are listed, so that the sums over the shards are rarely
+/// incomplete.
+const LISTED_MAX: usize = 100;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Options {
+    limit: Option<usize>,
+}
+
+pub(super) async fn list(
+    State(admin): State<Admin>,
+    options: Result<UrlQuery<Options>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let limit = query(options)?.limit.unwrap_or(LISTED_DEFAULT);
+    if limit > LISTED_MAX {
+        return Err(Problem::malformed(format!("limit is at most {LISTED_MAX}")));
+    }
+    let Some(QueryResult::Users(mut rows)) = admin.ask(Query::Users { listed: LISTED_MAX }).await else {
+        return Err(Problem::unavailable("the shards did not answer; see /healthz"));
+    };
+    UserRow::keep_largest(&mut rows, limit);
+    rows.sort_by_key(|row| Reverse(row.bytes));
+    let describe = |UserRow { user, bytes, connections, work_us }: UserRow| {
+        let (subject, address) = match user {
+            User::Subject(subject) => (Some(subject), None),
+            User::Address(address) => (None, Some(address.to_string())),
+        };
+        json!({ "sub": subject, "address": address, "bytes": bytes, "connections": connections, "work_us": work_us })
+    };
+    Ok(json(StatusCode::OK, &json!({ "users": rows.into_iter().map(describe).collect::<Value>() })))
+}

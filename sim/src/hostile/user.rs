@@ -1,0 +1,97 @@
+//! Floods of the hostile user (P11): many connections that keep to the protocols, and take as much as they can of one resource of the
+//! first node. Only their effect on other users and on the memory of the node is checked.
+
+use super::raw::Raw;
+use crate::plan::{ADMIN_PORT, CLIENT_PORT, FLOOD_MS, Flood};
+use crate::random::Random;
+use crate::world::World;
+use multibeam_testkit::raw_client::{publish, subscribe};
+use multibeam_wire::{Payload, Start};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{sleep, timeout};
+use turmoil::net::TcpStream;
+
+const WIDE: u16 = u16::MAX;
+
+/// Time between two connections, so that the simulated network's queue for them does not overflow.
+const STAGGER: Duration = Duration::from_millis(10);
+
+/// Until a connection that has ended is opened again.
+const RETURN_AFTER: Duration = Duration::from_millis(500);
+
+const BEAT: Duration = Duration::from_millis(200);
+
+pub(super) async fn act(world: &Rc<World>, flood: Flood, random: &mut Random) {
+    let connections = match flood {
+        Flood::Publishes | Flood::Filters | Flood::Topics | Flood::Groups => 12,
+        Flood::UnreadStreams => 24,
+        Flood::SilentConnections | Flood::HeldBodies => 64,
+    };
+    for _ in 0..connections {
+        let (world, mut random) = (Rc::clone(world), Random::new(random.number(), "flood"));
+        tokio::task::spawn_local(timeout(Duration::from_millis(FLOOD_MS), async move {
+            loop {
+                connect(&world, flood, &mut random).await;
+                sleep(RETURN_AFTER).await;
+            }
+        }));
+        sleep(STAGGER).await;
+    }
+}
+
+/// Runs one connection until it ends.
+async fn connect(world: &Rc<World>, flood: Flood, random: &mut Random) -> Option<()> {
+    let authorization = super::token(world).map(|token| format!("Authorization: Bearer {token}\r\n"));
+    let head = |line: &str| {
+        format!("{line} HTTP/1.1\r\nHost: localhost\r\n{}", authorization.as_deref().unwrap_or(""))
+    };
+    let (port, request) = match flood {
+        Flood::Publishes | Flood::Filters | Flood::Topics | Flood::Groups => {
+            return send_frames(world, flood, random).await;
+        }
+        Flood::SilentConnections => (CLIENT_PORT, String::new()),
+        Flood::UnreadStreams => (CLIENT_PORT, head("GET /v1/subscribe?topic=%3E&start=first") + "\r\n"),
+        Flood::HeldBodies => {
+            (ADMIN_PORT, head("POST /v1/publish") + "Content-Length: 500000\r\n\r\n{\"messages\": [")
+        }
+    };
+    let mut stream = TcpStream::connect((world.name(0), port)).await.ok()?;
+    stream.write_all(request.as_bytes()).await.ok()?;
+    if flood == Flood::UnreadStreams {
+        std::future::pending::<()>().await;
+    }
+    stream.read_to_end(&mut Vec::new()).await.ok().map(drop)
+}
+
+async fn send_frames(world: &Rc<World>, flood: Flood, random: &mut Random) -> Option<()> {
+    let mut raw = Raw::connect(world, 0, format!("{flood:?}")).await?;
+    let id = random.number() as u32;
+    let mut bytes = raw.hello(id.into(), WIDE);
+    for number in 1..=if flood == Flood::Filters { 200 } else { 60_u32 } {
+        let name = match flood {
+            Flood::Filters => format!("flood.{id}.{number}{}", ".*.a".repeat(6)),
+            Flood::Topics => format!("flood.{id}.{number}"),
+            Flood::Groups => format!("g{id}-{number}"),
+            Flood::Publishes | Flood::SilentConnections | Flood::UnreadStreams | Flood::HeldBodies => {
+                format!("flood.{id}")
+            }
+        };
+        let payload = match flood {
+            Flood::Filters => subscribe(number, &name, Start::New),
+            Flood::Topics if number % 2 == 0 => subscribe(number, &name, Start::New),
+            Flood::Groups if number > 25 => break,
+            Flood::Groups => subscribe(number, "flood.jobs", Start::Group(&name)),
+            Flood::Topics => publish(number.div_ceil(2).into(), &name, b"x"),
+            Flood::Publishes | Flood::SilentConnections | Flood::UnreadStreams | Flood::HeldBodies => {
+                publish(number.into(), &name, &[b'x'; 200])
+            }
+        };
+        bytes.extend(raw.frame(&payload, WIDE));
+    }
+    while raw.send(&bytes).await && !raw.listen(BEAT).await {
+        bytes = raw.frame(&Payload::Heartbeat, WIDE);
+    }
+    Some(())
+}

@@ -1,0 +1,65 @@
+//! P7, bounded memory: a node keeps what it charges within its budgets, and it holds little that it has not charged.
+//!
+//! The first is read from the gauges of each shard. For the second, the allocator counts the blocks that the shards of a node allocate
+//! in their turns (see [`crate::heap`]). They are compared with the charges, not with the budgets, so that memory which nobody has
+//! charged is noticed even if a run comes nowhere near a budget.
+
+use super::p7_credit::ORACLE;
+use crate::heap::Account;
+use crate::platform::Incarnation;
+use crate::world::World;
+use multibeam_testkit::core::{Shard, Stat};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+
+/// Memory that an empty shard keeps for its tables.
+const RESERVED_BYTES: u64 = 16 << 10;
+
+/// What a shard may hold without a charge: the first chunks of its tables, which take about 600 KiB, its partitions, the buffers of its
+/// event loop, commands on their way, and the send buffers of the kernel model.
+const OVERHEAD_BYTES: u64 = 1 << 20;
+
+/// In a cluster also the buffers in which it encodes messages and snapshots for other nodes. They keep their largest size.
+const CLUSTER_OVERHEAD_BYTES: u64 = 2 << 20;
+
+/// A message on its way also has entries in queues, and maybe a copy for another shard or node.
+const IN_TRANSIT_FACTOR: usize = 2;
+
+/// The memory of the shards of one incarnation.
+pub struct Memory {
+    pub account: Account,
+    /// What each shard had charged after its last turn.
+    charged: RefCell<BTreeMap<usize, u64>>,
+    /// The highest sum of these so far. Tables keep their capacity for a while after their entries have gone.
+    charged_max: Cell<u64>,
+}
+
+impl Default for Memory {
+    fn default() -> Self {
+        Self { account: Account::open(), charged: RefCell::default(), charged_max: Cell::new(0) }
+    }
+}
+
+/// Checks a node after a turn of one of its shards.
+pub fn check(world: &World, name: &str, incarnation: &Incarnation, (index, shard): (usize, &Shard)) {
+    let (knobs, stats) = (&world.plan.node, incarnation.stats.borrow());
+    let budgets = [
+        (Stat::MessageBytes, knobs.messages_bytes_max as u64 + RESERVED_BYTES),
+        (Stat::UsersBytes, knobs.users_bytes_max as u64),
+    ];
+    let gauge = |stat: Stat| stats[index][stat as usize];
+    for (stat, most) in budgets.into_iter().filter(|(stat, most)| gauge(*stat) > *most) {
+        let (bytes, metric) = (gauge(stat), stat.metric());
+        world.fail(ORACLE, format!("shard {index} of {name} holds {bytes} {metric}, its budget is {most}"));
+    }
+    let (Memory { account, charged, charged_max }, own) = (&incarnation.memory, shard.memory());
+    charged.borrow_mut().insert(index, (own.charged + IN_TRANSIT_FACTOR * own.in_transit) as u64);
+    charged_max.set(charged_max.get().max(charged.borrow().values().sum()));
+    let of_shard = if world.plan.cluster.nodes > 1 { CLUSTER_OVERHEAD_BYTES } else { OVERHEAD_BYTES };
+    let (held, charged, overhead) = (account.bytes(), charged_max.get(), of_shard * stats.len() as u64);
+    if held > charged + overhead {
+        let detail =
+            format!("the shards of {name} hold {held} bytes, but have never charged more than {charged}");
+        world.fail(ORACLE, format!("{detail}; {overhead} more are allowed"));
+    }
+}

@@ -1,0 +1,171 @@
+//! Neighbour (P11): the hostile user floods the first node in several ways at once, and another user works there meanwhile. With
+//! `is_rough` users have tokens, and the hostile one has many addresses.
+//!
+//! - Latency: the neighbour keeps its connection, and its messages arrive in time. Each turn of a busy shard takes a millisecond.
+//! - Access: it can connect again, use new topics, filters and groups, publish over HTTP, and open an event stream.
+//! - History: its inbox, which is in the class that is flooded and has no subscriber, keeps its messages.
+
+use super::{Attempts, BEGIN_MS, Stage};
+use crate::plan::tokens::token;
+use crate::plan::{
+    ADMIN_PORT, CLIENT_PORT, FLOOD_MS, Flood, HostileKind, HostilePlan, Plan, TokenKnobs, USERS_BYTES_SCARCE,
+};
+use crate::random::Random;
+use crate::workload::http;
+use hyper::Request;
+use hyper::http::request::Builder;
+use multibeam_client::{Client, Config, Event, HistoryRange, Start, Subscription, TokenSource};
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use turmoil::net::TcpStream;
+
+const SUBJECT: &str = "neighbour";
+const INBOX: &str = "neighbour.inbox";
+const INBOX_MESSAGES: usize = 5;
+const LIVE: &str = "neighbour.live";
+
+/// The neighbour has its connection and its inbox by then.
+const FLOODS_AT_MS: u64 = BEGIN_MS + 1_500;
+
+/// From a publish to its delivery. Without a flood it takes up to 100 ms on the slow link of the plan.
+const LATENCY_MAX: Duration = Duration::from_millis(500);
+
+/// For anything that needs a new connection.
+const ACCESS_MAX: Duration = Duration::from_millis(2_000);
+
+/// Adds the floods, and limits that they reach.
+pub(super) fn adapt(plan: &mut Plan, is_rough: bool, random: &mut Random) {
+    for _ in 0..3 {
+        let kind = HostileKind::Flood(random.pick(Flood::ALL));
+        plan.hostile.push(HostilePlan { start_ms: FLOODS_AT_MS, kind, seed: random.number() });
+    }
+    (plan.host.nap_permille, plan.network.tick_ms, plan.network.tcp_capacity) = (1000, 1, 256);
+    let node = &mut plan.node;
+    node.tokens = is_rough.then_some(TokenKnobs { lifetime_s: 3600 });
+    (node.connections_max, node.topics_max, node.messages_bytes_max) = (32, 256, 400_000);
+    node.users_bytes_max = USERS_BYTES_SCARCE;
+    // Only the work of a turn is scarce. With a few bytes or commands for each turn, everybody would be slow without a flood too.
+    (node.turn_work_max, node.connection_work_max) = (2_000, 500);
+    (node.read_budget, node.read_chunk, node.send_bytes, node.stage_bytes) = (65_536, 4096, 65_536, 1 << 20);
+    (node.accept_budget, node.send_budget, node.command_budget) = (64, 256, 1024);
+    (node.ring_commands, node.ring_replies, node.requests_in_flight_max) = (64, 64, 256);
+    node.scan_step = 4096;
+}
+
+pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
+    let (client, attempts) = connect(&stage);
+    let prepare = async {
+        for _ in 0..INBOX_MESSAGES {
+            while client.publish(INBOX, "letter").await.is_err() {}
+        }
+        subscribed(client.subscribe(LIVE, Start::New)).await
+    };
+    let mut live = within(super::PATIENCE, "its first subscription", prepare).await?;
+    let (connections, is_over) =
+        (attempts.count(), || stage.world.time_us() / 1000 > FLOODS_AT_MS + FLOOD_MS);
+    let latency = async {
+        while !is_over() {
+            within(LATENCY_MAX, "a message", round_trip(&client, LIVE, &mut live)).await?;
+            stage.pause(20..=100).await;
+        }
+        Ok::<(), String>(())
+    };
+    let access = async {
+        for round in (0..).take_while(|_| !is_over()) {
+            use_new_connection(&stage, round).await?;
+            within(
+                ACCESS_MAX,
+                "an HTTP publish",
+                ask(&stage, ADMIN_PORT, Request::post("/v1/publish/neighbour.http")),
+            )
+            .await?;
+            let stream = http::get("/v1/subscribe", &[("topic", LIVE)]);
+            within(ACCESS_MAX, "an event stream", ask(&stage, CLIENT_PORT, stream)).await?;
+            sleep(Duration::from_millis(200)).await;
+        }
+        Ok::<(), String>(())
+    };
+    tokio::try_join!(latency, access)?;
+    if attempts.count() > connections {
+        return Err(format!("the neighbour has lost its connection: {:?}", client.status().last_error));
+    }
+    let read =
+        async { client.history(INBOX, HistoryRange::Oldest, 100).await.map_err(|error| error.to_string()) };
+    let events = within(ACCESS_MAX, "its history", read).await?.events;
+    if events.iter().filter(|event| matches!(event, Event::Message(_))).count() < INBOX_MESSAGES {
+        return Err(format!("of {INBOX_MESSAGES} messages, the neighbour's inbox has only {events:?}"));
+    }
+    Ok(())
+}
+
+async fn within<T>(
+    limit: Duration,
+    what: &str,
+    work: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
+    match timeout(limit, work).await {
+        Ok(result) => result.map_err(|error| format!("the neighbour was refused {what}: {error}")),
+        Err(_) => Err(format!("the neighbour has waited {limit:?} for {what}")),
+    }
+}
+
+/// A client that knows only the flooded node.
+fn connect(stage: &Stage) -> (Client, Attempts) {
+    let mut config = Config::new(stage.world.name(0));
+    config.simulation_seed = Some(stage.random.borrow_mut().number());
+    (config.backoff_max, config.system_messages) = (Duration::from_millis(500), false);
+    let source = || TokenSource::from_fn(|| async { Ok::<_, Infallible>(token(SUBJECT, 3600).0) });
+    config.token = stage.is_rough.then(source);
+    let attempts = Attempts { count: Arc::default(), permits: Arc::clone(&stage.permits) };
+    (Client::connect(config, attempts.clone()), attempts)
+}
+
+async fn subscribed(subscription: Result<Subscription, impl ToString>) -> Result<Subscription, String> {
+    let mut subscription = subscription.map_err(|error| error.to_string())?;
+    match subscription.next().await {
+        Some(Event::Subscribed { .. }) => Ok(subscription),
+        other => Err(format!("{other:?}")),
+    }
+}
+
+async fn round_trip(client: &Client, topic: &str, subscription: &mut Subscription) -> Result<(), String> {
+    client.publish(topic, "hello").await.map_err(|error| error.to_string())?;
+    match subscription.next().await {
+        Some(Event::Message(_)) => Ok(()),
+        other => Err(format!("{other:?}")),
+    }
+}
+
+async fn use_new_connection(stage: &Stage, round: usize) -> Result<(), String> {
+    let (client, _) = connect(stage);
+    let filter = subscribed(client.subscribe(&format!("neighbour.{round}.*"), Start::New));
+    let filter = within(ACCESS_MAX, "a new connection and filter", filter).await;
+    let mut filter = filter.map_err(|detail| format!("{detail}; {:?}", client.status().last_error))?;
+    within(ACCESS_MAX, "a new topic", round_trip(&client, &format!("neighbour.{round}.new"), &mut filter))
+        .await?;
+    let member = subscribed(client.subscribe_group("neighbour.jobs", &format!("neighbours-{round}")));
+    within(ACCESS_MAX, "a new group", member).await?;
+    client.close().await;
+    Ok(())
+}
+
+/// Sends a request that has to succeed.
+async fn ask(stage: &Stage, port: u16, mut request: Builder) -> Result<(), String> {
+    if stage.is_rough {
+        request = request.header("authorization", format!("Bearer {}", token(SUBJECT, 3600).0));
+    }
+    let stream = TcpStream::connect((stage.world.name(0), port)).await.map_err(|error| error.to_string())?;
+    let mut response =
+        http::send(stream, request, String::new()).await.ok_or("the node closed the connection")?;
+    // A stream that is refused for now has the status 200 too.
+    let (expected, mut body) =
+        (if port == CLIENT_PORT { "event: subscribed" } else { "position" }, String::new());
+    while !body.contains(expected) {
+        let chunk = http::next_chunk(response.body_mut()).await.flatten();
+        body += &String::from_utf8_lossy(&chunk.ok_or_else(|| format!("{}, {body}", response.status()))?);
+    }
+    Ok(())
+}
