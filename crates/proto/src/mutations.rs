@@ -334,6 +334,8 @@ mutations! {
     TopicsNotByClass "topics-not-by-class",
     /// Topics and their messages are evicted regardless of their users.
     TopicsNotByUser "topics-not-by-user",
+    /// A topic stays charged to the user that has published to it first.
+    FirstPublisherPays "first-publisher-pays",
     /// The largest user keeps its connections when smaller users need their memory or their slots.
     LargestUserStays "largest-user-stays",
     /// A page of history for the HTTP API has no limit in bytes.

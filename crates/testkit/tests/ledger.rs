@@ -194,3 +194,32 @@ fn flood_of_small_topics_leaves_the_messages_of_a_larger_one() {
         ensure(retained(&mut node, "chat.room.1") == 20, "another user has lost messages")
     });
 }
+
+#[test]
+fn messages_in_the_topics_of_another_user_are_charged_to_their_publisher() {
+    holds_without(&[Mutation::FirstPublisherPays], || {
+        let config = ShardConfig { messages_bytes_max: 64 << 10, ..ShardConfig::default() };
+        let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
+        let rooms = || (0..40).map(|n| format!("chat.room.{n}"));
+        fill(&mut node, 1, &mut number, (0..40).map(|_| "chat.orders.1".to_owned()), &[0; 100]);
+        for _ in 0..20 {
+            fill(&mut node, 1, &mut number, rooms(), b"");
+            fill(&mut node, GREEDY, &mut number, rooms(), &[0; 200]);
+        }
+        assert!(node.stat(Stat::EvictedByBudget) > 0);
+        ensure(retained(&mut node, "chat.orders.1") == 40, "the first publisher has lost messages")
+    });
+}
+
+#[test]
+fn user_cannot_take_a_topic_by_publishing_to_it_first() {
+    holds_without(&[Mutation::FirstPublisherPays], || {
+        let config = ShardConfig { topics_bytes_max: 100 * footprint().idle_topic, ..ShardConfig::default() };
+        let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
+        let inbox = || std::iter::once("user.1.msg".to_owned());
+        fill(&mut node, GREEDY, &mut number, inbox(), b"");
+        fill(&mut node, 1, &mut number, inbox(), b"your order has shipped");
+        fill(&mut node, GREEDY, &mut number, (2..300).map(|n| format!("user.{n}.msg")), b"");
+        ensure(retained(&mut node, "user.1.msg") == 2, "the inbox was evicted")
+    });
+}

@@ -81,8 +81,12 @@ impl Logs {
         }
     }
 
-    /// Gives a topic without messages to another user.
+    /// Gives a topic and its messages to another user.
     pub(super) fn set_owner(&mut self, slot: LogSlot, owner: Owner) {
+        let messages = Self::messages_of(&self[slot]);
+        if messages.bytes > 0 {
+            self.pools.update(slot, messages, Item { owner, ..messages });
+        }
         self.recharge(slot, |log| log.owner = owner);
     }
 

@@ -2,7 +2,7 @@
 //!
 //! There is one budget for messages, and one for the topics that only stay for their messages. Both are shared by class, then by user.
 //! Each class has a pool, which is guaranteed an equal share of the budget and may use what the others do not. Within a pool, the
-//! user with the most bytes gives way. A topic belongs to the user whose message found it empty.
+//! user with the most bytes gives way. A topic belongs to the user that has published most of its bytes, see [`Lead`].
 //!
 //! The logs of filters have a pool too. They only repeat what the topics have, so they free their memory first, down to a small part
 //! of the budget.
@@ -40,6 +40,22 @@ impl Owner {
     /// Stands for the user in messages that are read from a log, so that the topics of one user stay together on other shards and nodes.
     pub(crate) const fn user(self) -> UserId {
         UserId::new(self.0 as u64)
+    }
+}
+
+/// By how many bytes the owner of a log has recently published more than all other users together. This is the majority vote of Boyer
+/// and Moore, weighted by size. So a user can neither make another one pay for its messages, nor take a topic with a small message.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Lead(u32);
+
+impl Lead {
+    /// Counts a new message in a log that now has `log_bytes`. Returns whether its publisher becomes the owner.
+    #[inline]
+    pub(super) fn count(&mut self, is_of_owner: bool, bytes: usize, log_bytes: usize) -> bool {
+        // Evicted messages no longer count.
+        let lead = (self.0 as usize).min(log_bytes);
+        self.0 = if is_of_owner { lead + bytes } else { lead.abs_diff(bytes) } as u32;
+        !is_of_owner && bytes > lead && !mutations::on(Mutation::FirstPublisherPays)
     }
 }
 

@@ -28,14 +28,19 @@ impl Logs {
 
     /// Appends a message to a log, and evicts older ones beyond the limits of its class.
     pub(crate) fn append(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
-        if self[slot].owner == Owner::NOBODY && !self[slot].filter {
-            self.set_owner(slot, Owner::of(arrival.entry.properties.user, self.secret));
+        let publisher =
+            if self[slot].filter { Owner::NOBODY } else { Owner::of(arrival.entry.properties.user, self.secret) };
+        if self[slot].owner == Owner::NOBODY && publisher != Owner::NOBODY {
+            self.set_owner(slot, publisher);
         }
         self.ensure_capacity(slot, arrival);
         if self[slot].is_original_topic() {
             self.index_message(slot, arrival.position.offset, arrival.prev);
         }
         self.change(slot, 1, |topic_log, retain| add(topic_log, retain, arrival));
+        if self[slot].count_publisher(publisher, arrival.entry) {
+            self.set_owner(slot, publisher);
+        }
     }
 
     /// When the memory budget is used up, a log that is among the largest evicts its own messages instead of growing. This keeps
