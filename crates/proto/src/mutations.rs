@@ -266,6 +266,8 @@ mutations! {
     PendingKept "pending-kept",
     /// Partial frames are not charged to their users.
     PartialFramesFree "partial-frames-free",
+    /// Cursors that wait for their SUBSCRIBE are not charged to their users.
+    CursorsFree "cursors-free",
     /// What waits in the buffers of sockets is not charged to their users.
     SocketBuffersFree "socket-buffers-free",
     /// A socket with much unsent output is closed without a reset, so that the system keeps the output.

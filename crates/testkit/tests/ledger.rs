@@ -5,7 +5,7 @@ use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{ShardConfig, Stat, footprint};
 use multibeam_testkit::sockets::Caps;
-use multibeam_wire::{CloseCode, ErrorCode, Payload, Start, SubscriptionId};
+use multibeam_wire::{CloseCode, Cursor, Cursors, ErrorCode, Payload, Position, Start, SubscriptionId};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -105,6 +105,21 @@ fn filter_is_charged_for_each_of_its_segments() {
             node.stat(Stat::UsersBytes)
         });
         ensure(deep > shallow, "both filters cost the same")
+    });
+}
+
+#[test]
+fn cursors_are_charged_until_their_subscribe_arrives() {
+    holds_without(&[Mutation::CursorsFree], || {
+        let mut node = node(ShardConfig::default(), LoopLimits::default());
+        let mut peer = node.client();
+        let idle = node.stat(Stat::UsersBytes);
+        let cursors = [0, 1].map(|partition| Cursor { partition, position: Position::new(1, 0), replay_to: None });
+        peer.send(&mut node, &Payload::Cursors(Cursors::new(&cursors)));
+        ensure(node.stat(Stat::UsersBytes) >= idle + size_of_val(&cursors) as u64, "they cost nothing")?;
+        assert!(refusal(&mut node, &mut peer, &subscribe(1, "not a topic.", Start::New)).is_some());
+        assert_eq!(node.stat(Stat::UsersBytes), idle);
+        Ok(())
     });
 }
 

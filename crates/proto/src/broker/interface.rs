@@ -300,7 +300,7 @@ impl<'a> Broker<'a> {
         self.0.clients.record_work(id.slot, self.0.turn.work - before, self.0.turn.now);
     }
 
-    /// Changes the charge for the buffers that the event loop and the kernel hold for a client. Closes the client if they have grown
+    /// Changes the charge for the buffers that the protocol, the event loop and the kernel hold for a client. Closes the client if they have grown
     /// beyond what its user may have.
     pub(crate) fn charge_buffers(&mut self, id: ConnectionId, released: usize, charged: usize) {
         self.0.clients.ledger.adjust(id.slot, released, charged);

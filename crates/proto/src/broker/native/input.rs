@@ -12,7 +12,7 @@ use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{
-    CloseCode, Cursors, Features, Frame, Header, Hello, Incompatible, Payload, Rejection, Seq, Step,
+    CloseCode, Cursor, Cursors, Features, Frame, Header, Hello, Incompatible, Payload, Rejection, Seq, Step,
     WindowUnit, flow,
 };
 
@@ -30,6 +30,11 @@ pub struct Received {
 fn check_header(client: &Client, header: &Header) -> Result<u32, Rejection> {
     flow::in_order(Seq(client.requests.last().0), header)?;
     Ok(flow::newly_acked(Seq(client.window.acked().0), header, Seq(client.window.sent().0))?)
+}
+
+/// The charge for cursors that wait for their SUBSCRIBE.
+fn charged_bytes(cursors: &Vec<Cursor>) -> usize {
+    if mutations::on(Mutation::CursorsFree) { 0 } else { cursors.capacity() * size_of::<Cursor>() }
 }
 
 impl Native<'_> {
@@ -92,6 +97,7 @@ impl Native<'_> {
             }
             Payload::Subscribe(subscribe) => {
                 let cursors = self.state.cursors.remove(&id.slot).unwrap_or_default();
+                self.broker.charge_buffers(id, charged_bytes(&cursors), 0);
                 self.broker.subscribe(id, subscribe, &cursors);
             }
             Payload::Cursors(cursors) => self.handle_cursors(id, cursors),
@@ -141,11 +147,14 @@ impl Native<'_> {
             );
         }
         turn.work += cursors.iter().count() as u64;
+        let before = charged_bytes(known);
         known.extend(
             cursors
                 .iter()
                 .filter(|cursor| turn.config.classes.contains(PartitionId::from_number(cursor.partition))),
         );
+        let after = charged_bytes(known);
+        self.broker.charge_buffers(id, before, after);
     }
 
     #[inline]
