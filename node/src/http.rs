@@ -30,7 +30,7 @@ pub use audit::TARGET as AUDIT_TARGET;
 pub use console::Console;
 pub use exposition::Exposition;
 
-use crate::config::CurrentReader;
+use crate::config::CurrentReaders;
 use crate::control::runtime::{Control, Health, PROBE_TIMEOUT};
 use crate::control::{ClusterControl, ControlError, LeaseStatus, Request};
 use crate::linux::monitor::Monitor;
@@ -90,8 +90,8 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 const JSON: &str = "application/json";
 
-/// Time to receive the body of a command.
-const BODY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time to receive the body of a request. The largest batch then needs a link of about 400 kbit/s.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the admin server reads and controls.
 #[derive(Clone, Debug)]
@@ -104,6 +104,7 @@ pub struct Admin {
     /// Number of shards over which partitions are spread.
     pub shards: u16,
     pub calls: Calls,
+    pub settings: CurrentReaders,
     pub monitor: Option<Monitor>,
     pub console: Arc<Console>,
     /// Held during work that would stall the server.
@@ -192,9 +193,9 @@ impl Admin {
 pub async fn serve<L: Listener<Addr = SocketAddr>>(
     listener: L,
     admin: Admin,
-    settings: CurrentReader,
     stop: oneshot::Receiver<()>,
 ) {
+    let settings = admin.settings.register();
     if let Some(source) = &settings.load().config.reload {
         tokio::task::spawn_local(reload::on_signal(admin.clone(), Arc::clone(&source.requested)));
     }
@@ -260,9 +261,17 @@ fn failed(status: StatusCode, error: impl Into<String>) -> Response {
     json(status, &serde_json::json!({ "error": error }))
 }
 
-/// Body of a command. `None` if it is malformed, longer than `bytes_max` or late.
+/// Waits for the body of a request. Fails with status 408 if it is late.
+async fn receive_in_time<T>(receive: impl Future<Output = T>) -> Result<T, Problem> {
+    tokio::time::timeout(BODY_TIMEOUT, receive).await.map_err(|_| {
+        let error = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+        Problem::new(StatusCode::REQUEST_TIMEOUT, error)
+    })
+}
+
+/// Body of a command, which `audit` has received already. `None` if it is malformed or longer than `bytes_max`.
 async fn read_json<T: DeserializeOwned>(body: Body, bytes_max: usize) -> Option<T> {
-    let body = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, bytes_max)).await.ok()?.ok()?;
+    let body = to_bytes(body, bytes_max).await.ok()?;
     serde_json::from_slice(&body).ok()
 }
 

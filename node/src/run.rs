@@ -153,6 +153,7 @@ pub async fn run<P: Platform>(
         calls,
         monitor,
         console: Arc::new(Console::new(secret)),
+        settings: settings.clone(),
         background: Arc::default(),
         turn: Arc::default(),
         checked: Arc::default(),
@@ -166,7 +167,7 @@ pub async fn run<P: Platform>(
     let ((stop_admin, admin_stopped), (end_admin, admin_ended)) = (oneshot::channel(), oneshot::channel());
     let serve_admin = async move |listener, mailbox| {
         tokio::task::spawn_local(call_task.serve(mailbox));
-        http::serve(listener, admin_state, settings.register(), admin_stopped).await;
+        http::serve(listener, admin_state, admin_stopped).await;
         let _ = end_admin.send(());
     };
     platform.spawn_admin(admin_listener, admin_mailbox, serve_admin).map_err(RunError::Admin)?;

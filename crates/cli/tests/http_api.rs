@@ -7,7 +7,8 @@ use crate::processes::{self, three};
 use crate::tls::issue;
 use serde_json::{Value, json};
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
@@ -435,6 +436,25 @@ fn revocation_and_removal_of_a_key_end_streams_on_all_nodes() {
     let rotated = token(&key, &["43", "--subscribe", "a"]);
     assert!(streams[2].next("end")["error"].as_str().unwrap().contains("key that signed"));
     wait_until("the new key is loaded", || history(&rotated) == 200);
+}
+
+#[test]
+fn command_is_refused_if_its_token_is_revoked_before_its_body_arrives() {
+    let (key, auth) = secret("api-held-body");
+    let node = NodeProcess::start(Command::new(PROGRAM), &auth);
+    let [thief, operator] = ["thief", "operator"].map(|subject| token(&key, &[subject, "--manage", "revoke"]));
+    let body = r#"{"sub": "operator"}"#;
+    let mut held = TcpStream::connect(node.admin().to_string()).unwrap();
+    let length = body.len();
+    let headers = format!("Authorization: Bearer {thief}\r\nContent-Length: {length}\r\nExpect: 100-continue");
+    write!(held, "POST /v1/disconnect HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n\r\n").unwrap();
+    let lines = BufReader::new(held.try_clone().unwrap()).lines().map(Result::unwrap);
+    let mut statuses = lines.filter(|line| line.starts_with("HTTP/1.1"));
+    assert_eq!(statuses.next().unwrap(), "HTTP/1.1 100 Continue");
+    assert_eq!(ask(&node, "/v1/disconnect", &operator, &["-d", r#"{"sub": "thief"}"#]).0, 200);
+    wait_until("it is revoked", || ask(&node, "/v1/history?topic=a", &thief, &[]).0 == 401);
+    held.write_all(body.as_bytes()).unwrap();
+    assert_eq!(statuses.next().unwrap(), "HTTP/1.1 401 Unauthorized");
 }
 
 #[test]

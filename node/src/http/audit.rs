@@ -5,12 +5,14 @@
 use super::caller::Caller;
 use super::change::CLASSES_BYTES_MAX;
 use super::problem::Problem;
-use super::{Admin, BODY_TIMEOUT};
+use super::server::Peer;
+use super::{Admin, receive_in_time};
 use axum::body::to_bytes;
 use axum::extract::{FromRequestParts, Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use multibeam_token::Manage;
+use std::sync::Arc;
 
 /// Target of these lines in the log.
 pub const TARGET: &str = "audit";
@@ -40,11 +42,15 @@ pub(super) async fn record(
     next: Next,
 ) -> Result<Response, Problem> {
     let (mut parts, body) = request.into_parts();
+    Caller::from_request_parts(&mut parts, &admin).await?.require(&admin, right)?;
+    // If the body is too long, the handler gets an empty one and answers with what it expects.
+    let body = receive_in_time(to_bytes(body, BODY_BYTES_MAX)).await?.unwrap_or_default();
+    // The caller may have lost its right while it held the body back.
+    if let Some(peer) = parts.extensions.get_mut::<Peer>() {
+        peer.current = Arc::clone(&admin.settings.register().load());
+    }
     let caller = Caller::from_request_parts(&mut parts, &admin).await?;
     caller.require(&admin, right)?;
-    let body = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await;
-    // If the body is too long or late, the handler gets an empty one and answers with what it expects.
-    let body = body.ok().and_then(Result::ok).unwrap_or_default();
     let mut line = Line {
         subject: caller.authorization().map(|authorization| authorization.subject.to_string()),
         from: caller.address.to_string(),

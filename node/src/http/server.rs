@@ -59,7 +59,7 @@ pub(super) const LIMITS: Limits = Limits {
     // More than the usual 15 s between two requests for metrics, so that monitoring can keep its connection.
     wait: Duration::from_secs(20),
     // More than the longest command takes, see `change`.
-    answer: Duration::from_secs(15),
+    answer: Duration::from_secs(25),
 };
 
 /// Request line and headers: room for a token, and for the cursor of the widest filter. The memory plan of `config::capacity`

@@ -3,7 +3,7 @@
 use super::super::caller::Caller;
 use super::super::problem::Problem;
 use super::super::shares::Charge;
-use super::super::{Admin, BODY_TIMEOUT};
+use super::super::{Admin, receive_in_time};
 use super::messages::{self, Checked, Options};
 use super::{closed, query, respond_json};
 use axum::body::Body;
@@ -147,10 +147,7 @@ async fn read(
         }
         Ok(())
     };
-    let received = tokio::time::timeout(BODY_TIMEOUT, receive).await.unwrap_or_else(|_| {
-        let error = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-        Err(Problem::new(StatusCode::REQUEST_TIMEOUT, error))
-    });
+    let received = receive_in_time(receive).await.flatten();
     caller.slot.set_served(true);
     kept.and_then(|kept| received.map(|()| kept))
 }
