@@ -294,6 +294,8 @@ mutations! {
     RemovedNodeBelieved "removed-node-believed",
     /// Each HELLO is admitted at once.
     BucketIgnored "bucket-ignored",
+    /// Clients that claim to return keep all new clients waiting, even if they come from one address.
+    ReturningBelieved "returning-believed",
     /// All clients that are refused are sent to a node that has room for some.
     RoomUnlimited "room-unlimited",
     /// The progress of a group includes what a member was sent before it left.

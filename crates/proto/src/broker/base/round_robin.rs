@@ -51,6 +51,16 @@ impl<T, C: Ord> RoundRobin<T, C> {
         self.items.is_empty()
     }
 
+    /// Number of clients that have an item, or have had one in the current round.
+    pub(crate) fn clients(&self) -> usize {
+        self.clients.len()
+    }
+
+    /// Whether a client is one of [`RoundRobin::clients`].
+    pub(crate) fn has_client(&self, client: &C) -> bool {
+        self.clients.contains_key(client)
+    }
+
     /// Removes obsolete items if the queue has doubled in length since the last cleanup, which takes amortised constant time.
     pub fn tidy(&mut self, is_needed: impl Fn(&T) -> bool) {
         if self.items.len() >= self.tidy_at {

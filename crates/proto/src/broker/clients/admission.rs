@@ -10,7 +10,8 @@
 //!
 //! Retry-after times are handed out at seven eighths of the rate, and the queue of returning clients gets at least that share of the
 //! tokens. So a client that returns on time is admitted, however many new ones arrive. Within a queue, addresses are served
-//! round-robin, and the address with the most clients is refused first. That also limits a client that falsely claims to return.
+//! round-robin, and the address with the most clients is refused first. A client may falsely claim to return, so
+//! new clients of other addresses keep their share while most returning clients come from a few addresses.
 //!
 //! The operating system chooses the shard of a connection, so a client may return at another shard than the one that refused it.
 //! Only the node as a whole gets returning clients at the planned pace. A shard that gets more than its share borrows tokens from the
@@ -88,7 +89,7 @@ pub(super) struct Admission {
     other_nodes: Vec<(SmolStr, u32, Bucket)>,
 }
 
-type Queue = RoundRobin<ConnectionId, ClientAddress>;
+type Queue = RoundRobin<(ConnectionId, ClientAddress), ClientAddress>;
 
 /// Token bucket that holds the tokens of one second, or one token.
 #[derive(Clone, Copy, Debug, Default)]
@@ -136,12 +137,19 @@ impl Admission {
     fn pop(&mut self, interval_ns: u64, now: Time) -> Option<ConnectionId> {
         // Returning clients come as fast as their share serves them, so chance alone would fill their queue.
         let is_lagging = self.is_lagging(interval_ns) || self.has_borrowed(now);
-        let is_for_new = self.admitted.is_multiple_of(NEW_EACH) && !is_lagging;
+        let is_for_new = self.admitted.is_multiple_of(NEW_EACH) && (!is_lagging || self.is_crowd_in_the_way());
         if self.returning.is_empty() || (is_for_new && !self.new.is_empty()) {
-            self.new.pop()
+            self.new.pop().map(|(id, _)| id)
         } else {
-            self.returning.pop()
+            self.returning.pop().map(|(id, _)| id)
         }
+    }
+
+    /// Whether the returning clients come from few addresses, and the next new client comes from another one.
+    fn is_crowd_in_the_way(&self) -> bool {
+        self.returning.len() > 2 * self.returning.clients()
+            && self.new.first().is_some_and(|(_, address)| !self.returning.has_client(address))
+            && !mutations::on(Mutation::ReturningBelieved)
     }
 
     /// Uses a token that is due, a borrowed one first.
@@ -264,10 +272,10 @@ impl Clients<'_> {
         } else {
             (&mut admission.new, 1, 0)
         };
-        queue.push(address, id);
+        queue.push(address, (id, address));
         if queue.len() as u64 > (seconds * SECOND_NS / interval_ns).max(1) + borrowed as u64 {
             let is_of_crowd = queue.lead_of_last() > queue.len() as u64 / 2;
-            if let Some(last) = queue.pop_last() {
+            if let Some((last, _)) = queue.pop_last() {
                 self.refuse_in_surge(last, is_of_crowd, now);
             }
         }
