@@ -1,7 +1,7 @@
 //! How a node divides its memory: the figures of `docs/CAPACITY.md`, for the default sizes and for `multibeam doctor`.
 
 use crate::config::{LimitsFile, NodeConfig};
-use multibeam_proto::RESERVE_PART;
+use multibeam_proto::{RESERVE_PART, ShardConfig};
 use multibeam_transport::Transport;
 use std::ops::RangeInclusive;
 
@@ -103,7 +103,10 @@ fn other_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
     // In a cluster, the topics that other nodes follow have a budget of the same size.
     let topics = config.topics_bytes_max * if config.cluster.is_configured() { 2 } else { 1 };
     let record = config.shard.history_entries * multibeam_proto::HISTORY_ENTRY_BYTES;
-    let shard = SHARD_BYTES + record + config.shard.dedup_bytes_max;
+    let messages = config.messages_bytes_max / config.shards;
+    // A single node commits each publish in the turn in which it arrives.
+    let waiting = if config.cluster.is_configured() { ShardConfig::waiting_bytes_max(messages) } else { 0 };
+    let shard = SHARD_BYTES + record + config.shard.dedup_bytes_max + ShardConfig::pages_bytes_max(messages) + waiting;
     let stored = topics + config.messages_bytes_max + config.values_bytes_max;
     let http = 2 * api_bytes(config) + config.http_connections_max * HTTP_CONNECTION_BYTES;
     let system = SYSTEM_BYTES_MIN.clamp(memory_bytes / SYSTEM_PART, 2 * (memory_bytes / SYSTEM_PART));

@@ -82,6 +82,19 @@ impl ShardConfig {
     pub(crate) fn page_requests_max(&self) -> usize {
         (self.ring_replies / 8).max(1)
     }
+
+    /// Memory for pages that are not sent yet, on a shard with this much memory for messages. Beyond it the oldest pages are dropped,
+    /// so that clients that do not read can't keep others from catching up. A dropped page is read again when its client can take it.
+    #[must_use]
+    pub fn pages_bytes_max(messages_bytes_max: usize) -> usize {
+        (messages_bytes_max / 8).clamp(1 << 20, 32 << 20)
+    }
+
+    /// Memory for publishes without a result, on a shard with this much memory for messages. Beyond it none may wait for a leader.
+    #[must_use]
+    pub fn waiting_bytes_max(messages_bytes_max: usize) -> usize {
+        (messages_bytes_max / 4).clamp(8 << 20, 64 << 20)
+    }
 }
 
 impl Default for ShardConfig {

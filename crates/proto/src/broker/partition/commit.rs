@@ -31,9 +31,6 @@ const OVERDUE_RETRY: Duration = Duration::from_millis(100);
 /// Partitions whose leadership is handed over at the same time. Publishes to them wait until all nodes have the new record.
 const HAND_OVERS_MAX: usize = 16;
 
-/// Bytes of publishes without a result at which a shard lets none wait for a leader any more.
-pub(super) const WAITING_BYTES_MAX: usize = 64 << 20;
-
 /// What [`Partitions::advance`] has done with the next waiting publish.
 pub(crate) enum Advance {
     /// No publish is waiting.
@@ -69,7 +66,7 @@ impl Partitions<'_> {
         let leads = known.replication.leader_epoch().is_some();
         let is_late = known.is_offline || waited >= LEADER_WAIT_MAX;
         // Those for another node that leads are sent at the end of the turn.
-        let is_full = self.state.publish_bytes > WAITING_BYTES_MAX
+        let is_full = self.has_too_many_publishes()
             && (leads || waited >= REPLY_SLOT_MAX || !self.has_leader(partition));
         match if leads { self.append(partition, retry_of, now) } else { Ok(None) } {
             Ok(Some(offset)) => {

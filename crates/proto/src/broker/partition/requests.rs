@@ -1,7 +1,7 @@
 //! Requests to publish: takes the messages of clients, other shards and other nodes, and returns their results.
 
-use super::commit::WAITING_BYTES_MAX;
 use super::{Origin, Partitions};
+use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Entry, PropertiesRef};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::work;
@@ -203,10 +203,15 @@ impl Partitions<'_> {
         }
     }
 
+    /// Whether the publishes without a result exceed their memory.
+    pub(super) fn has_too_many_publishes(&self) -> bool {
+        self.state.publish_bytes > ShardConfig::waiting_bytes_max(self.turn.config.messages_bytes_max)
+    }
+
     /// Frees the reply slots of requests that take longer than usual, whatever they wait for.
     pub(crate) fn free_old_reply_slots(&mut self, now: Time) {
         while let Some((slot, number)) = self.state.requests.pop_old(now) {
-            if self.state.publish_bytes > WAITING_BYTES_MAX {
+            if self.has_too_many_publishes() {
                 // With so many publishes, clients have to wait.
                 self.state.requests.recent.push_back((now, slot, number));
             } else {

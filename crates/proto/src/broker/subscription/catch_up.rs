@@ -12,6 +12,7 @@
 //! to the same filter that are at the same position share a request and its page.
 
 use super::Subscriptions;
+use crate::broker::base::config::ShardConfig;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, SubIndex, work};
 use crate::broker::clients::cursors::{Reads, SubState};
@@ -28,10 +29,6 @@ use std::time::Duration;
 
 /// Maximum number of unanswered requests of one client. A filter has one subscription in each partition, and they catch up in parallel.
 const CLIENT_REQUESTS_MAX: usize = 8;
-
-/// Memory of a shard for pages that are not sent yet. Beyond it the oldest pages are dropped, so that clients that do not read can't
-/// keep others from catching up. A dropped page is read again when its client can take it.
-const HELD_BYTES_MAX: usize = 32 << 20;
 
 /// Pause before a request is repeated that no replica could serve.
 const RETRY: Duration = Duration::from_millis(50);
@@ -408,7 +405,7 @@ impl Subscriptions<'_> {
             catch_ups.set_phase(subscriber, Phase::Held(number, Arc::clone(&held)));
             self.clients.wake(subscriber);
         }
-        while catch_ups.held_bytes > HELD_BYTES_MAX
+        while catch_ups.held_bytes > ShardConfig::pages_bytes_max(self.turn.config.messages_bytes_max)
             && let Some(holder) = catch_ups.held.values().next().and_then(BTreeSet::first).copied()
         {
             // It is still pending, so it asks again as soon as its client can take more.
