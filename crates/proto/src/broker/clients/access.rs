@@ -139,7 +139,7 @@ impl Clients<'_> {
             client.authorization.as_deref_mut().filter(|present| present.subject == renewed.subject)
         else {
             return Err(TokenError::Invalid(
-                "its sub is not that of the token in HELLO; reconnect".to_owned(),
+                "it can only replace a token with the same sub; reconnect with it in HELLO".to_owned(),
             ));
         };
         let has_changed = present.rights != renewed.rights;
