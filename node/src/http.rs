@@ -190,11 +190,7 @@ impl Admin {
 }
 
 /// Serves until `stop` is sent or dropped, then finishes the responses in progress.
-pub async fn serve<L: Listener<Addr = SocketAddr>>(
-    listener: L,
-    admin: Admin,
-    stop: oneshot::Receiver<()>,
-) {
+pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, stop: oneshot::Receiver<()>) {
     let settings = admin.settings.register();
     if let Some(source) = &settings.load().config.reload {
         tokio::task::spawn_local(reload::on_signal(admin.clone(), Arc::clone(&source.requested)));

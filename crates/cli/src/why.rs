@@ -186,7 +186,8 @@ pub(super) fn items(value: &Value) -> &[Value] {
 
 /// A subject is chosen by a user, so control characters are escaped, and also those that change the direction of the text.
 pub(super) fn text(value: &Value) -> String {
-    let is_unsafe = |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_unsafe =
+        |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let escape = |c: char| if is_unsafe(c) { c.escape_default().to_string() } else { c.to_string() };
     value.as_str().unwrap_or_default().chars().map(escape).collect()
 }

@@ -442,11 +442,13 @@ fn revocation_and_removal_of_a_key_end_streams_on_all_nodes() {
 fn command_is_refused_if_its_token_is_revoked_before_its_body_arrives() {
     let (key, auth) = secret("api-held-body");
     let node = NodeProcess::start(Command::new(PROGRAM), &auth);
-    let [thief, operator] = ["thief", "operator"].map(|subject| token(&key, &[subject, "--manage", "revoke"]));
+    let [thief, operator] =
+        ["thief", "operator"].map(|subject| token(&key, &[subject, "--manage", "revoke"]));
     let body = r#"{"sub": "operator"}"#;
     let mut held = TcpStream::connect(node.admin().to_string()).unwrap();
     let length = body.len();
-    let headers = format!("Authorization: Bearer {thief}\r\nContent-Length: {length}\r\nExpect: 100-continue");
+    let headers =
+        format!("Authorization: Bearer {thief}\r\nContent-Length: {length}\r\nExpect: 100-continue");
     write!(held, "POST /v1/disconnect HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n\r\n").unwrap();
     let lines = BufReader::new(held.try_clone().unwrap()).lines().map(Result::unwrap);
     let mut statuses = lines.filter(|line| line.starts_with("HTTP/1.1"));

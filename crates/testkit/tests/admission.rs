@@ -1,11 +1,11 @@
 //! Admission of new clients: the queue of the surge control, slots, and the limit for an address.
 
-use crate::support::{Node, Peer, detects, hello};
+use crate::support::{Node, Peer, hello};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Time};
-use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{detects, raw_client};
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Seq};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ fn address_whose_clients_claim_to_return_does_not_keep_new_clients_waiting() {
         }
         let mut other = arrive(&mut node, 2);
         (0..10).for_each(|_| node.advance(Duration::from_millis(50)));
-        other.receive(&mut node).iter().any(|frame| frame.starts_with("Welcome"))
+        assert!(other.receive(&mut node).iter().any(|frame| frame.starts_with("Welcome")));
     });
 }
 

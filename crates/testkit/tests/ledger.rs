@@ -114,7 +114,8 @@ fn cursors_are_charged_until_their_subscribe_arrives() {
         let mut node = node(ShardConfig::default(), LoopLimits::default());
         let mut peer = node.client();
         let idle = node.stat(Stat::UsersBytes);
-        let cursors = [0, 1].map(|partition| Cursor { partition, position: Position::new(1, 0), replay_to: None });
+        let cursors =
+            [0, 1].map(|partition| Cursor { partition, position: Position::new(1, 0), replay_to: None });
         peer.send(&mut node, &Payload::Cursors(Cursors::new(&cursors)));
         ensure(node.stat(Stat::UsersBytes) >= idle + size_of_val(&cursors) as u64, "they cost nothing")?;
         assert!(refusal(&mut node, &mut peer, &subscribe(1, "not a topic.", Start::New)).is_some());

@@ -106,7 +106,11 @@ fn other_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
     let messages = config.messages_bytes_max / config.shards;
     // A single node commits each publish in the turn in which it arrives.
     let waiting = if config.cluster.is_configured() { ShardConfig::waiting_bytes_max(messages) } else { 0 };
-    let shard = SHARD_BYTES + record + config.shard.dedup_bytes_max + ShardConfig::pages_bytes_max(messages) + waiting;
+    let shard = SHARD_BYTES
+        + record
+        + config.shard.dedup_bytes_max
+        + ShardConfig::pages_bytes_max(messages)
+        + waiting;
     let stored = topics + config.messages_bytes_max + config.values_bytes_max;
     let http = 2 * api_bytes(config) + config.http_connections_max * HTTP_CONNECTION_BYTES;
     let system = SYSTEM_BYTES_MIN.clamp(memory_bytes / SYSTEM_PART, 2 * (memory_bytes / SYSTEM_PART));

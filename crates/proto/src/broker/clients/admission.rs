@@ -137,7 +137,8 @@ impl Admission {
     fn pop(&mut self, interval_ns: u64, now: Time) -> Option<ConnectionId> {
         // Returning clients come as fast as their share serves them, so chance alone would fill their queue.
         let is_lagging = self.is_lagging(interval_ns) || self.has_borrowed(now);
-        let is_for_new = self.admitted.is_multiple_of(NEW_EACH) && (!is_lagging || self.is_crowd_in_the_way());
+        let is_for_new =
+            self.admitted.is_multiple_of(NEW_EACH) && (!is_lagging || self.is_crowd_in_the_way());
         if self.returning.is_empty() || (is_for_new && !self.new.is_empty()) {
             self.new.pop().map(|(id, _)| id)
         } else {

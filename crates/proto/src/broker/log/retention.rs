@@ -28,8 +28,11 @@ impl Logs {
 
     /// Appends a message to a log, and evicts older ones beyond the limits of its class.
     pub(crate) fn append(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
-        let publisher =
-            if self[slot].filter { Owner::NOBODY } else { Owner::of(arrival.entry.properties.user, self.secret) };
+        let publisher = if self[slot].filter {
+            Owner::NOBODY
+        } else {
+            Owner::of(arrival.entry.properties.user, self.secret)
+        };
         if self[slot].owner == Owner::NOBODY && publisher != Owner::NOBODY {
             self.set_owner(slot, publisher);
         }
