@@ -311,6 +311,7 @@ impl Subscriptions<'_> {
         }
         if log.subscribers.is_empty() {
             log.subscribers = smallvec::SmallVec::new();
+            self.turn.work += work::LOG;
             self.feeds().release(sub.log);
         }
     }

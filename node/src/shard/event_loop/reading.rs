@@ -36,12 +36,17 @@ impl<K: Kernel> Loop<K> {
         // Without the flag the entry belongs to an earlier connection in this slot.
         if self.connections.at_mut(slot).is_some_and(|connection| connection.flags.take(Flags::READ_QUEUED)) {
             let before = self.shard.turn_work();
-            self.read_one(slot, now);
+            let is_open = self.read_one(slot, now);
+            // This comes first, because the account of a user ends with its last connection.
             self.shard.record_work(slot, self.shard.turn_work() - before);
+            if is_open {
+                self.refresh(slot, now);
+            }
         }
     }
 
-    fn read_one(&mut self, slot: u32, now: Time) {
+    /// Returns false if the connection is gone.
+    fn read_one(&mut self, slot: u32, now: Time) -> bool {
         let mut budget = self.limits.read_budget;
         if self.connections.flags(slot).has(Flags::TRANSPORT) {
             budget = budget.min(transporting::READ_BYTES_MAX);
@@ -58,7 +63,7 @@ impl<K: Kernel> Loop<K> {
                 self.shard.add_input_work(self.partial.bytes(id).len());
                 self.hand_over(slot, 0, now);
                 if !self.connections.is_open(slot) {
-                    return;
+                    return false;
                 }
                 continue;
             }
@@ -69,7 +74,7 @@ impl<K: Kernel> Loop<K> {
             if budget == 0 {
                 self.shard.stats().add(Stat::ReadsLimited, 1);
                 if mutations::on(Mutation::NoRequeueAfterReadBudget) {
-                    return;
+                    return false;
                 }
                 break;
             }
@@ -78,10 +83,10 @@ impl<K: Kernel> Loop<K> {
                 Visit::Over => break,
             }
             if !self.connections.is_open(slot) {
-                return;
+                return false;
             }
         }
-        self.refresh(slot, now);
+        true
     }
 
     fn read_chunk(&mut self, slot: u32, budget: &mut usize, now: Time) -> Visit {

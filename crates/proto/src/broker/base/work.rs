@@ -18,6 +18,9 @@ pub(crate) const MESSAGE: u64 = 32;
 /// Adding a subscription to one topic log, or removing it.
 pub(crate) const SUBSCRIPTION: u64 = 8;
 
+/// Opening a topic log for its first subscriber or reader, or releasing it after the last one.
+pub(crate) const LOG: u64 = 32;
+
 /// A message added to the log of a filter, or a topic compared with a filter.
 pub(crate) const MATCH: u64 = 4;
 

@@ -62,10 +62,12 @@ impl ClientsState {
     #[inline]
     pub(crate) fn record_work(&mut self, slot: ClientSlot, work: u64, now: Time) {
         self.busiest.unsampled += work;
-        if self.busiest.unsampled >= SAMPLE_WORK
-            && let Some(account) = self.ledger.account_of(slot)
-        {
-            self.busiest.sample(&self.ledger.account(account).user, now);
+        if self.busiest.unsampled >= SAMPLE_WORK {
+            match self.ledger.account_of(slot) {
+                Some(account) => self.busiest.sample(&self.ledger.account(account).user, now),
+                // The connection is gone. The next user must not be charged for it.
+                None => self.busiest.unsampled -= work,
+            }
         }
     }
 }

@@ -41,6 +41,7 @@ impl Shard {
                 self.clients().handle_reply(Reply::Request(request));
             }
             Command::Follow { topic_log, name, client, user_bytes } => {
+                self.turn.work += work::LOG;
                 self.feeds().handle_follow(from, topic_log, name, client, user_bytes)
             }
             Command::Followed { topic_log, result } => {
@@ -56,6 +57,7 @@ impl Shard {
                 self.feeds().handle_use_share(from, topic_log, &name, client)
             }
             Command::Unfollow { topic_log, name } => {
+                self.turn.work += work::LOG;
                 self.feeds().handle_unfollow(Reader::Shard(from), topic_log, &name)
             }
             Command::Lost { topic_log, to } => self.subscriptions().handle_lost(topic_log, to),

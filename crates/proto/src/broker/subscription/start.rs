@@ -206,6 +206,7 @@ impl Subscriptions<'_> {
         let user_bytes = self.clients.ledger.bytes_of_user(id.slot);
         let slot = self.feeds().open(&part.name, u32::try_from(user_bytes).unwrap_or(u32::MAX));
         let (client, log) = (&mut self.clients[id.slot], &mut self.logs[slot]);
+        self.turn.work += if log.subscribers.is_empty() { work::LOG } else { 0 };
         let unneeded = client.cursors.memory() + if log.subscribers.is_empty() { 0 } else { shared };
         let waiting =
             Waiting { start: part.start, request, is_answered, is_hidden: is_answered, replies_needed: 0 };
