@@ -2,10 +2,11 @@
 //!
 //! One of 39 seeds has one. Its cluster has no hostile clients and few faults, so that the oracle can demand more: no repeated
 //! message, or no second refusal. With `is_rough` a node is killed meanwhile. Another one of 39 has the story of the `neighbour`,
-//! whose only hostile clients are its floods.
+//! whose only hostile clients are its floods, and one of 117 has that of the `broadcast`.
 //!
 //! The story of the `journal` is different: it runs in ordinary plans, with all their faults.
 
+mod broadcast;
 mod groups;
 mod journal;
 mod neighbour;
@@ -59,6 +60,7 @@ pub enum Story {
     Readiness,
     Stations,
     Neighbour,
+    Broadcast,
 }
 
 impl Scenario {
@@ -69,6 +71,9 @@ impl Scenario {
         let number = seed / SEEDS_EACH;
         if seed % SEEDS_EACH == SEEDS_EACH / 2 {
             return Some(Self { story: Story::Neighbour, is_rough: number % 2 == 1 });
+        }
+        if seed % (3 * SEEDS_EACH) == 3 * SEEDS_EACH - 3 {
+            return Some(Self { story: Story::Broadcast, is_rough: false });
         }
         let scenario = match (stories[number as usize % stories.len()], number % 2 == 1) {
             // These two have no rough form.
@@ -137,6 +142,7 @@ impl Scenario {
         plan.workload.publishers.iter_mut().for_each(|publisher| publisher.client.server %= nodes);
         let fault = match self.story {
             Story::Readiness => readiness::FAULT,
+            Story::Broadcast => broadcast::FAULT,
             Story::Groups | Story::Presence | Story::Reload if self.is_rough => {
                 NodeFault::Kill { node: random.length(0..=2), for_ms: 2_500 }
             }
@@ -151,6 +157,8 @@ impl Scenario {
         (plan.heal_at_ms, plan.scenario) = (BEGIN_MS + 6_000, Some(self));
         if self.story == Story::Neighbour {
             neighbour::adapt(plan, self.is_rough, &mut random);
+        } else if self.story == Story::Broadcast {
+            broadcast::adapt(plan);
         }
     }
 
@@ -162,7 +170,7 @@ impl Scenario {
             Story::Presence => config.shard.presence = [presence::TOPIC.into()].into(),
             Story::Reload => reload::add_source(config),
             Story::Stations => config.shard.history_entries = 65_536,
-            Story::Groups | Story::Readiness | Story::Neighbour => {}
+            Story::Groups | Story::Readiness | Story::Neighbour | Story::Broadcast => {}
         }
     }
 }
@@ -191,6 +199,7 @@ pub(crate) async fn run_host(world: Rc<World>) {
         Story::Readiness => ("readiness", readiness::run(stage).await),
         Story::Stations => ("stations", stations::run(stage).await),
         Story::Neighbour => (crate::oracles::p11_fairness::ORACLE, neighbour::run(stage).await),
+        Story::Broadcast => (crate::oracles::p11_fairness::ORACLE, broadcast::run(stage).await),
     };
     if let Err(detail) = result {
         world.fail(oracle, detail);

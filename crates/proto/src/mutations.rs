@@ -360,6 +360,10 @@ mutations! {
     OtherTopicsCounted "other-topics-counted",
     /// The descriptor of a closed connection stays open.
     CloseLeaks "close-leaks",
+    /// A broadcast wakes all its subscribers at once, and their output waits in the same queue as all other output.
+    SingleOutputQueue "single-output-queue",
+    /// Clients that have to reconnect are all closed at once.
+    DismissedAtOnce "dismissed-at-once",
 }
 
 #[cfg(any(test, feature = "mutations"))]

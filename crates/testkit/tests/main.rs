@@ -17,6 +17,7 @@ mod handshake;
 mod late_answers;
 mod lease;
 mod ledger;
+mod mass_events;
 mod mutations;
 mod out_of_reach;
 mod partitions;

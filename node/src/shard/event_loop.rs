@@ -13,6 +13,7 @@
 mod accepting;
 mod closing;
 mod connections;
+mod deadlines;
 mod handshakes;
 mod inspect;
 mod memory;
@@ -45,6 +46,7 @@ use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_wire::HEADER_BYTES;
 use multibeam_wire::limits::PAYLOAD_BYTES_MAX;
 use partial_frames::PartialFrames;
+use sending::Writers;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -102,8 +104,7 @@ pub struct Loop<K: Kernel> {
     readers: Scheduler,
     /// Slots queued for reading whose handshake is still pending. They are not in `readers`.
     handshakes: RoundRobin<u32, ClientAddress>,
-    /// Slots queued for sending.
-    writers: Scheduler,
+    writers: Writers,
     /// The listener may have pending connections. Cleared only by `Again`.
     acceptable: bool,
     /// End of the pause after a failed accept.
@@ -116,7 +117,8 @@ pub struct Loop<K: Kernel> {
     staged_bytes: Vec<u8>,
     staged_frames: Vec<Staged>,
     events: Vec<Event>,
-    due: Vec<u32>,
+    /// Slots whose timers have expired.
+    due: VecDeque<u32>,
     partial: PartialFrames,
     /// The buffer for reads. It holds a partial frame, the bytes that its transport has not decoded, and one further
     /// read.
@@ -171,7 +173,7 @@ impl<K: Kernel> Loop<K> {
             timers: Timers::default(),
             commands: VecDeque::with_capacity(COMMANDS_AHEAD),
             readers: Scheduler::default(),
-            writers: Scheduler::default(),
+            writers: Writers::default(),
             acceptable: true,
             accept_at: None,
             stop_at: None,
@@ -180,7 +182,7 @@ impl<K: Kernel> Loop<K> {
             staged_bytes: Vec::new(),
             staged_frames: Vec::new(),
             events: Vec::new(),
-            due: Vec::new(),
+            due: VecDeque::new(),
             partial: PartialFrames::new(),
             scratch: vec![0; HEADER_BYTES + PAYLOAD_BYTES_MAX + HELD_BYTES_MAX + limits.read_chunk],
             transports: multibeam_transport::Settings::default(),
@@ -221,6 +223,7 @@ impl<K: Kernel> Loop<K> {
 
     /// First half of a turn: handles input.
     pub fn turn(&mut self, now: Time) {
+        self.shard.set_output_capacity(self.writers.capacity(&self.limits));
         self.shard.turn_started(now);
         self.shard.set_metadata_current_until(self.lease.metadata_current_until());
         self.shard.stats().add(Stat::Turns, 1);
@@ -374,20 +377,21 @@ impl<K: Kernel> Loop<K> {
     /// what it checks.
     #[inline]
     fn enqueue(&mut self, slot: u32, needs: Needs) {
+        let id = self.connections.id(slot);
         let Some(connection) = self.connections.at_mut(slot) else { return };
         let has_whole_frame = connection.partial().is_some_and(|id| self.partial.is_ready(id));
         let readable = connection.flags.has(Flags::READABLE) && !connection.flags.has(Flags::ENDED);
         let output = !connection.tail().is_empty() || needs.wants_to_send;
         if output && connection.flags.has(Flags::WRITABLE) && !connection.flags.has(Flags::WRITE_QUEUED) {
-            connection.flags.set(Flags::WRITE_QUEUED);
-            self.writers.push(slot);
+            let is_broadcast = needs.wants_to_send && self.shard.has_only_broadcasts(id);
+            self.writers.push(slot, &mut connection.flags, is_broadcast);
         }
         if (readable || has_whole_frame) && !connection.flags.has(Flags::READ_QUEUED) && !needs.is_stalled {
             connection.flags.set(Flags::READ_QUEUED);
             // Behind a load balancer, the address is known after the PROXY header.
             let is_handshaking =
                 connection.flags.has(Flags::HANDSHAKING) && !connection.flags.has(Flags::PROXY_HEADER);
-            if is_handshaking && self.shard.awaits_hello(self.connections.id(slot)) {
+            if is_handshaking && self.shard.awaits_hello(id) {
                 self.queue_handshake(slot);
             } else {
                 self.readers.push(slot);
@@ -414,41 +418,6 @@ impl<K: Kernel> Loop<K> {
         {
             self.timers.set(slot, deadline);
         }
-    }
-
-    fn run_timers(&mut self, now: Time) {
-        let mut due = std::mem::take(&mut self.due);
-        self.timers.due(now, &mut due);
-        if self.shard.next_tick().is_some_and(|at| at <= now) {
-            self.shard.tick(now);
-        }
-        // Closing many connections at once, or those with many subscriptions, takes several turns.
-        let work_max = self.shard.turn_work() + self.shard.config().connection_work_max;
-        let mut checked = 0;
-        while checked < due.len() && self.shard.turn_work() < work_max {
-            let slot = due[checked];
-            checked += 1;
-            let id = self.connections.id(slot);
-            let Some(connection) = self.connections.at_mut(slot) else { continue };
-            if connection.flags.has(Flags::BROKEN) {
-                self.close(slot, CloseReason::PeerReset, false);
-                continue;
-            }
-            if connection.retry_at().is_some_and(|at| at <= now) {
-                connection.set_retry_at(None);
-                connection.flags.set(Flags::WRITABLE);
-            }
-            connection.free_unused();
-            let unread = connection.flags.has(Flags::READABLE) || self.shard.stalled(id).is_some();
-            self.measure_buffers(slot, now);
-            if self.shard.timeout(id, unread, now) {
-                self.close(slot, CloseReason::PeerEnded, true);
-                continue;
-            }
-            self.refresh(slot, now);
-        }
-        due.drain(..checked);
-        self.due = due;
     }
 
     fn next_turn(&mut self, now: Time) -> Next {

@@ -17,6 +17,7 @@ pub(super) const CASES: &[Case] = cases![
     stations_and_latencies_agree_with_the_clients,
     address_that_floods_a_node_does_not_harm_its_neighbour,
     subject_that_floods_from_many_addresses_does_not_harm_its_neighbour,
+    neighbour_does_not_wait_for_a_broadcast,
 ];
 
 /// Seeds that are tried for a mutation.
@@ -81,4 +82,8 @@ fn address_that_floods_a_node_does_not_harm_its_neighbour() {
 
 fn subject_that_floods_from_many_addresses_does_not_harm_its_neighbour() {
     check(Story::Neighbour, true, &[]);
+}
+
+fn neighbour_does_not_wait_for_a_broadcast() {
+    check(Story::Broadcast, false, &[Mutation::SingleOutputQueue]);
 }

@@ -2,7 +2,7 @@
 //!
 //! Simulated time does not show CPU time. So a node counts units of work for each turn of its event loops, and
 //! their highest sum must stay within the limit of the plan. What another user notices of a flood is checked by
-//! `scenarios/neighbour.rs`, since faults would explain any delay in other plans.
+//! `scenarios/neighbour.rs`, and of a large fan-out by `scenarios/broadcast.rs`, since faults would explain any delay in other plans.
 
 use crate::nodes::Node;
 use crate::world::World;

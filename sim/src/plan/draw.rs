@@ -229,9 +229,8 @@ fn node(random: &mut Random, clients: usize, slow: bool) -> NodeKnobs {
         linger_bytes_max: random.pick(&[16, 65_536, 65_536]),
         tls: None,
         tokens: None,
+        small_fan_out_max: random.pick(&[0, 1, 16]),
     };
-    // This draw is unused. It keeps the later ones of each seed as they are.
-    random.pick(&[0; 3]);
     spare_slow_clients(&mut knobs);
     knobs
 }

@@ -30,6 +30,7 @@ pub struct NodeKnobs {
     pub requests_in_flight_max: usize,
     pub dedup_bytes_max: usize,
     pub scan_step: u32,
+    pub small_fan_out_max: usize,
     pub connection_work_max: u64,
     pub turn_work_max: u64,
     pub topics_max: usize,
@@ -89,6 +90,7 @@ impl NodeKnobs {
         shard.requests_in_flight_max = self.requests_in_flight_max;
         shard.dedup_bytes_max = self.dedup_bytes_max;
         shard.scan_step = self.scan_step;
+        shard.small_fan_out_max = self.small_fan_out_max;
         shard.connection_work_max = self.connection_work_max;
         shard.turn_work_max = self.turn_work_max;
         shard.topics_bytes_max = self.topics_max * multibeam_testkit::core::footprint().idle_topic;

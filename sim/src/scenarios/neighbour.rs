@@ -42,13 +42,18 @@ pub(super) fn adapt(plan: &mut Plan, is_rough: bool, random: &mut Random) {
         let kind = HostileKind::Flood(random.pick(Flood::ALL));
         plan.hostile.push(HostilePlan { start_ms: FLOODS_AT_MS, kind, seed: random.number() });
     }
-    (plan.host.nap_permille, plan.network.tick_ms, plan.network.tcp_capacity) = (1000, 1, 256);
+    remove_bottlenecks(plan);
     let node = &mut plan.node;
     node.tokens = is_rough.then_some(TokenKnobs { lifetime_s: 3600 });
     (node.connections_max, node.topics_max, node.messages_bytes_max) = (32, 256, 400_000);
     node.users_bytes_max = USERS_BYTES_SCARCE;
-    // Only the work of a turn is scarce. With a few bytes or commands for each turn, everybody would be slow without a flood too.
     (node.turn_work_max, node.connection_work_max) = (2_000, 500);
+}
+
+/// Lets each turn take a millisecond. With a few bytes or commands for each turn, everybody would be slow without a flood too.
+pub(super) fn remove_bottlenecks(plan: &mut Plan) {
+    (plan.host.nap_permille, plan.network.tick_ms, plan.network.tcp_capacity) = (1000, 1, 256);
+    let node = &mut plan.node;
     (node.read_budget, node.read_chunk, node.send_bytes, node.stage_bytes) = (65_536, 4096, 65_536, 1 << 20);
     (node.accept_budget, node.send_budget, node.command_budget) = (64, 256, 1024);
     (node.ring_commands, node.ring_replies, node.requests_in_flight_max) = (64, 64, 256);
@@ -101,7 +106,7 @@ pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
     Ok(())
 }
 
-async fn within<T>(
+pub(super) async fn within<T>(
     limit: Duration,
     what: &str,
     work: impl Future<Output = Result<T, String>>,
@@ -123,7 +128,9 @@ fn connect(stage: &Stage) -> (Client, Attempts) {
     (Client::connect(config, attempts.clone()), attempts)
 }
 
-async fn subscribed(subscription: Result<Subscription, impl ToString>) -> Result<Subscription, String> {
+pub(super) async fn subscribed(
+    subscription: Result<Subscription, impl ToString>,
+) -> Result<Subscription, String> {
     let mut subscription = subscription.map_err(|error| error.to_string())?;
     match subscription.next().await {
         Some(Event::Subscribed { .. }) => Ok(subscription),
@@ -131,7 +138,11 @@ async fn subscribed(subscription: Result<Subscription, impl ToString>) -> Result
     }
 }
 
-async fn round_trip(client: &Client, topic: &str, subscription: &mut Subscription) -> Result<(), String> {
+pub(super) async fn round_trip(
+    client: &Client,
+    topic: &str,
+    subscription: &mut Subscription,
+) -> Result<(), String> {
     client.publish(topic, "hello").await.map_err(|error| error.to_string())?;
     match subscription.next().await {
         Some(Event::Message(_)) => Ok(()),

@@ -89,6 +89,8 @@ pub(crate) struct Turn {
     pub(crate) random: Random,
     /// Work done for clients in this turn, see [`work`].
     pub(crate) work: u64,
+    /// See [`crate::Shard::set_output_capacity`].
+    pub(crate) output_capacity: usize,
     /// Start of the turn or of its commits, for whatever needs no exact time.
     pub(crate) now: Time,
     /// Whether this node had a lease when the shard last committed.
@@ -106,6 +108,7 @@ impl Turn {
             stats: Stats::default(),
             random,
             work: 0,
+            output_capacity: usize::MAX,
             now: Time::default(),
             has_lease: false,
             unchecked: 0,

@@ -13,7 +13,8 @@
 //! | `ring_queue` | clients that wait for a slot in a ring, by user |
 //! | `busiest` | the users that cause the most work |
 //! | `access` | tokens and rights |
-//! | `redirect` | asks clients to use another node |
+//! | `redirect` | asks clients to use another node, and tells all of them that the node stops |
+//! | `dismissals` | clients that have to reconnect, and wait for their turn |
 //!
 //! Nothing is queued as bytes here. An answer is a small value, and a delivery is a cursor that has not reached the end of its log.
 //! A protocol encodes both when its socket is writable.
@@ -23,6 +24,7 @@ mod admission;
 mod busiest;
 mod client;
 pub(crate) mod cursors;
+mod dismissals;
 pub(crate) mod ledger;
 mod pending;
 mod rates;
@@ -57,6 +59,7 @@ use admission::Admission;
 use busiest::Busiest;
 use client::Gate;
 use cursors::Sub;
+use dismissals::Dismissals;
 use ledger::Ledger;
 use multibeam_wire::{CloseCode, ProducerId, Publish};
 use pending::Pending;
@@ -86,6 +89,7 @@ pub(crate) struct ClientsState {
     close_details: BTreeMap<ClientSlot, CloseDetail>,
     redirects: Redirects,
     admission: Admission,
+    dismissals: Dismissals,
     pending: Pending,
     rates: Rates,
     checks: AccessChecks,
@@ -182,6 +186,16 @@ impl ClientsState {
     /// All slots in use are below this.
     pub(crate) fn slots(&self) -> u32 {
         self.rows.slots()
+    }
+
+    /// The client in the highest slot below `end`, for a scan over several turns. It finds only clients with a socket.
+    fn last_below(&self, end: ClientSlot) -> Option<ConnectionId> {
+        (0..end).rev().find_map(|slot| Some(self.at(slot)?.0))
+    }
+
+    /// The clients of the HTTP API.
+    pub(crate) fn socketless_ids(&self) -> Vec<ConnectionId> {
+        self.rows.socketless_slots().map(|slot| self.id(slot)).collect()
     }
 
     /// All clients but the internal one.
@@ -292,9 +306,10 @@ impl ClientsState {
         self.close_details.insert(slot, detail);
     }
 
-    /// From now on, new clients are closed at once.
-    pub(crate) const fn stop(&mut self) {
+    /// From now on, new clients are closed at once. The others are closed in the next turns.
+    pub(crate) fn stop(&mut self) {
         self.is_stopping = true;
+        self.begin_announcement();
     }
 
     pub(crate) const fn is_stopping(&self) -> bool {
@@ -310,14 +325,18 @@ impl ClientsState {
     }
 
     /// Whether work was left for the next turn.
-    pub(crate) fn has_backlog(&self) -> bool {
-        !self.awaiting_turn.is_empty() || self.checks.has_backlog()
+    pub(crate) fn has_backlog(&self, turn: &Turn) -> bool {
+        !self.awaiting_turn.is_empty()
+            || self.checks.has_backlog()
+            || self.redirects.has_backlog()
+            || self.next_dismissal(turn).is_some_and(|at| at <= turn.now)
     }
 
     pub(crate) fn release_memory(&mut self) {
         self.runs.shrink();
         self.touched = VecDeque::new();
         self.pending = Pending::default();
+        self.dismissals = Dismissals::default();
         self.awaiting_ring.fill_with(RingQueue::default);
     }
 
@@ -326,7 +345,7 @@ impl ClientsState {
         assert_eq!(rows().count() as u64, turn.stats.load(Stat::Connections), "connections are miscounted");
         let sessions = rows().filter(|client| client.was_connected).count();
         assert_eq!(sessions as u64, turn.stats.load(Stat::Sessions), "sessions are miscounted");
-        for client in rows().filter(|client| client.phase != Phase::Open) {
+        for client in rows().filter(|client| client.phase != Phase::Open || client.dismissal.is_some()) {
             assert!(
                 client.cursors.iter().next().is_none(),
                 "a client has subscriptions in phase {:?}",

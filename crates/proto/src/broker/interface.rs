@@ -18,6 +18,7 @@
 //! All functions but [`Broker::client`] panic if the client is gone.
 
 mod publish;
+mod sweeps;
 
 use crate::broker::base::identity::ClientAddress;
 use crate::broker::base::numbers::RequestNumber;
@@ -30,7 +31,6 @@ use crate::broker::subscription::delivery::Outgoing;
 use crate::broker::trace::history::Event;
 use crate::broker::trace::latency::Tracing;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_token::TokenError;
 use multibeam_wire::{
@@ -112,6 +112,9 @@ impl<'a> Broker<'a> {
     /// Replaces the token of a client. The client is closed if the token is invalid, or does not allow its subscriptions or the
     /// connections of its user.
     pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) {
+        if self.check_dismissal(id).is_err() {
+            return;
+        }
         match self.0.clients().renew(id, token, now) {
             Ok(true) if !self.may_keep_subscriptions(id) => self.close(id, CloseCode::RightsReduced),
             Ok(_) => {
@@ -135,9 +138,10 @@ impl<'a> Broker<'a> {
     }
 
     /// Called before a publish, subscribe or unsubscribe. Stalls the client if it has too many unanswered requests, and closes it if
-    /// its token has expired.
+    /// it is dismissed or its token has expired.
     #[inline]
     pub(crate) fn check_request(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
+        self.check_dismissal(id)?;
         let (client, config) = (&self.0.clients[id.slot], &self.0.turn.config);
         if client.requests.are_full(config) {
             return Err(self.stall(id, Stall::Requests));
@@ -330,28 +334,6 @@ impl<'a> Broker<'a> {
             self.0.clients().refuse_in_surge(id, false, now);
         }
         self.close(id, code);
-    }
-
-    /// Continues to check all clients after a revocation or a change of the policy, and closes those that have lost their rights.
-    pub(crate) fn check_revocations(&mut self) {
-        self.0.clients.begin_revocation_check();
-        let work_max = self.0.turn.end_of_share();
-        while self.0.turn.work < work_max
-            && let Some(id) = self.0.clients.poll_unchecked()
-        {
-            self.check_rights(id);
-        }
-    }
-
-    /// Closes an open client if its token was revoked, or if it may not keep its subscriptions.
-    pub(crate) fn check_rights(&mut self, id: ConnectionId) {
-        self.0.turn.work += work::SUBSCRIPTION;
-        match self.0.clients().check_revocation(id) {
-            Ok(()) if mutations::on(Mutation::ReducedRightsKept) || self.may_keep_subscriptions(id) => return,
-            Ok(()) => self.close(id, CloseCode::RightsReduced),
-            Err(error) => self.deny(id, &error),
-        }
-        self.0.turn.work += work::FRAME;
     }
 
     fn may_keep_subscriptions(&mut self, id: ConnectionId) -> bool {

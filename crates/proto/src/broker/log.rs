@@ -74,6 +74,8 @@ pub(crate) struct Logs {
     /// The memory of the logs that other nodes follow, without their messages.
     bytes_for_nodes: usize,
     evictions: Evictions,
+    /// See [`Logs::watch_opened`].
+    opened: Option<BTreeSet<LogSlot>>,
 }
 
 /// The logs of one partition on its home shard.
@@ -140,6 +142,7 @@ impl Logs {
             queued: 0,
             bytes_for_nodes: 0,
             evictions: Evictions::default(),
+            opened: None,
             classes,
         }
     }
@@ -266,21 +269,13 @@ impl Logs {
         self.classes = classes;
     }
 
-    /// Topic logs that a change of the classes affects, because their topic, or a topic of their filter, has moved to another
-    /// partition.
-    pub(crate) fn moved(&self, before: &ClassSet) -> Vec<LogSlot> {
-        let mut filters: BTreeMap<SmolStr, bool> = BTreeMap::new();
-        let is_moved = |filter: &str| {
-            let is_system = before.on_connect() != self.classes.on_connect()
-                && before.on_connect().is_some_and(|id| before.class(id).pattern.as_filter() == filter);
-            is_system || !before.partitions_of_filter(filter).eq(self.classes.partitions_of_filter(filter))
-        };
-        let mut is_affected = |topic_log: &TopicLog| match (&*topic_log.text, topic_log.filter) {
-            (filter, true) => *filters.entry(topic_log.text.clone()).or_insert_with(|| is_moved(filter)),
-            (topic, false) => self.classes.partition_of(topic) != topic_log.partition,
-        };
-        let logs = self.table.iter().filter(|(_, _, topic_log)| is_affected(topic_log));
-        logs.map(|(slot, ..)| slot).collect()
+    /// Records the slots of the logs that are opened from now on, until [`Logs::take_opened`] is called.
+    pub(crate) fn watch_opened(&mut self) {
+        self.opened = Some(BTreeSet::new());
+    }
+
+    pub(crate) fn take_opened(&mut self) -> BTreeSet<LogSlot> {
+        self.opened.take().unwrap_or_default()
     }
 
     /// Removes the state of the partitions whose class no longer exists.
@@ -340,6 +335,9 @@ impl Logs {
         let channel = ChannelId(self.table.vacancy().0);
         let topic_log = TopicLog::new(name, channel, home, source, state);
         let (slot, _) = self.table.insert(topic_log);
+        if let Some(opened) = &mut self.opened {
+            opened.insert(slot);
+        }
         let own = name_hash(
             self.secret,
             &name.text,

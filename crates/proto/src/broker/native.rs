@@ -118,7 +118,7 @@ impl Native<'_> {
         if phase == Phase::Open && now >= session.heartbeat_at {
             self.owe_heartbeat(id);
         }
-        if self.broker.check_expiry(id, now).is_err() {
+        if self.broker.dismiss_if_expired(id, now).is_err() {
             return false;
         }
         let (session, out) = (&self.state.sessions[id.slot], self.broker.outgoing(id, now));

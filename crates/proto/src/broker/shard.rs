@@ -70,6 +70,7 @@ pub struct Shard {
     api: ApiState,
     queries: QueriesState,
     cut: Cut,
+    next_routes: Option<commands::NextRoutes>,
 }
 
 /// Bytes of a shard that depend on what its clients do.
@@ -137,6 +138,7 @@ impl Shard {
             api: ApiState::default(),
             queries: QueriesState::default(),
             cut: Cut::default(),
+            next_routes: None,
             turn,
         }
     }
@@ -148,7 +150,16 @@ impl Shard {
         self.turn.now = now;
         self.broker().check_revocations();
         self.broker().displace();
+        // A client that returned before the new classes apply would be dismissed again.
+        let may_return = self.next_routes.is_none();
+        self.broker().notify_clients(may_return);
         self.clients().begin_turn(now);
+    }
+
+    /// Sets how many connections a broadcast may give output to in each turn. The event loop calls it before [`Shard::turn_started`], so
+    /// that its queues stay short. Without a call, there is no limit.
+    pub const fn set_output_capacity(&mut self, connections: usize) {
+        self.turn.output_capacity = connections;
     }
 
     /// Until this time, the revocations in the routes count as complete. Before the first call and from that time on, the shard accepts
@@ -174,6 +185,7 @@ impl Shard {
         self.subscriptions().prefetch_expected(1);
         let had_lease = std::mem::replace(&mut self.turn.has_lease, has_lease);
         self.turn.stats.add(Stat::LeasesLost, u64::from(had_lease && !has_lease));
+        self.advance_next_routes(now);
         if self.inbox.is_cut() && !self.cut.commits {
             self.handle_peer_input(now);
         }
@@ -197,7 +209,6 @@ impl Shard {
                 break;
             }
         }
-        self.subscriptions().wake_last();
         if cfg!(debug_assertions)
             && self.turn.is_check_due(self.logs.len() + self.turn.stats.load(Stat::Connections) as usize)
         {
@@ -311,7 +322,8 @@ impl Shard {
             || self.logs.has_removed()
             || self.partitions.has_backlog()
             || self.feeds.has_backlog()
-            || self.clients.has_backlog()
+            || self.clients.has_backlog(&self.turn)
+            || self.next_routes.is_some()
             || self.internal.has_backlog()
             || self.api.has_backlog()
             || self.queries.has_backlog()
@@ -332,6 +344,7 @@ impl Shard {
             self.logs.next_expiry(),
             self.subscriptions.next_tick(),
             self.next_admission(),
+            self.clients.next_dismissal(&self.turn),
             self.internal.next_tick(&self.clients),
             self.api.next_tick(),
             self.services.next_tick(),

@@ -175,6 +175,14 @@ impl Stream {
         }
     }
 
+    /// Whether it has to send something that is not a delivery.
+    pub(crate) fn has_control_output(&self, client: &Client, redirects: &Redirects) -> bool {
+        client.phase() != Phase::Open
+            || client.requests.has_answers()
+            || self.is_heartbeat_owed
+            || redirects.is_owed(client)
+    }
+
     fn next_deadline(&self, client: &Client, config: &ShardConfig) -> Option<Time> {
         // The event loop has a linger deadline.
         client.close_code().is_none().then(|| {
@@ -364,7 +372,7 @@ impl Sse<'_> {
     pub(crate) fn handle_timeout(&mut self, id: ConnectionId, now: Time) -> bool {
         self.broker.turn().work += work::FRAME / 2;
         self.broker.touch(id);
-        if self.broker.check_expiry(id, now).is_err() {
+        if self.broker.dismiss_if_expired(id, now).is_err() {
             return false;
         }
         let (stream, out) = (&mut self.state.streams[id.slot], self.broker.outgoing(id, now));

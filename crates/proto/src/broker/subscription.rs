@@ -4,16 +4,21 @@
 //! | --- | --- |
 //! | `start` | lets a subscription wait until the state of its topic logs is known, and then places its cursors |
 //! | `fan_out` | adds messages to topic logs, and wakes their subscribers |
+//! | `broadcasts` | wakes the subscribers of large topic logs over several turns |
+//! | `class_change` | removes the topic logs that new classes move to other partitions |
 //! | `catch_up` | reads pages for the subscriptions that are before the log of their filter |
 //! | `delivery` | decides between message, gap, conflation and disconnect, and moves the cursor once that was sent |
 //! | `prefetch` | loads what the next messages need into the processor's cache |
 
+mod broadcasts;
 mod catch_up;
+mod class_change;
 pub(crate) mod delivery;
 mod fan_out;
 pub(crate) mod prefetch;
 mod start;
 
+pub(crate) use class_change::ClassChange;
 pub(crate) use start::partitions_of;
 
 use crate::broker::base::stats::Stat;
@@ -30,9 +35,11 @@ use crate::broker::trace::Trace;
 use crate::broker::trace::history::{Event, Send};
 use crate::broker::trace::latency::Tracing;
 use crate::broker::trace::why::Ending;
-use crate::class::{ClassSet, PartitionId};
+use crate::class::PartitionId;
 use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use broadcasts::Broadcasts;
 use catch_up::CatchUps;
 use multibeam_wire::{CloseCode, SubscriptionId};
 use std::collections::{BTreeMap, VecDeque};
@@ -59,6 +66,7 @@ pub(crate) struct SubscriptionsState {
     unwoken: Option<LogSlot>,
     /// Buffer for the filters that match a message.
     matching: Vec<LogSlot>,
+    broadcasts: Broadcasts,
     catch_ups: CatchUps,
     /// Subscriptions to filters that have sent all that they can read, and may need a page.
     exhausted: VecDeque<SubscriberRef>,
@@ -110,9 +118,11 @@ impl SubscriptionsState {
         std::mem::take(&mut self.sent_to_member)
     }
 
-    /// Whether subscriptions can go on to their next page.
+    /// Whether subscribers have to be woken, or can go on to their next page.
     pub(crate) fn has_backlog(&self, turn: &Turn) -> bool {
-        !self.exhausted.is_empty() || self.catch_ups.has_backlog(turn.config.page_requests_max())
+        self.broadcasts.has_backlog()
+            || !self.exhausted.is_empty()
+            || self.catch_ups.has_backlog(turn.config.page_requests_max())
     }
 
     /// When a request for a page has to be repeated.
@@ -147,7 +157,11 @@ impl SubscriptionsState {
                     let has_all = next_index >= log.next_index() || sub.cursor >= log.last();
                     let catches_up = sub.reads_pages() || self.exhausted.contains(&subscriber);
                     assert!(
-                        has_all || catches_up || sub.is_pending() || client.is_blocked,
+                        has_all
+                            || catches_up
+                            || sub.is_pending()
+                            || client.is_blocked
+                            || self.broadcasts.will_wake(logs, sub.log, sub.subscriber as usize),
                         "{:?} has messages but is not pending",
                         sub.id
                     );
@@ -187,6 +201,25 @@ impl Subscriptions<'_> {
         if self.clients.begin_close(id.slot, code) {
             self.end_all(id);
         }
+    }
+
+    /// Ends all subscriptions of an open client, and queues it to be closed with `code`. Returns false if the client has to be closed at
+    /// once instead, because it could mistake the silence for an answer.
+    #[must_use]
+    pub(crate) fn dismiss(&mut self, id: ConnectionId, code: CloseCode) -> bool {
+        let client = &self.clients[id.slot];
+        if client.dismissal().is_some() {
+            return true;
+        }
+        let awaits_answer = client.is_in_group
+            || client.requests.has_answers()
+            || client.cursors.iter().any(|(_, sub)| sub.is_waiting());
+        if awaits_answer || !id.has_socket() || mutations::on(Mutation::DismissedAtOnce) {
+            return false;
+        }
+        self.clients.queue_dismissal(id, code);
+        self.end_all(id);
+        true
     }
 
     /// Removes a client whose connection is gone.
@@ -313,25 +346,6 @@ impl Subscriptions<'_> {
             log.subscribers = smallvec::SmallVec::new();
             self.turn.work += work::LOG;
             self.feeds().release(sub.log);
-        }
-    }
-
-    /// Removes the topic logs that a change of the classes has moved to other partitions. A moved topic begins anew in a later
-    /// generation, so its subscribers are closed: they reconnect, resume, and get a gap for what they have missed.
-    pub(crate) fn remove_moved(&mut self, before: &ClassSet) {
-        let moved: Vec<_> = self.logs.moved(before).into_iter().map(|slot| self.logs.id(slot)).collect();
-        for id in &moved {
-            while let Some(subscriber) =
-                self.logs.slot(*id).and_then(|slot| self.logs[slot].subscribers.first())
-            {
-                self.close(self.clients.id(subscriber.client), CloseCode::TopicsMoved);
-            }
-        }
-        for id in moved {
-            // It may have been removed with its last subscriber.
-            if let Some(slot) = self.logs.slot(id) {
-                self.feeds().remove_moved(slot);
-            }
         }
     }
 }

@@ -73,6 +73,7 @@ impl World {
             turn_work_max: [100_000, 1, 100][pick(3)],
             ring_replies: [64, 1, 2][pick(3)],
             command_batch: [16, 1][pick(2)],
+            small_fan_out_max: 1,
             subscriptions_max: 16,
             history_entries: 16,
             ..ShardConfig::default()

@@ -81,10 +81,15 @@ impl Node {
 
     /// Replaces the keys for tokens and the wall clock, as a reload does.
     pub(crate) fn set_access(&mut self, access: multibeam_proto::Access) {
+        self.reload(access);
+        self.run();
+    }
+
+    /// As [`Node::set_access`], without running the shard.
+    pub(crate) fn reload(&mut self, access: multibeam_proto::Access) {
         let mut next = Current::clone(self.settings.current());
         next.config.shard.access = access;
         self.settings.publish(Arc::new(next)).unwrap();
-        self.run();
     }
 
     pub(crate) fn turn(&mut self) {
@@ -156,10 +161,15 @@ impl Node {
 
     /// Sends a command of the runtime.
     pub(crate) fn command(&mut self, command: Command) {
+        self.send(command);
+        self.run();
+    }
+
+    /// As [`Node::command`], without running the shard.
+    pub(crate) fn send(&mut self, command: Command) {
         self.runtime.push(0, command);
         self.runtime.flush();
         self.runtime.arm();
-        self.run();
     }
 
     pub(crate) fn stop(&mut self) {

@@ -74,7 +74,7 @@ impl<K: Kernel> Loop<K> {
         self.accept_at = None;
     }
 
-    /// While the shard is stopping: closes the listener, and all remaining connections at the deadline.
+    /// While the shard is stopping: closes the listener. At the deadline, the timers of all remaining connections expire.
     pub(super) fn stop(&mut self, now: Time) {
         if !self.shard.stopping() {
             return;
@@ -85,12 +85,7 @@ impl<K: Kernel> Loop<K> {
                 (self.acceptable, self.accept_at) = (false, None);
                 self.stop_at = Some(now + self.limits.stop_deadline);
             }
-            Some(at) if now >= at => {
-                let open: Vec<u32> = self.connections.slots().collect();
-                for slot in open {
-                    self.close(slot, CloseReason::Numbered(CloseCode::Shutdown), true);
-                }
-            }
+            Some(at) if now >= at && self.due.is_empty() => self.due.extend(self.connections.slots()),
             Some(_) => {}
         }
     }

@@ -19,8 +19,10 @@ impl Flags {
     pub(super) const ENDED: Self = Self(1 << 3);
     /// The slot is in `readers` or `handshakes`.
     pub(super) const READ_QUEUED: Self = Self(1 << 4);
-    /// The slot is in `writers`.
+    /// The slot is in the first queue of `writers`.
     pub(super) const WRITE_QUEUED: Self = Self(1 << 5);
+    /// The slot is in the queue of `writers` for broadcasts.
+    pub(super) const BROADCAST_QUEUED: Self = Self(1 << 13);
     /// BYE was sent and the sending half closed.
     pub(super) const SHUT: Self = Self(1 << 6);
     /// An edge reported the end of the stream or an error. The loop must read up to it, as no other edge may

@@ -4,8 +4,10 @@
 //! other threads wait for it when they allocate. A client can cause a peak, so it is done at intervals.
 
 use super::Loop;
+use super::sending::Writers;
 use crate::shard::kernel::Kernel;
 use multibeam_proto::{Scheduler, Time};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// The heap is trimmed only after at least this many connections or topics are gone.
@@ -83,8 +85,8 @@ impl<K: Kernel> Loop<K> {
         if gone == 0 || (gone < ITEMS_MIN && left > 0) {
             return;
         }
-        (self.readers, self.writers) = (Scheduler::default(), Scheduler::default());
-        (self.events, self.due, self.sends) = (Vec::new(), Vec::new(), Vec::new());
+        (self.readers, self.writers) = (Scheduler::default(), Writers::default());
+        (self.events, self.due, self.sends) = (Vec::new(), VecDeque::new(), Vec::new());
         (self.staged_bytes, self.staged_frames) = (Vec::new(), Vec::new());
         self.shard.release_memory();
         self.peaks.items = left;

@@ -2,9 +2,10 @@
 
 use super::connections::Flags;
 use super::{Loop, StagedSend};
+use crate::config::LoopLimits;
 use crate::shard::kernel::{Errno, Kernel, SEND_BATCH_MAX, Send};
 use multibeam_proto::mutations::{self, Mutation};
-use multibeam_proto::{Stat, Time};
+use multibeam_proto::{Scheduler, Stat, Time};
 use smallvec::SmallVec;
 use std::io::IoSlice;
 
@@ -15,34 +16,106 @@ const COPIED_BYTES_MAX: usize = 256;
 /// One user's share of a round of output is one part in this many of the bytes that a turn may stage.
 const USER_PART: usize = 4;
 
+/// Broadcasts get at least one part in this many of the sends and bytes of a turn.
+const BROADCAST_PART: usize = 4;
+
+/// The slots that are queued for sending. Those with nothing but broadcasts have a queue of their own, so that other output overtakes
+/// them. A slot that gets other output while it waits there is in both queues.
+#[derive(Debug, Default)]
+pub(super) struct Writers {
+    first: Scheduler,
+    broadcasts: Scheduler,
+    /// The first queue has used up the last turn, as it can with tiny budgets. The next turn begins with the broadcasts.
+    are_broadcasts_starved: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Queue {
+    First,
+    Broadcasts,
+}
+
+impl Writers {
+    /// Queues a slot that is not in the first queue.
+    #[inline]
+    pub(super) fn push(&mut self, slot: u32, flags: &mut Flags, is_broadcast: bool) {
+        let (queue, flag) = self.queue(if is_broadcast { Queue::Broadcasts } else { Queue::First });
+        if !flags.has(flag) {
+            flags.set(flag);
+            queue.push(slot);
+        }
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.first.len() + self.broadcasts.len()
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// How many further slots broadcasts may add in the next turn.
+    pub(super) fn capacity(&self, limits: &LoopLimits) -> usize {
+        limits.send_budget.saturating_sub(self.len()).max(limits.send_budget.div_ceil(BROADCAST_PART))
+    }
+
+    #[inline]
+    const fn queue(&mut self, queue: Queue) -> (&mut Scheduler, Flags) {
+        match queue {
+            Queue::First => (&mut self.first, Flags::WRITE_QUEUED),
+            Queue::Broadcasts => (&mut self.broadcasts, Flags::BROADCAST_QUEUED),
+        }
+    }
+}
+
 impl<K: Kernel> Loop<K> {
-    /// Stages output for queued connections, within the budgets of a turn. Much output is scheduled by user.
+    /// Stages output for queued connections, within the budgets of a turn.
     pub(super) fn stage(&mut self, now: Time) {
-        let mut bytes = 0;
-        while !self.writers.is_empty() {
-            self.writers.begin_round(bytes, (self.limits.stage_bytes / USER_PART) as u64);
-            while !self.writers.is_empty() {
-                if self.sends.len() >= self.limits.send_budget
-                    || self.staged_bytes.len() >= self.limits.stage_bytes
-                {
-                    return self.shard.stats().add(Stat::SendsLimited, 1);
-                }
-                let Some(slot) = self.writers.next(bytes, |slot| self.shard.user_key(slot)) else { break };
-                let before = self.sends.len();
-                self.stage_one(slot, now);
-                if let Some(send) = self.sends.get(before) {
-                    bytes += (send.bytes.len() + send.range.map_or(0, |range| range.bytes)) as u64;
-                }
+        let all = (self.limits.send_budget, self.limits.stage_bytes);
+        if !self.writers.broadcasts.is_empty() {
+            if !self.writers.are_broadcasts_starved {
+                let first = |budget: usize| budget - budget / BROADCAST_PART;
+                self.stage_queue(Queue::First, (first(all.0), first(all.1)), now);
+            }
+            self.writers.are_broadcasts_starved =
+                self.sends.len() >= all.0 || self.staged_bytes.len() >= all.1;
+            self.stage_queue(Queue::Broadcasts, all, now);
+        }
+        self.stage_queue(Queue::First, all, now);
+        self.shard.stats().add(Stat::SendsLimited, u64::from(!self.writers.is_empty()));
+    }
+
+    /// Stages output from one queue until the turn has this many sends or bytes. Much output is scheduled by user.
+    fn stage_queue(&mut self, queue: Queue, (sends_max, bytes_max): (usize, usize), now: Time) {
+        let (mut bytes, share) = (0, (self.limits.stage_bytes / USER_PART) as u64);
+        let mut is_in_round = false;
+        while self.sends.len() < sends_max && self.staged_bytes.len() < bytes_max {
+            let (slots, flag) = self.writers.queue(queue);
+            if slots.is_empty() {
+                return;
+            }
+            if !is_in_round {
+                slots.begin_round(bytes, share);
+            }
+            let next = slots.next(bytes, |slot| self.shard.user_key(slot));
+            is_in_round = next.is_some();
+            let before = self.sends.len();
+            next.into_iter().for_each(|slot| self.stage_one(slot, flag, now));
+            if let Some(send) = self.sends.get(before) {
+                bytes += (send.bytes.len() + send.range.map_or(0, |range| range.bytes)) as u64;
             }
         }
     }
 
     #[inline]
-    fn stage_one(&mut self, slot: u32, now: Time) {
-        // Without the flag the entry belongs to an earlier connection in this slot.
-        let Some(connection) = self.connections.at_mut(slot) else { return };
-        let queued = connection.flags.take(Flags::WRITE_QUEUED);
-        if !queued || !connection.flags.has(Flags::WRITABLE) {
+    fn stage_one(&mut self, slot: u32, queued: Flags, now: Time) {
+        // Without the flag, the entry belongs to an earlier connection in this slot, or the other queue has served the connection.
+        let Some(connection) = self.connections.at_mut(slot).filter(|it| it.flags.has(queued)) else {
+            return;
+        };
+        connection.flags.clear(Flags::WRITE_QUEUED);
+        connection.flags.clear(Flags::BROADCAST_QUEUED);
+        if !connection.flags.has(Flags::WRITABLE) {
             return;
         }
         let tail = connection.tail().len();
@@ -148,7 +221,7 @@ impl<K: Kernel> Loop<K> {
             Err(Errno::Reset | Errno::Pipe | Errno::Aborted | Errno::OutOfDescriptors | Errno::Other(_)) => {
                 connection.flags.clear(Flags::WRITABLE);
                 connection.flags.set(Flags::BROKEN);
-                self.due.push(slot);
+                self.due.push_back(slot);
                 return;
             }
         }

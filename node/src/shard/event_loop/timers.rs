@@ -69,7 +69,7 @@ impl Timers {
     }
 
     /// Appends the slots whose deadline has expired to `due` and removes their deadlines.
-    pub(super) fn due(&mut self, now: Time, due: &mut Vec<u32>) {
+    pub(super) fn due(&mut self, now: Time, due: &mut impl Extend<u32>) {
         if self.scan_at.is_none_or(|at| now < at) {
             return;
         }
@@ -82,7 +82,7 @@ impl Timers {
             let left = deadline.wrapping_sub(tick_now).cast_signed();
             if left <= 0 {
                 *deadline = NEVER;
-                due.push(slot as u32);
+                due.extend([slot as u32]);
             } else {
                 soonest = Some(soonest.map_or(left, |soonest| soonest.min(left)));
             }

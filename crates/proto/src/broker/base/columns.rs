@@ -101,6 +101,11 @@ impl<T> Column<T> {
         }
     }
 
+    /// The slots in use of the clients of the HTTP API.
+    pub(crate) fn socketless_slots(&self) -> impl Iterator<Item = u32> {
+        (0..self.extra.len() as u32).map(socketless_slot).filter(|slot| self.at(*slot).is_some())
+    }
+
     /// Stores `value` in `slot`.
     ///
     /// # Panics

@@ -55,6 +55,8 @@ pub struct ShardConfig {
     /// Number of topics that are examined in one step of a long task, such as reading a page for a filter. A page has 16 bytes of
     /// messages for each.
     pub scan_step: u32,
+    /// A message for more subscribers of this shard is a *broadcast*: they are woken over several turns, and other output goes first.
+    pub small_fan_out_max: usize,
     /// Unanswered requests to another shard: the reply slots of the ring quota.
     pub ring_replies: usize,
     /// Number of commands for one thread that are written to its ring as a batch.
@@ -87,13 +89,13 @@ impl ShardConfig {
     /// so that clients that do not read can't keep others from catching up. A dropped page is read again when its client can take it.
     #[must_use]
     pub fn pages_bytes_max(messages_bytes_max: usize) -> usize {
-        (messages_bytes_max / 8).clamp(1 << 20, 32 << 20)
+        (messages_bytes_max / 16).clamp(512 << 10, 32 << 20)
     }
 
     /// Memory for publishes without a result, on a shard with this much memory for messages. Beyond it none may wait for a leader.
     #[must_use]
     pub fn waiting_bytes_max(messages_bytes_max: usize) -> usize {
-        (messages_bytes_max / 4).clamp(8 << 20, 64 << 20)
+        (messages_bytes_max / 4).clamp(4 << 20, 64 << 20)
     }
 }
 
@@ -118,6 +120,7 @@ impl Default for ShardConfig {
             connection_work_max: 16 * 1024,
             turn_work_max: 96 * 1024,
             scan_step: 4096,
+            small_fan_out_max: 16,
             ring_replies: 256,
             command_batch: 16,
             // This rate takes half a core without TLS, and three cores with it.

@@ -18,6 +18,7 @@ const SORTED_MAX: usize = 4096;
 pub struct Scheduler {
     arrived: VecDeque<ClientSlot>,
     by_user: FairQueue<ClientSlot>,
+    len: usize,
     step: Step,
     /// The cost of a share in this round.
     share: u64,
@@ -38,11 +39,17 @@ impl Scheduler {
     #[inline]
     pub fn push(&mut self, slot: ClientSlot) {
         self.arrived.push_back(slot);
+        self.len += 1;
     }
 
     #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.arrived.is_empty() && self.by_user.is_empty()
+    pub const fn len(&self) -> usize {
+        self.len
+    }
+
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.len == 0
     }
 
     /// Begins a round over the connections that are queued now, also if the last round is not over. `spent` is a total cost in the unit
@@ -61,11 +68,12 @@ impl Scheduler {
         if let Step::ByArrival { left, end } = &mut self.step {
             if *left > 0 && (spent < *end || mutations::on(Mutation::SharesByConnection)) {
                 *left -= 1;
+                self.len -= 1;
                 return self.arrived.pop_front();
             }
             self.sort_by_user(user_of);
         }
-        self.next_by_user(spent)
+        self.next_by_user(spent).inspect(|_| self.len -= 1)
     }
 
     /// Serves the rest of this round by user. A caller that ends a round early for lack of time calls this, since the cost of a share

@@ -87,11 +87,10 @@ impl ClientsState {
     /// The next open client that the check has not looked at.
     pub(crate) fn poll_unchecked(&mut self) -> Option<ConnectionId> {
         loop {
-            self.checks.unchecked = self.checks.unchecked.checked_sub(1)?;
-            if let Some((id, _)) =
-                self.at(self.checks.unchecked).filter(|(_, client)| client.phase == Phase::Open)
-            {
-                return Some(id);
+            let next = self.last_below(self.checks.unchecked);
+            self.checks.unchecked = next.map_or(0, |id| id.slot);
+            if self[next?.slot].phase == Phase::Open {
+                return next;
             }
         }
     }

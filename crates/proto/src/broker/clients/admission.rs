@@ -93,12 +93,12 @@ type Queue = RoundRobin<(ConnectionId, ClientAddress), ClientAddress>;
 
 /// Token bucket that holds the tokens of one second, or one token.
 #[derive(Clone, Copy, Debug, Default)]
-struct Bucket {
+pub(super) struct Bucket {
     full_at_ns: u64,
 }
 
 impl Bucket {
-    fn next_token(self, interval_ns: u64) -> Time {
+    pub(super) fn next_token(self, interval_ns: u64) -> Time {
         Time(self.full_at_ns.saturating_sub(SECOND_NS.saturating_sub(interval_ns)).div_ceil(1000))
     }
 
@@ -111,7 +111,7 @@ impl Bucket {
     }
 
     /// Takes the next token, even if it is not there yet. Returns the time from which it may be used.
-    fn reserve(&mut self, interval_ns: u64, now: Time) -> Time {
+    pub(super) fn reserve(&mut self, interval_ns: u64, now: Time) -> Time {
         let at = self.next_token(interval_ns);
         self.full_at_ns = self.full_at_ns.max(now.0.saturating_mul(1000)).saturating_add(interval_ns);
         at
@@ -171,6 +171,11 @@ impl Admission {
 /// The time between two tokens, for one shard's share of a rate.
 fn interval_ns(turn: &Turn, per_second: u32) -> u64 {
     SECOND_NS * u64::from(turn.setup.shards) / u64::from(per_second.max(1))
+}
+
+/// The time between two clients that are told to come back, which leaves new clients their share.
+pub(super) fn returning_interval_ns(turn: &Turn) -> u64 {
+    interval_ns(turn, turn.config.admissions_per_second) * NEW_EACH / (NEW_EACH - 1)
 }
 
 impl ClientsState {
@@ -345,7 +350,7 @@ impl Clients<'_> {
         if retry_after > RETRY_AFTER_MAX {
             retry_after = Duration::from_secs(1 + self.turn.random.below(RETRY_AFTER_MAX.as_secs()));
         } else if addresses.is_empty() {
-            *next_ns = retry_ns + interval_ns * NEW_EACH / (NEW_EACH - 1);
+            *next_ns = retry_ns + returning_interval_ns(self.turn);
         }
         self.refuse(id, CloseCode::Surge, retry_after, addresses);
     }

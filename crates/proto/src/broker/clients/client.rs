@@ -87,6 +87,8 @@ pub(crate) struct Client {
     /// Generation of its slot, see [`crate::ConnectionId`].
     pub(super) generation: u32,
     pub(super) phase: Phase,
+    /// The code with which it will be closed soon, see [`super::dismissals`].
+    pub(super) dismissal: Option<CloseCode>,
     pub(super) gate: Gate,
     pub(super) stalled: Option<Stall>,
     /// It is in the queue of clients that the event loop has to check.
@@ -116,6 +118,7 @@ impl Client {
             tracing: Tracing::None,
             generation,
             phase: Phase::Connecting,
+            dismissal: None,
             gate: Gate::New,
             stalled: None,
             is_touched: false,
@@ -130,6 +133,10 @@ impl Client {
 
     pub(crate) const fn phase(&self) -> Phase {
         self.phase
+    }
+
+    pub(crate) const fn dismissal(&self) -> Option<CloseCode> {
+        self.dismissal
     }
 
     pub(crate) const fn stalled(&self) -> Option<Stall> {
@@ -219,10 +226,11 @@ impl Client {
         self.window.waits_since().map(|since| since + config.ack_timeout)
     }
 
-    /// When its token expires.
+    /// When its token expires, unless it is dismissed already.
     #[inline]
     pub(crate) fn token_deadline(&self, config: &ShardConfig) -> Option<Time> {
-        self.expiring_authorization().map(|authorization| config.access.time_of(authorization.expires_ms))
+        let authorization = self.expiring_authorization().filter(|_| self.dismissal.is_none());
+        authorization.map(|authorization| config.access.time_of(authorization.expires_ms))
     }
 
     /// Fails if the client is open and its token has expired.

@@ -2,7 +2,8 @@
 //! more than its share.
 //!
 //! Each change that concerns all clients has a number, and each client remembers the last number that it was told. So nothing is
-//! queued, and a slow client only gets the latest change.
+//! queued, and a slow client only gets the latest change. An *announcement* goes over all clients after such a change, or when the node
+//! stops. It visits only as many in each turn as the event loop can send to.
 
 use super::{Client, ClientsState, Phase};
 use crate::broker::base::{ClientSlot, Turn};
@@ -10,8 +11,8 @@ use crate::broker::mail::command::Redirect;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_random::mix;
-use multibeam_wire::GoAwayReason;
 use multibeam_wire::limits::ADDRESSES_MAX;
+use multibeam_wire::{CloseCode, GoAwayReason};
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 use std::sync::Arc;
@@ -33,6 +34,8 @@ pub(crate) struct Redirects {
     /// Number of the latest change of `all`, or 0 if there was none. It wraps around, so a client that accepts no output during 254
     /// changes misses the next one.
     number: u8,
+    /// The announcement has not visited the slots below this.
+    unannounced: ClientSlot,
     /// Nodes with fewer clients than their share.
     balance_to: Arc<[SmolStr]>,
     /// The last slot that was considered for a move to them.
@@ -64,6 +67,10 @@ impl Redirects {
     /// Whether the node has been without a lease for so long that its clients should leave.
     pub(crate) const fn is_isolated(&self) -> bool {
         matches!(self.all, Redirect::Isolated | Redirect::Closed)
+    }
+
+    pub(super) const fn has_backlog(&self) -> bool {
+        self.unannounced > 0
     }
 
     pub(super) const fn all(&self) -> Redirect {
@@ -106,16 +113,32 @@ impl ClientsState {
         &self.redirects
     }
 
-    /// Redirects all clients to other nodes, or withdraws that. Returns whether this is a change.
-    pub(crate) fn set_redirect(&mut self, redirect: Redirect) -> bool {
+    /// Redirects all clients to other nodes, or withdraws that.
+    pub(crate) fn set_redirect(&mut self, redirect: Redirect) {
         let redirects = &mut self.redirects;
         if std::mem::replace(&mut redirects.all, redirect) == redirect {
-            return false;
+            return;
         }
         // Clients begin with 0. The number is never 0 again, so that new clients are told too.
         redirects.number = if redirects.number + 1 < BALANCED { redirects.number + 1 } else { 1 };
-        self.ids().collect::<Vec<_>>().into_iter().for_each(|id| self.touch(id.slot));
-        true
+        self.begin_announcement();
+    }
+
+    pub(super) fn begin_announcement(&mut self) {
+        self.redirects.unannounced = self.slots();
+    }
+
+    /// The next client that the announcement has to visit.
+    pub(crate) fn poll_unannounced(&mut self) -> Option<ConnectionId> {
+        let next = self.last_below(self.redirects.unannounced);
+        self.redirects.unannounced = next.map_or(0, |id| id.slot);
+        next
+    }
+
+    /// The code with which all clients have to be closed, if the node stops or is excluded from its cluster.
+    pub(crate) fn close_code_for_all(&self) -> Option<CloseCode> {
+        let excluded = (self.redirects.all == Redirect::Closed).then_some(CloseCode::Excluded);
+        self.is_stopping.then_some(CloseCode::Shutdown).or(excluded)
     }
 
     /// Asks this many clients to use one of the nodes at these addresses. Clients are chosen round-robin.

@@ -35,6 +35,12 @@ impl FeedsState {
     pub(crate) fn begin_switch(&mut self, partition: PartitionId) {
         self.switching.push_back((partition, 0));
     }
+
+    /// The log in `slot` still has subscribers that have to move, so the switch of its partition continues there.
+    pub(crate) fn repeat_switch(&mut self, partition: PartitionId, slot: LogSlot) {
+        self.switching.pop_front_if(|next| *next == (partition, slot + 1));
+        self.switching.push_front((partition, slot));
+    }
 }
 
 impl Feeds<'_> {

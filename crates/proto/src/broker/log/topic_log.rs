@@ -121,6 +121,17 @@ pub(crate) enum Source {
     Upstream,
 }
 
+/// How far the subscribers of a topic log have been woken for a broadcast.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Waking {
+    Done,
+    /// A pass over the subscribers is queued, and has not begun.
+    Queued,
+    Running,
+    /// The log has changed since the pass began, so another pass has to follow.
+    Outdated,
+}
+
 /// Logs with up to this much memory keep it when messages expire.
 const KEPT_BYTES: usize = 1024;
 
@@ -140,6 +151,7 @@ pub(crate) struct TopicLog {
     pub(super) owner: Owner,
     /// Whether it is in its partition's index of topic names.
     pub(super) is_indexed: bool,
+    pub(crate) waking: Waking,
     /// Unanswered requests for the state of the log that this copy follows.
     pub(crate) pending_replies: u16,
     pub(crate) subscribers: SmallVec<[SubscriberRef; 2]>,
@@ -198,6 +210,7 @@ impl TopicLog {
             kept: Kept::ForUsers,
             owner: Owner::NOBODY,
             is_indexed: false,
+            waking: Waking::Done,
             pending_replies: 0,
             subscribers: SmallVec::new(),
             readers: None,

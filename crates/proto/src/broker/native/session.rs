@@ -88,6 +88,16 @@ impl Session {
         }
     }
 
+    /// Whether it has to send something that is not a delivery.
+    #[inline]
+    pub(crate) fn has_control_output(&self, client: &Client, redirects: &Redirects) -> bool {
+        client.phase() != Phase::Open
+            || client.requests.has_answers()
+            || self.is_ack_owed(client)
+            || self.is_heartbeat_owed
+            || redirects.is_owed(client)
+    }
+
     pub(super) fn is_ack_owed(&self, client: &Client) -> bool {
         client.requests.done().0 != self.sent_ack.0
     }

@@ -7,16 +7,24 @@ use crate::broker::base::work;
 use crate::broker::feed::pages::Requester;
 use crate::broker::log::topic_log::Reader;
 use crate::broker::mail::PeerInput;
-use crate::broker::mail::command::{Command, Redirect};
+use crate::broker::mail::command::Command;
 use crate::broker::partition::Reply;
+use crate::broker::subscription::ClassChange;
 use crate::broker::subscription::prefetch::{GROUP, prefetch_commands};
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::CloseCode;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+
+/// Routes with new classes, which wait until the topic logs that they move are removed. Their sender sends no others meanwhile.
+#[derive(Debug)]
+pub(super) struct NextRoutes {
+    from: ShardId,
+    routes: Arc<Routes>,
+    change: ClassChange,
+}
 
 impl Shard {
     /// Handles a command from another thread.
@@ -74,15 +82,11 @@ impl Shard {
                 self.handle_peer_input(now);
             }
             Command::SentToPeer(messages) => self.outbox.handle_sent(messages),
-            Command::Routes(routes) => {
-                self.set_routes(routes, now);
-                self.outbox.send(from, Command::RoutesApplied { epoch: self.turn.routes().epoch });
-            }
+            Command::Routes(routes) => self.handle_routes(from, routes, now),
             Command::Probe { id } => self.outbox.send(from, Command::Probed { id }),
             Command::Redirect(redirect) => {
-                if self.clients.set_redirect(redirect) && redirect == Redirect::Closed {
-                    self.close_all(CloseCode::Excluded);
-                }
+                self.clients.set_redirect(redirect);
+                self.broker().announce_to_api();
             }
             Command::Balance { clients, to } => self.clients.balance(clients, to),
             Command::SpareCapacity(nodes) => self.clients.set_other_nodes(&nodes),
@@ -91,7 +95,7 @@ impl Shard {
             Command::Call(number, call) => self.api().handle_call(number, call, now),
             Command::Stop => {
                 self.clients.stop();
-                self.close_all(CloseCode::Shutdown);
+                self.broker().announce_to_api();
             }
             Command::SendToPeer(_)
             | Command::HandledFromPeer(_)
@@ -137,12 +141,6 @@ impl Shard {
         self.outbox.quotas_mut().requests_wait(to, is_waiting);
     }
 
-    fn close_all(&mut self, code: CloseCode) {
-        for id in self.clients.ids().collect::<Vec<_>>() {
-            self.subscriptions().close(id, code);
-        }
-    }
-
     /// Replaces the settings, including the keys for tokens. The classes stay, because they come with the routes.
     pub fn configure(&mut self, config: &ShardConfig) {
         self.clients().set_access(config.access.clone());
@@ -152,12 +150,31 @@ impl Shard {
         }
     }
 
-    /// Applies new cluster metadata to all partitions of this home shard. A failover begins here.
-    fn set_routes(&mut self, routes: Arc<Routes>, now: Time) {
-        if let Some(classes) = routes.classes.as_ref().filter(|classes| **classes != self.turn.config.classes)
-        {
-            self.set_classes(classes, now);
+    fn handle_routes(&mut self, from: ShardId, routes: Arc<Routes>, now: Time) {
+        assert!(self.next_routes.is_none(), "routes have come before the last ones were applied");
+        match routes.classes.clone().filter(|classes| *classes != self.turn.config.classes) {
+            None => self.set_routes(from, routes, now),
+            Some(classes) => {
+                let change = self.subscriptions().begin_class_change(classes);
+                self.next_routes = Some(NextRoutes { from, routes, change });
+                self.advance_next_routes(now);
+            }
         }
+    }
+
+    /// Continues a change of the classes, and applies its routes at the end.
+    pub(super) fn advance_next_routes(&mut self, now: Time) {
+        let Some(mut next) = self.next_routes.take() else { return };
+        if self.subscriptions().advance_class_change(&mut next.change) {
+            next.routes.classes.iter().for_each(|classes| self.set_classes(classes, now));
+            self.set_routes(next.from, next.routes, now);
+        } else {
+            self.next_routes = Some(next);
+        }
+    }
+
+    /// Applies new cluster metadata to all partitions of this home shard. A failover begins here.
+    fn set_routes(&mut self, from: ShardId, routes: Arc<Routes>, now: Time) {
         if routes.revoked != self.turn.routes().revoked {
             self.clients.request_revocation_check();
         }
@@ -179,13 +196,13 @@ impl Shard {
         }
         self.partitions.end_update();
         self.handle_peer_input(now);
+        self.outbox.send(from, Command::RoutesApplied { epoch: self.turn.routes().epoch });
     }
 
-    /// A topic that gets another partition loses its log here, and publishes on their way to its former partition are refused.
+    /// Publishes on their way to the former partition of their topic are refused.
     fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {
-        let before = std::mem::replace(&mut self.turn.config.classes, Arc::clone(classes));
+        self.turn.config.classes = Arc::clone(classes);
         self.logs.set_classes(Arc::clone(classes));
-        self.subscriptions().remove_moved(&before);
         for partition in self.partitions.ids() {
             for reply in self.partitions().refuse_moved(partition) {
                 self.clients().handle_reply(reply);

@@ -9,6 +9,7 @@ use crate::broker::clients::{Client, Denial, Phase, Stall};
 use crate::broker::mail::query::SocketId;
 use crate::broker::native::{FrameRange, Needs, Output, Received, Staged};
 use crate::broker::sse::StreamRules;
+use crate::broker::subscription::SubscriptionsState;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::CloseCode;
@@ -230,6 +231,19 @@ impl Shard {
             Some(client) => self.sse[id.slot].wants_to_send(client, redirects),
             None => false,
         }
+    }
+
+    /// Whether a connection that [`Shard::wants_to_send`] has nothing but messages of broadcasts to send. Other output should go first.
+    #[must_use]
+    #[inline]
+    pub fn has_only_broadcasts(&self, id: ConnectionId) -> bool {
+        let (client, redirects) = (&self.clients[id.slot], self.clients.redirects());
+        let has_control_output = if self.native.has_session(id) {
+            self.native[id.slot].has_control_output(client, redirects)
+        } else {
+            self.sse[id.slot].has_control_output(client, redirects)
+        };
+        !has_control_output && SubscriptionsState::has_only_broadcasts(client, &self.logs, &self.turn)
     }
 
     #[must_use]

@@ -4,6 +4,7 @@
 //! added, which could evict this one.
 
 use super::Subscriptions;
+use super::broadcasts::is_large;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::frames::ENTRY_BYTES;
@@ -19,6 +20,9 @@ use std::sync::Arc;
 
 /// Bytes that are copied to the logs of filters for one message, so that many filters can't make a large message expensive (P11).
 const COPIED_BYTES_MAX: usize = 256 << 10;
+
+/// Subscribers of a topic log that are compared when it needs the share of another client.
+const SHARE_CANDIDATES_MAX: usize = 256;
 
 impl Subscriptions<'_> {
     /// Adds a committed message to the logs of its topic and of matching filters. `prev` is the message before it in its topic, if
@@ -140,9 +144,14 @@ impl Subscriptions<'_> {
     /// fewest subscriptions, which is served most often.
     pub(crate) fn choose_share(&mut self, id: TopicLogId, current: ClientSlot) {
         let Some(slot) = self.logs.slot(id) else { return };
-        let subscribers = &self.logs[slot].subscribers;
-        self.turn.work += work::of_subscribers(subscribers.len());
-        let clients = subscribers.iter().map(|subscriber| subscriber.client);
+        let log = &self.logs[slot];
+        let count = log.subscribers.len().min(SHARE_CANDIDATES_MAX);
+        self.turn.work += work::of_subscribers(count);
+        // Each message has other candidates, so that a crowd of one user cannot hide the other subscribers.
+        let first = (log.next_index() as usize).wrapping_mul(count) % log.subscribers.len().max(1);
+        let candidates = (first..first + count).map(|at| log.subscribers[at % log.subscribers.len()].client);
+        let is_kept = count < log.subscribers.len() && self.clients.at(current).is_some();
+        let clients = candidates.chain(is_kept.then_some(current));
         if let Some(client) =
             clients.min_by_key(|client| (self.clients[*client].cursors.end(), *client != current))
             && client != current
@@ -153,7 +162,7 @@ impl Subscriptions<'_> {
 
     /// Sends a new message to the readers of a topic log. Its subscribers are woken after the last of consecutive messages.
     fn notify(&mut self, slot: LogSlot, entry: &Arc<Entry>) {
-        self.turn.work += work::of_subscribers(self.logs[slot].subscribers.len());
+        self.charge_fan_out(slot);
         if let Some(other) = self.state.unwoken.replace(slot).filter(|other| *other != slot) {
             self.wake(other);
         }
@@ -162,15 +171,23 @@ impl Subscriptions<'_> {
 
     /// Tells the subscribers and readers of a topic log, if it still exists, that messages are lost or that a new generation has begun.
     pub(super) fn notify_lost(&mut self, slot: LogSlot) {
-        if let Some(log) = self.logs.at(slot) {
-            self.turn.work += work::of_subscribers(log.subscribers.len());
+        if self.logs.at(slot).is_some() {
+            self.charge_fan_out(slot);
             self.wake(slot);
             self.feeds().send_lost(slot);
         }
     }
 
-    /// Wakes the subscribers of the log that got the last message. Called at the end of a turn.
-    pub(crate) fn wake_last(&mut self) {
+    /// A message for many subscribers counts as up to a whole share of the turn, although they are woken later. This slows down its
+    /// publisher, which would otherwise overrun them.
+    #[inline]
+    fn charge_fan_out(&mut self, slot: LogSlot) {
+        let work = work::of_subscribers(self.logs[slot].subscribers.len());
+        self.turn.work += work.min(self.turn.config.connection_work_max);
+    }
+
+    /// Wakes the subscribers of the log that got the last message. Called after the commits of a turn.
+    pub(super) fn wake_last(&mut self) {
         if let Some(slot) = self.state.unwoken.take() {
             self.wake(slot);
         }
@@ -178,8 +195,10 @@ impl Subscriptions<'_> {
 
     /// Wakes the subscribers of a topic log, if it still exists.
     fn wake(&mut self, slot: LogSlot) {
-        for subscriber in self.logs.at(slot).map_or(&[][..], |log| &log.subscribers) {
-            self.clients.wake(*subscriber);
+        match self.logs.at(slot) {
+            Some(log) if is_large(log, self.turn) => self.begin_pass(slot),
+            Some(log) => log.subscribers.iter().for_each(|subscriber| self.clients.wake(*subscriber)),
+            None => {}
         }
     }
 

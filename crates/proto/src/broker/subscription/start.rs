@@ -3,6 +3,7 @@
 //!
 //! Refusing a subscription can remove topic logs and other cursors. So the functions here that take a slot accept an empty one.
 
+use super::broadcasts::is_large;
 use super::{SUBSCRIBER_BYTES, Subscriptions, shared_bytes};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
@@ -367,31 +368,39 @@ impl Subscriptions<'_> {
     }
 
     /// The subscriptions that wait for the state of a topic log.
+    fn iter_waiting(&self, slot: LogSlot) -> impl Iterator<Item = SubscriberRef> {
+        let waiting = self.state.waiting.range((slot, SubscriberRef::default())..);
+        waiting.map_while(move |((of, subscriber), _)| (*of == slot).then_some(*subscriber))
+    }
+
+    /// As [`Self::iter_waiting`], for a caller that changes them.
     fn waiting(&mut self, slot: LogSlot) -> Vec<SubscriberRef> {
-        let waiting = self
-            .state
-            .waiting
-            .range((slot, SubscriberRef::default())..)
-            .map(|(key, _)| key)
-            .take_while(|(of, _)| *of == slot);
-        let subscribers: Vec<_> = waiting.map(|(_, subscriber)| *subscriber).collect();
+        let subscribers: Vec<_> = self.iter_waiting(slot).collect();
         self.turn.work += work::of_subscribers(subscribers.len());
         subscribers
     }
 
     /// Starts the waiting subscriptions of a topic log whose state is known now, or refuses them.
     pub(super) fn start_waiting(&mut self, slot: LogSlot, result: Result<(), ErrorCode>) {
-        for subscriber in self.waiting(slot) {
-            let Some(sub) = self.clients.sub(subscriber).filter(|sub| sub.is_waiting()).copied() else {
-                continue;
-            };
-            let id = self.clients.id(subscriber.client);
-            if result.is_err() {
-                self.end(id, sub.id);
-            }
-            if let Err(code) = result.and_then(|()| self.start(id, sub.id)) {
-                self.report_refusal(id, sub.request(), code);
-            }
+        let is_many = |log| {
+            is_large(log, self.turn)
+                && self.iter_waiting(slot).nth(self.turn.config.small_fan_out_max).is_some()
+        };
+        if result.is_ok() && self.logs.at(slot).is_some_and(is_many) {
+            return self.begin_pass(slot);
+        }
+        self.waiting(slot).into_iter().for_each(|subscriber| self.try_start(subscriber, result));
+    }
+
+    /// Starts a subscription if it still waits and all its logs are ready, or refuses it.
+    pub(super) fn try_start(&mut self, subscriber: SubscriberRef, result: Result<(), ErrorCode>) {
+        let Some(sub) = self.clients.sub(subscriber).filter(|sub| sub.is_waiting()).copied() else { return };
+        let id = self.clients.id(subscriber.client);
+        if result.is_err() {
+            self.end(id, sub.id);
+        }
+        if let Err(code) = result.and_then(|()| self.start(id, sub.id)) {
+            self.report_refusal(id, sub.request(), code);
         }
     }
 
@@ -479,8 +488,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Decides what had to wait for the commits of the turn: subscriptions that seem to be ahead, the requests of readers, and
-    /// pages.
+    /// Decides what had to wait for the commits of the turn: subscriptions that seem to be ahead, the requests of readers,
+    /// broadcasts, and pages.
     pub(crate) fn after_commits(&mut self) {
         self.state.is_end_final = true;
         for (id, subscription) in std::mem::take(&mut self.state.ahead) {
@@ -490,6 +499,8 @@ impl Subscriptions<'_> {
                 self.report_refusal(id, request, code);
             }
         }
+        self.wake_last();
+        self.advance_broadcasts();
         self.feeds().answer_requests();
         self.state.is_end_final = false;
         self.feeds().send_reachable();
@@ -501,16 +512,18 @@ impl Subscriptions<'_> {
     }
 
     /// Moves subscribers and readers between the log of a replica and the proxied one, once the state of the new log is known.
+    /// Subscribers that do not fit into one share of the turn are moved later.
     fn move_subscribers(&mut self, name: &TopicLogName) {
         let Some((from, to)) = self.feeds().move_readers(name) else { return };
-        if let Some(payer) =
-            self.logs[from].subscribers.first().filter(|_| !self.logs[to].subscribers.is_empty())
+        let (shared, work_max) =
+            (shared_bytes(&name.text, name.filter, name.partition, self.turn), self.turn.end_of_share());
+        while self.turn.work < work_max
+            && let Some(subscriber) = self.logs[from].subscribers.pop()
         {
-            self.clients
-                .ledger
-                .release(payer.client, shared_bytes(&name.text, name.filter, name.partition, self.turn));
-        }
-        for subscriber in std::mem::take(&mut self.logs[from].subscribers) {
+            self.turn.work += work::MATCH;
+            // The first subscriber of each log pays for it.
+            let paid_for = |slot: LogSlot| if self.logs[slot].subscribers.is_empty() { shared } else { 0 };
+            self.clients.ledger.adjust(subscriber.client, paid_for(from), paid_for(to));
             let (log, sub) =
                 (&mut self.logs[to], &mut self.clients[subscriber.client].cursors[subscriber.sub]);
             (sub.log, sub.subscriber) = (to, log.subscribers.len() as u32);
@@ -527,7 +540,12 @@ impl Subscriptions<'_> {
                 }
             }
         }
-        self.feeds().release(from);
+        if self.logs[from].subscribers.is_empty() {
+            self.logs[from].subscribers = smallvec::SmallVec::new();
+            self.feeds().release(from);
+        } else {
+            self.feeds.repeat_switch(name.partition, from);
+        }
         self.start_waiting(to, Ok(()));
         self.request_state_again(to);
         self.notify_lost(to);

@@ -1,0 +1,97 @@
+//! Events that concern all clients: a revocation, a redirect, the stop of the node, or many tokens that expire together. Their work is
+//! spread over turns, so that the other clients do not wait for it.
+
+use super::{Broker, Halted};
+use crate::broker::base::work;
+use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::CloseCode;
+
+impl Broker<'_> {
+    /// Continues to check all clients after a revocation or a change of the policy.
+    pub(crate) fn check_revocations(&mut self) {
+        self.0.clients.begin_revocation_check();
+        let work_max = self.0.turn.end_of_share();
+        while self.0.turn.work < work_max
+            && let Some(id) = self.0.clients.poll_unchecked()
+        {
+            self.check_rights(id);
+        }
+    }
+
+    /// Dismisses an open client if its token was revoked, or if it may not keep its subscriptions.
+    pub(crate) fn check_rights(&mut self, id: ConnectionId) {
+        self.0.turn.work += work::SUBSCRIPTION;
+        match self.0.clients().check_revocation(id) {
+            Ok(()) if mutations::on(Mutation::ReducedRightsKept) || self.may_keep_subscriptions(id) => {}
+            Ok(()) => self.dismiss(id, CloseCode::RightsReduced),
+            Err(error) => self.dismiss(id, error.close_code()),
+        }
+    }
+
+    /// Called when a timer of a client expires. Dismisses the client if its token has expired, and fails if that has closed it.
+    pub(crate) fn dismiss_if_expired(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
+        let Err(error) = self.0.clients[id.slot].check_expiry(&self.0.turn.config, now) else {
+            return Ok(());
+        };
+        self.dismiss(id, error.close_code());
+        if self.0.clients[id.slot].accepts_input() { Ok(()) } else { Err(Halted) }
+    }
+
+    fn dismiss(&mut self, id: ConnectionId, code: CloseCode) {
+        self.0.turn.work += work::FRAME;
+        if !self.0.subscriptions().dismiss(id, code) {
+            self.close_dismissed(id, code);
+        }
+    }
+
+    /// Closes a client if it is dismissed.
+    #[inline]
+    pub(super) fn check_dismissal(&mut self, id: ConnectionId) -> Result<(), Halted> {
+        let Some(code) = self.0.clients[id.slot].dismissal() else { return Ok(()) };
+        self.close_dismissed(id, code);
+        Err(Halted)
+    }
+
+    /// The token is checked once more, so that no error text has to be kept for each client that waits.
+    #[cold]
+    fn close_dismissed(&mut self, id: ConnectionId, code: CloseCode) {
+        let expiry = self.0.clients[id.slot].check_expiry(&self.0.turn.config, self.0.turn.now);
+        match self.0.clients().check_revocation(id).and(expiry) {
+            Ok(()) => self.close(id, code),
+            Err(error) => self.deny(id, &error),
+        }
+    }
+
+    /// Continues to tell clients about a redirect or the stop, and closes dismissed clients whose turn has come if `may_return`. This
+    /// takes at most half of the output of a turn.
+    pub(crate) fn notify_clients(&mut self, may_return: bool) {
+        let work_max = self.0.turn.end_of_share();
+        for _ in 0..self.0.turn.output_capacity.div_ceil(2) {
+            if let Some(id) = self.0.clients.poll_unannounced() {
+                self.announce(id);
+            } else if may_return && let Some(id) = self.0.clients.poll_dismissed(self.0.turn) {
+                let _ = self.check_dismissal(id);
+            } else {
+                return;
+            }
+            self.0.turn.work += work::FRAME;
+            if self.0.turn.work >= work_max {
+                return;
+            }
+        }
+    }
+
+    /// Tells the clients of the HTTP API about a redirect or the stop. There are few of them, and they need no system call.
+    pub(crate) fn announce_to_api(&mut self) {
+        self.0.clients.socketless_ids().into_iter().for_each(|id| self.announce(id));
+    }
+
+    fn announce(&mut self, id: ConnectionId) {
+        match self.0.clients.close_code_for_all() {
+            Some(code) => self.close(id, code),
+            None => self.touch(id),
+        }
+    }
+}

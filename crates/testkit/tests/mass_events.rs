@@ -1,0 +1,316 @@
+//! Events that concern all clients of a shard: no turn does more for a large crowd than for a small one, and a neighbour is served
+//! meanwhile.
+
+use crate::support::{Node, Peer, publish, subscribe};
+use crate::tokens::{SECRET, START_S, access, claims, sign};
+use multibeam_node::config::LoopLimits;
+use multibeam_node::shard::event_loop::Next;
+use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::{
+    Command, ConnectionFilter, Query, Redirect, Replica, Routes, ShardConfig, Stat, built_in,
+};
+use multibeam_testkit::raw_client::{self, RawClient};
+use multibeam_testkit::sockets::{Caps, SocketId};
+use multibeam_token::{Claims, Key, Policy, Revocation, Revocations};
+use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Start, SystemStart};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The size of the crowd in the test of all events. The nightly run sets the variable `CROWD` to 200,000.
+fn crowd_size() -> usize {
+    std::env::var("CROWD").map_or(12_000, |size| size.parse().unwrap())
+}
+
+/// All clients of the crowd subscribe to this topic, and to one of their own.
+const NEWS: &str = "chat.news";
+
+/// The lifetime of the tokens of the crowd.
+const LIFETIME_S: u64 = 3600;
+
+/// System calls in one turn: the sends, and a shutdown or close for each.
+const CALLS_MAX: u64 = 2 * 256 + 16;
+
+/// Subscriptions that end in one turn. Their work is limited, and each takes at least eight units.
+const ENDED_MAX: u64 = 2 * 16_384 / 8;
+
+const OTHER_SECRET: &[u8] = b"the key of the neighbour, which is never removed";
+
+/// A node with a crowd that reads nothing, and a neighbour.
+struct World {
+    node: Node,
+    crowd: Vec<SocketId>,
+    neighbour: Peer,
+    published: u64,
+}
+
+fn keys(with_crowd: bool) -> multibeam_proto::Access {
+    let mut access = access(SECRET, START_S);
+    let mut keys = Key::parse("neighbour", OTHER_SECRET).unwrap();
+    keys.extend(access.policy.keys.iter().filter(|_| with_crowd).cloned());
+    access.policy = Arc::new(Policy { keys, ..Policy::clone(&access.policy) });
+    access
+}
+
+/// Connects a client, without running the node.
+fn join(node: &Node, token: &str, topics: &[&str]) -> Peer {
+    let socket = node.sockets.borrow_mut().connect().unwrap();
+    let mut peer = Peer { socket, raw: RawClient::new(4096) };
+    let hello = Hello { features: Features::TOKEN, token, system: SystemStart::None, ..raw_client::hello(9) };
+    let subscribes = (1..).zip(topics).map(|(number, topic)| subscribe(number, topic, Start::New));
+    for payload in std::iter::once(Payload::Hello(hello)).chain(subscribes) {
+        let bytes = peer.raw.encode(&payload);
+        peer.push(node, &bytes);
+    }
+    peer
+}
+
+impl World {
+    fn new(size: usize, admissions_per_second: u32) -> Self {
+        let long = Duration::from_secs(100_000);
+        let config = ShardConfig {
+            access: keys(true),
+            admissions_per_second,
+            heartbeat_interval: long,
+            ack_timeout: long,
+            ..ShardConfig::default()
+        };
+        let caps = Caps { backlog: 4096, descriptors: 2 * size + 16, ..Caps::default() };
+        let mut node = Node::new(config, LoopLimits::default(), caps);
+        let own = Claims {
+            exp: START_S + 10 * LIFETIME_S,
+            publish: vec![">".to_owned()],
+            subscribe: vec![">".to_owned()],
+            ..claims("neighbour")
+        };
+        let token = multibeam_token::SigningKey::parse(OTHER_SECRET).unwrap().sign(Some("neighbour"), &own);
+        let mut neighbour = join(&node, &token, &["alarm.own"]);
+        neighbour.receive(&mut node);
+        let mut world = Self { node, crowd: Vec::new(), neighbour, published: 0 };
+        let token = sign(&Claims { exp: START_S + LIFETIME_S, ..claims("crowd") });
+        for number in 0..size {
+            world.crowd.push(join(&world.node, &token, &[NEWS, &format!("chat.{number}")]).socket);
+            world.node.now = world.node.now + Duration::from_secs(1) / admissions_per_second;
+            if number % 16 == 0 {
+                world.node.turn();
+            }
+        }
+        while world.turn() == Next::Again {}
+        assert_eq!(world.node.stat(Stat::Subscriptions), 2 * size as u64 + 1);
+        // The timers of the handshakes expire.
+        world.node.now = world.node.now + Duration::from_secs(10);
+        world.settle();
+        world.discard_output();
+        world
+    }
+
+    /// Runs one turn, and checks how much it has done.
+    fn turn(&mut self) -> Next {
+        let calls = |node: &Node| node.sockets.borrow().counts().calls;
+        let (calls_before, subscriptions) = (calls(&self.node), self.node.stat(Stat::Subscriptions));
+        self.node.shard.turn(self.node.now);
+        let next = self.node.shard.release(self.node.now);
+        let calls = calls(&self.node) - calls_before;
+        assert!(calls <= CALLS_MAX, "{calls} system calls in one turn");
+        let ended = subscriptions.saturating_sub(self.node.stat(Stat::Subscriptions));
+        assert!(ended <= ENDED_MAX, "{ended} subscriptions have ended in one turn");
+        let work = self.node.shard.shard().turn_work();
+        assert!(work <= ShardConfig::default().turn_work_max + 16_384, "{work} units of work in one turn");
+        next
+    }
+
+    fn publish(&mut self, topic: &str) {
+        self.published += 1;
+        let bytes = self.neighbour.raw.encode(&publish(self.published, topic, b"x"));
+        self.neighbour.push(&self.node, &bytes);
+    }
+
+    /// Runs turns until the shard has nothing to do. Returns the most turns that the neighbour has waited for a message to itself.
+    fn settle(&mut self) -> usize {
+        let mut longest = 0;
+        while self.turn() == Next::Again {
+            self.publish("alarm.own");
+            let (mut turns, mut received) = (0, Vec::new());
+            while !received.iter().any(|frame: &String| frame.starts_with("Delivery")) {
+                assert!(turns < 10_000, "the neighbour gets no message: {received:?}");
+                self.turn();
+                self.neighbour.take_sent(&self.node, &mut received);
+                turns += 1;
+            }
+            longest = longest.max(turns);
+        }
+        longest
+    }
+
+    /// Runs turns until the shard has nothing to do, when the neighbour is closed too.
+    fn settle_alone(&mut self) -> Next {
+        std::iter::repeat_with(|| self.turn()).find(|next| *next != Next::Again).unwrap()
+    }
+
+    /// Takes the output of the crowd. Returns how many of its clients had some.
+    fn discard_output(&mut self) -> usize {
+        let mut sockets = self.node.sockets.borrow_mut();
+        self.crowd.iter().filter(|socket| !sockets.pull(**socket, usize::MAX).is_empty()).count()
+    }
+
+    /// Checks that an event has reached the whole crowd without delaying the neighbour.
+    #[track_caller]
+    fn expect_all_told(&mut self) {
+        let waited = self.settle();
+        assert!(waited <= 2, "the neighbour has waited for {waited} turns");
+        assert_eq!(self.discard_output(), self.crowd.len());
+    }
+
+    /// Checks that the crowd is closed, although no client closes its end.
+    #[track_caller]
+    fn expect_all_closed(&mut self) {
+        self.expect_all_told();
+        self.node.now = self.node.now + Duration::from_secs(2);
+        assert!(self.settle() <= 2);
+        assert_eq!(self.node.stat(Stat::Connections), 1);
+    }
+
+    fn change_classes(&mut self) {
+        let mut classes = built_in();
+        classes.last_mut().unwrap().partitions += 1;
+        let mut routes = Routes::alone(Replica::default(), Generation(4));
+        routes.classes = Some(Arc::new(ShardConfig::default().classes.replaced_by(classes).unwrap()));
+        self.node.send(Command::Routes(Arc::new(routes)));
+    }
+}
+
+/// Admission control does not slow these tests down.
+fn world() -> World {
+    World::new(crowd_size(), 1_000_000)
+}
+
+#[test]
+fn broadcast_reload_redirects_and_queries_are_spread_over_turns_and_so_is_the_stop() {
+    let mut world = world();
+    world.publish(NEWS);
+    world.expect_all_told();
+
+    let mut access = keys(true);
+    access.policy = Arc::new(Policy { anonymous: Some(Default::default()), ..Policy::clone(&access.policy) });
+    world.node.reload(access);
+    let filter = ConnectionFilter { topic: Some("chat.7".into()), ..ConnectionFilter::default() };
+    world.node.send(Command::Query(1, Arc::new(Query::Connections(filter))));
+    assert!(world.settle() <= 2);
+    assert_eq!(world.discard_output(), 0);
+
+    let within = Duration::from_secs(10);
+    for redirect in
+        [Redirect::Isolated, Redirect::None, Redirect::Drain { until: world.node.now + within, within }]
+    {
+        world.node.send(Command::Redirect(redirect));
+        world.expect_all_told();
+    }
+
+    world.node.send(Command::Stop);
+    world.settle_alone();
+    assert_eq!(world.discard_output(), world.crowd.len());
+    world.node.now = world.node.now + Duration::from_secs(4);
+    assert_eq!(world.settle_alone(), Next::Done);
+}
+
+#[test]
+fn exclusion_is_spread_over_turns() {
+    let mut world = world();
+    world.node.send(Command::Redirect(Redirect::Closed));
+    world.settle_alone();
+    assert_eq!(world.discard_output(), world.crowd.len());
+}
+
+#[test]
+fn class_change_is_spread_over_turns() {
+    let mut world = world();
+    world.change_classes();
+    world.expect_all_closed();
+}
+
+#[test]
+fn revocation_is_spread_over_turns() {
+    let mut world = world();
+    let (mut routes, mut revoked) =
+        (Routes::alone(Replica::default(), Generation(3)), Revocations::default());
+    revoked.add(&Revocation::new("crowd", START_S, START_S, Duration::from_secs(LIFETIME_S)));
+    routes.revoked = Arc::new(revoked);
+    world.node.send(Command::Routes(Arc::new(routes)));
+    world.expect_all_closed();
+}
+
+#[test]
+fn removal_of_a_key_is_spread_over_turns() {
+    let mut world = world();
+    world.node.reload(keys(false));
+    world.expect_all_closed();
+}
+
+#[test]
+fn expiry_of_all_tokens_is_spread_over_turns() {
+    let mut world = world();
+    world.node.now = world.node.now + Duration::from_secs(LIFETIME_S);
+    world.expect_all_closed();
+}
+
+#[test]
+fn small_broadcast_overtakes_a_large_one_and_neither_is_starved_by_other_output() {
+    for mutation in [None, Some(Mutation::SingleOutputQueue)] {
+        let mut world = World::new(4_000, 1_000_000);
+        let token = sign(&Claims { exp: START_S + LIFETIME_S, ..claims("room") });
+        let room: Vec<Peer> = (0..100).map(|_| join(&world.node, &token, &["chat.room"])).collect();
+        world.settle();
+        let sent = |world: &World| -> Vec<u64> {
+            room.iter().map(|peer| world.node.sockets.borrow().sent(peer.socket)).collect()
+        };
+        let before = sent(&world);
+        mutations::activate(mutation);
+        world.publish(NEWS);
+        world.turn();
+        world.publish("chat.room");
+        (0..2).for_each(|_| _ = world.turn());
+        mutations::activate(None);
+        assert_eq!(before.iter().zip(sent(&world)).all(|(before, now)| now > *before), mutation.is_none());
+        assert!((500..1000).contains(&world.discard_output()));
+    }
+}
+
+#[test]
+fn subscribers_that_stay_get_a_broadcast_while_others_leave() {
+    let mut world = World::new(2_000, 1_000_000);
+    world.publish(NEWS);
+    for turn in 0..5 {
+        world.turn();
+        let leaving = world.crowd.extract_if(.., |socket| socket.0 % 23 == turn);
+        leaving.for_each(|socket| world.node.sockets.borrow_mut().reset(socket));
+        world.node.shard.check();
+    }
+    world.expect_all_told();
+}
+
+#[test]
+fn dismissed_clients_get_nothing_more_and_are_closed_at_the_rate_of_admission() {
+    for mutation in [None, Some(Mutation::DismissedAtOnce)] {
+        let mut world = World::new(400, 80);
+        let token = sign(&Claims { exp: START_S + LIFETIME_S, ..claims("crowd") });
+        // It has the lowest slot but one, so it is the last to be dismissed.
+        world.node.sockets.borrow_mut().reset(world.crowd.remove(0));
+        world.node.run();
+        let mut last = join(&world.node, &token, &[NEWS]);
+        last.receive(&mut world.node);
+        mutations::activate(mutation);
+        world.node.set_access(keys(false));
+        mutations::activate(None);
+        world.publish(NEWS);
+        world.node.run();
+        assert_eq!(world.node.stat(Stat::Subscriptions), 1);
+        // Seven eighths of the rate, beginning with those of one second.
+        assert_eq!((69..=71).contains(&world.discard_output()), mutation.is_none());
+        if mutation.is_none() {
+            world.node.advance(Duration::from_secs(2));
+            assert!((139..=141).contains(&world.discard_output()));
+            assert_eq!(last.receive(&mut world.node), [""; 0]);
+            last.send(&mut world.node, &publish(1, "chat.crowd.a", b"x"));
+            assert_eq!(last.bye(&mut world.node), Some(CloseCode::TokenRevoked as u16));
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Handles the connections whose timers have expired, a limited number in each turn.
+
+use super::Loop;
+use super::connections::Flags;
+use crate::shard::close::CloseReason;
+use crate::shard::kernel::Kernel;
+use multibeam_proto::Time;
+use multibeam_wire::CloseCode;
+
+impl<K: Kernel> Loop<K> {
+    /// Handles timers until they have used one share of the turn's work, or have caused half of its sends and closes.
+    pub(super) fn run_timers(&mut self, now: Time) {
+        self.timers.due(now, &mut self.due);
+        if self.shard.next_tick().is_some_and(|at| at <= now) {
+            self.shard.tick(now);
+        }
+        let work_max = self.shard.turn_work() + self.shard.config().connection_work_max;
+        let (open, queued) = (self.connections.open(), self.writers.len());
+        // The oldest and the newest timer alternate, so that a single timer does not wait for a million that have expired together.
+        for is_oldest in [true, false].into_iter().cycle() {
+            let calls = (open - self.connections.open()) + (self.writers.len() - queued);
+            if self.shard.turn_work() >= work_max || calls >= self.limits.send_budget.div_ceil(2) {
+                return;
+            }
+            let Some(slot) = (if is_oldest { self.due.pop_front() } else { self.due.pop_back() }) else {
+                return;
+            };
+            self.handle_timer(slot, now);
+        }
+    }
+
+    fn handle_timer(&mut self, slot: u32, now: Time) {
+        let id = self.connections.id(slot);
+        let Some(connection) = self.connections.at_mut(slot) else { return };
+        if connection.flags.has(Flags::BROKEN) {
+            return self.close(slot, CloseReason::PeerReset, false);
+        }
+        if self.stop_at.is_some_and(|at| at <= now) {
+            return self.close(slot, CloseReason::Numbered(CloseCode::Shutdown), true);
+        }
+        if connection.retry_at().is_some_and(|at| at <= now) {
+            connection.set_retry_at(None);
+            connection.flags.set(Flags::WRITABLE);
+        }
+        connection.free_unused();
+        let unread = connection.flags.has(Flags::READABLE) || self.shard.stalled(id).is_some();
+        self.measure_buffers(slot, now);
+        if self.shard.timeout(id, unread, now) {
+            self.close(slot, CloseReason::PeerEnded, true);
+        } else {
+            self.refresh(slot, now);
+        }
+    }
+}
