@@ -88,6 +88,7 @@ enum Bench {
     /// TLS and WebSocket beside plain connections: CPU time of deliveries and handshakes, and memory.
     Transports(transports::TransportsArgs),
     /// A cluster with a million clients: time to connect, memory, idle CPU time, a broadcast, unicast, and the loss of a node.
+    /// With --one-node, one node with that many: the longest wait of a client during broadcasts and the commands of an operator.
     Million(million::MillionArgs),
     /// One node with more and more topics: memory.
     Topics(topics::TopicsArgs),

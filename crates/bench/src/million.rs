@@ -6,8 +6,11 @@
 //!
 //! Each node has the clients of one load generator, except the last one. Its clients are those of the SDK, in this process,
 //! so that they reconnect and resume as applications do.
+//!
+//! With `--one-node`, all clients use one node; see [`one_node`].
 
 mod displaced;
+mod one_node;
 mod report;
 
 use crate::BODY_BYTES;
@@ -56,13 +59,20 @@ pub(super) struct MillionArgs {
     /// Clients that subscribe. With both ends on this machine, each takes about 10 KB.
     #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(MEMBERS_MAX as i64..))]
     connections: u32,
+    /// Connects all clients to one node, and reports how long another client waits in each phase. If the limit of open files is too
+    /// low, this runs in a guest kernel, which needs the packages user-mode-linux and iproute2.
+    #[arg(long, conflicts_with_all = ["nodes", "rate", "patience", "base_port"])]
+    one_node: bool,
+    /// With --one-node, measures this `multibeam`, such as an earlier build.
+    #[arg(long, value_name = "FILE", requires = "one_node")]
+    program: Option<std::path::PathBuf>,
     /// Nodes, if more than the limit of open files demands.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(4..=MEMBERS_MAX as i64))]
     nodes: u16,
     /// Unicast messages per second.
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     rate: u32,
-    /// Seconds for which the connections are held idle, and for which unicast messages are sent.
+    /// Seconds for which the connections are held idle, and for which messages are sent at a steady rate.
     #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=150))]
     seconds: u16,
     /// Heartbeat interval of the clients. This machine sends and answers all heartbeats, so it is longer than that of a node.
@@ -80,6 +90,9 @@ pub(super) struct MillionArgs {
 }
 
 pub(crate) fn million(args: &MillionArgs) -> Result<(), String> {
+    if args.one_node {
+        return one_node::one_node(args);
+    }
     let size = cluster_size(args.connections as usize)?.max(args.nodes.into());
     reserve_descriptors(args.connections as usize / size + 2 * size)?;
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);

@@ -23,7 +23,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Replies that wait to be read.
 const REPLIES_MAX: usize = 256;
 
-fn this_program() -> Result<Command, String> {
+pub(crate) fn this_program() -> Result<Command, String> {
     let program = std::env::current_exe().map_err(|error| format!("can't find this program: {error}"))?;
     Ok(piped(&program))
 }
@@ -120,6 +120,11 @@ impl Server {
 
     pub(crate) const fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// `None` unless it is a node.
+    pub(crate) const fn admin(&self) -> Option<SocketAddr> {
+        self.admin
     }
 
     pub(crate) fn accounts(&self) -> Accounts {

@@ -137,6 +137,19 @@ fn million_serves_each_client_in_each_phase() {
 }
 
 #[test]
+fn million_at_one_node_serves_the_probe_in_each_phase() {
+    let Output { status, stdout, stderr } =
+        bench(&["million", "--one-node", "--connections", "400", "--seconds", "1", "--json"]);
+    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
+    let report: Value = serde_json::from_slice(&stdout).unwrap();
+    let phase =
+        |name: &str| report["phases"].as_array().unwrap().iter().find(|it| it["name"] == name).unwrap();
+    let clients = ["connect", "clients stop reading", "half of the clients reset", "class change"];
+    assert_eq!(clients.map(|name| &phase(name)["clients"]), [400, 340, 140, 0], "{report}");
+    assert_eq!(phase("one broadcast")["deliveries"], 400, "{report}");
+}
+
+#[test]
 fn topics_measures_memory_at_each_number() {
     let Output { status, stdout, stderr } = bench(&["topics", "--topics", "3000", "100", "--json"]);
     assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));

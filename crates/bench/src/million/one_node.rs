@@ -1,0 +1,221 @@
+//! `million --one-node`: a crowd of clients at one node with one shard, and a *probe*, which is a client that publishes to itself all the
+//! time. The round trips of the probe show how long the node lets a client wait while it is busy with the crowd.
+
+mod crowd;
+mod guest;
+mod probe;
+
+use super::MillionArgs;
+use crate::BODY_BYTES;
+use crate::accounting::kernel_bytes;
+use crate::cores::Cores;
+use crate::processes::{Server, piped, this_program};
+use crate::progress::Progress;
+use crate::report::{Machine, print, table};
+use crowd::Crowd;
+use multibeam::admin_client::{Asking, Question};
+use multibeam::load::{Percentiles, Stopwatch, reserve_descriptors};
+use probe::Probe;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// Files that the node keeps for other uses than admitted clients.
+const FILES_RESERVED: usize = 1_500;
+
+/// Clients that get large messages and do not read them.
+const STUCK: usize = 60;
+
+/// The part of its time for which repeated broadcasts keep the node busy.
+const BUSY: f64 = 0.7;
+
+/// After a phase, so that the work that it has left behind counts for it.
+const SETTLE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Serialize)]
+struct Report {
+    machine: Machine,
+    connections: u32,
+    heartbeat_interval_ms: u32,
+    /// Resident memory of the node with all clients.
+    node_bytes: u64,
+    /// What the kernel has added for both ends of the connections.
+    kernel_bytes: u64,
+    phases: Vec<Phase>,
+}
+
+#[derive(Debug, Serialize)]
+struct Phase {
+    name: &'static str,
+    seconds: f64,
+    node_cpu_ns: u64,
+    /// Messages that the crowd has received.
+    deliveries: u64,
+    /// Clients of the crowd at the end.
+    clients: usize,
+    /// Round trips of the probe.
+    wait: Percentiles,
+}
+
+pub(super) fn one_node(args: &MillionArgs) -> Result<(), String> {
+    let cores = Cores::choose();
+    if let Err(error) = reserve_descriptors(args.connections as usize + FILES_RESERVED) {
+        return guest::run(args, &cores).map_err(|failure| format!("{error}\nin a guest kernel: {failure}"));
+    }
+    // On a single processor, the crowd only reads once the node has sent a broadcast to all.
+    let limits = format!(
+        "[limits]\nheartbeat_interval_ms = {}\nack_timeout_ms = 600000\n",
+        args.heartbeat_interval_ms
+    );
+    let program = args.program.as_deref().map_or_else(this_program, |program| Ok(piped(program)))?;
+    let node = Server::node_of(program, &cores, 1, &limits)?;
+    let probe = Probe::start(node.address())?;
+    let crowd = Crowd::new(node.address())?;
+    let mut run = Run { node, probe, crowd, progress: Progress::new(), phases: Vec::new() };
+    let (kernel_before, steady) = (kernel_bytes(), Duration::from_secs(args.seconds.into()));
+    run.phase("connect", |run| run.crowd.connect(args.connections as usize, &run.progress))?;
+    run.phase("idle", |run| run.crowd.serve_for(steady))?;
+    let (node_bytes, kernel_bytes) =
+        (run.node.accounts().resident_bytes()?, kernel_bytes().saturating_sub(kernel_before));
+    run.queries()?;
+    run.broadcasts(steady)?;
+    run.departures()?;
+    let MillionArgs { connections, heartbeat_interval_ms, .. } = *args;
+    let (machine, phases) = (Machine::here(cores), run.phases);
+    let report = Report { machine, connections, heartbeat_interval_ms, node_bytes, kernel_bytes, phases };
+    print(&report, args.json, &report.text())
+}
+
+struct Run {
+    node: Server,
+    probe: Probe,
+    crowd: Crowd,
+    progress: Progress,
+    phases: Vec<Phase>,
+}
+
+impl Run {
+    fn phase(
+        &mut self,
+        name: &'static str,
+        work: impl FnOnce(&mut Self) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let (watch, cpu_ns) = (Stopwatch::start(), self.node.accounts().cpu_ns()?);
+        let deliveries = self.crowd.deliveries();
+        work(self).map_err(|error| format!("{name}: {error}"))?;
+        self.crowd.serve_for(SETTLE)?;
+        let phase = Phase {
+            name,
+            wait: self.probe.take()?,
+            seconds: watch.elapsed().as_secs_f64(),
+            node_cpu_ns: self.node.accounts().cpu_ns()? - cpu_ns,
+            deliveries: self.crowd.deliveries() - deliveries,
+            clients: self.crowd.len(),
+        };
+        let (seconds, wait_ms) = (phase.seconds, phase.wait.max_ns / 1_000_000);
+        self.progress.say(&format!("{name}: {seconds:.1} s, longest wait {wait_ms} ms"));
+        self.phases.push(phase);
+        Ok(())
+    }
+
+    /// Sends a request to the admin server, and serves the crowd until it is answered.
+    fn ask(&mut self, question: Question) -> Result<String, String> {
+        let admin = self.node.admin().ok_or("the node has no admin server")?;
+        let asking = std::thread::spawn(move || {
+            crate::runtime()?.block_on(async { Asking::open(admin).await?.ask(&question).await?.good(admin) })
+        });
+        self.crowd.serve_until(|_| asking.is_finished())?;
+        asking.join().map_err(|_| "a request has panicked")?
+    }
+
+    fn publish(&mut self, topic: &str, bytes: usize) -> Result<(), String> {
+        self.ask(Question::Change("/publish", json!({ "topic": topic, "text": "x".repeat(bytes) }))).map(drop)
+    }
+
+    fn queries(&mut self) -> Result<(), String> {
+        let topic = || ("topic", crowd::topic(7));
+        let questions = [
+            ("metrics", Question::Look("/metrics")),
+            ("list connections", Question::Look("/connections")),
+            ("find a connection", Question::Query("/connections", vec![topic()])),
+            ("presence", Question::Query("/v1/presence", vec![topic()])),
+            ("why", Question::Query("/why", vec![("client", crowd::source(7).to_string()), topic()])),
+            ("top", Question::Look("/top")),
+            ("reload", Question::Change("/reload", json!({}))),
+        ];
+        questions
+            .into_iter()
+            .try_for_each(|(name, question)| self.phase(name, |run| run.ask(question).map(drop)))
+    }
+
+    fn broadcasts(&mut self, steady: Duration) -> Result<(), String> {
+        self.phase("one broadcast", |run| run.broadcast(1, Duration::ZERO))?;
+        let interval =
+            Duration::from_nanos(self.phases.last().map_or(0, |phase| phase.node_cpu_ns)).div_f64(BUSY);
+        let count = steady.div_duration_f64(interval).min(1000.0) as u32;
+        // With many clients, a single broadcast takes that long.
+        if count > 1 {
+            self.phase("repeated broadcasts", |run| run.broadcast(count, interval))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Publishes broadcasts, and waits until each client has them all.
+    fn broadcast(&mut self, count: u32, interval: Duration) -> Result<(), String> {
+        let watch = Stopwatch::start();
+        let expected = self.crowd.deliveries() + u64::from(count) * self.crowd.len() as u64;
+        for number in 0..count {
+            self.crowd.serve_for((interval * number).saturating_sub(watch.elapsed()))?;
+            self.publish("sys.bench", BODY_BYTES)?;
+        }
+        self.crowd.serve_until(|crowd| crowd.deliveries() >= expected)
+    }
+
+    fn departures(&mut self) -> Result<(), String> {
+        self.phase("clients stop reading", |run| {
+            let stuck = run.crowd.stop_reading(STUCK)?;
+            (0..4)
+                .flat_map(|_| stuck.clone())
+                .try_for_each(|client| run.publish(&crowd::topic(client), 60_000))
+        })?;
+        self.phase("half of the clients reset", |run| run.crowd.reset_upper_half())?;
+        self.phase("class change", |run| {
+            let classes = run.ask(Question::Look("/classes"))?;
+            let mut classes: Vec<Value> =
+                serde_json::from_str(&classes).map_err(|error| error.to_string())?;
+            for class in classes.iter_mut().filter(|class| class["pattern"] == "user.{id}.msg") {
+                class["partitions"] = json!(256);
+            }
+            run.crowd.expect_closes();
+            run.ask(Question::Change("/classes", json!(classes)))?;
+            run.crowd.serve_until(|crowd| crowd.len() == 0)
+        })
+    }
+}
+
+impl Report {
+    fn text(&self) -> String {
+        let Self { machine, connections, heartbeat_interval_ms, node_bytes, kernel_bytes, phases } = self;
+        let head = ["", "time", "CPU of the node", "deliveries", "clients", "wait: p50", "p99", "longest"];
+        let row = |phase: &Phase| {
+            let waits = [phase.wait.p50_ns, phase.wait.p99_ns, phase.wait.max_ns];
+            let times =
+                [phase.seconds, phase.node_cpu_ns as f64 / 1e9].map(|seconds| format!("{seconds:.2} s"));
+            let counts = [phase.deliveries.to_string(), phase.clients.to_string()];
+            let waits = waits.map(|ns| format!("{:.1} ms", ns as f64 / 1e6));
+            [phase.name.to_owned()].into_iter().chain(times).chain(counts).chain(waits).collect()
+        };
+        let rows: Vec<_> =
+            [head.map(str::to_owned).to_vec()].into_iter().chain(phases.iter().map(row)).collect();
+        format!(
+            "multibeam {}, {}\n{connections} clients at one node, a heartbeat every {heartbeat_interval_ms} ms\n\n{}\n\
+             node: {} MiB; kernel: {} MiB for both ends of the connections\n",
+            env!("CARGO_PKG_VERSION"),
+            machine.line(),
+            table(&rows),
+            node_bytes >> 20,
+            kernel_bytes >> 20,
+        )
+    }
+}

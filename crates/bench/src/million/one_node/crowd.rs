@@ -1,0 +1,223 @@
+//! [`Crowd`]: many clients on one thread, each subscribed to a topic of its own and to the system topics.
+
+use crate::progress::Progress;
+use multibeam::load::Stopwatch;
+use multibeam_wire::{
+    Direction, Encoder, Features, Hello, Inbound, Payload, ProducerId, Seq, Start, Subscribe, SubscriptionId,
+    SystemStart,
+};
+use rustix::buffer::spare_capacity;
+use rustix::event::{Timespec, epoll};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream};
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+/// Clients with the same source address. The kernel finds free ports quickly while most are unused.
+const CLIENTS_PER_ADDRESS: usize = 5_000;
+
+/// Clients that wait for their subscription at the same time.
+const OPENING_MAX: usize = 256;
+
+/// The lowest priority, so that the crowd never delays the probe, nor the node if they share a processor.
+const NICENESS: i32 = 19;
+
+/// The longest wait for anything.
+const STEP_MAX: Duration = Duration::from_secs(1800);
+
+const SUBSCRIPTION: SubscriptionId = SubscriptionId(1);
+
+pub(super) fn topic(client: usize) -> String {
+    format!("user.{client}.msg")
+}
+
+pub(super) fn source(client: usize) -> Ipv4Addr {
+    Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + (client / CLIENTS_PER_ADDRESS) as u32)
+}
+
+/// A connection with a blocking socket.
+pub(super) struct Client {
+    stream: TcpStream,
+    inbound: Inbound,
+    sent: Seq,
+    received: Seq,
+}
+
+/// What one read has brought.
+#[derive(Default)]
+pub(super) struct Received {
+    pub(super) deliveries: u64,
+    pub(super) is_subscribed: bool,
+    /// Why the connection has ended.
+    pub(super) end: Option<String>,
+    needs_ack: bool,
+}
+
+impl Client {
+    pub(super) fn connect(
+        node: SocketAddr,
+        from: Ipv4Addr,
+        topic: &str,
+        system: SystemStart,
+    ) -> io::Result<Self> {
+        let socket =
+            rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+        sockopt::set_tcp_nodelay(&socket, true)?;
+        rustix::net::bind(&socket, &SocketAddrV4::new(from, 0))?;
+        rustix::net::connect(&socket, &node)?;
+        let inbound = Inbound::new(Direction::ToClient);
+        let mut client = Self { stream: socket.into(), inbound, sent: Seq(0), received: Seq(0) };
+        let (features, producer) = (Features::NONE, ProducerId(1));
+        let hello = Hello { features, window_unit_log2: 10, producer, agent: "bench", system, token: "" };
+        let subscribe = Subscribe { subscription: SUBSCRIPTION, topic, start: Start::New };
+        client.send(&[Payload::Hello(hello), Payload::Subscribe(subscribe)])?;
+        Ok(client)
+    }
+
+    /// Each frame acknowledges all deliveries, and grants a window of 256 KiB.
+    pub(super) fn send(&mut self, payloads: &[Payload<'_>]) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        for payload in payloads {
+            if payload.frame_type().sequenced() {
+                self.sent = self.sent.next();
+            }
+            Encoder::new().encode(payload, self.sent, self.received, 256, &mut bytes);
+        }
+        self.stream.write_all(&bytes)
+    }
+
+    /// Reads once.
+    pub(super) fn receive(&mut self) -> io::Result<Received> {
+        let (mut bytes, mut received) = ([0; 2048], Received::default());
+        let length = self.stream.read(&mut bytes)?;
+        received.end = (length == 0).then(|| "the node has closed a connection".to_owned());
+        self.inbound.push(&bytes[..length]);
+        while let Some(frame) = self.inbound.next_frame().map_err(io::Error::other)? {
+            self.received = frame.header.seq;
+            received.needs_ack |= matches!(frame.payload, Payload::Delivery(_) | Payload::Heartbeat);
+            received.deliveries += u64::from(matches!(frame.payload, Payload::Delivery(_)));
+            received.is_subscribed |=
+                matches!(frame.payload, Payload::Subscribed(it) if it.subscription == SUBSCRIPTION);
+            if matches!(
+                frame.payload,
+                Payload::Bye(_) | Payload::Reject(_) | Payload::Error(_) | Payload::Gap(_)
+            ) {
+                received.end = Some(format!("the node has sent {:?}", frame.payload));
+            }
+        }
+        Ok(received)
+    }
+}
+
+/// See the module's documentation. It fails if a client is closed, is refused, or gets a gap, unless it expects closes.
+pub(super) struct Crowd {
+    node: SocketAddr,
+    epoll: OwnedFd,
+    events: Vec<epoll::Event>,
+    clients: Vec<Option<Client>>,
+    /// Subscribed clients that read.
+    len: usize,
+    deliveries: u64,
+    expects_closes: bool,
+}
+
+fn describe(error: impl Into<io::Error>) -> String {
+    format!("a client has failed: {}", error.into())
+}
+
+impl Crowd {
+    /// Also lowers the priority of the calling thread.
+    pub(super) fn new(node: SocketAddr) -> Result<Self, String> {
+        rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICENESS).map_err(describe)?;
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(describe)?;
+        let (events, clients) = (Vec::with_capacity(512), Vec::new());
+        Ok(Self { node, epoll, events, clients, len: 0, deliveries: 0, expects_closes: false })
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) const fn deliveries(&self) -> u64 {
+        self.deliveries
+    }
+
+    pub(super) const fn expect_closes(&mut self) {
+        self.expects_closes = true;
+    }
+
+    pub(super) fn connect(&mut self, count: usize, progress: &Progress) -> Result<(), String> {
+        self.clients.reserve_exact(count);
+        for number in 0..count {
+            let client = Client::connect(self.node, source(number), &topic(number), SystemStart::New)
+                .map_err(describe)?;
+            let key = epoll::EventData::new_u64(number as u64);
+            epoll::add(&self.epoll, &client.stream, key, epoll::EventFlags::IN).map_err(describe)?;
+            self.clients.push(Some(client));
+            self.serve_until(|crowd| crowd.clients.len() - crowd.len < OPENING_MAX)?;
+            if (number + 1).is_multiple_of(100_000) {
+                progress.say(&format!("{} of {count} clients are connected", number + 1));
+            }
+        }
+        self.serve_until(|crowd| crowd.len == count)
+    }
+
+    /// The first clients stay connected, but read nothing more. Returns their numbers.
+    pub(super) fn stop_reading(&mut self, count: usize) -> Result<Range<usize>, String> {
+        let stuck = 0..count.min(self.clients.len() / 2);
+        for client in self.clients[stuck.clone()].iter().flatten() {
+            epoll::delete(&self.epoll, &client.stream).map_err(describe)?;
+            sockopt::set_socket_recv_buffer_size(&client.stream, 1).map_err(describe)?;
+            self.len -= 1;
+        }
+        Ok(stuck)
+    }
+
+    pub(super) fn reset_upper_half(&mut self) -> Result<(), String> {
+        let half = self.clients.len() / 2;
+        for client in self.clients[half..].iter_mut().filter_map(Option::take) {
+            sockopt::set_socket_linger(&client.stream, Some(Duration::ZERO)).map_err(describe)?;
+            self.len -= 1;
+        }
+        Ok(())
+    }
+
+    pub(super) fn serve_for(&mut self, time: Duration) -> Result<(), String> {
+        let watch = Stopwatch::start();
+        self.serve_until(|_| watch.elapsed() >= time)
+    }
+
+    /// Reads and acknowledges until a condition holds.
+    pub(super) fn serve_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<(), String> {
+        let (mut watch, pause) = (None, Timespec { tv_sec: 0, tv_nsec: 2_000_000 });
+        while !is_done(self) {
+            if watch.get_or_insert_with(Stopwatch::start).elapsed() > STEP_MAX {
+                return Err(format!("not complete after {} s", STEP_MAX.as_secs()));
+            }
+            let mut events = std::mem::take(&mut self.events);
+            rustix::io::retry_on_intr(|| epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&pause)))
+                .map_err(describe)?;
+            events.drain(..).try_for_each(|event| self.serve({ event.data }.u64() as usize))?;
+            self.events = events;
+        }
+        Ok(())
+    }
+
+    fn serve(&mut self, number: usize) -> Result<(), String> {
+        let Some(client) = &mut self.clients[number] else { return Ok(()) };
+        let received = client
+            .receive()
+            .unwrap_or_else(|error| Received { end: Some(describe(error)), ..Received::default() });
+        self.deliveries += received.deliveries;
+        self.len += usize::from(received.is_subscribed);
+        match received.end {
+            Some(_) if self.expects_closes => (self.clients[number], self.len) = (None, self.len - 1),
+            Some(reason) => return Err(reason),
+            None if received.needs_ack => client.send(&[Payload::Ack]).map_err(describe)?,
+            None => {}
+        }
+        Ok(())
+    }
+}

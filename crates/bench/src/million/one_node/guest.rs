@@ -1,0 +1,88 @@
+//! Runs the benchmark in User-mode Linux, a kernel that runs as a process and has limits of its own.
+//!
+//! The guest has one processor, no network device, and reads the files of the host. Its system calls cost several times as much as those of
+//! the host, while other code runs at full speed.
+
+use crate::cores::{Cores, Side};
+use crate::million::MillionArgs;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::{fs, io};
+
+/// Memory of the guest: for itself, and for both ends of each connection.
+const BASE_MIB: u32 = 1024;
+const CONNECTIONS_PER_MIB: u32 = 76;
+
+/// Each page of a process in the guest may be a mapping of its own in the host.
+const MAPPINGS_PER_CONNECTION: u32 = 1;
+
+/// Set in the guest, which must not start another one.
+const IS_GUEST: &str = "MULTIBEAM_BENCH_GUEST";
+
+/// Prints the progress and the report of the guest.
+pub(super) fn run(args: &MillionArgs, cores: &Cores) -> Result<(), String> {
+    if std::env::var_os(IS_GUEST).is_some() {
+        return Err("its limit is too low as well".to_owned());
+    }
+    let mappings = args.connections.saturating_mul(MAPPINGS_PER_CONNECTION);
+    let mappings_max =
+        fs::read_to_string("/proc/sys/vm/max_map_count").ok().and_then(|max| max.trim().parse().ok());
+    if mappings_max.is_some_and(|max: u32| max < mappings) {
+        return Err(format!("it needs more memory mappings; run sysctl vm.max_map_count={mappings}"));
+    }
+    let folder = std::env::temp_dir().join(format!("multibeam-bench-guest-{}", std::process::id()));
+    let report = boot(args, cores, &folder);
+    let _ = fs::remove_dir_all(&folder);
+    io::Write::write_all(&mut io::stdout(), &report?)
+        .map_err(|error| format!("can't print the report: {error}"))
+}
+
+fn boot(args: &MillionArgs, cores: &Cores, folder: &Path) -> Result<Vec<u8>, String> {
+    let init = folder.join("init");
+    fs::create_dir(folder)
+        .and_then(|()| fs::write(&init, init_script(args, folder)?))
+        .and_then(|()| fs::set_permissions(&init, fs::Permissions::from_mode(0o700)))
+        .map_err(|error| format!("can't write {}: {error}", init.display()))?;
+    let mut kernel = Command::new("linux.uml");
+    kernel.arg(format!("mem={}M", BASE_MIB + args.connections / CONNECTIONS_PER_MIB));
+    kernel.arg(format!("init={}", init.display()));
+    kernel.arg(format!("thash_entries={}", 4 * u64::from(args.connections)));
+    kernel.args(["rootfstype=hostfs", "ro", "con=null", "con0=null,fd:2", "quiet", "init_on_alloc=0"]);
+    // It keeps its memory in a file there, and signals its whole process group when it ends.
+    kernel.env("TMPDIR", "/dev/shm").process_group(0).stdin(Stdio::null()).stdout(Stdio::null());
+    cores
+        .spawn(Side::Server, &mut kernel)
+        .and_then(|mut guest| guest.wait())
+        .map_err(|error| format!("can't run linux.uml: {error}; install the package user-mode-linux"))?;
+    fs::read(folder.join("report")).map_err(|_| "the benchmark has failed; see the lines above".to_owned())
+}
+
+/// The first process of the guest. It leaves a file `report` in `folder` if the benchmark succeeds.
+fn init_script(args: &MillionArgs, folder: &Path) -> io::Result<String> {
+    let quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+    let path = |path: &Path| quote(&path.to_string_lossy());
+    let (program, current, folder) =
+        (path(&std::env::current_exe()?), path(&std::env::current_dir()?), path(folder));
+    let arguments: String = std::env::args().skip(1).map(|argument| quote(&argument) + " ").collect();
+    let files = 2 * u64::from(args.connections) + 65_536;
+    Ok(format!(
+        "#!/bin/sh
+export PATH=/usr/sbin:/usr/bin:/sbin:/bin TMPDIR=/run {IS_GUEST}=1
+mount -t proc proc /proc
+mount -t sysfs sys /sys
+mount -t devtmpfs dev /dev
+mount -t tmpfs run /run
+mount -t hostfs none {folder} -o {folder}
+ip link set lo up
+for limit in nr_open file-max epoll/max_user_watches; do echo $((2 * {files})) >/proc/sys/fs/$limit; done
+ulimit -n {files}
+cd {current}
+{program} {arguments}>/run/report && cp /run/report {folder}/report
+sync
+echo o >/proc/sysrq-trigger
+sleep 60
+"
+    ))
+}
