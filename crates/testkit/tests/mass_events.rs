@@ -33,7 +33,7 @@ const CALLS_MAX: u64 = 2 * 256 + 16;
 /// Subscriptions that end in one turn. Their work is limited, and each takes at least eight units.
 const ENDED_MAX: u64 = 2 * 16_384 / 8;
 
-const OTHER_SECRET: &[u8] = b"the key of the neighbour, which is never removed";
+const OTHER_SECRET: &[u8] = b"fedcba9876543210fedcba9876543210";
 
 /// A node with a crowd that reads nothing, and a neighbour.
 struct World {
@@ -89,7 +89,7 @@ impl World {
         let token = sign(&Claims { exp: START_S + LIFETIME_S, ..claims("crowd") });
         for number in 0..size {
             world.crowd.push(join(&world.node, &token, &[NEWS, &format!("chat.{number}")]).socket);
-            world.node.now = world.node.now + Duration::from_secs(1) / admissions_per_second;
+            world.node.now = world.node.now + Duration::from_secs(2) / admissions_per_second;
             if number % 16 == 0 {
                 world.node.turn();
             }

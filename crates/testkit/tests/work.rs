@@ -64,7 +64,9 @@ fn input_of_many_connections_delays_a_neighbour_no_more_than_that_of_one() {
 fn output_to_many_connections_of_one_user_does_not_come_before_that_of_a_neighbour() {
     detects(Mutation::SharesByConnection, || {
         let limits = LoopLimits { send_budget: 8, stage_bytes: 16 << 10, ..LoopLimits::default() };
-        let mut node = Node::new(ShardConfig::default(), limits, Caps::default());
+        // The message is no broadcast, which any other output would overtake.
+        let config = ShardConfig { small_fan_out_max: 100, ..ShardConfig::default() };
+        let mut node = Node::new(config, limits, Caps::default());
         let (mut crowd, mut neighbour) = (crowd(&mut node, 100), node.client());
         for peer in &mut crowd {
             peer.send(&mut node, &subscribe(1, "flood", Start::New));

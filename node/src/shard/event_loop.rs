@@ -223,7 +223,6 @@ impl<K: Kernel> Loop<K> {
 
     /// First half of a turn: handles input.
     pub fn turn(&mut self, now: Time) {
-        self.shard.set_output_capacity(self.writers.capacity(&self.limits));
         self.shard.turn_started(now);
         self.shard.set_metadata_current_until(self.lease.metadata_current_until());
         self.shard.stats().add(Stat::Turns, 1);
@@ -232,6 +231,7 @@ impl<K: Kernel> Loop<K> {
             let room = self.kernel.free_capacity(usize::from(to.0));
             self.shard.set_quota(to, room);
         }
+        self.shard.advance_sweeps(self.writers.capacity(&self.limits));
         self.take_events();
         self.take_commands(now);
         // This follows the commands, so that a turn that takes `SettingsChanged` also sees the change.

@@ -89,7 +89,7 @@ pub(crate) struct Turn {
     pub(crate) random: Random,
     /// Work done for clients in this turn, see [`work`].
     pub(crate) work: u64,
-    /// See [`crate::Shard::set_output_capacity`].
+    /// See [`crate::Shard::advance_sweeps`].
     pub(crate) output_capacity: usize,
     /// Start of the turn or of its commits, for whatever needs no exact time.
     pub(crate) now: Time,
@@ -121,8 +121,8 @@ impl Turn {
     }
 
     /// The value of `work` at which a task that starts now has used the share of one connection.
-    pub(crate) const fn end_of_share(&self) -> u64 {
-        self.work + self.config.connection_work_max
+    pub(crate) fn end_of_share(&self) -> u64 {
+        self.work + self.config.connection_work_max.min(self.config.turn_work_max)
     }
 
     /// Whether the invariants are checked in this turn. A shard with more `items` is checked less often, so that the checks take a

@@ -9,9 +9,9 @@
 //!
 //! # Contract
 //!
-//! In each turn, the event loop calls [`Shard::turn_started`], reports events ([`Shard::opened`], [`Shard::received`],
-//! [`Shard::peer_ended`], [`Shard::timeout`], [`Shard::closed`], [`Shard::command`], [`Shard::set_quota`]), and ends the input with
-//! [`Shard::commit_publishes`]. It then drains the results: [`Shard::poll_touched`] returns the connections whose output, deadline or
+//! In each turn, the event loop calls [`Shard::turn_started`], [`Shard::set_quota`] and [`Shard::advance_sweeps`], reports events
+//! ([`Shard::opened`], [`Shard::received`], [`Shard::peer_ended`], [`Shard::timeout`], [`Shard::closed`], [`Shard::command`]), and ends the
+//! input with [`Shard::commit_publishes`]. It then drains the results: [`Shard::poll_touched`] returns the connections whose output, deadline or
 //! stall may have changed, and [`Shard::poll_command`] the commands for other threads.
 //!
 //! [`Shard::stage`] encodes output when a socket is writable, and [`Shard::commit`] applies what the socket has accepted. Topic logs only
@@ -148,18 +148,21 @@ impl Shard {
         let Turn { stats, work, .. } = &mut self.turn;
         stats.set(Stat::TurnWorkMax, stats.load(Stat::TurnWorkMax).max(std::mem::take(work)));
         self.turn.now = now;
+        self.clients().begin_turn(now);
+    }
+
+    /// Continues the work that concerns many clients, such as a revocation or a redirect. Called after [`Shard::set_quota`], because ending
+    /// subscriptions sends commands.
+    ///
+    /// `output_capacity` is the number of connections to which this work, and broadcasts, may give output in this turn. It keeps the
+    /// queues of the event loop short.
+    pub fn advance_sweeps(&mut self, output_capacity: usize) {
+        self.turn.output_capacity = output_capacity;
         self.broker().check_revocations();
         self.broker().displace();
         // A client that returned before the new classes apply would be dismissed again.
         let may_return = self.next_routes.is_none();
         self.broker().notify_clients(may_return);
-        self.clients().begin_turn(now);
-    }
-
-    /// Sets how many connections a broadcast may give output to in each turn. The event loop calls it before [`Shard::turn_started`], so
-    /// that its queues stay short. Without a call, there is no limit.
-    pub const fn set_output_capacity(&mut self, connections: usize) {
-        self.turn.output_capacity = connections;
     }
 
     /// Until this time, the revocations in the routes count as complete. Before the first call and from that time on, the shard accepts

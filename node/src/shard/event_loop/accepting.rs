@@ -7,6 +7,7 @@ use crate::shard::close::CloseReason;
 use crate::shard::kernel::{Errno, Kernel};
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{ClientAddress, Stat, Time};
+use multibeam_wire::CloseCode;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -128,7 +129,9 @@ impl<K: Kernel> Loop<K> {
         let client = address.map_or(ClientAddress::UNKNOWN, ClientAddress::from);
         // The clients of a proxy get their own addresses later, so they may displace its silent connections.
         let newcomer = if is_proxied { ClientAddress::UNKNOWN } else { client };
-        let is_surplus = full && !self.displace_pending(Some(newcomer), now);
+        // Connections that are being refused go first, and have no slot to give.
+        let mut displaced = std::iter::from_fn(|| self.displace_pending(Some(newcomer), now));
+        let is_surplus = full && !displaced.any(|code| code == CloseCode::HandshakesMax);
         self.shard.opened(id, now);
         self.shard.set_address(id, client);
         if let Some(socket) = socket {
@@ -141,17 +144,19 @@ impl<K: Kernel> Loop<K> {
         self.refresh(token.slot(), now);
     }
 
-    /// Closes a connection that is not admitted; see [`multibeam_proto::Shard::displace_pending`]. Returns false if none has to give way.
-    fn displace_pending(&mut self, newcomer: Option<ClientAddress>, now: Time) -> bool {
-        let Some((id, code)) = self.shard.displace_pending(newcomer, now) else { return false };
+    /// Closes a connection that is not admitted; see [`multibeam_proto::Shard::displace_pending`]. Returns `None` if none has to give way.
+    fn displace_pending(&mut self, newcomer: Option<ClientAddress>, now: Time) -> Option<CloseCode> {
+        let (id, code) = self.shard.displace_pending(newcomer, now)?;
         if let Some(connection) = self.connections.at_mut(id.slot) {
             connection.flags.set(Flags::DISPLACED);
+            // Closing a socket with unread input would reset it, and its client might miss the close frame.
+            connection.flags.set(Flags::READABLE);
         }
         if self.shard.closing(id).is_none() {
             self.refuse(id.slot, code, now);
         }
         self.refresh(id.slot, now);
-        true
+        Some(code)
     }
 
     fn log_connection_limit(&mut self, full: bool, now: Time) {

@@ -30,7 +30,7 @@ impl<K: Kernel> Loop<K> {
             }
             let flags = self.connections.flags(slot);
             let lingers = !flags.has(Flags::ENDED)
-                && !flags.has(Flags::DISPLACED)
+                && (!flags.has(Flags::DISPLACED) || flags.has(Flags::READABLE))
                 && !mutations::on(Mutation::NoLinger);
             // Other users need the memory now.
             let is_costly = code == CloseCode::UsersBytesMax && self.holds_many_bytes(slot);

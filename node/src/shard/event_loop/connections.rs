@@ -41,7 +41,7 @@ impl Flags {
     pub(super) const HANDSHAKING: Self = Self(1 << 12);
     /// The connection comes from a trusted proxy, whose HTTP request may name the client.
     pub(super) const FORWARDED: Self = Self(1);
-    /// Another connection needs its slot or its socket, so it is closed as soon as BYE is sent.
+    /// Another connection needs its slot or its socket, so it is closed as soon as BYE is sent and its input is read.
     pub(super) const DISPLACED: Self = Self(1 << 15);
 
     pub(super) const fn has(self, flag: Self) -> bool {

@@ -99,8 +99,8 @@ impl Pending {
 }
 
 impl ClientsState {
-    /// Chooses a pending connection that has to be closed, with its close code. It either gives its slot to a new connection from the
-    /// address `newcomer`, or only its socket if that is `None`.
+    /// Chooses a pending connection that has to be closed, with its close code. `newcomer` is the address of a new connection that needs
+    /// a slot, or `None` if only a socket is needed. The code is [`CloseCode::HandshakesMax`] if the chosen connection has a slot.
     pub(crate) fn displace_pending(
         &mut self,
         newcomer: Option<ClientAddress>,
@@ -111,7 +111,7 @@ impl ClientsState {
         let is_due = self[slot].close_code().is_some()
             || now >= accepted_at + GRACE
             || (count > FEW && newcomer != Some(self[slot].address));
-        if !is_due || (newcomer.is_some() && !has_slot) || mutations::on(Mutation::PendingKept) {
+        if !is_due || mutations::on(Mutation::PendingKept) {
             return None;
         }
         self.pending.remove(slot);

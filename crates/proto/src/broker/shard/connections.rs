@@ -78,8 +78,8 @@ impl Shard {
         self.clients.record_work(slot, work, self.turn.now);
     }
 
-    /// Chooses a connection that is not admitted and has to be closed at once, with its close code. It either gives its slot to a new
-    /// connection from the address `newcomer`, or only its socket if that is `None`.
+    /// Chooses a connection that is not admitted and has to be closed at once, with its close code. `newcomer` is the address of a
+    /// new connection that needs a slot, or `None` if only a socket is needed. The code is [`CloseCode::HandshakesMax`] if a slot is freed.
     pub fn displace_pending(
         &mut self,
         newcomer: Option<ClientAddress>,
