@@ -25,7 +25,7 @@ pub(super) const FAULT: NodeFault = NodeFault::SlowLink { a: 0, b: 1, latency_ms
 pub(super) fn adapt(plan: &mut Plan) {
     remove_bottlenecks(plan);
     (plan.network.latency_ms_min, plan.network.latency_ms_max) = (1, 1);
-    plan.network.tcp_capacity = 4 * crate::workload::CONNECTS_MAX.max(64);
+    plan.host.descriptors = 1024;
     let node = &mut plan.node;
     (node.shards, node.send_budget, node.small_fan_out_max) = (2, 1, 16);
     (node.turn_work_max, node.connection_work_max, node.users_bytes_max) = (98_304, 16_384, 1 << 30);

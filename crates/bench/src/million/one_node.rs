@@ -67,7 +67,9 @@ pub(super) fn one_node(args: &MillionArgs) -> Result<(), String> {
         "[limits]\nheartbeat_interval_ms = {}\nack_timeout_ms = 600000\n",
         args.heartbeat_interval_ms
     );
-    let program = args.program.as_deref().map_or_else(this_program, |program| Ok(piped(program)))?;
+    let mut program = args.program.as_deref().map_or_else(this_program, |program| Ok(piped(program)))?;
+    // Its audit log would have a line for each broadcast.
+    program.stderr(std::process::Stdio::null());
     let node = Server::node_of(program, &cores, 1, &limits)?;
     let probe = Probe::start(node.address())?;
     let crowd = Crowd::new(node.address())?;
@@ -128,10 +130,6 @@ impl Run {
         asking.join().map_err(|_| "a request has panicked")?
     }
 
-    fn publish(&mut self, topic: &str, bytes: usize) -> Result<(), String> {
-        self.ask(Question::Change("/publish", json!({ "topic": topic, "text": "x".repeat(bytes) }))).map(drop)
-    }
-
     fn queries(&mut self) -> Result<(), String> {
         let topic = || ("topic", crowd::topic(7));
         let questions = [
@@ -167,18 +165,16 @@ impl Run {
         let expected = self.crowd.deliveries() + u64::from(count) * self.crowd.len() as u64;
         for number in 0..count {
             self.crowd.serve_for((interval * number).saturating_sub(watch.elapsed()))?;
-            self.publish("sys.bench", BODY_BYTES)?;
+            self.ask(Question::Change(
+                "/publish",
+                json!({ "topic": "sys.bench", "text": "x".repeat(BODY_BYTES) }),
+            ))?;
         }
         self.crowd.serve_until(|crowd| crowd.deliveries() >= expected)
     }
 
     fn departures(&mut self) -> Result<(), String> {
-        self.phase("clients stop reading", |run| {
-            let stuck = run.crowd.stop_reading(STUCK)?;
-            (0..4)
-                .flat_map(|_| stuck.clone())
-                .try_for_each(|client| run.publish(&crowd::topic(client), 60_000))
-        })?;
+        self.phase("clients stop reading", |run| run.crowd.stop_reading(STUCK))?;
         self.phase("half of the clients reset", |run| run.crowd.reset_upper_half())?;
         self.phase("class change", |run| {
             let classes = run.ask(Question::Look("/classes"))?;

@@ -3,15 +3,14 @@
 use crate::progress::Progress;
 use multibeam::load::Stopwatch;
 use multibeam_wire::{
-    Direction, Encoder, Features, Hello, Inbound, Payload, ProducerId, Seq, Start, Subscribe, SubscriptionId,
-    SystemStart,
+    Direction, Encoder, Features, Hello, Inbound, Payload, ProducerId, Publish, Seq, Start, Subscribe,
+    SubscriptionId, SystemStart,
 };
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream};
-use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
@@ -69,7 +68,7 @@ impl Client {
         rustix::net::connect(&socket, &node)?;
         let inbound = Inbound::new(Direction::ToClient);
         let mut client = Self { stream: socket.into(), inbound, sent: Seq(0), received: Seq(0) };
-        let (features, producer) = (Features::NONE, ProducerId(1));
+        let (features, producer) = (Features::NONE, ProducerId(client.stream.local_addr()?.port().into()));
         let hello = Hello { features, window_unit_log2: 10, producer, agent: "bench", system, token: "" };
         let subscribe = Subscribe { subscription: SUBSCRIPTION, topic, start: Start::New };
         client.send(&[Payload::Hello(hello), Payload::Subscribe(subscribe)])?;
@@ -164,15 +163,25 @@ impl Crowd {
         self.serve_until(|crowd| crowd.len == count)
     }
 
-    /// The first clients stay connected, but read nothing more. Returns their numbers.
-    pub(super) fn stop_reading(&mut self, count: usize) -> Result<Range<usize>, String> {
+    /// The first clients stay connected, but read nothing more, and each is sent several large messages.
+    pub(super) fn stop_reading(&mut self, count: usize) -> Result<(), String> {
         let stuck = 0..count.min(self.clients.len() / 2);
         for client in self.clients[stuck.clone()].iter().flatten() {
             epoll::delete(&self.epoll, &client.stream).map_err(describe)?;
             sockopt::set_socket_recv_buffer_size(&client.stream, 1).map_err(describe)?;
             self.len -= 1;
         }
-        Ok(stuck)
+        let mut publisher =
+            Client::connect(self.node, Ipv4Addr::LOCALHOST, "alarm.unused", SystemStart::None)
+                .map_err(describe)?;
+        while !publisher.receive().map_err(describe)?.is_subscribed {}
+        for (number, client) in (1..).zip((0..4).flat_map(|_| stuck.clone())) {
+            let (topic, body) = (topic(client), [7; 60_000]);
+            publisher.send(&[Payload::Publish(Publish::new(number, &topic, &body))]).map_err(describe)?;
+            // The window has room for only one of them, so the next one waits for the acknowledgement.
+            publisher.receive().map_err(describe)?.end.map_or(Ok(()), Err)?;
+        }
+        Ok(())
     }
 
     pub(super) fn reset_upper_half(&mut self) -> Result<(), String> {
