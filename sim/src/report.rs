@@ -2,7 +2,7 @@
 
 use crate::cluster::timeline::Timeline;
 use crate::history::Failure;
-use crate::plan::FaultEvent;
+use crate::plan::{FaultEvent, Plan};
 use crate::platform::Incarnation;
 use crate::world::World;
 use multibeam_testkit::core::{Stat, StatKind};
@@ -149,6 +149,8 @@ pub struct Summary {
     pub clean: u64,
     pub simulated_ms: u64,
     pub deliveries: u64,
+    /// The part of `deliveries` in plans with several nodes.
+    pub cluster_deliveries: u64,
     pub proxied: u64,
     pub events: u64,
     /// Sum of all trace hashes. It does not depend on the order of the runs.
@@ -167,6 +169,7 @@ impl Summary {
         self.clean += u64::from(outcome.failures.is_empty());
         self.simulated_ms += outcome.simulated_ms;
         self.deliveries += outcome.deliveries;
+        self.cluster_deliveries += if Plan::is_cluster(outcome.seed) { outcome.deliveries } else { 0 };
         self.proxied += outcome.proxied;
         self.events += outcome.events;
         let hash = u64::from_str_radix(&outcome.hash, 16).unwrap_or_default();
@@ -180,6 +183,12 @@ impl Summary {
         sum(&mut self.hits, &outcome.hits);
         sum(&mut self.rare, &outcome.rare);
         sum(&mut self.counts, &outcome.counts);
+    }
+
+    /// The percentage of the deliveries in clusters that came from a node without a replica.
+    #[must_use]
+    pub fn proxied_percent(&self) -> u64 {
+        100 * self.proxied / self.cluster_deliveries.max(1)
     }
 
     /// Rare states and faults that no run reached.

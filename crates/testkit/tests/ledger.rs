@@ -214,14 +214,19 @@ fn flood_of_small_topics_leaves_the_messages_of_a_larger_one() {
 #[test]
 fn messages_in_the_topics_of_another_user_are_charged_to_their_publisher() {
     holds_without(&[Mutation::FirstPublisherPays], || {
-        let config = ShardConfig { messages_bytes_max: 64 << 10, ..ShardConfig::default() };
+        let config = ShardConfig { messages_bytes_max: 256 << 10, ..ShardConfig::default() };
         let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
         let rooms = || (0..40).map(|n| format!("chat.room.{n}"));
         fill(&mut node, 1, &mut number, (0..40).map(|_| "chat.orders.1".to_owned()), &[0; 100]);
         for _ in 0..20 {
             fill(&mut node, 1, &mut number, rooms(), b"");
-            fill(&mut node, GREEDY, &mut number, rooms(), &[0; 200]);
+            // Two users cancel each other out in a vote, after which the smallest message would decide it.
+            for user in [GREEDY, 2] {
+                fill(&mut node, user, &mut number, rooms(), &[0; 1000]);
+            }
         }
+        fill(&mut node, 1, &mut number, rooms(), b"");
+        fill(&mut node, GREEDY, &mut number, (0..100).map(|n| format!("chat.more.{n}")), &[0; 1000]);
         assert!(node.stat(Stat::EvictedByBudget) > 0);
         ensure(retained(&mut node, "chat.orders.1") == 40, "the first publisher has lost messages")
     });

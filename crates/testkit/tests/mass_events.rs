@@ -5,6 +5,7 @@ use crate::support::{Node, Peer, publish, subscribe};
 use crate::tokens::{SECRET, START_S, access, claims, sign};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::event_loop::Next;
+use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
     Command, ConnectionFilter, Query, Redirect, Replica, Routes, ShardConfig, Stat, built_in,
@@ -90,7 +91,7 @@ impl World {
         for number in 0..size {
             world.crowd.push(join(&world.node, &token, &[NEWS, &format!("chat.{number}")]).socket);
             world.node.now = world.node.now + Duration::from_secs(2) / admissions_per_second;
-            if number % 16 == 0 {
+            if number % 8 == 0 {
                 world.node.turn();
             }
         }
@@ -224,6 +225,9 @@ fn exclusion_is_spread_over_turns() {
 fn class_change_is_spread_over_turns() {
     let mut world = world();
     world.change_classes();
+    world.turn();
+    // The lease of the node depends on this answer.
+    assert!(matches!(world.node.runtime.pop(), Some((_, Command::RoutesApplied { .. }))));
     world.expect_all_closed();
 }
 
@@ -272,6 +276,24 @@ fn small_broadcast_overtakes_a_large_one_and_neither_is_starved_by_other_output(
         assert_eq!(before.iter().zip(sent(&world)).all(|(before, now)| now > *before), mutation.is_none());
         assert!((500..1000).contains(&world.discard_output()));
     }
+}
+
+#[test]
+fn many_broadcasts_of_one_user_do_not_slow_down_that_of_another() {
+    let mut world = World::new(1_000, 1_000_000);
+    let token = sign(&Claims { exp: START_S + LIFETIME_S, ..claims("evil") });
+    let topics: Vec<String> = (0..100).map(|number| format!("chat.evil.{number}")).collect();
+    let names: Vec<&str> = topics.iter().map(String::as_str).collect();
+    let mut evil: Vec<Peer> = (0..64).map(|_| join(&world.node, &token, &names)).collect();
+    world.node.run();
+    for (number, topic) in (1..).zip(&topics) {
+        let bytes = evil[0].raw.encode(&publish(number, topic, b""));
+        evil[0].push(&world.node, &bytes);
+    }
+    world.publish(NEWS);
+    // It gets half of the 256 sends of each turn.
+    (0..10).for_each(|_| _ = world.turn());
+    assert_eq!(world.discard_output(), 1_000);
 }
 
 #[test]

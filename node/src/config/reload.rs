@@ -45,7 +45,10 @@ impl NodeConfig {
                         restart it"
                 .to_owned());
         }
-        new.auth.check_admin_address(self.admin).map_err(|error| error.to_string())?;
+        // A program that embeds a node may have started it with an open admin server.
+        if self.auth.check_admin_address(self.admin).is_ok() {
+            new.auth.check_admin_address(self.admin).map_err(|error| error.to_string())?;
+        }
         let change = |key: super::Key| {
             let (from, to) = (key.value(self), key.value(new));
             (from != to).then_some(Change { key: key.name, from, to, restart: key.restart })

@@ -12,7 +12,7 @@ use std::sync::{Mutex, PoisonError, mpsc};
 /// Shorter sweeps need not reach every rare state.
 const RARE_SEEDS_MIN: u64 = 100;
 
-/// Part of the deliveries by nodes without a replica, in percent. With fewer, a sweep tests proxies too little.
+/// Part of the deliveries in clusters by nodes without a replica, in percent. With fewer, a sweep tests proxies too little.
 const PROXIED_MIN: u64 = 30;
 
 /// Without a terminal, a line of progress is printed after this many seeds: about one a minute.
@@ -79,7 +79,7 @@ pub(super) fn sweep(
     bar.finish_and_clear();
     let cpu = before.zip(cpu_seconds()).map(|(before, after)| after - before);
     let never = if summary.seeds >= RARE_SEEDS_MIN { summary.never() } else { Vec::new() };
-    let proxied = 100 * summary.proxied / summary.deliveries.max(1);
+    let proxied = summary.proxied_percent();
     let tests_proxies = proxied >= PROXIED_MIN || summary.seeds < RARE_SEEDS_MIN;
     failed.sort_by_key(|outcome| outcome.seed);
     if json {
@@ -99,7 +99,9 @@ pub(super) fn sweep(
             println!("FAILED: never reached: {}", never.join(", "));
         }
         if !tests_proxies {
-            println!("FAILED: only {proxied} % of the deliveries were by nodes without a replica");
+            println!(
+                "FAILED: only {proxied} % of the deliveries in clusters were by nodes without a replica"
+            );
         }
         let seeds: Vec<String> = failed.iter().map(|outcome| outcome.seed.to_string()).collect();
         if !seeds.is_empty() {
@@ -118,11 +120,11 @@ fn totals(summary: &Summary, cpu: Option<f64>) -> String {
     let simulated = summary.simulated_ms as f64 / 1000.0;
     let speed = speed(simulated, cpu);
     format!(
-        "{} of {} seeds clean: {} deliveries, {} % of them by nodes without a replica, {} faults hit, {} events, {simulated:.0} simulated seconds{speed}\nfingerprint of all traces: {:016x}\nexternal fingerprint (client sockets and links): {:016x}",
+        "{} of {} seeds clean: {} deliveries, {} % of those in clusters by nodes without a replica, {} faults hit, {} events, {simulated:.0} simulated seconds{speed}\nfingerprint of all traces: {:016x}\nexternal fingerprint (client sockets and links): {:016x}",
         summary.clean,
         summary.seeds,
         summary.deliveries,
-        100 * summary.proxied / summary.deliveries.max(1),
+        summary.proxied_percent(),
         summary.hits.values().sum::<u64>(),
         summary.events,
         summary.fingerprint,

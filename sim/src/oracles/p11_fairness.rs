@@ -5,14 +5,19 @@
 //! `scenarios/neighbour.rs`, and of a large fan-out by `scenarios/broadcast.rs`, since faults would explain any delay in other plans.
 
 use crate::nodes::Node;
+use crate::plan::{Flood, HostileKind, HostilePlan};
 use crate::world::World;
 use multibeam_testkit::core::Stat;
 
 pub(crate) const ORACLE: &str = "P11";
 
 /// Most work that one frame or command causes in a plan, which may exceed the limit: a publish to all topics,
-/// each with several subscribers and filters.
-const FRAME_WORK_MAX: u64 = 1_200;
+/// each with several subscribers and filters, or the close of a client with several filters.
+const FRAME_WORK_MAX: u64 = 2_400;
+
+/// Most work of closing a hostile client that has opened as many filters as it could. Its subscriptions end in one step, which
+/// `subscriptions_max` limits.
+const CLOSE_WORK_MAX: u64 = 32_000;
 
 /// Most work of a part of a partition's state, which a replica applies at once: 64 KiB of messages, and their filters.
 const STATE_WORK_MAX: u64 = 10_000;
@@ -34,7 +39,10 @@ pub fn check_work(world: &World, node: &Node) {
     let transport = if world.plan.node.tls.is_some() { TRANSPORT_WORK_MAX } else { 0 };
     let token = if world.plan.node.tokens.is_some() { TOKEN_WORK_MAX } else { 0 };
     let page = PAGE_WORK_PER_STEP * u64::from(world.plan.node.scan_step);
-    let limit = world.plan.node.turn_work_max + FRAME_WORK_MAX + state + transport + token + page;
+    let has_filters =
+        |it: &HostilePlan| matches!(it.kind, HostileKind::FilterFlood | HostileKind::Flood(Flood::Filters));
+    let close = if world.plan.hostile.iter().any(has_filters) { CLOSE_WORK_MAX } else { 0 };
+    let limit = world.plan.node.turn_work_max + FRAME_WORK_MAX + close + state + transport + token + page;
     for (shard, stats) in incarnation.stats.borrow().iter().enumerate() {
         let work = stats.get(Stat::TurnWorkMax as usize).copied().unwrap_or_default();
         if work > limit {

@@ -14,7 +14,7 @@
 //! | `busiest` | the users that cause the most work |
 //! | `access` | tokens and rights |
 //! | `redirect` | asks clients to use another node, and tells all of them that the node stops |
-//! | `dismissals` | clients that have to reconnect, and wait for their turn |
+//! | `dismissals` | clients that have to reconnect, and are closed at the rate of admission |
 //!
 //! Nothing is queued as bytes here. An answer is a small value, and a delivery is a cursor that has not reached the end of its log.
 //! A protocol encodes both when its socket is writable.
@@ -189,7 +189,7 @@ impl ClientsState {
     }
 
     /// The client in the highest slot below `end`, for a scan over several turns. It finds only clients with a socket.
-    fn last_below(&self, end: ClientSlot) -> Option<ConnectionId> {
+    pub(crate) fn last_below(&self, end: ClientSlot) -> Option<ConnectionId> {
         (0..end).rev().find_map(|slot| Some(self.at(slot)?.0))
     }
 

@@ -169,6 +169,11 @@ impl Feeds<'_> {
 
     /// Removes a topic log without subscribers whose topic has moved to another partition in a change of the classes.
     pub(crate) fn remove_moved(&mut self, slot: LogSlot) {
+        assert!(
+            self.logs[slot].subscribers.is_empty(),
+            "{} has moved, and still has subscribers",
+            self.logs[slot].text
+        );
         self.end_node_readers(slot);
         self.state.user_bytes.remove(&slot);
         if self.logs[slot].is_proxied() {

@@ -17,8 +17,11 @@
 //! The shard never calls a protocol. It *touches* a client when there may be output for it, and the event loop then asks the protocol.
 //! All functions but [`Broker::client`] panic if the client is gone.
 
+mod class_change;
 mod publish;
 mod sweeps;
+
+pub(crate) use class_change::ClassChange;
 
 use crate::broker::base::identity::ClientAddress;
 use crate::broker::base::numbers::RequestNumber;

@@ -74,8 +74,8 @@ pub(crate) struct Logs {
     /// The memory of the logs that other nodes follow, without their messages.
     bytes_for_nodes: usize,
     evictions: Evictions,
-    /// See [`Logs::watch_opened`].
-    opened: Option<BTreeSet<LogSlot>>,
+    /// Set while logs may exist of topics that a change of the classes has moved to other partitions. They are not found by name.
+    has_moved_topics: bool,
 }
 
 /// The logs of one partition on its home shard.
@@ -142,7 +142,7 @@ impl Logs {
             queued: 0,
             bytes_for_nodes: 0,
             evictions: Evictions::default(),
-            opened: None,
+            has_moved_topics: false,
             classes,
         }
     }
@@ -162,7 +162,7 @@ impl Logs {
                 topic_log.text.as_str() == text
                     && topic_log.filter == filter.is_some()
                     && topic_log.is_proxied() == is_proxied
-                    && filter.is_none_or(|at| at == topic_log.partition)
+                    && filter.map_or_else(|| !self.has_moved(topic_log), |at| at == topic_log.partition)
             })
         };
         if same(&self.recent.get()) {
@@ -171,6 +171,11 @@ impl Logs {
         let found = self.names.find(name_hash(self.secret, text, filter, is_proxied), same);
         self.recent.set(found.unwrap_or_default());
         found
+    }
+
+    #[inline]
+    fn has_moved(&self, topic: &TopicLog) -> bool {
+        self.has_moved_topics && self.classes.partition_of(&topic.text) != topic.partition
     }
 
     /// Slot of the topic log that was found last.
@@ -190,7 +195,8 @@ impl Logs {
     /// As [`Logs::find_topic`], but faster if the same log was found last.
     #[inline]
     pub(crate) fn find_known(&self, topic: &SmolStr) -> Option<LogSlot> {
-        let is_wanted = |log: &TopicLog| log.text == *topic && !log.filter && !log.is_proxied();
+        let is_wanted =
+            |log: &TopicLog| log.text == *topic && !log.filter && !log.is_proxied() && !self.has_moved(log);
         let recent = self.recent.get();
         if self.at(recent).is_some_and(is_wanted) { Some(recent) } else { self.find_topic(topic) }
     }
@@ -264,22 +270,15 @@ impl Logs {
         *evicted_to = head.max(*evicted_to);
     }
 
+    /// The caller has to remove the logs that have moved, and then call [`Logs::end_class_change`].
     pub(crate) fn set_classes(&mut self, classes: Arc<ClassSet>) {
         self.values.remove_moved(|topic| classes.partition_of(topic));
-        self.classes = classes;
-    }
-
-    /// Records the slots of the logs that are opened from now on, until [`Logs::take_opened`] is called.
-    pub(crate) fn watch_opened(&mut self) {
-        self.opened = Some(BTreeSet::new());
-    }
-
-    pub(crate) fn take_opened(&mut self) -> BTreeSet<LogSlot> {
-        self.opened.take().unwrap_or_default()
+        (self.classes, self.has_moved_topics) = (classes, true);
     }
 
     /// Removes the state of the partitions whose class no longer exists.
-    pub(crate) fn remove_partitions(&mut self) {
+    pub(crate) fn end_class_change(&mut self) {
+        self.has_moved_topics = false;
         self.partitions.retain(|id, _| self.classes.contains(*id));
     }
 
@@ -335,9 +334,6 @@ impl Logs {
         let channel = ChannelId(self.table.vacancy().0);
         let topic_log = TopicLog::new(name, channel, home, source, state);
         let (slot, _) = self.table.insert(topic_log);
-        if let Some(opened) = &mut self.opened {
-            opened.insert(slot);
-        }
         let own = name_hash(
             self.secret,
             &name.text,

@@ -31,7 +31,7 @@ use crate::broker::base::stats::{Stat, StatKind, Stats};
 use crate::broker::base::{ShardSetup, Turn, work};
 use crate::broker::clients::{Clients, ClientsState};
 use crate::broker::feed::{Feeds, FeedsState};
-use crate::broker::interface::Broker;
+use crate::broker::interface::{Broker, ClassChange};
 use crate::broker::internal::{Internal, InternalState};
 use crate::broker::log::Logs;
 use crate::broker::mail::{Inbox, Outbox};
@@ -70,7 +70,7 @@ pub struct Shard {
     api: ApiState,
     queries: QueriesState,
     cut: Cut,
-    next_routes: Option<commands::NextRoutes>,
+    class_change: Option<ClassChange>,
 }
 
 /// Bytes of a shard that depend on what its clients do.
@@ -138,7 +138,7 @@ impl Shard {
             api: ApiState::default(),
             queries: QueriesState::default(),
             cut: Cut::default(),
-            next_routes: None,
+            class_change: None,
             turn,
         }
     }
@@ -160,9 +160,8 @@ impl Shard {
         self.turn.output_capacity = output_capacity;
         self.broker().check_revocations();
         self.broker().displace();
-        // A client that returned before the new classes apply would be dismissed again.
-        let may_return = self.next_routes.is_none();
-        self.broker().notify_clients(may_return);
+        self.advance_class_change();
+        self.broker().notify_clients();
     }
 
     /// Until this time, the revocations in the routes count as complete. Before the first call and from that time on, the shard accepts
@@ -188,7 +187,6 @@ impl Shard {
         self.subscriptions().prefetch_expected(1);
         let had_lease = std::mem::replace(&mut self.turn.has_lease, has_lease);
         self.turn.stats.add(Stat::LeasesLost, u64::from(had_lease && !has_lease));
-        self.advance_next_routes(now);
         if self.inbox.is_cut() && !self.cut.commits {
             self.handle_peer_input(now);
         }
@@ -326,7 +324,7 @@ impl Shard {
             || self.partitions.has_backlog()
             || self.feeds.has_backlog()
             || self.clients.has_backlog(&self.turn)
-            || self.next_routes.is_some()
+            || self.class_change.is_some()
             || self.internal.has_backlog()
             || self.api.has_backlog()
             || self.queries.has_backlog()

@@ -5,22 +5,20 @@
 //! | `start` | lets a subscription wait until the state of its topic logs is known, and then places its cursors |
 //! | `fan_out` | adds messages to topic logs, and wakes their subscribers |
 //! | `broadcasts` | wakes the subscribers of large topic logs over several turns |
-//! | `class_change` | removes the topic logs that new classes move to other partitions |
 //! | `catch_up` | reads pages for the subscriptions that are before the log of their filter |
 //! | `delivery` | decides between message, gap, conflation and disconnect, and moves the cursor once that was sent |
 //! | `prefetch` | loads what the next messages need into the processor's cache |
 
 mod broadcasts;
 mod catch_up;
-mod class_change;
 pub(crate) mod delivery;
 mod fan_out;
 pub(crate) mod prefetch;
 mod start;
 
-pub(crate) use class_change::ClassChange;
 pub(crate) use start::partitions_of;
 
+use crate::broker::base::identity::UserId;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::{Sub, SubState};
@@ -58,12 +56,14 @@ fn shared_bytes(text: &str, is_filter: bool, partition: PartitionId, turn: &Turn
 pub(crate) struct SubscriptionsState {
     /// Subscriptions that wait for the state of a topic log, each with the replay that it has asked for.
     waiting: BTreeMap<(LogSlot, SubscriberRef), Option<start::RequestedReplay>>,
+    /// Topic logs with many waiting subscriptions that may be able to start, each with the next one to try.
+    starting: BTreeMap<LogSlot, SubscriberRef>,
     /// Subscriptions that resume past the end of a partition. They are refused after the commits of the turn, if that is still so.
     ahead: Vec<(ConnectionId, SubscriptionId)>,
     /// Set while the commits of the turn are known, so that such a subscription is refused at once.
     is_end_final: bool,
     /// A topic log whose subscribers were not woken for its last messages. Consecutive messages wake them only once.
-    unwoken: Option<LogSlot>,
+    unwoken: Option<(LogSlot, UserId)>,
     /// Buffer for the filters that match a message.
     matching: Vec<LogSlot>,
     broadcasts: Broadcasts,
@@ -118,9 +118,10 @@ impl SubscriptionsState {
         std::mem::take(&mut self.sent_to_member)
     }
 
-    /// Whether subscribers have to be woken, or can go on to their next page.
+    /// Whether subscribers have to be woken or started, or can go on to their next page.
     pub(crate) fn has_backlog(&self, turn: &Turn) -> bool {
         self.broadcasts.has_backlog()
+            || !self.starting.is_empty()
             || !self.exhausted.is_empty()
             || self.catch_ups.has_backlog(turn.config.page_requests_max())
     }
@@ -168,6 +169,7 @@ impl SubscriptionsState {
                 }
             }
         }
+        self.broadcasts.invariants(logs);
         self.catch_ups.invariants(reading_pages);
         assert_eq!(count, turn.stats.load(Stat::Subscriptions), "subscriptions are miscounted");
     }
@@ -186,7 +188,7 @@ impl Subscriptions<'_> {
     }
 
     #[inline]
-    fn feeds(&mut self) -> Feeds<'_> {
+    pub(crate) fn feeds(&mut self) -> Feeds<'_> {
         Feeds {
             state: self.feeds,
             turn: self.turn,
@@ -204,7 +206,7 @@ impl Subscriptions<'_> {
     }
 
     /// Ends all subscriptions of an open client, and queues it to be closed with `code`. Returns false if the client has to be closed at
-    /// once instead, because it could mistake the silence for an answer.
+    /// once instead: it waits for an answer or for the partitions of a group, which it would never get.
     #[must_use]
     pub(crate) fn dismiss(&mut self, id: ConnectionId, code: CloseCode) -> bool {
         let client = &self.clients[id.slot];

@@ -24,7 +24,7 @@ use std::time::Duration;
 pub(crate) struct Node {
     pub(crate) shard: Loop<ModelKernel>,
     pub(crate) sockets: Rc<RefCell<Sockets>>,
-    runtime: ModelMailbox,
+    pub(crate) runtime: ModelMailbox,
     settings: CurrentPublisher,
     pub(crate) lease: LeaseCell,
     pub(crate) now: Time,

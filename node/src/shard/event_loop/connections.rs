@@ -19,7 +19,7 @@ impl Flags {
     pub(super) const ENDED: Self = Self(1 << 3);
     /// The slot is in `readers` or `handshakes`.
     pub(super) const READ_QUEUED: Self = Self(1 << 4);
-    /// The slot is in the first queue of `writers`.
+    /// The slot is in the priority queue of `writers`.
     pub(super) const WRITE_QUEUED: Self = Self(1 << 5);
     /// The slot is in the queue of `writers` for broadcasts.
     pub(super) const BROADCAST_QUEUED: Self = Self(1 << 13);

@@ -23,23 +23,23 @@ const BROADCAST_PART: usize = 4;
 /// them. A slot that gets other output while it waits there is in both queues.
 #[derive(Debug, Default)]
 pub(super) struct Writers {
-    first: Scheduler,
+    priority: Scheduler,
     broadcasts: Scheduler,
-    /// The first queue has used up the last turn, as it can with tiny budgets. The next turn begins with the broadcasts.
+    /// The priority queue has used up the last turn, as it can with tiny budgets. The next turn begins with the broadcasts.
     are_broadcasts_starved: bool,
 }
 
 #[derive(Clone, Copy)]
 enum Queue {
-    First,
+    Priority,
     Broadcasts,
 }
 
 impl Writers {
-    /// Queues a slot that is not in the first queue.
+    /// Queues a slot that is not in the priority queue.
     #[inline]
     pub(super) fn push(&mut self, slot: u32, flags: &mut Flags, is_broadcast: bool) {
-        let (queue, flag) = self.queue(if is_broadcast { Queue::Broadcasts } else { Queue::First });
+        let (queue, flag) = self.queue(if is_broadcast { Queue::Broadcasts } else { Queue::Priority });
         if !flags.has(flag) {
             flags.set(flag);
             queue.push(slot);
@@ -47,7 +47,7 @@ impl Writers {
     }
 
     pub(super) const fn len(&self) -> usize {
-        self.first.len() + self.broadcasts.len()
+        self.priority.len() + self.broadcasts.len()
     }
 
     pub(super) const fn is_empty(&self) -> bool {
@@ -62,7 +62,7 @@ impl Writers {
     #[inline]
     const fn queue(&mut self, queue: Queue) -> (&mut Scheduler, Flags) {
         match queue {
-            Queue::First => (&mut self.first, Flags::WRITE_QUEUED),
+            Queue::Priority => (&mut self.priority, Flags::WRITE_QUEUED),
             Queue::Broadcasts => (&mut self.broadcasts, Flags::BROADCAST_QUEUED),
         }
     }
@@ -75,13 +75,13 @@ impl<K: Kernel> Loop<K> {
         if !self.writers.broadcasts.is_empty() {
             if !self.writers.are_broadcasts_starved {
                 let first = |budget: usize| budget - budget / BROADCAST_PART;
-                self.stage_queue(Queue::First, (first(all.0), first(all.1)), now);
+                self.stage_queue(Queue::Priority, (first(all.0), first(all.1)), now);
             }
             self.writers.are_broadcasts_starved =
                 self.sends.len() >= all.0 || self.staged_bytes.len() >= all.1;
             self.stage_queue(Queue::Broadcasts, all, now);
         }
-        self.stage_queue(Queue::First, all, now);
+        self.stage_queue(Queue::Priority, all, now);
         self.shard.stats().add(Stat::SendsLimited, u64::from(!self.writers.is_empty()));
     }
 

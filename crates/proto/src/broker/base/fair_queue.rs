@@ -95,6 +95,22 @@ impl<T: Copy> FairQueue<T> {
         Some(item)
     }
 
+    /// Removes the first item of the first user, and moves that user to the end of the ring.
+    pub(crate) fn pop_and_postpone(&mut self) -> Option<(UserKey, T)> {
+        let (user, item) = (self.first_user()?, self.pop()?);
+        self.postpone(user);
+        Some((user, item))
+    }
+
+    /// All items. For checks.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = T> {
+        let linked = |at: u32| self.items.get(at as usize);
+        let list = |user: &UserKey| self.lists.find(user.hash(), |list| list.user == *user);
+        let entries =
+            move |list: &List| std::iter::successors(linked(list.first), move |(_, next)| linked(*next));
+        self.ring.iter().filter_map(list).flat_map(entries).map(|(item, _)| *item)
+    }
+
     /// Moves a user to the end of the ring, if it is the first one.
     pub(crate) fn postpone(&mut self, user: UserKey) {
         if self.first_user() == Some(user) {

@@ -137,8 +137,8 @@ impl Admission {
     fn pop(&mut self, interval_ns: u64, now: Time) -> Option<ConnectionId> {
         // Returning clients come as fast as their share serves them, so chance alone would fill their queue.
         let is_lagging = self.is_lagging(interval_ns) || self.has_borrowed(now);
-        let is_for_new =
-            self.admitted.is_multiple_of(NEW_EACH) && (!is_lagging || self.is_crowd_in_the_way());
+        let is_for_new = self.admitted.is_multiple_of(NEW_EACH)
+            && (!is_lagging || self.are_returning_from_few_addresses());
         if self.returning.is_empty() || (is_for_new && !self.new.is_empty()) {
             self.new.pop().map(|(id, _)| id)
         } else {
@@ -147,7 +147,7 @@ impl Admission {
     }
 
     /// Whether the returning clients come from few addresses, and the next new client comes from another one.
-    fn is_crowd_in_the_way(&self) -> bool {
+    fn are_returning_from_few_addresses(&self) -> bool {
         self.returning.len() > 2 * self.returning.clients()
             && self.new.first().is_some_and(|(_, address)| !self.returning.has_client(address))
             && !mutations::on(Mutation::ReturningBelieved)

@@ -1,21 +1,21 @@
 //! [`Dismissals`]: clients that have to reconnect, and are closed no faster than admission control can take them back.
 //!
 //! A change of the classes, the removal of a key, or the expiry of tokens can hit all clients at once. Each of them is *dismissed* at
-//! once: its subscriptions end, and its next request closes it. Otherwise it stays connected until its turn has come.
+//! once: its subscriptions end, and its next request closes it. Otherwise it stays connected until the rate allows its close.
 
 use super::admission::{Bucket, returning_interval_ns};
-use super::{ClientsState, Phase};
+use super::{Client, ClientsState, Phase};
 use crate::broker::base::Turn;
+use crate::broker::base::fair_queue::FairQueue;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::CloseCode;
-use std::collections::VecDeque;
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub(super) struct Dismissals {
-    /// It may have clients that have left.
-    queue: VecDeque<ConnectionId>,
+    /// Served round-robin by user. A client that leaves stays in the queue.
+    queue: FairQueue<ConnectionId>,
     bucket: Bucket,
 }
 
@@ -23,7 +23,7 @@ impl ClientsState {
     /// Queues an open client. The caller ends its subscriptions.
     pub(crate) fn queue_dismissal(&mut self, id: ConnectionId, code: CloseCode) {
         self[id.slot].dismissal = Some(code);
-        self.dismissals.queue.push_back(id);
+        self.dismissals.queue.push(self.ledger.user_key(id.slot), id);
     }
 
     /// When the next dismissed client can be closed.
@@ -32,13 +32,15 @@ impl ClientsState {
         (!queue.is_empty()).then(|| bucket.next_token(returning_interval_ns(turn)))
     }
 
-    /// The next dismissed client that has to be closed now.
-    pub(crate) fn poll_dismissed(&mut self, turn: &Turn) -> Option<ConnectionId> {
+    /// The next dismissed client that has to be closed now, with its code.
+    pub(crate) fn poll_dismissed(&mut self, turn: &Turn) -> Option<(ConnectionId, CloseCode)> {
         while self.next_dismissal(turn)? <= turn.now {
-            let id = self.dismissals.queue.pop_front()?;
-            if self.get(id).is_some_and(|client| client.phase == Phase::Open) {
+            let (_, id) = self.dismissals.queue.pop_and_postpone()?;
+            if let Some(code) =
+                self.get(id).filter(|client| client.phase == Phase::Open).and_then(Client::dismissal)
+            {
                 self.dismissals.bucket.reserve(returning_interval_ns(turn), turn.now);
-                return Some(id);
+                return Some((id, code));
             }
         }
         None

@@ -247,7 +247,7 @@ impl Feeds<'_> {
             self.turn.work += work::FRAME;
             self.end_node_readers(slot);
             let name = self.logs[slot].name();
-            if !self.logs[slot].is_idle() {
+            if !self.logs[slot].is_idle() && name.is_placed(&self.turn.config.classes) {
                 self.open_on_home_shard(&name, 0);
                 return Some(name);
             }
@@ -275,7 +275,7 @@ impl Feeds<'_> {
         let (stored, proxied) = (self.logs.find_name(name)?, self.logs.find_proxied(name)?);
         let (from, to) =
             if self.partitions.is_proxy(name.partition) { (stored, proxied) } else { (proxied, stored) };
-        if !self.logs[to].has_state() {
+        if !self.logs[to].has_state() || !name.is_placed(&self.turn.config.classes) {
             return None;
         }
         for cursor in self.logs[from].take_readers() {

@@ -39,7 +39,7 @@ impl Broker<'_> {
         if self.0.clients[id.slot].accepts_input() { Ok(()) } else { Err(Halted) }
     }
 
-    fn dismiss(&mut self, id: ConnectionId, code: CloseCode) {
+    pub(super) fn dismiss(&mut self, id: ConnectionId, code: CloseCode) {
         self.0.turn.work += work::FRAME;
         if !self.0.subscriptions().dismiss(id, code) {
             self.close_dismissed(id, code);
@@ -64,15 +64,15 @@ impl Broker<'_> {
         }
     }
 
-    /// Continues to tell clients about a redirect or the stop, and closes dismissed clients whose turn has come if `may_return`. This
+    /// Continues to tell clients about a redirect or the stop, and closes dismissed clients as fast as their rate allows. This
     /// takes at most half of the output of a turn.
-    pub(crate) fn notify_clients(&mut self, may_return: bool) {
+    pub(crate) fn notify_clients(&mut self) {
         let work_max = self.0.turn.end_of_share();
         for _ in 0..self.0.turn.output_capacity.div_ceil(2) {
             if let Some(id) = self.0.clients.poll_unannounced() {
                 self.announce(id);
-            } else if may_return && let Some(id) = self.0.clients.poll_dismissed(self.0.turn) {
-                let _ = self.check_dismissal(id);
+            } else if let Some((id, code)) = self.0.clients.poll_dismissed(self.0.turn) {
+                self.close_dismissed(id, code);
             } else {
                 return;
             }

@@ -10,7 +10,6 @@
 //! subscribers, and several frames can be sent as one slice. When the buffer is full and evicted frames take
 //! a third of it, the others are moved to its start. So appending does not allocate after warm-up.
 
-use super::memory::Lead;
 use crate::broker::base::entry::Ingress;
 use crate::broker::base::prefetch::prefetch_bytes;
 use crate::mutations::{self, Mutation};
@@ -55,8 +54,6 @@ pub(crate) struct Frames {
     start: u32,
     /// Copy of the last entry, if there is one. Saves a cache miss for subscriptions that are up to date.
     last: IndexEntry,
-    /// It is kept here because a log without messages has no owner.
-    pub(super) lead: Lead,
 }
 
 /// Size of an index entry.

@@ -2,7 +2,7 @@
 //!
 //! There is one budget for messages, and one for the topics that only stay for their messages. Both are shared by class, then by user.
 //! Each class has a pool, which is guaranteed an equal share of the budget and may use what the others do not. Within a pool, the
-//! user with the most bytes gives way. A topic belongs to the user that has published most of its bytes, see [`Lead`].
+//! user with the most bytes gives way. A topic belongs to one of its publishers, see [`takes_over`].
 //!
 //! The logs of filters have a pool too. They only repeat what the topics have, so they free their memory first, down to a small part
 //! of the budget.
@@ -43,20 +43,12 @@ impl Owner {
     }
 }
 
-/// By how many bytes the owner of a log has recently published more than all other users together. This is the majority vote of Boyer
-/// and Moore, weighted by size. So a user can neither make another one pay for its messages, nor take a topic with a small message.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Lead(u32);
-
-impl Lead {
-    /// Counts a new message in a log that now has `log_bytes`. Returns whether its publisher becomes the owner.
-    #[inline]
-    pub(super) fn count(&mut self, is_of_owner: bool, bytes: usize, log_bytes: usize) -> bool {
-        // Evicted messages no longer count.
-        let lead = (self.0 as usize).min(log_bytes);
-        self.0 = if is_of_owner { lead + bytes } else { lead.abs_diff(bytes) } as u32;
-        !is_of_owner && bytes > lead && !mutations::on(Mutation::FirstPublisherPays)
-    }
+/// Whether the publisher of a message of `bytes` becomes the owner of a log that now has `log_bytes`. Clients cannot predict `random`.
+///
+/// This is reservoir sampling by size, with twice the usual probability so that the larger of two messages always wins. On average a user
+/// is charged at most twice what it has published, however many other users try to make it pay for their messages.
+pub(super) fn takes_over(bytes: usize, log_bytes: usize, random: u64) -> bool {
+    random % (log_bytes.max(1) as u64) < 2 * bytes as u64 && !mutations::on(Mutation::FirstPublisherPays)
 }
 
 /// What is charged for one log.

@@ -1,12 +1,14 @@
 //! Retention: evicts messages by the limits of their topic, by age, and by the memory budget of the shard.
 
-use super::memory::{Item, Owner};
+use super::frames::ENTRY_BYTES;
+use super::memory::{Item, Owner, takes_over};
 use super::{Evictions, Logs};
 use crate::broker::base::LogSlot;
 use crate::broker::log::topic_log::{Arrival, TopicLog};
 use crate::class::Retention;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_random::mix;
 use std::time::Duration;
 
 /// Interval between checks for expired messages, in microseconds. Retention ages are at least 1 s.
@@ -14,6 +16,9 @@ const TICK_US: u64 = 100_000;
 
 /// Longest frame of a message without its topic, sender, headers and body.
 const FRAME_OVERHEAD_MAX: usize = 4 + 5 + 1 + 10 + 10 + 10 + 10 + 3 + 2 + 2;
+
+/// Its usual length.
+const FRAME_OVERHEAD: usize = 20;
 
 impl Logs {
     /// The charge for the messages of a log, in the pool of its class or in that for all filters.
@@ -41,8 +46,12 @@ impl Logs {
             self.index_message(slot, arrival.position.offset, arrival.prev);
         }
         self.change(slot, 1, |topic_log, retain| add(topic_log, retain, arrival));
-        if self[slot].count_publisher(publisher, arrival.entry) {
-            self.set_owner(slot, publisher);
+        if publisher != self[slot].owner {
+            let bytes = ENTRY_BYTES + FRAME_OVERHEAD + arrival.entry.content_bytes();
+            let random = mix(mix(self.secret ^ arrival.position.offset.0) ^ u64::from(slot));
+            if takes_over(bytes, self[slot].memory_used(), random) {
+                self.set_owner(slot, publisher);
+            }
         }
     }
 

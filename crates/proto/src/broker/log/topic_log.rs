@@ -19,7 +19,7 @@ use super::memory::Owner;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, SubIndex};
-use crate::broker::log::frames::{ENTRY_BYTES, Frames, IndexEntry};
+use crate::broker::log::frames::{Frames, IndexEntry};
 use crate::class::PartitionId;
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
@@ -304,14 +304,6 @@ impl TopicLog {
         self.invariants();
     }
 
-    /// Counts the message that was just appended for its publisher. Returns whether that user becomes the owner of the log.
-    #[inline]
-    pub(super) fn count_publisher(&mut self, publisher: Owner, entry: &Entry) -> bool {
-        let (is_owner, log_bytes) = (publisher == self.owner, self.memory_used());
-        let bytes = ENTRY_BYTES + entry.content_bytes();
-        self.frames.as_mut().is_some_and(|frames| frames.lead.count(is_owner, bytes, log_bytes))
-    }
-
     pub(crate) fn generation(&self) -> Generation {
         self.generation
     }
@@ -379,7 +371,7 @@ impl TopicLog {
     }
 
     /// The part of [`TopicLog::memory`] that its messages use.
-    fn memory_used(&self) -> usize {
+    pub(super) fn memory_used(&self) -> usize {
         self.frames().map_or(0, Frames::memory_used)
     }
 

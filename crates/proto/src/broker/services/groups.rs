@@ -273,6 +273,11 @@ impl ServicesState {
         self.groups.memberships.contains_key(&(client, subscription))
     }
 
+    /// The clients that are members of groups, each with the topic or filter of its group.
+    pub(crate) fn members(&self) -> impl Iterator<Item = (ClientSlot, &str)> {
+        self.groups.memberships.iter().map(|((slot, _), key)| (*slot, self.groups.all[key].text.as_str()))
+    }
+
     /// The topics and filters that a client needs permission to subscribe to because of its groups.
     pub(crate) fn rights_needed(&self, client: ClientSlot) -> impl Iterator<Item = SmolStr> {
         self.groups.of_client(client).flat_map(|(_, key)| {

@@ -9,7 +9,6 @@ use crate::broker::log::topic_log::Reader;
 use crate::broker::mail::PeerInput;
 use crate::broker::mail::command::Command;
 use crate::broker::partition::Reply;
-use crate::broker::subscription::ClassChange;
 use crate::broker::subscription::prefetch::{GROUP, prefetch_commands};
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::ShardId;
@@ -17,14 +16,6 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-
-/// Routes with new classes, which wait until the topic logs that they move are removed. Their sender sends no others meanwhile.
-#[derive(Debug)]
-pub(super) struct NextRoutes {
-    from: ShardId,
-    routes: Arc<Routes>,
-    change: ClassChange,
-}
 
 impl Shard {
     /// Handles a command from another thread.
@@ -82,7 +73,10 @@ impl Shard {
                 self.handle_peer_input(now);
             }
             Command::SentToPeer(messages) => self.outbox.handle_sent(messages),
-            Command::Routes(routes) => self.handle_routes(from, routes, now),
+            Command::Routes(routes) => {
+                self.set_routes(routes, now);
+                self.outbox.send(from, Command::RoutesApplied { epoch: self.turn.routes().epoch });
+            }
             Command::Probe { id } => self.outbox.send(from, Command::Probed { id }),
             Command::Redirect(redirect) => {
                 self.clients.set_redirect(redirect);
@@ -150,31 +144,12 @@ impl Shard {
         }
     }
 
-    fn handle_routes(&mut self, from: ShardId, routes: Arc<Routes>, now: Time) {
-        assert!(self.next_routes.is_none(), "routes have come before the last ones were applied");
-        match routes.classes.clone().filter(|classes| *classes != self.turn.config.classes) {
-            None => self.set_routes(from, routes, now),
-            Some(classes) => {
-                let change = self.subscriptions().begin_class_change(classes);
-                self.next_routes = Some(NextRoutes { from, routes, change });
-                self.advance_next_routes(now);
-            }
-        }
-    }
-
-    /// Continues a change of the classes, and applies its routes at the end.
-    pub(super) fn advance_next_routes(&mut self, now: Time) {
-        let Some(mut next) = self.next_routes.take() else { return };
-        if self.subscriptions().advance_class_change(&mut next.change) {
-            next.routes.classes.iter().for_each(|classes| self.set_classes(classes, now));
-            self.set_routes(next.from, next.routes, now);
-        } else {
-            self.next_routes = Some(next);
-        }
-    }
-
     /// Applies new cluster metadata to all partitions of this home shard. A failover begins here.
-    fn set_routes(&mut self, from: ShardId, routes: Arc<Routes>, now: Time) {
+    fn set_routes(&mut self, routes: Arc<Routes>, now: Time) {
+        if let Some(classes) = routes.classes.as_ref().filter(|classes| **classes != self.turn.config.classes)
+        {
+            self.set_classes(classes, now);
+        }
         if routes.revoked != self.turn.routes().revoked {
             self.clients.request_revocation_check();
         }
@@ -196,21 +171,30 @@ impl Shard {
         }
         self.partitions.end_update();
         self.handle_peer_input(now);
-        self.outbox.send(from, Command::RoutesApplied { epoch: self.turn.routes().epoch });
     }
 
     /// Publishes on their way to the former partition of their topic are refused.
     fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {
-        self.turn.config.classes = Arc::clone(classes);
+        let before = std::mem::replace(&mut self.turn.config.classes, Arc::clone(classes));
         self.logs.set_classes(Arc::clone(classes));
+        self.class_change = Some(self.broker().begin_class_change(&before));
         for partition in self.partitions.ids() {
             for reply in self.partitions().refuse_moved(partition) {
                 self.clients().handle_reply(reply);
             }
         }
-        self.logs.remove_partitions();
         self.partitions.remove_unknown(&self.turn);
         self.feeds().remove_unknown();
         self.services.reassign_groups(now);
+    }
+
+    /// Continues to remove what the last change of the classes has moved.
+    pub(super) fn advance_class_change(&mut self) {
+        let Some(change) = self.class_change else { return };
+        self.class_change = self.broker().advance_class_change(change);
+        if self.class_change.is_none() {
+            self.logs.end_class_change();
+            self.feeds().remove_unknown();
+        }
     }
 }

@@ -1,18 +1,21 @@
 //! [`Broadcasts`]: wakes the subscribers of large topic logs over several turns, only as fast as the event loop can send to them.
 //!
-//! Each log has one *pass* over its subscribers at a time, and the passes take turns. A pass goes from the last subscriber to the
-//! first. When a subscriber leaves, the last one takes its index, so no subscriber can move into the part that a pass has completed.
+//! Each log has one *pass* over its subscribers at a time. Passes are served round-robin, first by the user whose message began them. A
+//! pass goes from the last subscriber to the first. When a subscriber leaves, the last one takes its index, so no subscriber can move into
+//! the part that a pass has completed.
 
 use super::{Subscriptions, SubscriptionsState};
+use crate::broker::base::fair_queue::{FairQueue, UserKey};
+use crate::broker::base::identity::UserId;
 use crate::broker::base::{LogSlot, Turn, work};
 use crate::broker::clients::Client;
 use crate::broker::log::Logs;
 use crate::broker::log::topic_log::{TopicLog, Waking};
 use crate::ids::TopicLogId;
 use crate::mutations::{self, Mutation};
-use std::collections::VecDeque;
+use multibeam_random::mix;
 
-/// Subscribers that a pass wakes before the next pass gets its turn.
+/// Subscribers that a pass wakes before the next pass is served.
 const STEP: usize = 32;
 
 /// The pending subscriptions of a client that are examined to decide whether its output may wait.
@@ -21,7 +24,7 @@ const PENDING_EXAMINED_MAX: usize = 8;
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub(super) struct Broadcasts {
-    passes: VecDeque<Pass>,
+    passes: FairQueue<Pass>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +43,15 @@ impl Broadcasts {
     pub(super) fn will_wake(&self, logs: &Logs, slot: LogSlot, index: usize) -> bool {
         let pass = self.passes.iter().find(|pass| pass.log == logs.id(slot));
         pass.is_some_and(|pass| index < pass.left || logs[slot].waking == Waking::Outdated)
+    }
+
+    pub(super) fn invariants(&self, logs: &Logs) {
+        let passes = self.passes.iter().filter(|pass| logs.slot(pass.log).is_some()).count();
+        assert_eq!(
+            passes,
+            logs.iter().filter(|log| log.waking != Waking::Done).count(),
+            "passes and logs differ"
+        );
     }
 }
 
@@ -61,10 +73,12 @@ impl SubscriptionsState {
 
 impl Subscriptions<'_> {
     /// Makes sure that a pass visits all subscribers of a topic log from now on.
-    pub(super) fn begin_pass(&mut self, slot: LogSlot) {
+    pub(super) fn begin_pass(&mut self, slot: LogSlot, publisher: UserId) {
         self.logs[slot].waking = match self.logs[slot].waking {
             Waking::Done => {
-                self.state.broadcasts.passes.push_back(Pass { log: self.logs.id(slot), left: usize::MAX });
+                // The publisher may be connected elsewhere, and have no account here.
+                let user = UserKey(mix(self.turn.setup.seed ^ publisher.bits()) as u32);
+                self.state.broadcasts.passes.push(user, Pass { log: self.logs.id(slot), left: usize::MAX });
                 Waking::Queued
             }
             Waking::Queued => Waking::Queued,
@@ -74,40 +88,27 @@ impl Subscriptions<'_> {
 
     /// Wakes as many subscribers as the event loop has capacity for in this turn.
     pub(super) fn advance_broadcasts(&mut self) {
-        let mut capacity = self.turn.output_capacity;
+        let (passes, mut capacity) = (&mut self.state.broadcasts.passes, self.turn.output_capacity);
         while capacity > 0
-            && let Some(Pass { log, left }) = self.state.broadcasts.passes.pop_front()
+            && let Some((user, Pass { log: id, left })) = passes.pop_and_postpone()
         {
-            let Some(slot) = self.logs.slot(log) else { continue };
-            if self.logs[slot].waking == Waking::Queued {
-                self.logs[slot].waking = Waking::Running;
-            }
-            let end = left.min(self.logs[slot].subscribers.len());
-            let left = end.saturating_sub(STEP.min(capacity));
-            capacity -= end - left;
-            self.turn.work += work::of_subscribers(end - left);
-            (left..end).rev().for_each(|index| self.visit(log, index));
+            let Some(slot) = self.logs.slot(id) else { continue };
+            let log = &mut self.logs[slot];
+            let end = left.min(log.subscribers.len());
+            let start = end.saturating_sub(STEP.min(capacity));
+            log.subscribers[start..end].iter().for_each(|subscriber| self.clients.wake(*subscriber));
+            capacity -= end - start;
+            self.turn.work += work::of_subscribers(end - start);
+            let left;
+            (log.waking, left) = match (log.waking, start) {
+                (Waking::Outdated, 0) => (Waking::Queued, usize::MAX),
+                (Waking::Outdated, _) => (Waking::Outdated, start),
+                (Waking::Done | Waking::Queued | Waking::Running, 0) => (Waking::Done, 0),
+                (Waking::Done | Waking::Queued | Waking::Running, _) => (Waking::Running, start),
+            };
             if left > 0 {
-                self.state.broadcasts.passes.push_back(Pass { log, left });
-            } else if let Some(slot) = self.logs.slot(log)
-                && std::mem::replace(&mut self.logs[slot].waking, Waking::Done) == Waking::Outdated
-            {
-                self.begin_pass(slot);
+                passes.push(user, Pass { log: id, left });
             }
-        }
-    }
-
-    /// Wakes a subscriber, or starts its subscription. Refusing that can remove subscribers, and the log.
-    #[inline]
-    fn visit(&mut self, log: TopicLogId, index: usize) {
-        let Some(&subscriber) = self.logs.slot(log).and_then(|slot| self.logs[slot].subscribers.get(index))
-        else {
-            return;
-        };
-        if self.clients[subscriber.client].cursors[subscriber.sub].is_waiting() {
-            self.try_start(subscriber, Ok(()));
-        } else {
-            self.clients.wake(subscriber);
         }
     }
 }

@@ -6,7 +6,9 @@
 use super::Subscriptions;
 use super::broadcasts::is_large;
 use crate::broker::base::entry::Entry;
+use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, LogSlot, work};
+use crate::broker::clients::Client;
 use crate::broker::log::frames::ENTRY_BYTES;
 use crate::broker::log::topic_log::Arrival;
 use crate::broker::partition::replication::{Retained, SnapshotChunk};
@@ -150,8 +152,9 @@ impl Subscriptions<'_> {
         // Each message has other candidates, so that a crowd of one user cannot hide the other subscribers.
         let first = (log.next_index() as usize).wrapping_mul(count) % log.subscribers.len().max(1);
         let candidates = (first..first + count).map(|at| log.subscribers[at % log.subscribers.len()].client);
-        let is_kept = count < log.subscribers.len() && self.clients.at(current).is_some();
-        let clients = candidates.chain(is_kept.then_some(current));
+        let subscribes = |client: &Client| client.cursors.iter().take(count).any(|(_, sub)| sub.log == slot);
+        let is_subscriber = self.clients.at(current).is_some_and(|(_, client)| subscribes(client));
+        let clients = candidates.chain(is_subscriber.then_some(current));
         if let Some(client) =
             clients.min_by_key(|client| (self.clients[*client].cursors.end(), *client != current))
             && client != current
@@ -163,8 +166,9 @@ impl Subscriptions<'_> {
     /// Sends a new message to the readers of a topic log. Its subscribers are woken after the last of consecutive messages.
     fn notify(&mut self, slot: LogSlot, entry: &Arc<Entry>) {
         self.charge_fan_out(slot);
-        if let Some(other) = self.state.unwoken.replace(slot).filter(|other| *other != slot) {
-            self.wake(other);
+        let before = self.state.unwoken.replace((slot, entry.properties.user));
+        if let Some((other, publisher)) = before.filter(|(other, _)| *other != slot) {
+            self.wake(other, publisher);
         }
         self.feeds().send_appended(slot, entry);
     }
@@ -173,7 +177,7 @@ impl Subscriptions<'_> {
     pub(super) fn notify_lost(&mut self, slot: LogSlot) {
         if self.logs.at(slot).is_some() {
             self.charge_fan_out(slot);
-            self.wake(slot);
+            self.wake(slot, UserId::default());
             self.feeds().send_lost(slot);
         }
     }
@@ -188,15 +192,15 @@ impl Subscriptions<'_> {
 
     /// Wakes the subscribers of the log that got the last message. Called after the commits of a turn.
     pub(super) fn wake_last(&mut self) {
-        if let Some(slot) = self.state.unwoken.take() {
-            self.wake(slot);
+        if let Some((slot, publisher)) = self.state.unwoken.take() {
+            self.wake(slot, publisher);
         }
     }
 
     /// Wakes the subscribers of a topic log, if it still exists.
-    fn wake(&mut self, slot: LogSlot) {
+    fn wake(&mut self, slot: LogSlot, publisher: UserId) {
         match self.logs.at(slot) {
-            Some(log) if is_large(log, self.turn) => self.begin_pass(slot),
+            Some(log) if is_large(log, self.turn) => self.begin_pass(slot, publisher),
             Some(log) => log.subscribers.iter().for_each(|subscriber| self.clients.wake(*subscriber)),
             None => {}
         }

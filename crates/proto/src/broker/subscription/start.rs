@@ -3,7 +3,6 @@
 //!
 //! Refusing a subscription can remove topic logs and other cursors. So the functions here that take a slot accept an empty one.
 
-use super::broadcasts::is_large;
 use super::{SUBSCRIBER_BYTES, Subscriptions, shared_bytes};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
@@ -380,20 +379,37 @@ impl Subscriptions<'_> {
         subscribers
     }
 
-    /// Starts the waiting subscriptions of a topic log whose state is known now, or refuses them.
+    /// Starts the waiting subscriptions of a topic log whose state is known now, or refuses them. Many are started over several turns.
     pub(super) fn start_waiting(&mut self, slot: LogSlot, result: Result<(), ErrorCode>) {
-        let is_many = |log| {
-            is_large(log, self.turn)
-                && self.iter_waiting(slot).nth(self.turn.config.small_fan_out_max).is_some()
-        };
-        if result.is_ok() && self.logs.at(slot).is_some_and(is_many) {
-            return self.begin_pass(slot);
+        if result.is_ok() && self.iter_waiting(slot).nth(self.turn.config.small_fan_out_max).is_some() {
+            self.state.starting.insert(slot, SubscriberRef::default());
+            return;
         }
         self.waiting(slot).into_iter().for_each(|subscriber| self.try_start(subscriber, result));
     }
 
+    /// Continues with the topic logs for which many subscriptions wait, as far as the output and one share of the turn allow.
+    fn advance_starts(&mut self) {
+        let work_max = self.turn.end_of_share();
+        for _ in 0..self.turn.output_capacity {
+            let Some((slot, from)) = self.state.starting.pop_first() else { return };
+            let mut waiting = self
+                .state
+                .waiting
+                .range((slot, from)..)
+                .map_while(|(key, _)| (key.0 == slot).then_some(key.1));
+            let (first, next) = (waiting.next(), waiting.next());
+            self.state.starting.extend(next.map(|next| (slot, next)));
+            first.into_iter().for_each(|subscriber| self.try_start(subscriber, Ok(())));
+            self.turn.work += work::SUBSCRIPTION;
+            if self.turn.work >= work_max {
+                return;
+            }
+        }
+    }
+
     /// Starts a subscription if it still waits and all its logs are ready, or refuses it.
-    pub(super) fn try_start(&mut self, subscriber: SubscriberRef, result: Result<(), ErrorCode>) {
+    fn try_start(&mut self, subscriber: SubscriberRef, result: Result<(), ErrorCode>) {
         let Some(sub) = self.clients.sub(subscriber).filter(|sub| sub.is_waiting()).copied() else { return };
         let id = self.clients.id(subscriber.client);
         if result.is_err() {
@@ -499,6 +515,7 @@ impl Subscriptions<'_> {
                 self.report_refusal(id, request, code);
             }
         }
+        self.advance_starts();
         self.wake_last();
         self.advance_broadcasts();
         self.feeds().answer_requests();
