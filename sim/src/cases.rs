@@ -29,8 +29,8 @@ pub(crate) fn all() -> Vec<Case> {
 
 /// Seeds that once found a bug in a node or an oracle. Useful as long as plans are drawn in the same way.
 const FOUND: &[u64] = &[
-    40, 126, 142, 182, 209, 333, 644, 694, 770, 904, 1067, 1075, 1315, 1337, 1379, 2042, 2215, 2285, 2583,
-    2793, 2813, 3047, 3698, 4177, 4679, 4954,
+    40, 126, 142, 182, 209, 333, 644, 679, 694, 770, 904, 1053, 1067, 1075, 1315, 1337, 1379, 2042, 2215,
+    2285, 2583, 2793, 2813, 3047, 3698, 4177, 4679, 4954,
 ];
 
 fn seeds_of_former_bugs_pass() {

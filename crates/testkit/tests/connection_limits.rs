@@ -160,6 +160,20 @@ fn connections_that_never_say_hello_give_way_to_others() {
 }
 
 #[test]
+fn client_that_says_hello_takes_the_slot_of_a_young_silent_connection() {
+    detects(Mutation::PendingKept, || {
+        let limits = LoopLimits { connections_max: 8, ..LoopLimits::default() };
+        let mut node = Node::new(ShardConfig::default(), limits, Caps::default());
+        let mut silent: Vec<Peer> = (0..8).map(|at| node.connect_from([192, 0, 2, at].into())).collect();
+        for at in 0..8 {
+            node.client_from([198, 51, 100, at].into());
+        }
+        silent[0].send(&mut node, &hello());
+        assert_eq!(silent[0].reject(&mut node).unwrap().0, CloseCode::ConnectionsMax as u16);
+    });
+}
+
+#[test]
 fn connections_beyond_the_descriptors_for_clients_are_rejected_with_a_reason() {
     let caps = Caps { descriptors: 16, ..Caps::default() };
     let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), caps);

@@ -217,7 +217,7 @@ fn messages_in_the_topics_of_another_user_are_charged_to_their_publisher() {
         let config = ShardConfig { messages_bytes_max: 256 << 10, ..ShardConfig::default() };
         let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
         let rooms = || (0..40).map(|n| format!("chat.room.{n}"));
-        fill(&mut node, 1, &mut number, (0..40).map(|_| "chat.orders.1".to_owned()), &[0; 100]);
+        fill(&mut node, 1, &mut number, (0..40).map(|_| "chat.orders.1".to_owned()), &[0; 500]);
         for _ in 0..20 {
             fill(&mut node, 1, &mut number, rooms(), b"");
             // Two users cancel each other out in a vote, after which the smallest message would decide it.

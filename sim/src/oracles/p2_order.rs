@@ -187,10 +187,12 @@ impl<'a> Checker<'a> {
             {
                 continue;
             }
+            // Nobody may have seen where the first attempt of a request was stored before its generation ended.
+            let may_be_repeated = self.unknown.contains(publish) || self.plan.posts(publish.publisher);
             let key = (*topic, publish.publisher, publish.process);
             if let Some((number, before)) = last.insert(key, (publish.number, *position))
                 && number > publish.number
-                && !(self.unknown.contains(publish) && before.generation < position.generation)
+                && !(may_be_repeated && before.generation < position.generation)
             {
                 return Err(format!(
                     "{publish:?} is stored at {position}, after number {number} at {before}"

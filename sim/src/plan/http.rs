@@ -58,6 +58,11 @@ impl Plan {
                 (subscriber.client.interface, subscriber.subscriptions) = (interface, subscriptions);
             }
         }
+        // If a shard reads a filter in steps of a few bytes, a page of history takes longer than its caller waits.
+        let subscriptions = self.workload.subscribers.get(3).map_or(&[][..], |reader| &reader.subscriptions);
+        if subscriptions.iter().any(|plan| matches!(plan.target, Target::Filter(_))) {
+            self.node.scan_step = 4096;
+        }
         // A request is ten times as long as a HELLO, and an event ten times as long as a frame.
         self.node.hello_timeout_ms = self.node.hello_timeout_ms.max(1_000);
         for bytes in [&mut self.host.rx_bytes, &mut self.host.tx_bytes, &mut self.host.relay_bytes] {

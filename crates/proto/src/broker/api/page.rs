@@ -101,7 +101,12 @@ impl Page {
     }
 
     pub(super) fn handle_gap(&mut self, id: PartitionId, gap: Gap) {
+        let is_backwards = self.is_backwards;
         let Some(Partition { end, items }) = self.reach(id, gap.to) else { return };
+        // The partition has begun a new generation since the page began. The page goes on to its start, so that there is only one gap.
+        if gap.to.generation > end.generation && !is_backwards {
+            *end = gap.to;
+        }
         let (to, is_third) =
             (gap.to.min(*end), items.iter().rev().take_while(|item| is_gap(item)).count() == 2);
         match items.back_mut() {

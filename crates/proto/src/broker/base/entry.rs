@@ -166,10 +166,15 @@ impl Entry {
 pub(crate) struct EntryPool {
     /// The one used last is reused first: it is in the processor's cache.
     free: Vec<Arc<Entry>>,
+    /// Capacity of their bodies.
+    bytes: usize,
 }
 
 /// Entries kept for reuse: as many as the clients of a busy shard publish in a turn.
 const POOLED_ENTRIES_MAX: usize = 1024;
+
+/// Memory of their bodies.
+const POOLED_BYTES_MAX: usize = 256 << 10;
 
 /// Entries and requests with a larger buffer are not kept.
 pub(crate) const POOLED_BODY_MAX: usize = 4096;
@@ -178,6 +183,7 @@ impl EntryPool {
     /// An entry that `fill` completes. Its body is empty.
     pub(crate) fn fill(&mut self, fill: impl FnOnce(&mut Entry)) -> Arc<Entry> {
         let mut entry = self.free.pop().unwrap_or_default();
+        self.bytes -= entry.body.capacity();
         if let [.., second, first] = &self.free[..] {
             prefetch_bytes(first.body.as_ptr(), first.body.len());
             prefetch(&**second);
@@ -194,13 +200,15 @@ impl EntryPool {
     pub(crate) fn release(&mut self, entry: Arc<Entry>) {
         if self.free.len() < POOLED_ENTRIES_MAX
             && entry.body.capacity() <= POOLED_BODY_MAX
+            && self.bytes < POOLED_BYTES_MAX
             && Arc::strong_count(&entry) == 1
         {
+            self.bytes += entry.body.capacity();
             self.free.push(entry);
         }
     }
 
     pub(crate) fn release_memory(&mut self) {
-        self.free = Vec::new();
+        *self = Self::default();
     }
 }

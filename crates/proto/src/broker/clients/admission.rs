@@ -218,9 +218,12 @@ impl Clients<'_> {
             self.state.begin_close(id.slot, CloseCode::Excluded);
             return Admitted::No;
         }
-        // A client beyond the limit may get the slot of a larger user, but there is no slot in which it could wait.
+        // A client beyond the limit may get the slot of a silent connection or of a larger user, but there is no slot in which it could wait.
         let is_surplus = self.state[id.slot].gate == Gate::Full;
-        if is_surplus && !(self.state.ledger.can_free_slot() && self.take_token(id, now)) {
+        let silent = is_surplus.then(|| self.state.silent_with_slot()).flatten();
+        if is_surplus
+            && !((silent.is_some() || self.state.ledger.can_free_slot()) && self.take_token(id, now))
+        {
             return self.refuse_at_limit(id, CloseCode::ConnectionsMax, now);
         }
         if !is_surplus && !self.take_token(id, now) {
@@ -237,10 +240,17 @@ impl Clients<'_> {
         let subject = authorization.as_ref().map(|authorization| authorization.subject.as_str());
         self.state[id.slot].set_producer(bound_producer(subject, credentials.producer));
         let (address, config) = (self.state[id.slot].address, &self.turn.config);
-        if let Err(limit) =
-            self.state.ledger.admit((id.slot, address), authorization.as_deref(), is_surplus, config)
-        {
+        if let Err(limit) = self.state.ledger.admit(
+            (id.slot, address),
+            authorization.as_deref(),
+            is_surplus && silent.is_none(),
+            config,
+        ) {
             return self.refuse_at_limit(id, limit.close_code(), now);
+        }
+        if let Some(slot) = silent {
+            self.state[slot].gate = Gate::Full;
+            self.state.touch(slot);
         }
         let client = &mut self.state.rows[id.slot];
         (client.phase, client.was_connected, client.authorization) = (Phase::Open, true, authorization);

@@ -2,6 +2,7 @@
 //!
 //! Anybody can open one, so they have to give way when the slots of a shard run short: the address with the most pending connections
 //! loses its oldest one. A connection that was refused counts until its socket is closed, and is the first of its address to go.
+//! A client that is admitted takes the slot of a pending connection, however young that is.
 
 use super::ClientsState;
 use super::client::Gate;
@@ -20,6 +21,9 @@ const GRACE: Duration = Duration::from_secs(1);
 
 /// An address with more pending connections does not get this time.
 const FEW: u32 = 16;
+
+/// Pending connections that are examined to find one with a slot. It is more than a shard keeps without one.
+const SEARCHED_MAX: usize = 512;
 
 /// Stands for the time of acceptance of a connection that is closing, and sorts before all others.
 const REFUSED: Time = Time(0);
@@ -99,6 +103,17 @@ impl Pending {
 }
 
 impl ClientsState {
+    /// A connection that has a slot and has not sent its handshake yet, from the address with the most pending connections.
+    pub(super) fn silent_with_slot(&self) -> Option<ClientSlot> {
+        let Pending { by_slot, by_address, ranks, .. } = &self.pending;
+        let of_rank = |rank: &Rank| {
+            let (address, _) = by_slot[&rank.oldest.0.1];
+            by_address.range((address, Time(0), 0)..).take(rank.count as usize).map(|(.., slot)| *slot)
+        };
+        let mut slots = ranks.iter().rev().flat_map(of_rank).take(SEARCHED_MAX);
+        slots.find(|slot| self[*slot].gate == Gate::New && !mutations::on(Mutation::PendingKept))
+    }
+
     /// Chooses a pending connection that has to be closed, with its close code. `newcomer` is the address of a new connection that needs
     /// a slot, or `None` if only a socket is needed. The code is [`CloseCode::HandshakesMax`] if the chosen connection has a slot.
     pub(crate) fn displace_pending(
