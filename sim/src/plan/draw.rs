@@ -83,6 +83,8 @@ impl Plan {
         (self.host.link_bytes, self.network.tcp_capacity) = (70_000, 256);
         let node = &mut self.node;
         (node.requests_in_flight_max, node.ring_replies) = (256, node.ring_replies.max(64));
+        // A subscriber that catches up would get one message in each round trip.
+        node.scan_step = 4096;
         (node.publish_window_bytes, node.publish_deadline_ms) = (65_536, node.publish_deadline_ms.max(2_000));
         for publisher in &mut self.workload.publishers {
             publisher.client.publish_in_flight_max = 256;

@@ -91,9 +91,6 @@ struct Subscriber {
     acked: BTreeSet<(PartitionId, Position)>,
 }
 
-/// A slow application skips the messages of the hostile user's floods. Otherwise it would need minutes for them, whatever the node does.
-pub(super) const FLOOD_PREFIX: &str = "flood.";
-
 enum Stream {
     Plain(Subscription),
     Stored(StoredSubscription),
@@ -139,8 +136,6 @@ impl Subscriber {
             let checks = matches!(event, Event::Message(_) | Event::Gap { .. });
             let is_full =
                 matches!(&event, Event::Ended(refusal) if refusal.code == Some(ErrorCode::TopicsMax));
-            let is_flood =
-                matches!(&event, Event::Message(message) if message.topic.as_str().starts_with(FLOOD_PREFIX));
             self.take(event);
             if is_full {
                 return true;
@@ -151,7 +146,7 @@ impl Subscriber {
             if checks {
                 self.check_client(&stream);
             }
-            if handle_ms > 0 && !is_flood {
+            if handle_ms > 0 {
                 tokio::time::sleep(Duration::from_millis(self.random.range(0..=handle_ms))).await;
             }
         }

@@ -70,7 +70,6 @@ pub struct Shard {
     api: ApiState,
     queries: QueriesState,
     cut: Cut,
-    class_change: Option<ClassChange>,
 }
 
 /// Bytes of a shard that depend on what its clients do.
@@ -90,6 +89,7 @@ struct Cut {
     commits: bool,
     /// Messages to readers on other nodes.
     deliveries: bool,
+    class_change: Option<ClassChange>,
 }
 
 /// Borrows the services and all owners below them. This is a macro so that the other fields stay available.
@@ -138,7 +138,6 @@ impl Shard {
             api: ApiState::default(),
             queries: QueriesState::default(),
             cut: Cut::default(),
-            class_change: None,
             turn,
         }
     }
@@ -324,7 +323,7 @@ impl Shard {
             || self.partitions.has_backlog()
             || self.feeds.has_backlog()
             || self.clients.has_backlog(&self.turn)
-            || self.class_change.is_some()
+            || self.cut.class_change.is_some()
             || self.internal.has_backlog()
             || self.api.has_backlog()
             || self.queries.has_backlog()

@@ -149,9 +149,8 @@ impl Reader {
             bytes.extend_from_slice(&timeout(patience, next_chunk(response.body_mut())).await.ok()???);
             while let Some(end) = bytes.windows(2).position(|pair| pair == b"\n\n") {
                 wait_while_slow(&self.client.world, self.subscriber).await;
-                let event = String::from_utf8_lossy(bytes.drain(..end + 2).as_slice()).into_owned();
-                self.handle_event(&event);
-                if handle_ms > 0 && !event.contains(crate::workload::subscriber::FLOOD_PREFIX) {
+                self.handle_event(&String::from_utf8_lossy(bytes.drain(..end + 2).as_slice()));
+                if handle_ms > 0 {
                     sleep(Duration::from_millis(self.client.random.range(0..=handle_ms))).await;
                 }
             }

@@ -177,7 +177,7 @@ impl Shard {
     fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {
         let before = std::mem::replace(&mut self.turn.config.classes, Arc::clone(classes));
         self.logs.set_classes(Arc::clone(classes));
-        self.class_change = Some(self.broker().begin_class_change(&before));
+        self.cut.class_change = Some(self.broker().begin_class_change(&before));
         for partition in self.partitions.ids() {
             for reply in self.partitions().refuse_moved(partition) {
                 self.clients().handle_reply(reply);
@@ -190,9 +190,9 @@ impl Shard {
 
     /// Continues to remove what the last change of the classes has moved.
     pub(super) fn advance_class_change(&mut self) {
-        let Some(change) = self.class_change else { return };
-        self.class_change = self.broker().advance_class_change(change);
-        if self.class_change.is_none() {
+        let Some(change) = self.cut.class_change else { return };
+        self.cut.class_change = self.broker().advance_class_change(change);
+        if self.cut.class_change.is_none() {
             self.logs.end_class_change();
             self.feeds().remove_unknown();
         }
