@@ -15,15 +15,15 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::ShortWriteWhole, 0),
     (Mutation::NoRequeueAfterReadBudget, 24),
     (Mutation::LookBeforeArm, 27),
-    (Mutation::DrainedHidesEnd, 75),
+    (Mutation::DrainedHidesEnd, 87),
     (Mutation::InterruptedAsAgain, 0),
     (Mutation::NoBuffersWaitsForEdge, 0),
-    (Mutation::StaleToken, 54),
+    (Mutation::StaleToken, 0),
     (Mutation::OutOfDescriptorsAsEmpty, 6),
     (Mutation::RegisterLeaks, 3),
     (Mutation::SpaceNotSignalled, 0),
     (Mutation::EndCutsOutput, 9),
-    (Mutation::NoLinger, 66),
+    (Mutation::NoLinger, 120),
     (Mutation::GapOmitted, 0),
     (Mutation::DuplicateOnResume, 0),
     (Mutation::RetryStoredTwice, 36),
@@ -45,7 +45,7 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::HalfOpenNeverClosed, 3),
     (Mutation::HeartbeatHasty, 0),
     (Mutation::DescriptorReserveTaken, 216),
-    (Mutation::FilterIndexFree, 369),
+    (Mutation::FilterIndexFree, 528),
 ];
 
 const TRANSPORTS: &[(Mutation, u64)] =
@@ -60,7 +60,7 @@ const TOKENS: &[(Mutation, u64)] = &[
 
 const JOURNAL: &[(Mutation, u64)] = &[
     (Mutation::ValuesNotInSnapshot, 31),
-    (Mutation::TimeGoesBack, 59),
+    (Mutation::TimeGoesBack, 241),
     (Mutation::LostProgressLooksNew, 73),
 ];
 
@@ -76,7 +76,7 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::ClustersJoined, 5),
     (Mutation::VoteBeforeFsync, 8),
     (Mutation::OneAckEnough, 5),
-    (Mutation::TailKeptByLength, 106),
+    (Mutation::TailKeptByLength, 94),
     (Mutation::TailDelivered, 83),
     (Mutation::OldGenerationKept, 1),
     (Mutation::LaterClassIgnored, 164),
