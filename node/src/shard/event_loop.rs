@@ -1,7 +1,7 @@
 //! Event loop of one shard. It runs unchanged on every kernel.
 //!
 //! ```text
-//!  turn(now)     disarm ─► events ─► commands ─► accept ─► read ─► timers
+//!  turn(now)     disarm ─► sweeps ─► events ─► commands ─► accept ─► read ─► timers
 //!  release(now)  commit publishes ─► send commands ─► stage and send output ─► close ─► send commands ─► arm ─► Next
 //! ```
 //!

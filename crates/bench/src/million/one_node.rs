@@ -29,7 +29,7 @@ const STUCK: usize = 60;
 /// The part of its time for which repeated broadcasts keep the node busy.
 const BUSY: f64 = 0.7;
 
-/// After a phase, so that the work that it has left behind counts for it.
+/// Pause at the end of a phase, so that its remaining work counts for it.
 const SETTLE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Serialize)]

@@ -128,9 +128,9 @@ impl<K: Kernel> Loop<K> {
         let id = self.connections.id(token.slot());
         let client = address.map_or(ClientAddress::UNKNOWN, ClientAddress::from);
         // The clients of a proxy get their own addresses later, so they may displace its silent connections.
-        let newcomer = if is_proxied { ClientAddress::UNKNOWN } else { client };
+        let new_address = if is_proxied { ClientAddress::UNKNOWN } else { client };
         // Connections that are being refused go first, and have no slot to give.
-        let mut displaced = std::iter::from_fn(|| self.displace_pending(Some(newcomer), now));
+        let mut displaced = std::iter::from_fn(|| self.displace_pending(Some(new_address), now));
         let is_surplus = full && !displaced.any(|code| code == CloseCode::HandshakesMax);
         self.shard.opened(id, now);
         self.shard.set_address(id, client);
@@ -145,8 +145,8 @@ impl<K: Kernel> Loop<K> {
     }
 
     /// Closes a connection that is not admitted; see [`multibeam_proto::Shard::displace_pending`]. Returns `None` if none has to give way.
-    fn displace_pending(&mut self, newcomer: Option<ClientAddress>, now: Time) -> Option<CloseCode> {
-        let (id, code) = self.shard.displace_pending(newcomer, now)?;
+    fn displace_pending(&mut self, new_address: Option<ClientAddress>, now: Time) -> Option<CloseCode> {
+        let (id, code) = self.shard.displace_pending(new_address, now)?;
         if let Some(connection) = self.connections.at_mut(id.slot) {
             connection.flags.set(Flags::DISPLACED);
             // Closing a socket with unread input would reset it, and its client might miss the close frame.

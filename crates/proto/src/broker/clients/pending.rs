@@ -114,18 +114,18 @@ impl ClientsState {
         slots.find(|slot| self[*slot].gate == Gate::New && !mutations::on(Mutation::PendingKept))
     }
 
-    /// Chooses a pending connection that has to be closed, with its close code. `newcomer` is the address of a new connection that needs
+    /// Chooses a pending connection that has to be closed, with its close code. `new_address` is the address of a new connection that needs
     /// a slot, or `None` if only a socket is needed. The code is [`CloseCode::HandshakesMax`] if the chosen connection has a slot.
     pub(crate) fn displace_pending(
         &mut self,
-        newcomer: Option<ClientAddress>,
+        new_address: Option<ClientAddress>,
         now: Time,
     ) -> Option<(ConnectionId, CloseCode)> {
         let Rank { count, oldest: Reverse((accepted_at, slot)) } = *self.pending.ranks.last()?;
         let has_slot = self[slot].gate != Gate::Full;
         let is_due = self[slot].close_code().is_some()
             || now >= accepted_at + GRACE
-            || (count > FEW && newcomer != Some(self[slot].address));
+            || (count > FEW && new_address != Some(self[slot].address));
         if !is_due || mutations::on(Mutation::PendingKept) {
             return None;
         }

@@ -78,14 +78,14 @@ impl Shard {
         self.clients.record_work(slot, work, self.turn.now);
     }
 
-    /// Chooses a connection that is not admitted and has to be closed at once, with its close code. `newcomer` is the address of a
+    /// Chooses a connection that is not admitted and has to be closed at once, with its close code. `new_address` is the address of a
     /// new connection that needs a slot, or `None` if only a socket is needed. The code is [`CloseCode::HandshakesMax`] if a slot is freed.
     pub fn displace_pending(
         &mut self,
-        newcomer: Option<ClientAddress>,
+        new_address: Option<ClientAddress>,
         now: Time,
     ) -> Option<(ConnectionId, CloseCode)> {
-        self.clients.displace_pending(newcomer, now)
+        self.clients.displace_pending(new_address, now)
     }
 
     /// Whether a connection was admitted, so that [`Shard::displace_pending`] never chooses it.
