@@ -297,6 +297,7 @@ impl Oracles {
                 && !stays
                 && has(node).is_none_or(|store| store == member.disk)
                 && !schedule.is_excused(node, now_ms)
+                && !schedule.was_stopped(*id, member.incarnation)
                 && self.fenced.get(&(*id, member.joined)) != Some(&true)
             {
                 let name = self.world.name(node);

@@ -292,6 +292,11 @@ impl Schedule {
         Some(self.reachable_ms[node]?.max(self.clients_ms))
     }
 
+    /// Whether this process of a node was asked to stop. Its drain may take long if there are other faults meanwhile.
+    pub(crate) fn was_stopped(&self, node: NodeId, incarnation: Incarnation) -> bool {
+        self.changes_at_stop.contains_key(&(node, incarnation))
+    }
+
     /// Whether no fault has been active since the node was asked to stop, although other nodes may have been down.
     pub(crate) fn is_stop_undisturbed(&self, node: NodeId, incarnation: Incarnation) -> bool {
         self.changes_at_stop.get(&(node, incarnation)) == Some(&self.changes)

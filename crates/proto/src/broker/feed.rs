@@ -118,6 +118,15 @@ impl FeedsState {
             let is_home = log.home == turn.setup.id;
             assert_eq!(is_home, log.source != Source::HomeShard, "{} has the wrong source", log.text);
             assert!(is_home || log.readers().is_empty(), "a copy of {} has readers", log.text);
+            if log.is_idle() && log.is_kept_for_nodes() && !self.has_backlog() {
+                let name = log.name();
+                assert!(
+                    logs.find_proxied(&name).is_some()
+                        || self.unanswered.iter().any(|follow| follow.name == name),
+                    "{} is kept for other nodes, but none follows it",
+                    log.text
+                );
+            }
             for (at, cursor) in log.readers().iter().enumerate() {
                 assert_eq!(
                     log.find_reader(cursor.reader),

@@ -39,6 +39,8 @@ pub(super) struct World {
     slow_thread: Option<usize>,
     clients: Vec<Client>,
     history: History,
+    /// When each shard last held as many connections as it may. A full shard does not wait until a client has read BYE.
+    full_at: Vec<Time>,
     outcome: Outcome,
     turns: usize,
 }
@@ -103,6 +105,7 @@ impl World {
             slow_thread,
             clients: Vec::new(),
             history: History::default(),
+            full_at: vec![Time(0); shards.into()],
             outcome: Outcome::default(),
             turns: 0,
         }
@@ -334,7 +337,7 @@ impl World {
                 }
                 let got_bye = client.connection.as_ref().is_some_and(|connection| connection.bye.is_some());
                 let in_time = self.now < opened + self.node.setup.limits.linger;
-                if destroyed && registered && !got_bye && in_time {
+                if destroyed && registered && !got_bye && in_time && self.full_at[shard] < opened {
                     return Err(format!("P9: client {} was reset without BYE", client.id));
                 }
                 client.disconnected();
@@ -342,6 +345,10 @@ impl World {
             }
         }
         Ok(moved)
+    }
+
+    fn connections_max(&self) -> usize {
+        self.node.setup.limits.clone().within(self.node.setup.caps.descriptors).connections_max
     }
 
     fn advance(&mut self, time: Duration) {
@@ -368,6 +375,9 @@ impl World {
         self.between_halves();
         let thread = &mut self.node.threads[at];
         thread.next = thread.shard.release(self.now);
+        if self.node.threads[at].sockets.borrow().held() >= self.connections_max() {
+            self.full_at[at] = self.now;
+        }
         if self.node.lease.holds(self.now) {
             for client in &mut self.clients {
                 client.leased_turns += 1;
@@ -439,8 +449,7 @@ impl World {
     /// messages must be delivered.
     fn read_all_topics(&mut self) -> Result<(), String> {
         let connected = self.clients.iter().filter(|client| client.connection.is_some()).count();
-        if connected + 1
-            > self.node.setup.limits.clone().within(self.node.setup.caps.descriptors).connections_max
+        if connected >= self.connections_max()
             || self.node.setup.config.topics_bytes_max
                 < TOPICS.len() * multibeam_proto::footprint().idle_topic
         {

@@ -50,7 +50,7 @@ impl<K: Kernel> Loop<K> {
                 if self.connections.open() < self.limits.connections_max + self.limits.refusals_max {
                     continue;
                 }
-                // Tried again after a close or the pause.
+                // Tried again when a connection begins to close, or after the pause.
                 self.accept_at = Some(now + self.limits.accept_retry);
                 return;
             }

@@ -21,6 +21,10 @@ impl<K: Kernel> Loop<K> {
             self.discard_partial(slot);
             let bye_sent = flushed && self.shard.bye_sent(id);
             let Some(connection) = self.connections.at_mut(slot) else { return true };
+            if connection.closing().is_none() {
+                // A connection that was refused can give its socket to one that waits to be accepted.
+                self.accept_at = None;
+            }
             let closing = *connection.closing_mut().get_or_insert(Closing { deadline, discarded: 0 });
             if bye_sent && !connection.flags.has(Flags::SHUT) {
                 connection.flags.set(Flags::SHUT);
@@ -33,7 +37,8 @@ impl<K: Kernel> Loop<K> {
                 && (!flags.has(Flags::DISPLACED) || flags.has(Flags::READABLE))
                 && !mutations::on(Mutation::NoLinger);
             // Other users need the memory now.
-            let is_costly = code == CloseCode::UsersBytesMax && self.holds_many_bytes(slot);
+            let is_costly = (code == CloseCode::UsersBytesMax && self.holds_many_bytes(slot))
+                || self.shard.is_over_budget();
             // A smaller user has got its slot. Waiting for its client would keep the next user from being accepted.
             let is_in_the_way = matches!(code, CloseCode::ConnectionsMax | CloseCode::UsersBytesMax)
                 && self.connections.open() > self.limits.connections_max

@@ -31,7 +31,9 @@ impl SubscriptionLog {
             // A replay does not know of the messages that were evicted before it began.
             let is_earlier = replays.may_omit(known, partition, position, message)
                 && !known.is_retained_for_filter(message, now_us);
-            if position.generation != to.generation || is_earlier {
+            // A page of history merges gaps in a row, so a message that has expired may be in a gap with any reason.
+            let has_expired = not_expired(known, message, now_us).is_none();
+            if position.generation != to.generation || is_earlier || has_expired {
                 continue;
             }
             let wrong = match reason {

@@ -54,6 +54,17 @@ const fn is_gap((_, item): &(u64, Item)) -> bool {
     matches!(item, Item::Gap(_))
 }
 
+/// A merged gap has the most severe reason of its parts, so that it never hides a loss.
+const fn severity(reason: &GapReason) -> u8 {
+    match reason {
+        GapReason::Expired => 0,
+        GapReason::Conflated => 1,
+        GapReason::Uncertain => 2,
+        GapReason::Overflow => 3,
+        GapReason::Generation => 4,
+    }
+}
+
 impl Page {
     pub(super) fn new(request: &HistoryRequest, parts: &[Part]) -> Self {
         // The head of a lagging replica may be before the bound. The subscription gets the rest when it has caught up.
@@ -112,8 +123,7 @@ impl Page {
         match items.back_mut() {
             // Further gaps in a row are merged, so that the limit of messages also limits the gaps.
             Some((_, Item::Gap(last))) if is_third => {
-                let reason = if last.reason == gap.reason { gap.reason } else { GapReason::Uncertain };
-                (last.to, last.reason) = (to, reason);
+                (last.to, last.reason) = (to, std::cmp::max_by_key(last.reason, gap.reason, severity));
             }
             last => {
                 let time_ms = last.map_or(0, |(time_ms, _)| *time_ms);

@@ -234,12 +234,15 @@ impl Feeds<'_> {
         }
     }
 
-    /// Removes a reader from the log in a slot, if there is a log and it has that reader.
+    /// Removes a node from the log in a slot, if there is a log. That may also be a log whose state the node was still waiting for.
     fn remove_reader(&mut self, slot: LogSlot, reader: Reader) {
-        if let Some(at) = self.logs.at(slot).and_then(|log| log.find_reader(reader)) {
-            self.logs[slot].remove_reader(at);
-            self.release(slot);
+        let Some(log) = self.logs.at(slot) else { return };
+        match log.find_reader(reader) {
+            Some(at) => _ = self.logs[slot].remove_reader(at),
+            None if log.is_kept_for_nodes() => {}
+            None => return,
         }
+        self.release(slot);
     }
 
     /// Continues to remove the nodes whose links have ended, as far as the turn allows.

@@ -247,7 +247,9 @@ impl Feeds<'_> {
             self.turn.work += work::FRAME;
             self.end_node_readers(slot);
             let name = self.logs[slot].name();
-            if !self.logs[slot].is_idle() && name.is_placed(&self.turn.config.classes) {
+            if self.logs[slot].is_idle() {
+                self.release(slot);
+            } else if name.is_placed(&self.turn.config.classes) {
                 self.open_on_home_shard(&name, 0);
                 return Some(name);
             }

@@ -62,8 +62,13 @@ impl TopicLog {
         Item { pool: Some(self.partition.class), owner: self.owner, rank: u64::MAX - self.queued, bytes }
     }
 
+    /// Whether another node has asked to follow it since it was last idle.
+    pub(crate) fn is_kept_for_nodes(&self) -> bool {
+        self.kept == Kept::ForNodes
+    }
+
     fn bytes_for_nodes(&self) -> usize {
-        if self.kept == Kept::ForNodes { self.home_bytes() } else { 0 }
+        if self.is_kept_for_nodes() { self.home_bytes() } else { 0 }
     }
 }
 
@@ -110,7 +115,7 @@ impl Logs {
         bytes_max: usize,
     ) -> bool {
         let bytes = log_bytes(&name.text, name.filter, 0);
-        self.find_name(name).is_some_and(|slot| self[slot].kept == Kept::ForNodes)
+        self.find_name(name).is_some_and(|slot| self[slot].is_kept_for_nodes())
             || may_keep(user_bytes.min(self.bytes_for_nodes) + bytes, self.bytes_for_nodes + bytes, bytes_max)
     }
 

@@ -72,6 +72,12 @@ impl Shard {
         }
     }
 
+    /// Whether buffers that were found to be in use have brought the memory of all users above `users_bytes_max`.
+    #[must_use]
+    pub fn is_over_budget(&self) -> bool {
+        self.clients.ledger.bytes() > self.turn.config.users_bytes_max
+    }
+
     /// Records work that the input of a connection has caused, in the units of [`Shard::turn_work`].
     #[inline]
     pub fn record_work(&mut self, slot: u32, work: u64) {
