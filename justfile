@@ -132,7 +132,7 @@ bench-wire *flags:
 bench-node *flags="all":
     cargo run --profile dist -p multibeam-bench -- {{flags}}
 
-# Benchmark a node beside uWebSockets: `fanout`, `unicast` or `connect`; needs g++
+# Benchmark a node beside uWebSockets, NATS and Redis: `fanout`, `unicast`, `idle` or `connect`; needs g++, nats-server and redis-server
 bench-peer *flags="unicast":
     crates/bench/peer/build
-    cargo run --profile dist -p multibeam-bench -- {{flags}} --peer target/peer/uwebsockets
+    cargo run --profile dist -p multibeam-bench -- {{flags}} --peer target/peer/uwebsockets nats-server redis-server

@@ -1,4 +1,4 @@
-// A broker on uWebSockets, beside which `multibeam-bench --peer` measures nodes. See docs/PERFORMANCE.md.
+// A broker on uWebSockets, beside which `multibeam-bench --peer` measures nodes. Its argument is the port. See docs/BENCHMARKS.md.
 //
 // A client subscribes to the topic that is the path of its request. A binary message publishes: one byte with the length of
 // the topic, the topic, and the body. Nothing is stored, numbered or acknowledged.
@@ -6,7 +6,7 @@
 #include <App.h>
 
 #include <csignal>
-#include <cstdio>
+#include <cstdlib>
 #include <string>
 #include <sys/prctl.h>
 
@@ -14,7 +14,7 @@ struct Client {
     std::string topic;
 };
 
-int main() {
+int main(int, char **arguments) {
     prctl(PR_SET_PDEATHSIG, SIGKILL);
     uWS::App app;
     uWS::App::WebSocketBehavior<Client> behavior;
@@ -32,10 +32,8 @@ int main() {
         app.publish(message.substr(1, length), message.substr(1 + length), code);
     };
     app.ws<Client>("/*", std::move(behavior));
-    app.listen("127.0.0.1", 0, [](auto *listener) {
+    app.listen("127.0.0.1", std::atoi(arguments[1]), [](auto *listener) {
         if (!listener) std::exit(1);
-        std::printf("clients 127.0.0.1:%d\n", us_socket_local_port(0, reinterpret_cast<us_socket_t *>(listener)));
-        std::fflush(stdout);
     });
     app.run();
 }

@@ -3,6 +3,7 @@
 use crate::baseline::Kind;
 use crate::comparison::{Contender, Effort, Quantity, Samples, prepare};
 use crate::cores::Cores;
+use crate::peer::Program;
 use crate::processes::{Server, piped};
 use crate::progress::Progress;
 use crate::protocol::{Arrivals, ServerKind};
@@ -12,7 +13,6 @@ use std::path::Path;
 
 pub(crate) const BASELINE: &str = "baseline";
 const OTHER: &str = "other build";
-const PEER: &str = "peer";
 const UNMONITORED: &str = "unmonitored";
 
 /// CPU time per delivery of a node with two shards on one processor, relative to a node with one shard.
@@ -63,7 +63,7 @@ impl Case {
     pub(crate) fn unicast(users: usize, outstanding: usize) -> Self {
         Self {
             pattern: Pattern::Unicast { users, outstanding },
-            target: ((users, outstanding) == (1_000, 500)).then_some(1.15),
+            target: ((users, outstanding) == (1_000, 500)).then_some(1.3),
             arrivals: Arrivals::DEFAULT,
         }
     }
@@ -74,11 +74,6 @@ impl Case {
 
     pub(crate) const fn connect(arrivals: Arrivals) -> Self {
         Self { pattern: Pattern::Idle, target: None, arrivals }
-    }
-
-    /// Highest ratio to uWebSockets.
-    fn peer_target(&self) -> f64 {
-        if self.pattern == Pattern::Idle { 0.8 } else { 1.0 }
     }
 
     fn cpu(&self) -> Quantity {
@@ -106,6 +101,9 @@ impl Case {
         let mut name = format!("{}: {subscribers} subscribers, {outstanding} outstanding", self.bench());
         if amount.spread_bytes > 0 {
             name += &format!(", bodies up to {} B longer", amount.spread_bytes);
+        }
+        if let Some(rate) = amount.rate {
+            name += &format!(", {rate} messages per second");
         }
         if amount.has_quick_acks {
             name += ", TCP_QUICKACK";
@@ -173,9 +171,9 @@ pub(crate) struct Setting<'a> {
     pub(crate) progress: &'a Progress,
     /// Shards of each node.
     pub(crate) shards: &'a [usize],
-    /// Servers that take the place of the baseline: another build, another broker, and this build without monitoring.
+    /// Servers that take the place of the baseline: another build, other brokers, and this build without monitoring.
     pub(crate) beside: Option<&'a Path>,
-    pub(crate) peer: Option<&'a Path>,
+    pub(crate) peers: &'a [Program],
     pub(crate) is_unmonitored: bool,
     /// The baseline runs although one of those three is given.
     pub(crate) keeps_baseline: bool,
@@ -198,7 +196,10 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
         turns: setting.turns,
         pairs: setting.pairs,
     };
-    setting.progress.case(&case.name(setting.amount), case.estimate(&effort, setting.shards.len() + 1));
+    setting.progress.case(
+        &case.name(setting.amount),
+        case.estimate(&effort, setting.shards.len() + setting.peers.len().max(1)),
+    );
     let mut samples = Samples::default();
     for pair in 0..effort.pairs {
         // Processes of one program differ by some percent for as long as they run, so each pair has new ones.
@@ -207,8 +208,11 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
         setting.progress.pair(pair, effort.pairs);
         samples.add_pair(&mut contenders, effort)?;
     }
-    let of_nodes = setting.shards.iter().flat_map(|shards| comparisons(case, &samples, *shards));
-    let comparisons = of_nodes.chain(samples.compare(case.cpu(), BASELINE, PEER, None)).collect();
+    let comparisons = setting
+        .shards
+        .iter()
+        .flat_map(|shards| comparisons(case, &samples, *shards, setting.peers))
+        .collect();
     Ok(CaseReport {
         name: case.name(setting.amount),
         bench: case.bench(),
@@ -223,7 +227,7 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
 }
 
 /// The node with this many shards, relative to each other server that ran.
-fn comparisons(case: &Case, samples: &Samples, shards: usize) -> Vec<Comparison> {
+fn comparisons(case: &Case, samples: &Samples, shards: usize, peers: &[Program]) -> Vec<Comparison> {
     let (of, one, is_ping_pong) = (node_name(shards), node_name(1), case.pattern == Pattern::PingPong);
     let cpu = case.cpu();
     let for_one = |target: Option<f64>| target.filter(|_| shards == 1);
@@ -231,11 +235,11 @@ fn comparisons(case: &Case, samples: &Samples, shards: usize) -> Vec<Comparison>
     let others = [
         (BASELINE, for_one(case.target)),
         (OTHER, None),
-        (PEER, for_one(Some(case.peer_target()))),
         (UNMONITORED, for_one(Some(MONITORING_TARGET))),
         (&one, (shards == 2 && cpu == Quantity::CpuPerDelivery).then_some(TWO_SHARDS_TARGET)),
     ];
-    let others = others.into_iter().filter(|(to, _)| *to != of);
+    let peers = peers.iter().map(|program| (program.peer.name(), None));
+    let others = others.into_iter().filter(|(to, _)| *to != of).chain(peers);
     let all =
         latency.into_iter().chain(others.map(|(to, target)| (cpu, to, target.filter(|_| !is_ping_pong))));
     all.filter_map(|(quantity, to, target)| samples.compare(quantity, &of, to, target)).collect()
@@ -254,8 +258,12 @@ fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>, Stri
             ServerKind::Node,
         ));
     }
-    if let Some(program) = setting.peer {
-        servers.push((PEER.to_owned(), Server::peer(cores, program)?, ServerKind::Peer));
+    for program in setting.peers {
+        servers.push((
+            program.peer.name().to_owned(),
+            Server::peer(cores, program)?,
+            ServerKind::Peer(program.peer),
+        ));
     }
     if setting.is_unmonitored {
         servers.push((

@@ -125,7 +125,10 @@ impl Contender {
             }
             Pattern::PingPong | Pattern::Idle => rounds,
         };
-        self.run(needed.min(100 * rounds)).map(drop)
+        let rate = self.amount.rate.take();
+        self.run(needed.min(100 * rounds))?;
+        self.amount.rate = rate;
+        Ok(())
     }
 
     /// The metrics [`SHARED`].

@@ -13,7 +13,9 @@
 
 mod report;
 
+use crate::cores::Cores;
 use crate::progress::Progress;
+use crate::replication::Jetstream;
 use crate::report::print;
 use crate::sdk_load::{Load, Recovery, Served, Topics, connect, partition_of, servers_of};
 use clap::{Args, ValueEnum};
@@ -25,6 +27,7 @@ use multibeam_node::control::ClusterStatus;
 use report::FailoverReport;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The smallest cluster that keeps a majority without one node.
@@ -51,6 +54,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const PHASE_STEP_MS: u32 = 37;
 const PHASES_MS: u32 = 150;
 
+/// The first port of the NATS servers.
+const NATS_PORT: u16 = 18_400;
+
 /// Load before the fault.
 const BEFORE: Duration = Duration::from_millis(300);
 
@@ -65,6 +71,9 @@ pub(super) struct FailoverArgs {
     /// Only these victims.
     #[arg(long, value_enum, num_args = 1..)]
     victim: Vec<Victim>,
+    /// Also kills and stops the leader of a JetStream stream with three replicas, in a new cluster for each run.
+    #[arg(long, value_name = "nats-server")]
+    nats: Option<PathBuf>,
     /// Prints one JSON document.
     #[arg(long)]
     json: bool,
@@ -108,8 +117,32 @@ struct Measured {
 pub(crate) fn failover(args: &FailoverArgs) -> Result<(), String> {
     let layout = Layout::prepare(NODES, FEW_SHARDS, 7400, None)?.on_hosts(SETTINGS)?;
     let measured = crate::hosts::measure(&layout, async |nodes| measure_all(args, &layout, nodes).await)?;
-    let report = FailoverReport::new(&measured);
+    let nats = args.nats.as_deref().map_or(Ok(Vec::new()), |program| measure_nats(args, program))?;
+    let report = FailoverReport::new(&measured, &nats);
     print(&report, args.json, &report.text())
+}
+
+/// For each fault, the times until a publish at a surviving server was acknowledged.
+fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<Duration>)>, String> {
+    let (progress, runs) = (Progress::new(), usize::from(args.runs));
+    let folder = std::env::temp_dir().join(format!("multibeam-bench-nats-{}", std::process::id()));
+    let measure = |(fault, signal): (Fault, Signal)| {
+        progress.case(&format!("NATS, {}", fault.label()), 10.0 * runs as f64);
+        let run = |run| {
+            progress.run(run, runs);
+            let time = Jetstream::start(program, NATS_PORT, &folder, &Cores::NONE)
+                .and_then(|it| it.fail_leader(signal));
+            let _ = std::fs::remove_dir_all(&folder);
+            time
+        };
+        Ok((fault, (0..runs).map(run).collect::<Result<_, _>>()?))
+    };
+    let faults = [(Fault::Kill, Signal::KILL), (Fault::Stop, Signal::STOP)];
+    faults
+        .into_iter()
+        .filter(|(fault, _)| args.fault.is_empty() || args.fault.contains(fault))
+        .map::<Result<_, String>, _>(measure)
+        .collect()
 }
 
 async fn measure_all(

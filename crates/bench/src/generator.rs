@@ -26,7 +26,7 @@ fn process_orders() -> Result<(), String> {
     let forwarder = match server {
         ServerKind::Node => None,
         ServerKind::Baseline(kind) => Some(crate::baseline::forwarder(kind)),
-        ServerKind::Peer => Some(crate::peer::FORWARDER),
+        ServerKind::Peer(peer) => Some(peer.forwarder()),
     };
     let mut load = LoadGenerator::new(plan, forwarder)?;
     let mut is_paused = false;

@@ -59,7 +59,7 @@ impl IdleCase {
     }
 }
 
-/// Measures memory, then heartbeats.
+/// Measures memory, then heartbeats. With other brokers, it measures only memory.
 pub(crate) fn run(case: &IdleCase, setting: &Setting<'_>) -> Result<CaseReport, String> {
     let watch = Stopwatch::start();
     let name = format!("idle: {} clients", case.clients);
@@ -67,12 +67,21 @@ pub(crate) fn run(case: &IdleCase, setting: &Setting<'_>) -> Result<CaseReport, 
     let mut memory = Vec::new();
     let mut comparisons = Vec::new();
     for &shards in setting.shards {
-        let runs =
-            (0..MEMORY_RUNS).map(|_| memory_of_node(case, shards, setting)).collect::<Result<Vec<_>, _>>()?;
+        // Loading eBPF takes memory and descriptors some time after the start, and none for each connection.
+        let start = || Server::node(setting.cores, shards, &[("trouble_after_ms", 0)]);
+        let run = |_| memory_of(case, (node_name(shards), start()?, ServerKind::Node), setting);
+        let runs = (0..MEMORY_RUNS).map(run).collect::<Result<Vec<_>, _>>()?;
         comparisons.extend(compare_memory(&node_name(shards), &runs));
         memory.extend(runs);
     }
-    for &shards in setting.shards {
+    for program in setting.peers {
+        let (name, server) = (program.peer.name(), Server::peer(setting.cores, program)?);
+        let run = [memory_of(case, (name.to_owned(), server, ServerKind::Peer(program.peer)), setting)?];
+        let without_target = |comparison| Comparison { target: None, met: None, ..comparison };
+        comparisons.extend(compare_memory(name, &run).into_iter().map(without_target));
+        memory.extend(run);
+    }
+    for &shards in setting.shards.iter().filter(|_| setting.peers.is_empty()) {
         comparisons.extend(heartbeats(case, shards, setting)?);
     }
     Ok(CaseReport {
@@ -88,12 +97,13 @@ pub(crate) fn run(case: &IdleCase, setting: &Setting<'_>) -> Result<CaseReport, 
     })
 }
 
-/// Memory of one node as clients connect and disconnect.
-fn memory_of_node(case: &IdleCase, shards: usize, setting: &Setting<'_>) -> Result<Memory, String> {
-    let name = node_name(shards);
-    // Loading eBPF takes memory and descriptors some time after the start, and none for each connection.
-    let server = Server::node(setting.cores, shards, &[("trouble_after_ms", 0)])?;
-    let mut node = Contender::new(&name, server, ServerKind::Node, Pattern::Idle, setting.cores)?;
+/// Memory of one server as clients connect and disconnect.
+fn memory_of(
+    case: &IdleCase,
+    (name, server, kind): (String, Server, ServerKind),
+    setting: &Setting<'_>,
+) -> Result<Memory, String> {
+    let mut node = Contender::new(&name, server, kind, Pattern::Idle, setting.cores)?;
     node.order(Order::Connect { subscribers: WARM_UP_CLIENTS.min(case.clients) }, |_| {})?;
     node.order(Order::Disconnect, |_| {})?;
     let rest_bytes = settled_bytes(&node)?;

@@ -127,9 +127,10 @@ struct Options {
     /// Compares the CPU time with that of this other `multibeam` instead of the baseline, such as an earlier build.
     #[arg(long, value_name = "FILE")]
     beside: Option<PathBuf>,
-    /// Compares it with that of this broker instead of the baseline; crates/bench/peer/build makes one of uWebSockets.
-    #[arg(long, value_name = "FILE")]
-    peer: Option<PathBuf>,
+    /// Compares it with those of these brokers instead of the baseline: nats-server, redis-server, or the program uwebsockets that
+    /// crates/bench/peer/build makes.
+    #[arg(long, value_name = "FILE", num_args = 1.., value_parser = peer::Program::parse)]
+    peer: Vec<peer::Program>,
     /// Compares it with that of a node without tracking, stamps and sampling instead of the baseline.
     #[arg(long)]
     unmonitored: bool,
@@ -139,6 +140,10 @@ struct Options {
     /// Bodies are longer by 0 to this many bytes, in turn, so that consecutive messages differ in length.
     #[arg(long, value_name = "BYTES", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=64))]
     spread: u16,
+    /// Publishes this many messages per second, whatever is still on its way, instead of in rounds. Latencies count from when a message
+    /// was due.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
     /// Clients set TCP_QUICKACK after each ACK frame, so that the load's processor handles TCP's acknowledgements, as with --peer.
     #[arg(long)]
     quick_acks: bool,
@@ -304,10 +309,11 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
         progress: &progress,
         shards,
         beside: options.beside.as_deref(),
-        peer: options.peer.as_deref(),
+        peers: &options.peer,
         is_unmonitored: options.unmonitored,
         keeps_baseline: options.baseline,
         amount: Amount {
+            rate: options.rate.map(f64::from),
             spread_bytes: options.spread,
             has_quick_acks: options.quick_acks,
             ..Amount::default()

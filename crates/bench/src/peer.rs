@@ -1,50 +1,86 @@
-//! Peer: the clients' side of the broker in `crates/bench/peer`, which speaks WebSocket.
+//! [`Peer`]: another broker beside which a node is measured, with the clients' side of its protocol.
 //!
-//! The path of the request is the topic to subscribe to. A publish is a binary message of the topic's length, the topic and
-//! the body. Clients send neither acknowledgements nor heartbeats.
+//! None of them stores, numbers or acknowledges a message, and their clients send neither acknowledgements nor heartbeats.
 
-use multibeam::load::{Dialect, Forwarder, Message};
-use std::io::Write;
-use std::ops::Range;
+mod nats;
+mod redis;
+mod uwebsockets;
 
-/// A final frame of a binary message.
-const BINARY: u8 = 0x82;
-const MASKED: u8 = 0x80;
+use multibeam::load::Forwarder;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
 
-/// In place of a length: two more bytes have it.
-const LONG: u8 = 126;
-
-pub(crate) const FORWARDER: Forwarder =
-    Forwarder { encode, takes_acks: false, dialect: Some(Dialect { request, answer, body }) };
-
-fn request(topic: &str, out: &mut Vec<u8>) {
-    let _ = write!(
-        out,
-        "GET /{topic} HTTP/1.1\r\nHost: peer\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
-    );
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Peer {
+    /// The broker in `crates/bench/peer`.
+    UWebSockets,
+    /// Core NATS, without JetStream.
+    Nats,
+    /// The commands SUBSCRIBE and PUBLISH of Redis.
+    Redis,
 }
 
-fn answer(bytes: &[u8]) -> Option<usize> {
-    let end = bytes.windows(4).position(|end| end == b"\r\n\r\n")?;
-    bytes.starts_with(b"HTTP/1.1 101").then_some(end + 4)
+/// The program of a peer.
+#[derive(Clone, Debug)]
+pub(crate) struct Program {
+    pub(crate) peer: Peer,
+    pub(crate) path: PathBuf,
 }
 
-fn encode(message: &Message<'_>, topic: &str, out: &mut Vec<u8>) {
-    let [high, low] = ((1 + topic.len() + message.body.len()) as u16).to_be_bytes();
-    // The mask is zero, so the payload stays as it is.
-    out.extend_from_slice(&[BINARY, MASKED | LONG, high, low, 0, 0, 0, 0, topic.len() as u8]);
-    out.extend_from_slice(topic.as_bytes());
-    out.extend_from_slice(message.body);
+impl Program {
+    /// Recognises a peer by the name of its file.
+    pub(crate) fn parse(path: &str) -> Result<Self, String> {
+        let peer = match Path::new(path).file_name().and_then(|name| name.to_str()) {
+            Some("uwebsockets") => Peer::UWebSockets,
+            Some("nats-server") => Peer::Nats,
+            Some("redis-server") => Peer::Redis,
+            Some(_) | None => {
+                return Err("the file must be named uwebsockets, nats-server or redis-server".to_owned());
+            }
+        };
+        Ok(Self { peer, path: path.into() })
+    }
 }
 
-fn body(bytes: &[u8]) -> Option<Range<usize>> {
-    let body = match *bytes {
-        [BINARY, LONG, high, low, ..] => 4..4 + usize::from(u16::from_be_bytes([high, low])),
-        [BINARY, length @ ..LONG, ..] => 2..2 + usize::from(length),
-        _ => return None,
-    };
-    (body.end <= bytes.len()).then_some(body)
+impl Peer {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::UWebSockets => "uWebSockets",
+            Self::Nats => "NATS",
+            Self::Redis => "Redis",
+        }
+    }
+
+    pub(crate) const fn forwarder(self) -> Forwarder {
+        match self {
+            Self::UWebSockets => uwebsockets::FORWARDER,
+            Self::Nats => nats::FORWARDER,
+            Self::Redis => redis::FORWARDER,
+        }
+    }
+
+    /// The arguments with which it listens on this port of 127.0.0.1.
+    pub(crate) fn arguments(self, port: &str) -> Vec<&str> {
+        match self {
+            Self::UWebSockets => vec![port],
+            Self::Nats => vec!["--addr", "127.0.0.1", "--port", port],
+            // It lowers the number of clients to the limit of open files.
+            Self::Redis => {
+                vec!["--bind", "127.0.0.1", "--port", port, "--save", "", "--maxclients", "1000000"]
+            }
+        }
+    }
+}
+
+/// The index after the first occurrence of `end`.
+fn after(bytes: &[u8], end: &[u8]) -> Option<usize> {
+    Some(bytes.windows(end.len()).position(|window| window == end)? + end.len())
+}
+
+/// The decimal number at the end of a line that ends with CR LF.
+fn last_number(line: &[u8]) -> Option<usize> {
+    let digits = line.strip_suffix(b"\r\n")?.rsplit(|byte| !byte.is_ascii_digit()).next()?;
+    str::from_utf8(digits).ok()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -52,11 +88,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn body_is_found_only_in_a_complete_frame() {
-        for (head, length) in [(&[BINARY, 125][..], 125), (&[BINARY, LONG, 1, 2], 258)] {
-            let frame = [head, &vec![0; length]].concat();
-            assert_eq!(body(&frame), Some(head.len()..frame.len()));
-            assert!((0..frame.len()).all(|cut| body(&frame[..cut]).is_none()));
+    fn body_is_found_only_in_a_complete_message() {
+        let heads: [(Peer, &[u8], usize); 5] = [
+            (Peer::UWebSockets, &[0x82, 125], 125),
+            (Peer::UWebSockets, &[0x82, 126, 1, 2], 258),
+            (Peer::Nats, b"MSG user.7.msg 1 128\r\n", 128),
+            (Peer::Nats, b"\r\nPING\r\nMSG a 1 5\r\n", 5),
+            (Peer::Redis, b"\r\n*3\r\n$7\r\nmessage\r\n$3\r\na.7\r\n$12\r\n", 12),
+        ];
+        for (peer, head, length) in heads {
+            let (body, message) =
+                (peer.forwarder().dialect.unwrap().body, [head, &vec![b'\n'; length]].concat());
+            assert_eq!(body(&message), Some(head.len()..message.len()));
+            assert!((0..message.len()).all(|cut| body(&message[..cut]).is_none()));
         }
     }
 }

@@ -5,12 +5,13 @@
 use crate::accounting::Accounts;
 use crate::baseline::Kind;
 use crate::cores::{Cores, Side};
+use crate::peer::Program;
 use crate::protocol::{Order, Reply, Setup};
 use clap::ValueEnum;
 use multibeam::admin_client::{Asking, Question};
 use serde::Serialize;
 use std::io::{BufRead, BufReader, Write};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -91,9 +92,21 @@ impl Server {
         Self::start(cores, command, None)
     }
 
-    /// Starts another broker, see [`crate::peer`].
-    pub(crate) fn peer(cores: &Cores, program: &Path) -> Result<Self, String> {
-        Self::start(cores, piped(program), None)
+    /// Starts another broker, and waits until it accepts clients.
+    pub(crate) fn peer(cores: &Cores, Program { peer, path }: &Program) -> Result<Self, String> {
+        let failed = |error| format!("can't start {}: {error}", path.display());
+        let address = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).map_err(failed)?;
+        let mut command = Command::new(path);
+        command.args(peer.arguments(&address.port().to_string())).stdout(Stdio::null()).stderr(Stdio::null());
+        let child = cores.spawn(Side::Server, &mut command).map_err(failed)?;
+        let mut server = Self { child, address, admin: None, data_dir: None };
+        while TcpStream::connect(address).is_err() {
+            if let Some(status) = server.child.try_wait().map_err(failed)? {
+                return Err(format!("{} ended before it accepted clients: {status}", path.display()));
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Ok(server)
     }
 
     /// Starts the baseline for TLS handshakes.

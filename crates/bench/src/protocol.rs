@@ -1,6 +1,7 @@
 //! Orders to load generators and their replies: one JSON document a line, over standard input and output.
 
 use crate::baseline::Kind;
+use crate::peer::Peer;
 use multibeam::load::{Amount, Latencies, OPENING_MAX, Plan, RunReport, Tally};
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +16,7 @@ pub(crate) struct Setup {
 pub(crate) enum ServerKind {
     Node,
     Baseline(Kind),
-    /// See [`crate::peer`].
-    Peer,
+    Peer(Peer),
 }
 
 /// Each order gets one [`Reply`] other than progress.

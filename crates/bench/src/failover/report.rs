@@ -5,6 +5,7 @@ use crate::cores::Cores;
 use crate::report::{Machine, table};
 use crate::statistics::quantile;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 #[derive(Debug, Serialize)]
@@ -13,6 +14,8 @@ pub(super) struct FailoverReport {
     machine: Machine,
     nodes: u16,
     cases: Vec<CaseReport>,
+    /// For each fault of the leader of a stream, the time until a publish at another server was acknowledged.
+    nats: BTreeMap<&'static str, Spread>,
 }
 
 /// Times are in milliseconds.
@@ -84,12 +87,16 @@ impl CaseReport {
 }
 
 impl FailoverReport {
-    pub(super) fn new(measured: &[Measured]) -> Self {
+    pub(super) fn new(measured: &[Measured], nats: &[(Fault, Vec<Duration>)]) -> Self {
         Self {
             version: env!("CARGO_PKG_VERSION"),
             machine: Machine::here(Cores::NONE),
             nodes: NODES,
             cases: measured.iter().map(CaseReport::new).collect(),
+            nats: nats
+                .iter()
+                .map(|(fault, times)| (fault.label(), Spread::of(times.iter().copied())))
+                .collect(),
         }
     }
 
@@ -121,6 +128,11 @@ impl FailoverReport {
                 format!("{surviving:.0}, {failed:.0} ms: {verdict}"),
             ]
         }));
+        rows.extend(
+            self.nats
+                .iter()
+                .map(|(fault, times)| vec![format!("NATS leader, {fault}"), String::new(), times.cell()]),
+        );
         format!(
             "multibeam {}, {}\n{} nodes; median and longest time from the fault until the slowest client was served again\n\n{}",
             self.version,

@@ -3,6 +3,8 @@
 use super::publishers::Protocol;
 use super::{BODY, NODES, TOPIC};
 use crate::cores::{Cores, Side};
+use multibeam::load::Stopwatch;
+use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
@@ -12,17 +14,21 @@ use std::time::Duration;
 /// Between two attempts to create the stream.
 const RETRY: Duration = Duration::from_millis(250);
 
+/// The time for the answer to a request, and that for a publish that is repeated until a new leader answers.
+const PATIENT: Duration = Duration::from_secs(5);
+const IMPATIENT: Duration = Duration::from_millis(50);
+
 /// The servers need some seconds to elect a leader.
 const ATTEMPTS: u32 = 120;
 
 /// Servers with a stream of three replicas in memory. Dropping it ends them.
-pub(super) struct Jetstream {
+pub(crate) struct Jetstream {
     servers: Vec<Child>,
     pub(super) addresses: Vec<SocketAddr>,
 }
 
 impl Jetstream {
-    pub(super) fn start(program: &Path, port: u16, folder: &Path, cores: &Cores) -> Result<Self, String> {
+    pub(crate) fn start(program: &Path, port: u16, folder: &Path, cores: &Cores) -> Result<Self, String> {
         let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let clients: Vec<_> = (0..NODES).map(|index| at(port + index)).collect();
         let routes: Vec<_> = (0..NODES).map(|index| format!("nats://{}", at(port + 100 + index))).collect();
@@ -47,6 +53,23 @@ impl Jetstream {
         self.servers.iter().map(Child::id)
     }
 
+    /// Sends a signal to the server that leads the stream. Returns the time until a publish at another server is acknowledged.
+    pub(crate) fn fail_leader(&self, signal: Signal) -> Result<Duration, String> {
+        let failed = |error| format!("a request to NATS has failed: {error}");
+        let info = request(self.addresses[0], "$JS.API.STREAM.INFO.bench", "", PATIENT).map_err(failed)?;
+        let leads = |index: &usize| info.contains(&format!("\"leader\":\"nats-{}\"", index + 1));
+        let leader =
+            (0..self.servers.len()).find(leads).ok_or(format!("the stream has no leader: {info}"))?;
+        let (other, watch) = (self.addresses[(leader + 1) % self.servers.len()], Stopwatch::start());
+        kill_process(Pid::from_child(&self.servers[leader]), signal).map_err(|error| failed(error.into()))?;
+        while !request(other, TOPIC, "x", IMPATIENT).is_ok_and(|answer| !answer.contains("\"error\"")) {
+            if watch.elapsed() > RETRY * ATTEMPTS {
+                return Err("the stream of NATS got no new leader".to_owned());
+            }
+        }
+        Ok(watch.elapsed())
+    }
+
     fn create_stream(&self) -> Result<(), String> {
         let config = serde_json::json!({
             "name": "bench", "subjects": [TOPIC], "num_replicas": NODES, "storage": "memory",
@@ -55,7 +78,7 @@ impl Jetstream {
         });
         let mut last = String::new();
         for _ in 0..ATTEMPTS {
-            match request(self.addresses[0], "$JS.API.STREAM.CREATE.bench", &config.to_string()) {
+            match request(self.addresses[0], "$JS.API.STREAM.CREATE.bench", &config.to_string(), PATIENT) {
                 Ok(answer) if !answer.contains("\"error\"") => return Ok(()),
                 Ok(answer) => last = answer,
                 Err(error) => last = error.to_string(),
@@ -76,9 +99,9 @@ impl Drop for Jetstream {
 }
 
 /// One request on a connection of its own; returns the line with the answer.
-fn request(server: SocketAddr, subject: &str, body: &str) -> std::io::Result<String> {
+fn request(server: SocketAddr, subject: &str, body: &str, timeout: Duration) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(server)?;
-    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    stream.set_read_timeout(Some(timeout))?;
     let bytes = body.len();
     write!(
         stream,
