@@ -7,12 +7,15 @@ use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::event_loop::Next;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::{
-    Command, ConnectionFilter, Query, Redirect, Replica, Routes, ShardConfig, Stat, built_in,
+    Command, ConnectionFilter, NodeId, PartitionId, Query, Redirect, Replica, Routes, ShardConfig, Stat,
+    built_in,
 };
 use multibeam_testkit::raw_client::{self, RawClient};
 use multibeam_testkit::sockets::{Caps, SocketId};
 use multibeam_token::{Claims, Key, Policy, Revocation, Revocations};
+use multibeam_wire::link::Incarnation;
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Start, SystemStart};
 use std::sync::Arc;
 use std::time::Duration;
@@ -170,6 +173,29 @@ impl World {
         assert_eq!(self.node.stat(Stat::Connections), 1);
     }
 
+    /// Gives the only replica of each partition of the crowd to another node.
+    fn set_leader(&mut self, leader: Replica) {
+        let (classes, epoch) = (ShardConfig::default().classes, 10 + leader.node.0);
+        let record = |partition: PartitionId| {
+            let is_of_crowd = partition.class == classes.partition_of(NEWS).class;
+            let replica = if is_of_crowd { leader } else { Replica::default() };
+            let record = PartitionInfo {
+                generation: Generation(3),
+                partition_epoch: epoch,
+                leader_epoch: epoch,
+                leader: Some(replica.node),
+                in_sync: vec![replica],
+                placed: vec![replica],
+                min_in_sync: 1,
+                ..PartitionInfo::default()
+            };
+            (partition, record)
+        };
+        let records = classes.partitions_of_filter(">").map(record).collect();
+        let routes = Routes::new(Replica::default(), epoch, Some(Arc::clone(&classes)), records);
+        self.node.send(Command::Routes(Arc::new(routes)));
+    }
+
     fn change_classes(&mut self) {
         let mut classes = built_in();
         classes.last_mut().unwrap().partitions += 1;
@@ -229,6 +255,30 @@ fn class_change_is_spread_over_turns() {
     // The lease of the node depends on this answer.
     assert!(matches!(world.node.runtime.pop(), Some((_, Command::RoutesApplied { .. }))));
     world.expect_all_closed();
+}
+
+#[test]
+fn change_of_leader_is_spread_over_turns() {
+    let mut world = world();
+    let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
+    // The node has lost its replicas, and follows each of these nodes in turn.
+    for leader in [replica(2), replica(3)] {
+        world.node.send(Command::PeerLink { peer: leader, link: Some(leader.node.0) });
+        world.set_leader(leader);
+        let turns = std::iter::repeat_with(|| world.turn()).take_while(|next| *next == Next::Again).count();
+        assert!(turns >= world.crowd.len() / 8_000, "all logs were requested in {turns} turns");
+        let is_asked =
+            |(_, command): &(_, Command)| matches!(command, Command::SendToPeer(it) if it.peer == leader);
+        assert_ne!(std::iter::from_fn(|| world.node.link_thread.pop()).filter(is_asked).count(), 0);
+        assert!(world.settle() <= 2);
+    }
+}
+
+#[test]
+fn new_generation_is_spread_over_turns() {
+    let mut world = world();
+    world.node.send(Command::Routes(Arc::new(Routes::alone(Replica::default(), Generation(4)))));
+    world.expect_all_told();
 }
 
 #[test]

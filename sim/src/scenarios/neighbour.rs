@@ -46,6 +46,8 @@ pub(super) fn adapt(plan: &mut Plan, is_rough: bool, random: &mut Random) {
     let node = &mut plan.node;
     node.tokens = is_rough.then_some(TokenKnobs { lifetime_s: 3600 });
     (node.connections_max, node.topics_max, node.messages_bytes_max) = (32, 256, 400_000);
+    // With a single spare socket, the floods would fill the kernel's queue faster than any node can empty it.
+    node.refusals_max = 32;
     node.users_bytes_max = USERS_BYTES_SCARCE;
     (node.turn_work_max, node.connection_work_max) = (2_000, 500);
 }

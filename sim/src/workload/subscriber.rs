@@ -113,8 +113,8 @@ impl Subscriber {
         }
     }
 
-    /// Reads the subscription until it ends. Returns whether the node holds too many topics now, as hostile clients use
-    /// some.
+    /// Reads the subscription until it ends. Returns whether the node has no memory for it now, as hostile clients use
+    /// much of that.
     async fn read(&mut self) -> bool {
         let Some(mut stream) = self.open().await else { return false };
         let handle_ms = self.world.plan.workload.subscribers[self.subscriber].handle_ms;
@@ -134,8 +134,7 @@ impl Subscriber {
             };
             let Some(event) = next else { return false };
             let checks = matches!(event, Event::Message(_) | Event::Gap { .. });
-            let is_full =
-                matches!(&event, Event::Ended(refusal) if refusal.code == Some(ErrorCode::TopicsMax));
+            let is_full = matches!(&event, Event::Ended(refusal) if matches!(refusal.code, Some(ErrorCode::TopicsMax | ErrorCode::UsersBytesMax)));
             self.take(event);
             if is_full {
                 return true;

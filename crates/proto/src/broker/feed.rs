@@ -16,6 +16,7 @@
 //! | `nodes` | sends messages to readers on other nodes |
 //! | `pages` | passes requests for pages on to a replica, and answers them there |
 //! | `proxy` | follows the logs of another node, and switches logs when a replica comes or goes |
+//! | `scans` | visits all logs of a partition over several turns |
 //!
 //! This module knows no clients. Its functions return the slots of logs that have changed, and `subscription/` tells the
 //! subscribers.
@@ -26,6 +27,7 @@ mod nodes;
 pub(crate) mod pages;
 mod proxy;
 mod readers;
+pub(crate) mod scans;
 pub(crate) mod shared_entries;
 mod upstream;
 
@@ -42,6 +44,7 @@ use multibeam_wire::link::NodeId;
 use nodes::NodeReaders;
 use pages::PageRequests;
 use readers::Follow;
+use scans::Scans;
 use shared_entries::SharedEntries;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -72,8 +75,7 @@ pub(crate) struct FeedsState {
     /// For the copies that large users have opened, the bytes of those users. The node with the original log refuses them first.
     user_bytes: BTreeMap<LogSlot, u32>,
     upstreams: BTreeMap<PartitionId, Upstream>,
-    /// Partitions whose subscribers and readers have to switch logs, each with the next slot to look at.
-    switching: VecDeque<(PartitionId, LogSlot)>,
+    scans: Scans,
 }
 
 /// The feeds of a shard, with the owners that they use.
@@ -102,7 +104,7 @@ impl FeedsState {
 
     /// Whether work was left for the next turn.
     pub(crate) fn has_backlog(&self) -> bool {
-        self.pages.has_backlog() || !self.switching.is_empty() || self.nodes.has_backlog()
+        self.pages.has_backlog() || self.scans.has_backlog() || self.nodes.has_backlog()
     }
 
     /// Whether a copy waits for another node.
@@ -114,6 +116,10 @@ impl FeedsState {
     }
 
     pub(crate) fn invariants(&self, logs: &Logs, turn: &Turn) {
+        assert!(
+            self.unreachable.iter().all(|(_, id)| logs.slot(*id).is_some()),
+            "a removed copy waits for its partition"
+        );
         for log in logs.iter() {
             let is_home = log.home == turn.setup.id;
             assert_eq!(is_home, log.source != Source::HomeShard, "{} has the wrong source", log.text);
@@ -185,6 +191,7 @@ impl Feeds<'_> {
         );
         self.end_node_readers(slot);
         self.state.user_bytes.remove(&slot);
+        self.state.unreachable.remove(&(self.logs[slot].partition, self.logs.id(slot)));
         if self.logs[slot].is_proxied() {
             self.remove_proxied(slot);
         } else if self.logs[slot].filter {

@@ -105,7 +105,7 @@ impl World {
             slow_thread,
             clients: Vec::new(),
             history: History::default(),
-            full_at: vec![Time(0); shards.into()],
+            full_at: vec![Time(0); shards],
             outcome: Outcome::default(),
             turns: 0,
         }

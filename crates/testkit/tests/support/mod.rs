@@ -25,6 +25,7 @@ pub(crate) struct Node {
     pub(crate) shard: Loop<ModelKernel>,
     pub(crate) sockets: Rc<RefCell<Sockets>>,
     pub(crate) runtime: ModelMailbox,
+    pub(crate) link_thread: ModelMailbox,
     settings: CurrentPublisher,
     pub(crate) lease: LeaseCell,
     pub(crate) now: Time,
@@ -59,6 +60,7 @@ impl Node {
             ..NodeConfig::with_data_dir("x".into())
         };
         let (settings, readers) = Current::cell(node, Default::default());
+        let link_thread = ModelMailbox::new(Rc::clone(&mailboxes), setup.link_thread().0.into());
         let shard = Loop::new(kernel, Shard::new(config, setup), limits, ShardMetrics::new(), lease.clone())
             .with_settings(readers.register());
         let runtime = ModelMailbox::new(mailboxes, usize::from(shards));
@@ -66,6 +68,7 @@ impl Node {
             shard,
             sockets,
             runtime,
+            link_thread,
             settings,
             lease,
             now: Time(1_000_000),

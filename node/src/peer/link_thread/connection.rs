@@ -110,15 +110,13 @@ impl<T: LinkThread> Connection<T> {
         }
     }
 
-    /// Time until the next interval begins. All quiet connections begin theirs together, in one wake-up of the thread.
+    /// Time until the next interval begins. All connections begin theirs together, in one wake-up of the thread (decision 22).
     fn interval(&self, is_quiet: bool) -> Duration {
-        let heartbeat = self.shared.setup.heartbeat;
-        if !is_quiet {
-            return heartbeat;
-        }
+        let (heartbeat, now) = (self.shared.setup.heartbeat, self.thread.now());
+        let (least, length) =
+            if is_quiet { (heartbeat, heartbeat * QUIET_HEARTBEATS) } else { (heartbeat / 2, heartbeat) };
         // A timer that expires a moment early must not begin two intervals.
-        let now = self.thread.now();
-        (now + heartbeat).next_multiple(heartbeat * QUIET_HEARTBEATS).since(now)
+        (now + least).next_multiple(length).since(now)
     }
 
     /// Keeps an idle connection alive, and closes that of a silent peer. Silence is counted in intervals, so that a

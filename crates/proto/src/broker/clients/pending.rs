@@ -19,6 +19,9 @@ use std::time::Duration;
 /// Time for a handshake while the shard has no free slot.
 const GRACE: Duration = Duration::from_secs(1);
 
+/// The same while it has no free socket either. New connections wait in the kernel then, and as many get in per grace as are pending.
+const GRACE_WITHOUT_SOCKET: Duration = Duration::from_millis(250);
+
 /// An address with more pending connections does not get this time.
 const FEW: u32 = 16;
 
@@ -124,7 +127,7 @@ impl ClientsState {
         let Rank { count, oldest: Reverse((accepted_at, slot)) } = *self.pending.ranks.last()?;
         let has_slot = self[slot].gate != Gate::Full;
         let is_due = self[slot].close_code().is_some()
-            || now >= accepted_at + GRACE
+            || now >= accepted_at + if new_address.is_some() { GRACE } else { GRACE_WITHOUT_SOCKET }
             || (count > FEW && new_address != Some(self[slot].address));
         if !is_due || mutations::on(Mutation::PendingKept) {
             return None;

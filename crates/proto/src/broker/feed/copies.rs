@@ -4,6 +4,7 @@
 //! come before publishes, but leave a quarter of the reply slots to them.
 
 use super::pages::Requester;
+use super::scans::Task;
 use super::{Feeds, FeedsState};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::stats::Stat;
@@ -167,15 +168,7 @@ impl Feeds<'_> {
 
     /// Follows the logs of a partition that could not be reached before.
     pub(crate) fn handle_reachable(&mut self, partition: PartitionId) {
-        while let Some((of, id)) =
-            self.state.unreachable.range((partition, TopicLogId::default())..).next().copied()
-            && of == partition
-        {
-            self.state.unreachable.remove(&(of, id));
-            if let Some(slot) = self.logs.slot(id) {
-                self.follow(slot, None);
-            }
-        }
+        self.state.scans.begin(partition, Task::Reachable);
     }
 
     /// Appends the next message to a copy, with its position and the offset before it in the log. Returns false if the copy has that message already.

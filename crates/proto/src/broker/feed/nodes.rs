@@ -4,6 +4,7 @@
 //! a partition in order, and each of them once, however many of its copies need it.
 
 use super::readers::Follow;
+use super::scans::Task;
 use super::shared_entries::copy_entry;
 use super::{Feeds, FeedsState};
 use crate::broker::base::{LogSlot, work};
@@ -144,6 +145,7 @@ impl FeedsState {
         if let Some(at) = self.nodes.find(node) {
             let number = self.nodes.linked.swap_remove(at).number;
             self.unanswered.retain(|follow| follow.reader != Reader::Node(number));
+            self.scans.cancel(Task::Unfollow(number));
             self.nodes.ended.push((number, 0));
         }
     }
@@ -203,18 +205,16 @@ impl Feeds<'_> {
         }
     }
 
-    /// Removes a node from all topic logs of a partition.
+    /// Removes a node from all topic logs of a partition over the next turns, and then confirms that.
     pub(crate) fn handle_unfollow_all(&mut self, node: NodeId, partition: PartitionId) {
-        if let Some(at) = self.state.nodes.find(node) {
-            let reader = Reader::Node(self.state.nodes.linked[at].number);
-            self.state
-                .unanswered
-                .retain(|follow| (follow.reader, follow.name.partition) != (reader, partition));
-            for slot in self.logs.of_partition(partition, false, 0).collect::<Vec<_>>() {
-                self.remove_reader(slot, reader);
-            }
-        }
-        self.outbox.answer(node, partition, PeerMessage::Unfollowed);
+        let Some(at) = self.state.nodes.find(node) else {
+            return self.outbox.answer(node, partition, PeerMessage::Unfollowed);
+        };
+        let number = self.state.nodes.linked[at].number;
+        self.state
+            .unanswered
+            .retain(|follow| (follow.reader, follow.name.partition) != (Reader::Node(number), partition));
+        self.state.scans.begin(partition, Task::Unfollow(number));
     }
 
     /// Removes all nodes that follow a topic log, and tells them to follow it again.
@@ -235,7 +235,7 @@ impl Feeds<'_> {
     }
 
     /// Removes a node from the log in a slot, if there is a log. That may also be a log whose state the node was still waiting for.
-    fn remove_reader(&mut self, slot: LogSlot, reader: Reader) {
+    pub(super) fn remove_reader(&mut self, slot: LogSlot, reader: Reader) {
         let Some(log) = self.logs.at(slot) else { return };
         match log.find_reader(reader) {
             Some(at) => _ = self.logs[slot].remove_reader(at),

@@ -4,9 +4,10 @@
 //! Positions are the same on all nodes, so they can switch between the two logs at any time: when this node gets a replica, and
 //! when it loses it.
 
+use super::scans::Task;
 use super::upstream::Interest;
 use super::{Feeds, FeedsState};
-use crate::broker::base::{LogSlot, work};
+use crate::broker::base::LogSlot;
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::{Reader, ReaderCursor, TopicLog};
 use crate::broker::mail::command::Command;
@@ -31,15 +32,14 @@ impl FeedsState {
         self.upstreams.entry(partition).or_default().answered();
     }
 
-    /// This node has got a replica of a partition, or has lost it. See [`Feeds::poll_switch`].
+    /// This node has got a replica of a partition, or has lost it. See [`Feeds::poll_scan`].
     pub(crate) fn begin_switch(&mut self, partition: PartitionId) {
-        self.switching.push_back((partition, 0));
+        self.scans.begin(partition, Task::Switch);
     }
 
     /// The log in `slot` still has subscribers that have to move, so the switch of its partition continues there.
     pub(crate) fn repeat_switch(&mut self, partition: PartitionId, slot: LogSlot) {
-        self.switching.pop_front_if(|next| *next == (partition, slot + 1));
-        self.switching.push_front((partition, slot));
+        self.scans.revisit(partition, Task::Switch, slot);
     }
 }
 
@@ -53,7 +53,6 @@ impl Feeds<'_> {
             return slot;
         }
         let slot = self.open_copy(name, true, user_bytes);
-        // This only changes something for a partition that is new here, and so has no subscribers to tell.
         self.choose_upstream(name.partition);
         if self.logs[slot].pending_replies == 0 {
             self.request_from_upstream(slot);
@@ -139,9 +138,19 @@ impl Feeds<'_> {
     /// Asks the upstream node for the state of a proxied log, and for the messages after those that it has.
     pub(super) fn request_from_upstream(&mut self, slot: LogSlot) {
         let partition = self.logs[slot].partition;
-        let is_new = self.state.upstreams.entry(partition).or_default().follow(self.logs.id(slot));
-        self.logs[slot].pending_replies += u16::from(is_new);
+        let (id, upstream) = (self.logs.id(slot), self.state.upstreams.entry(partition).or_default());
+        // Requests to a former upstream node get no answer.
+        let pending = if upstream.is_requested(id) { self.logs[slot].pending_replies } else { 0 };
+        self.logs[slot].pending_replies = pending + u16::from(upstream.follow(id));
         self.wake_peers(partition);
+    }
+
+    /// Requests a proxied log from a new upstream node, unless a new subscription has done that since the change.
+    pub(super) fn follow_unless_requested(&mut self, slot: LogSlot) {
+        let upstream = self.state.upstreams.get(&self.logs[slot].partition);
+        if upstream.is_some_and(|upstream| !upstream.is_requested(self.logs.id(slot))) {
+            self.request_from_upstream(slot);
+        }
     }
 
     pub(super) fn remove_proxied(&mut self, slot: LogSlot) {
@@ -153,52 +162,42 @@ impl Feeds<'_> {
         self.wake_peers(partition);
     }
 
-    /// Chooses the node whose logs a proxy follows. Returns whether that has changed, possibly to no node at all.
-    pub(crate) fn choose_upstream(&mut self, partition: PartitionId) -> bool {
+    /// Chooses the node whose logs a proxy follows, which may be no node at all.
+    pub(crate) fn choose_upstream(&mut self, partition: PartitionId) {
         let Some(record) =
             self.turn.routes().record(partition).filter(|_| self.partitions.is_proxy(partition))
         else {
-            return false;
+            return;
         };
         let upstream = self.state.upstreams.entry(partition).or_default();
         let before = upstream.node();
         if !upstream.choose(record, |node| self.outbox.is_linked(node)) {
-            return false;
+            return;
         }
         if let Some(before) = before {
             self.outbox.answer(before, partition, PeerMessage::UnfollowAll);
         }
         self.follow_again(partition);
-        true
     }
 
     /// Nothing more will arrive that a node has sent for the proxied logs of a partition: it has confirmed that, or its link has
-    /// ended. With a `new_link`, it does not know what this node follows. Returns as [`Feeds::choose_upstream`].
-    pub(crate) fn handle_upstream_ended(
-        &mut self,
-        partition: PartitionId,
-        node: NodeId,
-        new_link: bool,
-    ) -> bool {
+    /// ended. With a `new_link`, it does not know what this node follows.
+    pub(crate) fn handle_upstream_ended(&mut self, partition: PartitionId, node: NodeId, new_link: bool) {
         if let Some(upstream) = self.state.upstreams.get_mut(&partition) {
             upstream.has_ended(node);
         }
         if new_link && self.state.upstream_node(partition) == Some(node) {
             self.follow_again(partition);
-            return false;
+        } else {
+            self.choose_upstream(partition);
         }
-        self.choose_upstream(partition)
     }
 
     /// Requests all proxied logs of a partition anew.
     fn follow_again(&mut self, partition: PartitionId) {
         self.state.upstreams.entry(partition).or_default().restart();
-        if mutations::on(Mutation::InterestNotRepeated) {
-            return;
-        }
-        for slot in self.logs.of_partition(partition, true, 0).collect::<Vec<_>>() {
-            self.logs[slot].pending_replies = 0;
-            self.request_from_upstream(slot);
+        if !mutations::on(Mutation::InterestNotRepeated) {
+            self.state.scans.begin(partition, Task::FollowAgain);
         }
     }
 
@@ -233,28 +232,17 @@ impl Feeds<'_> {
         (!changes.is_empty()).then_some(PeerMessage::Follow(changes))
     }
 
-    /// Continues the switch to the logs that have to be used since a replica came or went, as far as the turn allows. Returns the
-    /// next name whose new log is open, so that its subscribers can move.
-    pub(crate) fn poll_switch(&mut self) -> Option<TopicLogName> {
-        while !self.turn.is_work_done() {
-            let (partition, next) = self.state.switching.pop_front()?;
-            let Some(slot) =
-                self.logs.of_partition(partition, !self.partitions.is_proxy(partition), next).next()
-            else {
-                continue;
-            };
-            self.state.switching.push_front((partition, slot + 1));
-            self.turn.work += work::FRAME;
-            self.end_node_readers(slot);
-            let name = self.logs[slot].name();
-            if self.logs[slot].is_idle() {
-                self.release(slot);
-            } else if name.is_placed(&self.turn.config.classes) {
-                self.open_on_home_shard(&name, 0);
-                return Some(name);
-            }
+    /// Prepares to leave a log that is not to be used any more, because a replica has come or gone. Returns its name if the new log is open,
+    /// so that its subscribers can move.
+    pub(super) fn switch(&mut self, slot: LogSlot) -> Option<TopicLogName> {
+        self.end_node_readers(slot);
+        if self.logs[slot].is_idle() {
+            self.release(slot);
+            return None;
         }
-        None
+        let name = Some(self.logs[slot].name()).filter(|name| name.is_placed(&self.turn.config.classes))?;
+        self.open_on_home_shard(&name, 0);
+        Some(name)
     }
 
     /// The log of the same name whose subscribers and readers will move to this one, once its state is known.

@@ -75,6 +75,11 @@ impl Upstream {
         self.node.is_none() || self.to_follow.insert(id)
     }
 
+    /// Whether the present upstream node has got a request for a topic log, or is about to.
+    pub(super) fn is_requested(&self, id: TopicLogId) -> bool {
+        self.to_follow.contains(&id) || self.followed.contains(&id)
+    }
+
     /// Stops following a proxied log that was removed.
     pub(super) fn unfollow(&mut self, id: TopicLogId, name: TopicLogName) {
         self.to_follow.remove(&id);

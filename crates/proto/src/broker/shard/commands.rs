@@ -164,9 +164,7 @@ impl Shard {
             if self.partitions.update(partition, &self.turn, now) {
                 self.feeds.begin_switch(partition);
             }
-            if self.feeds().choose_upstream(partition) {
-                self.subscriptions().handle_upstream_changed(partition);
-            }
+            self.feeds().choose_upstream(partition);
             self.partitions.queue_commit(partition);
         }
         self.partitions.end_update();

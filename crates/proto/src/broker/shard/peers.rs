@@ -27,9 +27,7 @@ impl Shard {
         self.outbox.set_link(peer, link, &partitions);
         self.partitions.set_link(peer, link.is_some());
         for partition in partitions {
-            if self.feeds().handle_upstream_ended(partition, peer.node, link.is_some()) {
-                self.subscriptions().handle_upstream_changed(partition);
-            }
+            self.feeds().handle_upstream_ended(partition, peer.node, link.is_some());
             self.partitions.queue_commit(partition);
         }
         self.handle_peer_input(now);
@@ -102,11 +100,7 @@ impl Shard {
             }
             PeerMessage::Follow(changes) => self.feeds().handle_follow_changes(node, partition, changes),
             PeerMessage::UnfollowAll => self.feeds().handle_unfollow_all(node, partition),
-            PeerMessage::Unfollowed => {
-                if self.feeds().handle_upstream_ended(partition, node, false) {
-                    self.subscriptions().handle_upstream_changed(partition);
-                }
-            }
+            PeerMessage::Unfollowed => self.feeds().handle_upstream_ended(partition, node, false),
             PeerMessage::Followed { topic_log, result } => {
                 self.feeds.count_upstream_reply(partition);
                 let result =

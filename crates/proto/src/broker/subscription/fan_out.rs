@@ -96,12 +96,14 @@ impl Subscriptions<'_> {
         self.partitions().end_chunk(partition, chunk);
     }
 
-    /// Begins a new generation of a partition. All its messages are lost, and its subscribers get a gap.
+    /// Begins a new generation of a partition. All its messages are lost, and its subscribers get a gap. No message may be added
+    /// before all its logs have restarted, so this is one step, and a turn takes only as many partitions as its work allows.
     pub(crate) fn begin_generation(&mut self, partition: PartitionId, generation: Generation) {
         self.logs.clear_indexes(partition);
         for slot in self.logs.of_partition(partition, false, 0).collect::<Vec<_>>() {
             // A refused subscription to an earlier one of these logs may have removed it.
             let Some(log) = self.logs.at(slot) else { continue };
+            self.turn.work += work::SUBSCRIPTION;
             if log.is_idle() {
                 self.logs.remove(slot);
                 continue;

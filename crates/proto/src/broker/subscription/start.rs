@@ -9,6 +9,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, work};
 use crate::broker::clients::cursors::{Reads, StartKind, Sub, SubState, Waiting};
 use crate::broker::clients::requests::Answer;
+use crate::broker::feed::scans::Visited;
 use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
 use crate::broker::log::{TopicLogName, TopicLogState};
@@ -22,6 +23,9 @@ use multibeam_wire::{
 };
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
+
+/// One part in this many of a turn's work is for the scans of the feeds, even if clients have used up the turn.
+const SCANS_PART: u64 = 64;
 
 /// One topic log of a subscription, and where the subscription starts in it.
 pub(crate) struct Part {
@@ -420,15 +424,6 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// The upstream node of a partition has changed. If there is none now, subscriptions start without that partition.
-    pub(crate) fn handle_upstream_changed(&mut self, partition: PartitionId) {
-        for slot in self.logs.of_partition(partition, true, 0).collect::<Vec<_>>() {
-            if self.logs.at(slot).is_some() && self.feeds.is_out_of_reach(slot, self.logs, self.turn) {
-                self.start_waiting(slot, Ok(()));
-            }
-        }
-    }
-
     /// Handles the reply of a home shard or upstream node to a request for the state of a topic log.
     pub(crate) fn handle_followed(&mut self, id: TopicLogId, result: Result<TopicLogState, ErrorCode>) {
         let Some(slot) = self.feeds().find_copy(id) else { return };
@@ -522,8 +517,12 @@ impl Subscriptions<'_> {
         self.state.is_end_final = false;
         self.feeds().send_reachable();
         self.feeds().release_shared();
-        while let Some(name) = self.feeds().poll_switch() {
-            self.move_subscribers(&name);
+        let work_min = self.turn.work + self.turn.config.turn_work_max.div_ceil(SCANS_PART);
+        while let Some(visited) = self.feeds().poll_scan(work_min) {
+            match visited {
+                Visited::Switched(name) => self.move_subscribers(&name),
+                Visited::OutOfReach(slot) => self.start_waiting(slot, Ok(())),
+            }
         }
         self.advance_catch_ups();
     }

@@ -1,0 +1,117 @@
+//! [`Scans`]: changes that concern all topic logs of a partition, such as a new leader. A shard may have a log for each of its clients, so
+//! the logs are visited over several turns.
+
+use super::Feeds;
+use crate::broker::base::{LogSlot, work};
+use crate::broker::log::TopicLogName;
+use crate::broker::log::topic_log::Reader;
+use crate::broker::mail::peer_message::PeerMessage;
+use crate::class::PartitionId;
+use crate::ids::TopicLogId;
+use std::collections::VecDeque;
+
+/// What a scan does with each log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Task {
+    /// This node has got a replica or has lost it, so subscribers and readers move between the replica's log and the proxied one.
+    Switch,
+    /// The upstream node or the link to it has changed, so proxied logs are requested anew.
+    FollowAgain,
+    /// The home shard can reach the partition again, so the copies that have waited for that follow their logs.
+    Reachable,
+    /// The node with this number in [`Reader::Node`] has another upstream node now. It is told when it was removed from all logs.
+    Unfollow(u16),
+}
+
+/// The scans that are not complete, in the order in which they are served.
+#[derive(Debug, Default)]
+pub(super) struct Scans(VecDeque<Scan>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Scan {
+    partition: PartitionId,
+    task: Task,
+    /// The logs from this slot on are not visited yet.
+    next: LogSlot,
+}
+
+/// A log whose subscribers the caller of [`Feeds::poll_scan`] has to attend to.
+pub(crate) enum Visited {
+    /// The new log of this name is open, so the subscribers can move there.
+    Switched(TopicLogName),
+    /// No node with this log can be reached, so its subscriptions start without it.
+    OutOfReach(LogSlot),
+}
+
+impl Scans {
+    /// Begins a scan. One with the same task that is in progress begins again.
+    pub(super) fn begin(&mut self, partition: PartitionId, task: Task) {
+        self.revisit(partition, task, 0);
+    }
+
+    /// Makes sure that a scan visits the log in `slot`, even if it has passed it.
+    pub(super) fn revisit(&mut self, partition: PartitionId, task: Task, slot: LogSlot) {
+        match self.0.iter_mut().find(|scan| (scan.partition, scan.task) == (partition, task)) {
+            Some(scan) => scan.next = scan.next.min(slot),
+            None => self.0.push_back(Scan { partition, task, next: slot }),
+        }
+    }
+
+    /// Ends the scans of all partitions that have this task.
+    pub(super) fn cancel(&mut self, task: Task) {
+        self.0.retain(|scan| scan.task != task);
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.0.is_empty()
+    }
+}
+
+impl Feeds<'_> {
+    /// Continues the scans as far as the turn allows, and at least until its work has reached `work_min`.
+    pub(crate) fn poll_scan(&mut self, work_min: u64) -> Option<Visited> {
+        while self.turn.work < work_min || !self.turn.is_work_done() {
+            let Scan { partition, task, next } = *self.state.scans.0.front()?;
+            let Some(slot) = self.next_to_visit(partition, task, next) else {
+                self.state.scans.0.pop_front();
+                if let Task::Unfollow(number) = task {
+                    self.answer_node(number, partition, PeerMessage::Unfollowed);
+                }
+                continue;
+            };
+            self.state.scans.0[0].next = slot + 1;
+            self.turn.work += work::FRAME;
+            match task {
+                Task::Switch => {
+                    if let Some(name) = self.switch(slot) {
+                        return Some(Visited::Switched(name));
+                    }
+                }
+                Task::FollowAgain if self.state.is_out_of_reach(slot, self.logs, self.turn) => {
+                    return Some(Visited::OutOfReach(slot));
+                }
+                Task::FollowAgain => self.follow_unless_requested(slot),
+                Task::Reachable => {
+                    self.state.unreachable.remove(&(partition, self.logs.id(slot)));
+                    self.follow(slot, None);
+                }
+                Task::Unfollow(number) => self.remove_reader(slot, Reader::Node(number)),
+            }
+        }
+        None
+    }
+
+    fn next_to_visit(&self, partition: PartitionId, task: Task, from: LogSlot) -> Option<LogSlot> {
+        let is_proxied = match task {
+            Task::Switch => !self.partitions.is_proxy(partition),
+            Task::FollowAgain => true,
+            Task::Unfollow(_) => false,
+            Task::Reachable => {
+                let first = (partition, TopicLogId { slot: from, generation: 0 });
+                let (of, id) = self.state.unreachable.range(first..).next()?;
+                return (*of == partition).then_some(id.slot);
+            }
+        };
+        self.logs.of_partition(partition, is_proxied, from).next()
+    }
+}
