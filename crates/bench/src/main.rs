@@ -140,8 +140,7 @@ struct Options {
     /// Bodies are longer by 0 to this many bytes, in turn, so that consecutive messages differ in length.
     #[arg(long, value_name = "BYTES", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=64))]
     spread: u16,
-    /// Publishes this many messages per second, whatever is still on its way, instead of in rounds. Latencies count from when a message
-    /// was due.
+    /// Publishes this many messages per second, without waiting for deliveries. Latencies count from when a message was due.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Clients set TCP_QUICKACK after each ACK frame, so that the load's processor handles TCP's acknowledgements, as with --peer.

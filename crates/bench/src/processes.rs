@@ -9,6 +9,7 @@ use crate::peer::Program;
 use crate::protocol::{Order, Reply, Setup};
 use clap::ValueEnum;
 use multibeam::admin_client::{Asking, Question};
+use multibeam::load::Stopwatch;
 use serde::Serialize;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -100,7 +101,11 @@ impl Server {
         command.args(peer.arguments(&address.port().to_string())).stdout(Stdio::null()).stderr(Stdio::null());
         let child = cores.spawn(Side::Server, &mut command).map_err(failed)?;
         let mut server = Self { child, address, admin: None, data_dir: None };
+        let watch = Stopwatch::start();
         while TcpStream::connect(address).is_err() {
+            if watch.elapsed() > REPLY_TIMEOUT {
+                return Err(format!("{} does not listen on {address}", path.display()));
+            }
             if let Some(status) = server.child.try_wait().map_err(failed)? {
                 return Err(format!("{} ended before it accepted clients: {status}", path.display()));
             }

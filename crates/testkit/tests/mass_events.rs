@@ -173,14 +173,15 @@ impl World {
         assert_eq!(self.node.stat(Stat::Connections), 1);
     }
 
-    /// Gives the only replica of each partition of the crowd to another node.
-    fn set_leader(&mut self, leader: Replica) {
+    /// Gives the only replica of each partition of the crowd to a node.
+    fn set_leader(&mut self, leader: Replica, generation: Generation) {
         let (classes, epoch) = (ShardConfig::default().classes, 10 + leader.node.0);
         let record = |partition: PartitionId| {
             let is_of_crowd = partition.class == classes.partition_of(NEWS).class;
-            let replica = if is_of_crowd { leader } else { Replica::default() };
+            let (replica, generation) =
+                if is_of_crowd { (leader, generation) } else { (Replica::default(), Generation(3)) };
             let record = PartitionInfo {
-                generation: Generation(3),
+                generation,
                 partition_epoch: epoch,
                 leader_epoch: epoch,
                 leader: Some(replica.node),
@@ -264,7 +265,7 @@ fn change_of_leader_is_spread_over_turns() {
     // The node has lost its replicas, and follows each of these nodes in turn.
     for leader in [replica(2), replica(3)] {
         world.node.send(Command::PeerLink { peer: leader, link: Some(leader.node.0) });
-        world.set_leader(leader);
+        world.set_leader(leader, Generation(3));
         let turns = std::iter::repeat_with(|| world.turn()).take_while(|next| *next == Next::Again).count();
         assert!(turns >= world.crowd.len() / 8_000, "all logs were requested in {turns} turns");
         let is_asked =
@@ -277,7 +278,7 @@ fn change_of_leader_is_spread_over_turns() {
 #[test]
 fn new_generation_is_spread_over_turns() {
     let mut world = world();
-    world.node.send(Command::Routes(Arc::new(Routes::alone(Replica::default(), Generation(4)))));
+    world.set_leader(Replica::default(), Generation(4));
     world.expect_all_told();
 }
 

@@ -48,7 +48,8 @@ pub(super) fn adapt(plan: &mut Plan, is_rough: bool, random: &mut Random) {
     (node.connections_max, node.topics_max, node.messages_bytes_max) = (32, 256, 400_000);
     // With a single spare socket, the floods would fill the kernel's queue faster than any node can empty it.
     node.refusals_max = 32;
-    node.users_bytes_max = USERS_BYTES_SCARCE;
+    // Displaced connections free their memory only when they are closed, so what the neighbour asks for at once has to fit into the reserve.
+    node.users_bytes_max = 2 * USERS_BYTES_SCARCE;
     (node.turn_work_max, node.connection_work_max) = (2_000, 500);
 }
 

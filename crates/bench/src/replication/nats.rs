@@ -14,9 +14,10 @@ use std::time::Duration;
 /// Between two attempts to create the stream.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// The time for the answer to a request, and that for a publish that is repeated until a new leader answers.
-const PATIENT: Duration = Duration::from_secs(5);
-const IMPATIENT: Duration = Duration::from_millis(50);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A publish is repeated after this time until a new leader answers.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The servers need some seconds to elect a leader.
 const ATTEMPTS: u32 = 120;
@@ -56,13 +57,14 @@ impl Jetstream {
     /// Sends a signal to the server that leads the stream. Returns the time until a publish at another server is acknowledged.
     pub(crate) fn fail_leader(&self, signal: Signal) -> Result<Duration, String> {
         let failed = |error| format!("a request to NATS has failed: {error}");
-        let info = request(self.addresses[0], "$JS.API.STREAM.INFO.bench", "", PATIENT).map_err(failed)?;
+        let info =
+            request(self.addresses[0], "$JS.API.STREAM.INFO.bench", "", REQUEST_TIMEOUT).map_err(failed)?;
         let leads = |index: &usize| info.contains(&format!("\"leader\":\"nats-{}\"", index + 1));
         let leader =
             (0..self.servers.len()).find(leads).ok_or(format!("the stream has no leader: {info}"))?;
         let (other, watch) = (self.addresses[(leader + 1) % self.servers.len()], Stopwatch::start());
         kill_process(Pid::from_child(&self.servers[leader]), signal).map_err(|error| failed(error.into()))?;
-        while !request(other, TOPIC, "x", IMPATIENT).is_ok_and(|answer| !answer.contains("\"error\"")) {
+        while !request(other, TOPIC, "x", PROBE_TIMEOUT).is_ok_and(|answer| !answer.contains("\"error\"")) {
             if watch.elapsed() > RETRY * ATTEMPTS {
                 return Err("the stream of NATS got no new leader".to_owned());
             }
@@ -78,7 +80,12 @@ impl Jetstream {
         });
         let mut last = String::new();
         for _ in 0..ATTEMPTS {
-            match request(self.addresses[0], "$JS.API.STREAM.CREATE.bench", &config.to_string(), PATIENT) {
+            match request(
+                self.addresses[0],
+                "$JS.API.STREAM.CREATE.bench",
+                &config.to_string(),
+                REQUEST_TIMEOUT,
+            ) {
                 Ok(answer) if !answer.contains("\"error\"") => return Ok(()),
                 Ok(answer) => last = answer,
                 Err(error) => last = error.to_string(),

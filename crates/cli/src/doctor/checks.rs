@@ -5,9 +5,19 @@ use super::{Finding, Level};
 use multibeam_node::config::NodeConfig;
 use multibeam_node::linux::epoll::{BACKLOG, LINUX_MIN};
 use std::io::ErrorKind;
+use std::time::Duration;
 
 /// Clock sources that take a system call to read, or advance only with the timer tick.
 const CLOCKS_SLOW: [&str; 6] = ["acpi_pm", "hpet", "jiffies", "pit", "refined-jiffies", "xen"];
+
+/// CPU time for receiving and answering a heartbeat, with the kernel's part; see `docs/PERFORMANCE.md`.
+const HEARTBEAT_CPU: Duration = Duration::from_micros(20);
+
+/// The longest interval that the settings allow.
+const HEARTBEAT_INTERVAL_S_MAX: f64 = 600.0;
+
+/// The part of the shards' time that heartbeats may take without a warning.
+const HEARTBEATS_SHARE_MAX: f64 = 0.25;
 
 /// The result of a check.
 struct Verdict {
@@ -41,6 +51,10 @@ pub(super) fn checks(machine: &Machine, config: &NodeConfig, connections: usize)
         ("disk", Some(disk(machine, config))),
         ("kernel", kernel(machine)),
         ("CPU", Some(cpu(machine, config))),
+        (
+            "heartbeats",
+            Some(heartbeats(connections, config.shard.heartbeat_interval, config.shards.min(machine.cores))),
+        ),
     ];
     let finding = |(name, verdict): (&'static str, Option<Verdict>)| {
         let Verdict { level, fact, remedy } = verdict.unwrap_or_else(|| Verdict {
@@ -187,4 +201,33 @@ fn cpu(machine: &Machine, config: &NodeConfig) -> Verdict {
         "under load the kernel pauses the whole process, including its heartbeats",
         "remove CPUQuota= of the unit or the CPU limit of the container, or lower shards",
     )
+}
+
+/// What the heartbeats of as many clients as fit cost the `cores` that run shards.
+fn heartbeats(connections: usize, interval: Duration, cores: usize) -> Verdict {
+    // Clients send them up to a quarter of the interval early.
+    let mean_interval = interval * 7 / 8;
+    let used = connections as f64 * HEARTBEAT_CPU.div_duration_f64(mean_interval);
+    let allowed = cores as f64 * HEARTBEATS_SHARE_MAX;
+    let enough_s = interval.mul_f64(used / allowed).as_secs_f64().ceil();
+    let fact = format!(
+        "{connections} idle clients that each send one every {interval:?} use {used:.1} of {cores} cores"
+    );
+    let mut remedy = "for that many clients, add cores and shards".to_owned();
+    if enough_s <= HEARTBEAT_INTERVAL_S_MAX {
+        remedy += &format!(", or set heartbeat_interval_ms = {} in [limits]", enough_s * 1000.0);
+    }
+    Verdict::ok(fact).unless(used > allowed, Level::Warning, "that is more than a quarter", &remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suggested_heartbeat_interval_ends_the_warning() {
+        let check = |seconds| heartbeats(1_000_000, Duration::from_secs(seconds), 2);
+        assert!(check(20).remedy.is_some_and(|remedy| remedy.contains("heartbeat_interval_ms = 46000 ")));
+        assert_eq!([check(45).level, check(46).level], [Level::Warning, Level::Ok]);
+    }
 }

@@ -32,7 +32,7 @@ pub(crate) mod shared_entries;
 mod upstream;
 
 use crate::broker::base::{LogSlot, Turn};
-use crate::broker::log::topic_log::Source;
+use crate::broker::log::topic_log::{Source, TopicLog};
 use crate::broker::log::{Logs, TopicLogName};
 use crate::broker::mail::Outbox;
 use crate::broker::partition::PartitionsState;
@@ -102,6 +102,12 @@ impl FeedsState {
         self.user_bytes.get(&slot).copied().unwrap_or(0)
     }
 
+    /// Whether a request to follow an idle log waits for an answer.
+    fn is_awaited(&self, log: &TopicLog) -> bool {
+        let name = log.name();
+        log.is_idle() && self.unanswered.iter().any(|follow| follow.name == name)
+    }
+
     /// Whether work was left for the next turn.
     pub(crate) fn has_backlog(&self) -> bool {
         self.pages.has_backlog() || self.scans.has_backlog() || self.nodes.has_backlog()
@@ -127,8 +133,9 @@ impl FeedsState {
             if log.is_idle() && log.is_kept_for_nodes() && !self.has_backlog() {
                 let name = log.name();
                 assert!(
-                    logs.find_proxied(&name).is_some()
-                        || self.unanswered.iter().any(|follow| follow.name == name),
+                    self.is_awaited(log)
+                        || logs.find_proxied(&name).is_some()
+                        || !name.is_placed(&turn.config.classes),
                     "{} is kept for other nodes, but none follows it",
                     log.text
                 );
@@ -175,10 +182,17 @@ impl Feeds<'_> {
         if !log.is_idle() || self.predecessor(slot).is_some() {
             return;
         }
+        let successor = if self.is_superseded(log) { self.other_log(log) } else { None };
         match log.source {
             Source::Replica => self.logs.release(slot),
             Source::HomeShard => self.remove_copy(slot),
             Source::Upstream => self.remove_proxied(slot),
+        }
+        // The new log may have been kept only for the subscribers and readers of this one.
+        if let Some(successor) = successor
+            && !self.state.is_awaited(&self.logs[successor])
+        {
+            self.release(successor);
         }
     }
 

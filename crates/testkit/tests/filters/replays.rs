@@ -170,6 +170,19 @@ fn recent_messages_are_replayed_up_to_a_bound_after_the_head_but_not_after_the_p
     assert_eq!(read_to(5), (vec![], None, Some(ErrorCode::CursorAhead as u16)));
 }
 
+#[test]
+fn resumed_replay_of_recent_messages_reports_those_that_were_evicted() {
+    let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 2)], 4096);
+    world.publish(["a.1.1"; 4]);
+    for text in TEXTS {
+        let head = world.read(text, Start::New).cursors.into_values().next().unwrap();
+        let position = Position { offset: Offset(1), ..head.position };
+        let resumed = [Cursor { position, replay_to: Some(Offset(4)), ..head }];
+        let reader = world.read(text, Start::Replay(Replay::Recent(4), Cursors::new(&resumed)));
+        assert_eq!((reader.numbers(), reader.gaps.len()), (vec![3, 4], 1), "{text}");
+    }
+}
+
 /// Reads what a member of a group gets, and lets it leave.
 fn read_group(world: &mut World) -> Subscriber {
     let mut member = world.subscribe("a.1.1", Start::Group("g"));

@@ -36,15 +36,15 @@ impl<K: Kernel> Loop<K> {
             let lingers = !flags.has(Flags::ENDED)
                 && (!flags.has(Flags::DISPLACED) || flags.has(Flags::READABLE))
                 && !mutations::on(Mutation::NoLinger);
-            let is_stuck = !bye_sent && !flags.has(Flags::WRITABLE);
             // Other users need the memory now.
-            let is_costly = (code == CloseCode::UsersBytesMax && (is_stuck || self.holds_many_bytes(slot)))
-                || self.shard.is_over_budget();
-            // A smaller user has got its slot. Waiting for its client would keep the next user from being accepted.
+            let is_costly = code == CloseCode::UsersBytesMax && self.holds_many_bytes(slot);
+            // A smaller user has got its slot or its memory. Waiting for its client would keep the next user from being accepted.
+            let is_full =
+                self.connections.open() > self.limits.connections_max || self.shard.is_over_budget();
             let is_in_the_way = matches!(code, CloseCode::ConnectionsMax | CloseCode::UsersBytesMax)
-                && self.connections.open() > self.limits.connections_max
+                && is_full
                 && self.shard.was_admitted(id)
-                && (bye_sent || is_stuck);
+                && (bye_sent || !flags.has(Flags::WRITABLE));
             let overdue = now >= closing.deadline
                 || closing.discarded >= self.limits.linger_bytes_max
                 || is_costly

@@ -4,7 +4,7 @@
 use super::known::MessageId;
 use super::{Known, Replays, SubscriptionLog};
 use crate::history::End;
-use crate::plan::{OverflowPlan, StartPlan, Target};
+use crate::plan::{Interface, OverflowPlan, StartPlan, Target};
 use multibeam_wire::{GapReason, Position};
 
 /// Largest difference between the clocks of two clients: each is off by up to one step of the network, 5 ms.
@@ -27,12 +27,14 @@ impl SubscriptionLog {
         if reason == GapReason::Generation && from.generation == to.generation {
             return Err(format!("received a gap for a new generation within one, from {from} to {to}"));
         }
+        let has_pages =
+            known.plan.workload.subscribers.iter().any(|it| it.client.interface == Interface::Http);
         for (position, message) in self.between(known, partition, from, to) {
             // A replay does not know of the messages that were evicted before it began.
             let is_earlier = replays.may_omit(known, partition, position, message)
                 && !known.is_retained_for_filter(message, now_us);
-            // A page of history merges gaps in a row, so a message that has expired may be in a gap with any reason.
-            let has_expired = not_expired(known, message, now_us).is_none();
+            // The HTTP API's pages of history merge gaps in a row, so a message that has expired may be in a gap with any reason.
+            let has_expired = has_pages && not_expired(known, message, now_us).is_none();
             if position.generation != to.generation || is_earlier || has_expired {
                 continue;
             }

@@ -49,7 +49,7 @@ fn boot(args: &MillionArgs, cores: &Cores, folder: &Path) -> Result<Vec<u8>, Str
     kernel.arg(format!("mem={}M", BASE_MIB + args.connections / CONNECTIONS_PER_MIB));
     kernel.arg(format!("init={}", init.display()));
     kernel.arg(format!("thash_entries={}", 4 * u64::from(args.connections)));
-    kernel.args(["rootfstype=hostfs", "ro", "con=null", "con0=null,fd:2", "quiet", "init_on_alloc=0"]);
+    kernel.args(["rootfstype=hostfs", "ro", "con=null", "con0=null,fd:2", "loglevel=0", "init_on_alloc=0"]);
     // It keeps its memory in a file there, and signals its whole process group when it ends.
     kernel.env("TMPDIR", "/dev/shm").process_group(0).stdin(Stdio::null()).stdout(Stdio::null());
     cores
@@ -72,14 +72,14 @@ fn init_script(args: &MillionArgs, folder: &Path) -> io::Result<String> {
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin TMPDIR=/run {IS_GUEST}=1
 mount -t proc proc /proc
 mount -t sysfs sys /sys
-mount -t devtmpfs dev /dev
 mount -t tmpfs run /run
 mount -t hostfs none {folder} -o {folder}
 ip link set lo up
 for limit in nr_open file-max epoll/max_user_watches; do echo $((2 * {files})) >/proc/sys/fs/$limit; done
 ulimit -n {files}
 cd {current}
-{program} {arguments}>/run/report && cp /run/report {folder}/report
+# The console of the guest is a terminal, but that of the host may not be.
+{{ {program} {arguments}>/run/report && cp /run/report {folder}/report; }} 2>&1 | cat
 sync
 echo o >/proc/sysrq-trigger
 sleep 60

@@ -19,7 +19,8 @@ use std::time::Duration;
 /// Time for a handshake while the shard has no free slot.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The same while it has no free socket either. New connections wait in the kernel then, and as many get in per grace as are pending.
+/// Time for a handshake while the shard has no free socket. It is shorter because new connections wait in the kernel's queue until a
+/// pending one is closed.
 const GRACE_WITHOUT_SOCKET: Duration = Duration::from_millis(250);
 
 /// An address with more pending connections does not get this time.

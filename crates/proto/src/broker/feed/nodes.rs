@@ -234,7 +234,7 @@ impl Feeds<'_> {
         }
     }
 
-    /// Removes a node from the log in a slot, if there is a log. That may also be a log whose state the node was still waiting for.
+    /// Removes a node from the log in a slot, if there is a log. Also releases a log that was opened for a node but has no reader yet.
     pub(super) fn remove_reader(&mut self, slot: LogSlot, reader: Reader) {
         let Some(log) = self.logs.at(slot) else { return };
         match log.find_reader(reader) {

@@ -9,7 +9,7 @@ use super::upstream::Interest;
 use super::{Feeds, FeedsState};
 use crate::broker::base::LogSlot;
 use crate::broker::log::TopicLogName;
-use crate::broker::log::topic_log::{Reader, ReaderCursor, TopicLog};
+use crate::broker::log::topic_log::{Reader, ReaderCursor, Source, TopicLog};
 use crate::broker::mail::command::Command;
 use crate::broker::mail::peer_message::{FollowChange, PeerMessage};
 use crate::class::PartitionId;
@@ -232,8 +232,7 @@ impl Feeds<'_> {
         (!changes.is_empty()).then_some(PeerMessage::Follow(changes))
     }
 
-    /// Prepares to leave a log that is not to be used any more, because a replica has come or gone. Returns its name if the new log is open,
-    /// so that its subscribers can move.
+    /// Ends the node readers of a superseded log, and opens its replacement. Returns the name if subscribers have to move.
     pub(super) fn switch(&mut self, slot: LogSlot) -> Option<TopicLogName> {
         self.end_node_readers(slot);
         if self.logs[slot].is_idle() {
@@ -248,15 +247,20 @@ impl Feeds<'_> {
     /// The log of the same name whose subscribers and readers will move to this one, once its state is known.
     pub(super) fn predecessor(&self, slot: LogSlot) -> Option<&TopicLog> {
         let log = &self.logs[slot];
-        if log.home != self.turn.setup.id || self.partitions.is_proxy(log.partition) != log.is_proxied() {
+        if log.source == Source::HomeShard || self.is_superseded(log) {
             return None;
         }
-        let other = if log.is_proxied() {
-            self.logs.find_name(&log.name())
-        } else {
-            self.logs.find_proxied(&log.name())
-        };
-        other.map(|slot| &self.logs[slot]).filter(|other| !other.is_idle())
+        self.other_log(log).map(|slot| &self.logs[slot]).filter(|other| !other.is_idle())
+    }
+
+    /// Whether it is a proxied log although this node has a replica, or the log of a replica that this node has lost.
+    pub(super) fn is_superseded(&self, log: &TopicLog) -> bool {
+        log.source != Source::HomeShard && self.partitions.is_proxy(log.partition) != log.is_proxied()
+    }
+
+    /// The proxied log with the name of a replica's log, or the reverse.
+    pub(super) fn other_log(&self, log: &TopicLog) -> Option<LogSlot> {
+        if log.is_proxied() { self.logs.find_name(&log.name()) } else { self.logs.find_proxied(&log.name()) }
     }
 
     /// If a name has two logs and the state of the one to use is known, moves the readers there. Returns both slots, so that the
@@ -268,6 +272,7 @@ impl Feeds<'_> {
         if !self.logs[to].has_state() || !name.is_placed(&self.turn.config.classes) {
             return None;
         }
+        self.end_node_readers(from);
         for cursor in self.logs[from].take_readers() {
             let log = &mut self.logs[to];
             let next_index = log.index_after(cursor.sent);

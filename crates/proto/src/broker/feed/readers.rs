@@ -145,7 +145,9 @@ impl Feeds<'_> {
             self.answer(&follow, Err(ErrorCode::SubscriptionUnknown));
         }
         for slot in self.logs.find_both(name) {
-            if let Some(at) = self.logs[slot].find_copy(reader, copy) {
+            // Releasing the first of them may have removed the second.
+            let Some(log) = self.logs.at(slot) else { continue };
+            if let Some(at) = log.find_copy(reader, copy) {
                 self.logs[slot].remove_reader(at);
             }
             if self.logs[slot].is_idle() {

@@ -10,6 +10,9 @@ use crate::class::PartitionId;
 use crate::ids::TopicLogId;
 use std::collections::VecDeque;
 
+/// One part in this many of a turn's work is for scans, even if clients have used up the turn.
+pub(crate) const SCANS_SHARE: u64 = 64;
+
 /// What a scan does with each log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Task {
@@ -19,7 +22,7 @@ pub(super) enum Task {
     FollowAgain,
     /// The home shard can reach the partition again, so the copies that have waited for that follow their logs.
     Reachable,
-    /// The node with this number in [`Reader::Node`] has another upstream node now. It is told when it was removed from all logs.
+    /// Removes the node with this number in [`Reader::Node`] from each log, and then sends it `Unfollowed`.
     Unfollow(u16),
 }
 
@@ -53,6 +56,10 @@ impl Scans {
     pub(super) fn revisit(&mut self, partition: PartitionId, task: Task, slot: LogSlot) {
         match self.0.iter_mut().find(|scan| (scan.partition, scan.task) == (partition, task)) {
             Some(scan) => scan.next = scan.next.min(slot),
+            // Subscribers get no messages until these are done.
+            None if matches!(task, Task::FollowAgain | Task::Reachable) => {
+                self.0.push_front(Scan { partition, task, next: slot });
+            }
             None => self.0.push_back(Scan { partition, task, next: slot }),
         }
     }

@@ -100,6 +100,10 @@ impl Logs {
         step: usize,
         now: Time,
     ) -> (Replay, usize) {
+        // A resuming client has already passed the start. A new search would skip messages evicted since then without reporting a gap.
+        if matches!(seek, Seek::Recent { .. }) && after > Offset(0) {
+            return (Replay { to: after, kind: ReplayKind::Skip }, 0);
+        }
         let mut search = Search { logs: self, seek, to, is_found: false, examined: 0, step, now };
         match topics {
             Some(topics) => _ = search.walk(topics, after),

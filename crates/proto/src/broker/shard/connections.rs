@@ -72,7 +72,7 @@ impl Shard {
         }
     }
 
-    /// Whether buffers that were found to be in use have brought the memory of all users above `users_bytes_max`.
+    /// Whether the memory charged to users exceeds `users_bytes_max`. Buffers are charged after they are allocated, so this can happen.
     #[must_use]
     pub fn is_over_budget(&self) -> bool {
         self.clients.ledger.bytes() > self.turn.config.users_bytes_max

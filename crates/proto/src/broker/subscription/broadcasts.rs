@@ -62,12 +62,16 @@ pub(super) fn is_large(log: &TopicLog, turn: &Turn) -> bool {
 }
 
 impl SubscriptionsState {
-    /// Whether all that the subscriptions of a client have to deliver belongs to broadcasts.
+    /// Whether all that the subscriptions of a client have to deliver belongs to broadcasts. The gap for a new generation counts as one,
+    /// because all subscribers of the partition get it.
     #[inline]
     pub(crate) fn has_only_broadcasts(client: &Client, logs: &Logs, turn: &Turn) -> bool {
         let cursors = &client.cursors;
         let pending = std::iter::successors(cursors.first_pending(), |index| cursors.pending_after(*index));
-        pending.take(PENDING_EXAMINED_MAX).all(|index| is_large(&logs[cursors[index].log], turn))
+        pending.take(PENDING_EXAMINED_MAX).all(|index| {
+            let (sub, log) = (&cursors[index], &logs[cursors[index].log]);
+            is_large(log, turn) || sub.cursor.generation < log.generation()
+        })
     }
 }
 

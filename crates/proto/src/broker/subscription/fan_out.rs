@@ -96,8 +96,8 @@ impl Subscriptions<'_> {
         self.partitions().end_chunk(partition, chunk);
     }
 
-    /// Begins a new generation of a partition. All its messages are lost, and its subscribers get a gap. No message may be added
-    /// before all its logs have restarted, so this is one step, and a turn takes only as many partitions as its work allows.
+    /// Begins a new generation of a partition. All its messages are lost, and its subscribers get a gap. All logs restart in
+    /// one step, because no message may be added in between. The work is counted, so further partitions wait for the next turn.
     pub(crate) fn begin_generation(&mut self, partition: PartitionId, generation: Generation) {
         self.logs.clear_indexes(partition);
         for slot in self.logs.of_partition(partition, false, 0).collect::<Vec<_>>() {

@@ -9,7 +9,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, work};
 use crate::broker::clients::cursors::{Reads, StartKind, Sub, SubState, Waiting};
 use crate::broker::clients::requests::Answer;
-use crate::broker::feed::scans::Visited;
+use crate::broker::feed::scans::{SCANS_SHARE, Visited};
 use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
 use crate::broker::log::{TopicLogName, TopicLogState};
@@ -23,9 +23,6 @@ use multibeam_wire::{
 };
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
-
-/// One part in this many of a turn's work is for the scans of the feeds, even if clients have used up the turn.
-const SCANS_PART: u64 = 64;
 
 /// One topic log of a subscription, and where the subscription starts in it.
 pub(crate) struct Part {
@@ -517,7 +514,7 @@ impl Subscriptions<'_> {
         self.state.is_end_final = false;
         self.feeds().send_reachable();
         self.feeds().release_shared();
-        let work_min = self.turn.work + self.turn.config.turn_work_max.div_ceil(SCANS_PART);
+        let work_min = self.turn.work + self.turn.config.turn_work_max.div_ceil(SCANS_SHARE);
         while let Some(visited) = self.feeds().poll_scan(work_min) {
             match visited {
                 Visited::Switched(name) => self.move_subscribers(&name),

@@ -120,6 +120,18 @@ fn replica_that_is_not_in_sync_is_not_read() {
     assert_eq!([0, 1].map(|slot| nodes.positions(3, slot)), [(); 2].map(|()| vec![(1, 1), (1, 2)]));
 }
 
+#[test]
+fn new_reader_is_served_while_the_replica_with_its_topic_is_not_in_sync() {
+    let mut nodes = Nodes::new(3);
+    nodes.set_replicas(1, 1, &[1, 2, 3]);
+    nodes.publish(1, 1);
+    nodes.set_link(1, 3, None);
+    nodes.set_in_sync(2, 1, &[1, 2], &[1, 2, 3]);
+    nodes.follow(3, 0, &topic());
+    nodes.publish(1, 2);
+    assert_eq!(nodes.positions(3, 0), [(1, 1), (1, 2)]);
+}
+
 /// A message of the node that was followed before arrives late. The next node sends it again.
 #[test]
 fn former_upstream_is_not_read() {
