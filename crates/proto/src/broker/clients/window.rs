@@ -8,6 +8,7 @@
 use crate::broker::base::numbers::DeliveryNumber;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use std::ops::{Index, IndexMut};
 
 /// Maximum number of runs per client, 1 KiB.
 pub(crate) const RUNS_MAX: u16 = 64;
@@ -19,7 +20,7 @@ const NONE: u32 = u32::MAX;
 
 /// Consecutive deliveries with the same credit, which is 0 for gaps.
 #[derive(Clone, Copy, Debug)]
-struct Run {
+pub(crate) struct Run {
     deliveries: u32,
     bytes: u32,
     next: u32,
@@ -29,47 +30,78 @@ struct Run {
     is_mixed: bool,
 }
 
+/// Runs in a chunk of the pool. A broadcast needs a run for each subscriber, and one large vector would stall a turn when it grows.
+const CHUNK: u32 = 4096;
+
 /// Pool of the runs of all clients of a shard.
 #[derive(Debug)]
 pub(crate) struct Runs {
-    records: Vec<Run>,
+    chunks: Vec<Vec<Run>>,
+    /// The runs from this index on are unused, and are not in the list that begins at `free`.
+    end: u32,
     free: u32,
     used: usize,
 }
 
 impl Default for Runs {
     fn default() -> Self {
-        Self { records: Vec::new(), free: NONE, used: 0 }
+        Self { chunks: Vec::new(), end: 0, free: NONE, used: 0 }
+    }
+}
+
+impl Index<u32> for Runs {
+    type Output = Run;
+
+    #[inline]
+    fn index(&self, at: u32) -> &Run {
+        &self.chunks[(at / CHUNK) as usize][(at % CHUNK) as usize]
+    }
+}
+
+impl IndexMut<u32> for Runs {
+    #[inline]
+    fn index_mut(&mut self, at: u32) -> &mut Run {
+        &mut self.chunks[(at / CHUNK) as usize][(at % CHUNK) as usize]
     }
 }
 
 impl Runs {
+    #[inline]
+    fn at(&self, at: u32) -> Option<&Run> {
+        (at != NONE).then(|| &self[at])
+    }
+
     fn take(&mut self, run: Run) -> u32 {
         self.used += 1;
-        if self.free == NONE {
-            self.records.push(run);
-            return (self.records.len() - 1) as u32;
-        }
-        let at = self.free;
-        self.free = self.records[at as usize].next;
-        self.records[at as usize] = run;
+        let at = if self.free == NONE { self.extend(run) } else { self.free };
+        self.free = self.at(self.free).map_or(NONE, |free| free.next);
+        self[at] = run;
         at
+    }
+
+    /// Makes the run at `end` exist, and returns its index.
+    fn extend(&mut self, run: Run) -> u32 {
+        let (chunk, index) = ((self.end / CHUNK) as usize, (self.end % CHUNK) as usize);
+        if chunk == self.chunks.len() {
+            self.chunks.push(Vec::new());
+        }
+        if index == self.chunks[chunk].len() {
+            self.chunks[chunk].push(run);
+        }
+        self.end += 1;
+        self.end - 1
     }
 
     fn give(&mut self, at: u32) {
         self.used -= 1;
-        self.records[at as usize].next = self.free;
-        self.free = at;
-        if self.used == 0 {
-            *self = Self { records: std::mem::take(&mut self.records), ..Self::default() };
-            self.records.clear();
-        }
+        self[at].next = self.free;
+        (self.free, self.end) = if self.used == 0 { (NONE, 0) } else { (at, self.end) };
     }
 
     /// Frees the memory of the pool if it is unused.
     pub(crate) fn shrink(&mut self) {
         if self.used == 0 {
-            self.records = Vec::new();
+            self.chunks = Vec::new();
         }
     }
 }
@@ -134,7 +166,7 @@ impl Window {
         let mut left = deliveries;
         self.deliveries -= deliveries;
         while left > 0 {
-            let run = &mut runs.records[self.first as usize];
+            let run = &mut runs[self.first];
             if run.deliveries <= left {
                 let (at, next) = (self.first, run.next);
                 left -= run.deliveries;
@@ -175,11 +207,11 @@ impl Window {
         self.deliveries += deliveries;
         self.bytes += bytes;
         let mut number = 0;
-        if let Some(&run) = runs.records.get(self.last as usize) {
+        if let Some(&run) = runs.at(self.last) {
             let is_same =
                 !run.is_mixed && u64::from(run.bytes) == u64::from(run.deliveries) * u64::from(each);
             if is_same || self.records(runs) >= RUNS_MAX {
-                let last = &mut runs.records[self.last as usize];
+                let last = &mut runs[self.last];
                 (last.deliveries, last.bytes, last.is_mixed) =
                     (run.deliveries + deliveries, run.bytes + bytes, !is_same);
                 return;
@@ -189,7 +221,7 @@ impl Window {
         let at = runs.take(Run { deliveries, bytes, next: NONE, number, is_mixed: false });
         match self.last {
             NONE => self.first = at,
-            last => runs.records[last as usize].next = at,
+            last => runs[last].next = at,
         }
         self.last = at;
         self.invariants();
@@ -202,7 +234,7 @@ impl Window {
 
     /// Number of runs, in constant time: it is needed for each delivery whose size differs from that of the last one.
     fn records(&self, runs: &Runs) -> u16 {
-        let number = |at: u32| runs.records.get(at as usize).map(|run| run.number);
+        let number = |at: u32| runs.at(at).map(|run| run.number);
         number(self.first).zip(number(self.last)).map_or(0, |(first, last)| last.wrapping_sub(first) + 1)
     }
 
@@ -282,6 +314,21 @@ mod tests {
                 window.release_all(&mut runs);
             }
             prop_assert_eq!(runs.used, 0);
+        }
+    }
+
+    #[test]
+    fn pool_reuses_the_runs_of_all_its_chunks() {
+        let (mut runs, count) = (Runs::default(), 2 * CHUNK + 1);
+        for _ in 0..2 {
+            let run = |deliveries| Run { deliveries, bytes: 0, next: NONE, number: 0, is_mixed: false };
+            let taken: Vec<u32> = (0..count).map(|number| runs.take(run(number))).collect();
+            assert!(taken.iter().map(|at| runs[*at].deliveries).eq(0..count));
+            taken.into_iter().for_each(|at| runs.give(at));
+            assert_eq!(
+                runs.chunks.iter().map(Vec::len).collect::<Vec<_>>(),
+                [CHUNK as usize, CHUNK as usize, 1]
+            );
         }
     }
 }
