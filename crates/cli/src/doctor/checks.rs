@@ -10,13 +10,13 @@ use std::time::Duration;
 /// Clock sources that take a system call to read, or advance only with the timer tick.
 const CLOCKS_SLOW: [&str; 6] = ["acpi_pm", "hpet", "jiffies", "pit", "refined-jiffies", "xen"];
 
-/// CPU time for receiving and answering a heartbeat, with the kernel's part; see `docs/PERFORMANCE.md`.
+/// CPU time for receiving and answering a heartbeat, with the kernel's part; see `docs/internals/PERFORMANCE.md`.
 const HEARTBEAT_CPU: Duration = Duration::from_micros(20);
 
 /// The longest interval that the settings allow.
 const HEARTBEAT_INTERVAL_S_MAX: f64 = 600.0;
 
-/// The part of the shards' time that heartbeats may take without a warning.
+/// The part of the shards' time that heartbeats may take before a remedy is printed.
 const HEARTBEATS_SHARE_MAX: f64 = 0.25;
 
 /// The result of a check.
@@ -203,7 +203,7 @@ fn cpu(machine: &Machine, config: &NodeConfig) -> Verdict {
     )
 }
 
-/// What the heartbeats of as many clients as fit cost the `cores` that run shards.
+/// What the heartbeats of as many clients as fit cost the `cores` that run shards. It is no warning, because most nodes have fewer clients.
 fn heartbeats(connections: usize, interval: Duration, cores: usize) -> Verdict {
     // Clients send them up to a quarter of the interval early.
     let mean_interval = interval * 7 / 8;
@@ -217,7 +217,7 @@ fn heartbeats(connections: usize, interval: Duration, cores: usize) -> Verdict {
     if enough_s <= HEARTBEAT_INTERVAL_S_MAX {
         remedy += &format!(", or set heartbeat_interval_ms = {} in [limits]", enough_s * 1000.0);
     }
-    Verdict::ok(fact).unless(used > allowed, Level::Warning, "that is more than a quarter", &remedy)
+    Verdict { remedy: (used > allowed).then_some(remedy), ..Verdict::ok(fact) }
 }
 
 #[cfg(test)]
@@ -225,9 +225,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suggested_heartbeat_interval_ends_the_warning() {
+    fn suggested_heartbeat_interval_is_enough() {
         let check = |seconds| heartbeats(1_000_000, Duration::from_secs(seconds), 2);
         assert!(check(20).remedy.is_some_and(|remedy| remedy.contains("heartbeat_interval_ms = 46000 ")));
-        assert_eq!([check(45).level, check(46).level], [Level::Warning, Level::Ok]);
+        assert_eq!([45, 46].map(|seconds| check(seconds).remedy.is_some()), [true, false]);
     }
 }
