@@ -64,9 +64,21 @@ impl Peer {
         match self {
             Self::UWebSockets => vec![port],
             Self::Nats => vec!["--addr", "127.0.0.1", "--port", port],
-            // It lowers the number of clients to the limit of open files.
+            // It lowers the number of clients to the limit of open files. Its protected mode would refuse the other loopback addresses
+            // that clients connect from.
             Self::Redis => {
-                vec!["--bind", "127.0.0.1", "--port", port, "--save", "", "--maxclients", "1000000"]
+                vec![
+                    "--bind",
+                    "127.0.0.1",
+                    "--port",
+                    port,
+                    "--save",
+                    "",
+                    "--maxclients",
+                    "1000000",
+                    "--protected-mode",
+                    "no",
+                ]
             }
         }
     }
