@@ -10,6 +10,7 @@ mod classes;
 mod cluster;
 mod current;
 mod file;
+mod jwks;
 mod keys;
 mod layers;
 mod limits;
@@ -24,6 +25,7 @@ pub use cgroup::{Cgroup, installed_bytes};
 pub use classes::{class_settings, overflow_word};
 pub use cluster::{ClusterSettings, LinkTlsFiles, SEEDS_MAX, can_vote, cluster_settings};
 pub use current::{Current, CurrentPublisher, CurrentReader, CurrentReaders};
+pub use jwks::Jwks;
 pub use keys::{Key, keys};
 pub use layers::{Origin, Overrides, unknown_variables};
 pub use limits::{Limit, LimitsFile};
@@ -67,6 +69,8 @@ pub struct NodeConfig {
     pub listen: SocketAddr,
     /// Address of the admin server and the HTTP API; a loopback address unless there are keys for tokens.
     pub admin: SocketAddr,
+    /// A further address that serves only the HTTP API and the health checks.
+    pub api: Option<SocketAddr>,
     /// Number of shards, in [`SHARDS`].
     pub shards: usize,
     pub data_dir: PathBuf,
@@ -157,6 +161,11 @@ pub enum ConfigError {
     )]
     AdminOpen(SocketAddr),
     #[error(
+        "anybody who reaches the api address {0} could revoke tokens or publish as a back end; set keys in [auth] and remove \
+         admin, revoke and backend from anonymous there, or choose a loopback address"
+    )]
+    ApiOpen(SocketAddr),
+    #[error(
         "clients of other machines can connect to {0}, and no rights are configured; set keys in [auth] \
          (--token-key), or say what anybody may do, such as anonymous = \"all\" in [auth] (--anonymous)"
     )]
@@ -198,6 +207,7 @@ impl NodeConfig {
             return Err(ConfigError::MessagesTooFew { shards, bytes });
         }
         if self.cluster.is_configured()
+            && self.cluster.announce_nodes
             && self.cluster.advertise_clients.is_none()
             && self.listen.ip().is_unspecified()
         {
@@ -218,6 +228,7 @@ impl NodeConfig {
         Self {
             listen: LISTEN_DEFAULT,
             admin: ADMIN_DEFAULT,
+            api: None,
             shards: shards_default(),
             data_dir,
             ring_commands: 256,
@@ -298,6 +309,8 @@ mod tests {
         config.listen = "0.0.0.0:7400".parse().unwrap();
         assert!(config.check().is_ok(), "a single node redirects no clients");
         config.cluster.listen = Some("127.0.0.1:7401".parse().unwrap());
+        assert!(config.check().is_ok(), "clients are not told its address");
+        config.cluster.announce_nodes = true;
         let error = config.check().unwrap_err().to_string();
         for part in ["0.0.0.0:7400", "advertise_clients in [cluster]", "\"node-1.example.org:7400\""] {
             assert!(error.contains(part), "{part:?} is not in {error:?}");

@@ -23,6 +23,7 @@ mod fences;
 mod handlers;
 mod health;
 mod identity;
+mod jwks;
 mod leadership;
 mod metrics;
 mod overview;
@@ -102,6 +103,8 @@ struct Inner<P: Platform> {
     certificates: RefCell<Certificates>,
     /// Locked from the reading of files until their contents are in force.
     reloading: Arc<Mutex<()>>,
+    /// Requests of the HTTP API whose tokens have named a key that this node does not have.
+    unknown_keys_over_http: Cell<u64>,
     /// The keys of session tickets that were published last.
     ticket_keys: RefCell<Vec<TicketKey>>,
     agent: RefCell<Agent>,
@@ -237,6 +240,7 @@ impl<P: Platform> Cluster<P> {
             current: RefCell::new(threads.current),
             certificates: RefCell::new(certificates),
             reloading: Arc::default(),
+            unknown_keys_over_http: Cell::default(),
             ticket_keys: RefCell::default(),
             agent: RefCell::new(agent),
             consensus,
@@ -281,6 +285,7 @@ impl<P: Platform> Cluster<P> {
         bootstrap::resume(self).await.map_err(|error| ClusterError::Consensus(error.to_string()))?;
         drive::spawn(self, rpcs_receiver);
         self.inner.platform.spawn(self.clone().watch_files());
+        self.inner.platform.spawn(self.clone().refresh_jwks());
         self.inner.platform.spawn(self.clone().pass_on_proposals(proposals));
         if let Some(listener) = listener {
             links::accept::spawn(self, listener);

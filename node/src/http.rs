@@ -37,19 +37,20 @@ use crate::linux::monitor::Monitor;
 use crate::platform::MonotonicClock;
 use crate::shard::lease::LeaseCell;
 use crate::shard::refusal_log::RefusalLog;
-use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::middleware;
+use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post};
 use axum::serve::Listener;
+use axum::{Extension, Router};
 use multibeam_proto::{Class, PROBE_MAX, Probed, Query, QueryResult};
 use multibeam_token::Manage;
 use problem::Problem;
 use rustls::time_provider::TimeProvider;
 use serde::de::DeserializeOwned;
+use server::Peer;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -60,7 +61,7 @@ const INDEX: &str = "Multibeam node
 
 /                   in a browser: the console, which also publishes and follows topics
 /multibeam.min.js   the JavaScript SDK, as a module that any page may import
-/v1/openapi.json    the HTTP API: publish, history, presence, and the end of a client's connections
+/v1/openapi.json    the HTTP API: publish, history, presence, and the revocation of tokens
 /healthz            200 if all shards respond, otherwise 503; JSON lists the shards that do not
 /readyz             200 if the node accepts clients and delivers messages, otherwise 503; JSON gives the reason
 /metrics            metrics for Prometheus
@@ -82,7 +83,8 @@ const INDEX: &str = "Multibeam node
 /cluster/restore    POST such a backup: load it, like 'multibeam cluster restore'
 /classes            GET: topic classes of the cluster, as JSON; POST such a list to replace them on all
                     nodes, like 'multibeam classes apply'
-/groups             DELETE ?group=…&topic=…: delete the progress of a consumer group, like 'multibeam groups delete'
+/groups             GET: the consumer groups with their members and lag, like 'multibeam groups';
+                    DELETE ?group=…&topic=…: delete the progress of one, like 'multibeam groups delete'
 /publish            POST {\"topic\": \"sys.news\", \"text\": \"...\"}: notify all clients, like 'multibeam notice'
 ";
 
@@ -189,8 +191,13 @@ impl Admin {
     }
 }
 
-/// Serves until `stop` is sent or dropped, then finishes the responses in progress.
-pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, stop: oneshot::Receiver<()>) {
+/// Serves until `stop` is sent or dropped, then finishes the responses in progress. The second listener serves only the
+/// HTTP API and the health checks.
+pub async fn serve<L: Listener<Addr = SocketAddr>>(
+    listeners: (L, Option<L>),
+    admin: Admin,
+    stop: oneshot::Receiver<()>,
+) {
     let settings = admin.settings.register();
     if let Some(source) = &settings.load().config.reload {
         tokio::task::spawn_local(reload::on_signal(admin.clone(), Arc::clone(&source.requested)));
@@ -205,6 +212,7 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, st
         .route("/why/slowest", get(trace::slowest))
         .route("/connections", get(connections::list))
         .route("/top", get(top::list))
+        .route("/groups", get(groups::list))
         .route("/flame", get(flame::flame))
         .route("/console", get(console::request))
         .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Monitor), caller::require));
@@ -233,9 +241,29 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(listener: L, admin: Admin, st
         .merge(monitoring)
         .merge(commands)
         .merge(api::routes(&admin))
+        .layer(middleware::from_fn(hide_admin_endpoints))
         .layer(middleware::from_fn_with_state(admin.clone(), origin::check_host))
         .with_state(admin);
-    server::serve(listener, router, settings, limits, stop).await;
+    server::serve(listeners, router, settings, limits, stop).await;
+}
+
+/// Middleware for all requests.
+async fn hide_admin_endpoints(
+    Extension(peer): Extension<Peer>,
+    request: axum::extract::Request,
+    next: Next,
+) -> Response {
+    let path = request.uri().path();
+    if peer.is_api_only
+        && !path.starts_with("/v1/")
+        && !["/healthz", "/readyz", "/multibeam.min.js"].contains(&path)
+    {
+        return failed(
+            StatusCode::NOT_FOUND,
+            "this address serves only the HTTP API under /v1; use the admin address",
+        );
+    }
+    next.run(request).await
 }
 
 /// Only the admin thread takes these locks; axum needs state that other threads could share.
@@ -356,7 +384,11 @@ async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
     };
     let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let is_open_metrics = accept.contains("openmetrics");
-    let text = admin.exposition.text(cluster, latencies.zip(admin.control.classes()), is_open_metrics);
+    // One node reports the groups of the whole cluster.
+    let is_controller = cluster.as_ref().is_some_and(|cluster| cluster.is_controller);
+    let groups = if is_controller { groups::for_metrics(&admin).await } else { None };
+    let text =
+        admin.exposition.text(cluster, latencies.zip(admin.control.classes()), groups, is_open_metrics);
     ([(header::CONTENT_TYPE, if is_open_metrics { OPENMETRICS } else { PROMETHEUS })], text).into_response()
 }
 

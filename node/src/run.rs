@@ -108,6 +108,10 @@ pub async fn run<P: Platform>(
     platform.entropy(&mut secret);
     let admin_listener = platform.bind_admin(config.admin).await.map_err(RunError::Admin)?;
     let admin = admin_listener.local_addr().map_err(RunError::Admin)?;
+    let api_listener = match config.api {
+        None => None,
+        Some(api) => Some(platform.bind_admin(api).await.map_err(RunError::Admin)?),
+    };
     let links = match config.cluster.listen {
         None => None,
         Some(listen) => Some(platform.bind_links(listen).await.map_err(RunError::Links)?),
@@ -167,7 +171,7 @@ pub async fn run<P: Platform>(
     let ((stop_admin, admin_stopped), (end_admin, admin_ended)) = (oneshot::channel(), oneshot::channel());
     let serve_admin = async move |listener, mailbox| {
         tokio::task::spawn_local(call_task.serve(mailbox));
-        http::serve(listener, admin_state, admin_stopped).await;
+        http::serve((listener, api_listener), admin_state, admin_stopped).await;
         let _ = end_admin.send(());
     };
     platform.spawn_admin(admin_listener, admin_mailbox, serve_admin).map_err(RunError::Admin)?;

@@ -188,7 +188,7 @@ impl Node {
     pub(crate) fn revoke(&self, subject: &str) {
         let subject = subject.to_owned();
         // It may fail because of other faults.
-        self.command(async move |cluster| drop(cluster.revoke(&subject, None).await));
+        self.command(async move |cluster| drop(cluster.revoke(&subject, None, None).await));
     }
 
     /// The process is about to exit by itself, and restarts `for_ms` after that.
@@ -260,12 +260,16 @@ impl World {
         let classes = config.shard.classes.iter().map(|(_, known)| class(known)).collect();
         config.shard.classes =
             Arc::new(ClassSet::complete(classes).unwrap_or_else(|error| panic!("{error}")));
+        if self.plan.has_rooms {
+            crate::scenarios::configure_rooms(&mut config);
+        }
         if plan.nodes == 1 {
             return config;
         }
         let cluster = &mut config.cluster;
         cluster.listen = Some(at_port(LINK_PORT));
         cluster.advertise = Some(self.link_address(node));
+        cluster.announce_nodes = true;
         cluster.advertise_clients = Some(format!("{}:{CLIENT_PORT}", self.name(node)));
         let voters = |count: usize| (0..count).map(|voter| self.link_address(voter)).collect();
         if self.is_stranger(node) {

@@ -48,6 +48,9 @@ pub struct Plan {
     pub scenario: Option<Scenario>,
     /// Whether last values, history and a group are checked beside the workload.
     pub has_journal: bool,
+    /// Whether the users of a room with subscription tokens and presence run beside the workload.
+    #[serde(default)]
+    pub has_rooms: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

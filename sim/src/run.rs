@@ -184,7 +184,7 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
             }
         });
     }
-    if world.plan.scenario.is_some() || world.plan.has_journal {
+    if world.plan.scenario.is_some() || world.plan.has_journal || world.plan.has_rooms {
         let shared = Rc::clone(world);
         sim.host(scenarios::HOST, move || {
             let world = Rc::clone(&shared);

@@ -4,17 +4,19 @@
 //! message, or no second refusal. With `is_rough` a node is killed meanwhile. Another one of 39 has the story of the `neighbour`,
 //! whose only hostile clients are its floods, and one of 117 has that of the `broadcast`.
 //!
-//! The story of the `journal` is different: it runs in ordinary plans, with all their faults.
+//! The story of the `journal` is different: it runs in ordinary plans, with all their faults. That of the `rooms` runs in both ways.
 
 mod broadcast;
 mod groups;
 mod journal;
 mod neighbour;
-mod presence;
 mod readiness;
 mod reload;
+mod rooms;
 mod stations;
 mod storm;
+
+pub(crate) use rooms::configure as configure_rooms;
 
 use crate::cluster::plan::ClusterPlan;
 use crate::plan::{CLIENT_PORT, ClassPlan, FaultEvent, NodeFault, OverflowPlan, Plan};
@@ -22,7 +24,7 @@ use crate::random::Random;
 use crate::workload::CONNECTS_MAX;
 use crate::workload::connector::host_of;
 use crate::world::World;
-use multibeam_client::{Client, Config, Connector, State};
+use multibeam_client::{Client, Config, Connector, State, TokenSource};
 use multibeam_node::config::NodeConfig;
 use multibeam_testkit::core::OWN_PATTERN;
 use serde::{Deserialize, Serialize};
@@ -55,7 +57,7 @@ pub struct Scenario {
 pub enum Story {
     Storm,
     Groups,
-    Presence,
+    Rooms,
     Reload,
     Readiness,
     Stations,
@@ -67,7 +69,7 @@ impl Scenario {
     /// The scenario of a seed, if it has one.
     #[must_use]
     pub fn of(seed: u64) -> Option<Self> {
-        let stories = [Story::Storm, Story::Groups, Story::Presence, Story::Reload, Story::Readiness];
+        let stories = [Story::Storm, Story::Groups, Story::Rooms, Story::Reload, Story::Readiness];
         let number = seed / SEEDS_EACH;
         if seed % SEEDS_EACH == SEEDS_EACH / 2 {
             return Some(Self { story: Story::Neighbour, is_rough: number % 2 == 1 });
@@ -143,12 +145,12 @@ impl Scenario {
         let fault = match self.story {
             Story::Readiness => readiness::FAULT,
             Story::Broadcast => broadcast::FAULT,
-            Story::Groups | Story::Presence | Story::Reload if self.is_rough => {
+            Story::Groups | Story::Rooms | Story::Reload if self.is_rough => {
                 NodeFault::Kill { node: random.length(0..=2), for_ms: 2_500 }
             }
             Story::Storm
             | Story::Groups
-            | Story::Presence
+            | Story::Rooms
             | Story::Reload
             | Story::Stations
             | Story::Neighbour => NodeFault::SlowLink { a: 0, b: 1, latency_ms: 20, for_ms: 1_000 },
@@ -159,6 +161,9 @@ impl Scenario {
             neighbour::adapt(plan, self.is_rough, &mut random);
         } else if self.story == Story::Broadcast {
             broadcast::adapt(plan);
+        } else if self.story == Story::Rooms {
+            plan.add_tokens(&mut random);
+            plan.add_rooms();
         }
     }
 
@@ -167,15 +172,14 @@ impl Scenario {
         config.cluster.redirect_rate = 0;
         match self.story {
             Story::Storm => config.shard.admissions_per_second = storm::RATE,
-            Story::Presence => config.shard.presence = [presence::TOPIC.into()].into(),
             Story::Reload => reload::add_source(config),
             Story::Stations => config.shard.history_entries = 65_536,
-            Story::Groups | Story::Readiness | Story::Neighbour | Story::Broadcast => {}
+            Story::Groups | Story::Rooms | Story::Readiness | Story::Neighbour | Story::Broadcast => {}
         }
     }
 }
 
-/// Runs the story of the plan's scenario, or else the journal. The plan's recovery waits for it.
+/// Runs the story of the plan's scenario, or else the rooms or the journal. The plan's recovery waits for it.
 pub(crate) async fn run_host(world: Rc<World>) {
     *world.story_awaits.borrow_mut() = Some("the story is not over".to_owned());
     let random = RefCell::new(Random::new(world.plan.seed, "story"));
@@ -187,14 +191,18 @@ pub(crate) async fn run_host(world: Rc<World>) {
         permits,
     });
     let Some(scenario) = world.plan.scenario else {
-        journal::run(stage).await;
+        if world.plan.has_rooms {
+            drop(rooms::run(stage).await)
+        } else {
+            journal::run(stage).await
+        }
         return std::future::pending().await;
     };
     tokio::time::sleep(Duration::from_millis(BEGIN_MS)).await;
     let (oracle, result) = match scenario.story {
         Story::Storm => ("storm", storm::run(stage).await),
         Story::Groups => ("groups", groups::run(stage).await),
-        Story::Presence => ("presence", presence::run(stage).await),
+        Story::Rooms => (rooms::ORACLE, rooms::run_scenario(stage).await),
         Story::Reload => ("reload", reload::run(stage).await),
         Story::Readiness => ("readiness", readiness::run(stage).await),
         Story::Stations => ("stations", stations::run(stage).await),
@@ -250,12 +258,17 @@ impl Stage {
 
     /// A client that tries this node first.
     fn client(&self, node: usize) -> (Client, Attempts) {
+        self.client_with(node, None)
+    }
+
+    fn client_with(&self, node: usize, token: Option<TokenSource>) -> (Client, Attempts) {
         let nodes = self.world.plan.cluster.nodes;
         let servers = (0..nodes).map(|at| format!("{}:{CLIENT_PORT}", self.world.name((node + at) % nodes)));
         let seed = self.random.borrow_mut().number();
         let (backoff_max, system_messages) = (Duration::from_millis(500), false);
         let config = Config {
             servers: servers.collect(),
+            token,
             backoff_max,
             system_messages,
             simulation_seed: Some(seed),

@@ -1,9 +1,20 @@
-//! `multibeam groups`: manages consumer groups through the admin server of a node.
+//! `multibeam groups`: lists and deletes consumer groups through the admin server of a node.
 
 use super::Failure;
 use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::table::table;
 use super::values::filter;
+use super::why::{items, silent, text};
 use clap::{Args, Subcommand};
+use serde_json::Value;
+
+const LIST_EXAMPLES: &str =
+    "The lag is the number of messages that a group has not acknowledged. It is marked with '<=' where it may
+include messages of other topics in the same partitions, as for a group without members.
+
+Examples:
+  multibeam groups
+  multibeam groups --name archive --json";
 
 const EXAMPLES: &str = "Stop the members first: those that still run store their progress again.
 
@@ -12,9 +23,18 @@ Examples:
   multibeam groups delete pager alarm.fire --admin 127.0.0.1:7490 --json";
 
 #[derive(Debug, Args)]
+#[command(after_help = LIST_EXAMPLES, args_conflicts_with_subcommands = true)]
 pub(super) struct GroupsArgs {
     #[command(subcommand)]
-    command: GroupsCommand,
+    command: Option<GroupsCommand>,
+    /// Show only the groups of this name, and list their members.
+    #[arg(long)]
+    name: Option<String>,
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -39,10 +59,38 @@ struct DeleteArgs {
 }
 
 pub(super) fn groups(args: &GroupsArgs) -> Result<(), Failure> {
-    let GroupsCommand::Delete(DeleteArgs { name, topic, admin, json }) = &args.command;
+    let Some(GroupsCommand::Delete(DeleteArgs { name, topic, admin, json })) = &args.command else {
+        let query = args.name.iter().map(|name| ("group", name.clone())).collect();
+        let answer = ask(&args.admin, &Question::Query("/groups", query))?;
+        print_answer(&answer, args.json, |answer| describe(answer, args.name.is_some()));
+        return Ok(());
+    };
     let query = vec![("group", name.clone()), ("topic", topic.clone())];
     print_answer(&ask(admin, &Question::Delete("/groups", query))?, *json, |_| {
         format!("group {name} has no stored progress for {topic} now\n")
     });
     Ok(())
+}
+
+fn describe(answer: &Value, lists_members: bool) -> String {
+    let mut groups = vec![["group", "topic", "members", "lag"].map(str::to_owned)];
+    let mut members = vec![["client", "sub", "address", "node", "partitions", "topic"].map(str::to_owned)];
+    for group in items(&answer["groups"]) {
+        let (topic, own) = (text(&group["topic"]), items(&group["members"]));
+        let lag = format!("{}{}", if group["lag_is_upper_bound"] == true { "<= " } else { "" }, group["lag"]);
+        groups.push([text(&group["group"]), topic.clone(), own.len().to_string(), lag]);
+        members.extend(own.iter().map(|member| {
+            let [client, sub, address, node] =
+                ["client", "sub", "address", "node"].map(|key| text(&member[key]));
+            [client, sub, address, node, member["partitions"].to_string(), topic.clone()]
+        }));
+    }
+    let mut out = if groups.len() > 1 { table(&groups) } else { "there are no consumer groups\n".to_owned() };
+    if lists_members && members.len() > 1 {
+        out += &format!("\n{}", table(&members));
+    }
+    if answer["truncated"] == true {
+        out += "there are more groups; select one with --name\n";
+    }
+    out + &silent(answer)
 }

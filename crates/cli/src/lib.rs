@@ -78,7 +78,7 @@ enum Command {
     Token(token::TokenArgs),
     /// Print topic classes, or the class and partition of a topic.
     Classes(classes::ClassesArgs),
-    /// Delete consumer groups.
+    /// List consumer groups with their members and lag, or delete one.
     Groups(groups::GroupsArgs),
     /// Bootstrap and inspect a cluster, remove nodes.
     Cluster(cluster::ClusterArgs),

@@ -36,7 +36,13 @@ pub(super) struct TokenArgs {
     /// Topics or filters that the client is subscribed to when it connects.
     #[arg(long, value_name = "FILTER", value_parser = values::filter)]
     topic: Vec<String>,
-    /// Rights on the admin server: monitor, revoke or admin.
+    /// Makes a token for one subscription to this topic or filter, instead of one for a connection.
+    #[arg(long, value_name = "FILTER", value_parser = values::filter)]
+    subscription: Option<String>,
+    /// What presence shows of the user, such as '{"name": "Ann"}'.
+    #[arg(long, value_name = "JSON", value_parser = |text: &str| serde_json::from_str::<serde_json::Value>(text))]
+    info: Option<serde_json::Value>,
+    /// Further rights: monitor, revoke, backend or admin.
     #[arg(long, value_name = "RIGHT")]
     manage: Vec<Manage>,
     /// Messages that the user may publish in a second, on each shard of a node.
@@ -85,6 +91,8 @@ pub(super) fn token(args: TokenArgs) -> Result<(), Failure> {
         subscribe: args.subscribe,
         topics: args.topic,
         manage: args.manage,
+        subscription: args.subscription,
+        info: args.info,
         limits: Limits {
             publishes_per_second: args.publishes_per_second,
             bytes: args.bytes,

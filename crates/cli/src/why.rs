@@ -175,7 +175,7 @@ pub(super) fn presence(args: &PresenceArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn silent(answer: &Value) -> String {
+pub(super) fn silent(answer: &Value) -> String {
     let line = |node: &Value| format!("node {} did not answer; its clients are missing here\n", text(node));
     items(&answer["silent_nodes"]).iter().map(line).collect()
 }

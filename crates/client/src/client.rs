@@ -6,6 +6,7 @@ use crate::cursor::{Cursor, Start};
 use crate::driver;
 use crate::error::{ConnectionError, CursorStoreError, HistoryError, SubscribeError};
 use crate::history::{self, HistoryPage, HistoryRange};
+use crate::presence::Presence;
 use crate::publish::{Publish, QueueFull};
 use crate::publishing::Publishing;
 use crate::session::Session;
@@ -13,7 +14,8 @@ use crate::shared::{Locked, PublishWaiter, Shared};
 use crate::status::{ClientStats, State, Status};
 use crate::store::{CursorStore, SavedCursor};
 use crate::stored_subscription::StoredSubscription;
-use crate::subscription::Subscription;
+use crate::subscription::{Subscriber, Subscription};
+use crate::token::TokenSource;
 use crate::token_subscriptions::TokenSubscriptions;
 use std::sync::Arc;
 
@@ -24,6 +26,8 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub struct Client {
     handle: Arc<Handle>,
+    /// The source of a token for each subscription that is made through this value.
+    subscription_token: Option<TokenSource>,
 }
 
 #[derive(Debug)]
@@ -45,10 +49,63 @@ impl Client {
     /// If called outside a tokio runtime with timers enabled.
     #[must_use]
     pub fn connect(config: Config, connector: impl Connector) -> Self {
-        let token = config.token.clone();
+        let (token, token_timeout) = (config.token.clone(), config.token_timeout);
         let shared = Arc::new(Shared::new(Session::new(config)));
-        tokio::spawn(driver::run(Arc::clone(&shared), connector, token));
-        Self { handle: Arc::new(Handle { shared }) }
+        tokio::spawn(driver::run(Arc::clone(&shared), connector, token, token_timeout));
+        Self { handle: Arc::new(Handle { shared }), subscription_token: None }
+    }
+
+    /// Returns a clone whose subscriptions, groups, history and presence each get a token of their own from `source`. That gives a user
+    /// access to a topic that the token of the connection does not allow, and lets the client publish within the rights of that token
+    /// while the subscription lasts.
+    ///
+    /// The function is called before the subscription begins, before its token expires, and after the token was revoked. If it returns
+    /// an empty token, the subscription ends with [`ErrorCode::Forbidden`](crate::ErrorCode::Forbidden). An error is retried.
+    ///
+    /// ```no_run
+    /// use multibeam_client::{Start, TokenSource};
+    ///
+    /// # async fn ask_backend(room: u32) -> std::io::Result<String> { Ok(String::new()) }
+    /// # fn example(client: multibeam_client::Client) -> Result<(), multibeam_client::SubscribeError> {
+    /// let room = client.with_subscription_token(TokenSource::from_fn(|| ask_backend(7)));
+    /// let messages = room.subscribe("chat.7.messages", Start::New)?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_subscription_token(&self, source: TokenSource) -> Self {
+        Self { handle: Arc::clone(&self.handle), subscription_token: Some(source) }
+    }
+
+    /// Gets a new token from the function in [`Config::token`] now, for example after a login or a change of the user's rights. Later
+    /// requests have the rights of that token. The tokens of subscriptions are replaced too, but this call does not wait for those.
+    ///
+    /// # Errors
+    /// The function has failed. The client keeps the previous token, and calls the function again later.
+    pub async fn refresh_token(&self) -> Result<(), ConnectionError> {
+        let shared = &self.handle.shared;
+        shared.with(|locked, _| locked.session.refresh_token());
+        loop {
+            let mut changed = std::pin::pin!(shared.status.notified());
+            changed.as_mut().enable();
+            if let Some(result) = shared.with(|locked, _| locked.session.token_result()) {
+                return result;
+            }
+            changed.await;
+        }
+    }
+
+    /// Follows the users who subscribe to `topic`, at any node. The topic must match the setting `presence` of the nodes, and the
+    /// client needs the right to subscribe to `$presence.TOPIC`.
+    ///
+    /// # Errors
+    /// As for [`Self::subscribe`]. `topic` must not be a filter.
+    pub fn presence(&self, topic: &str) -> Result<Presence, SubscribeError> {
+        Presence::new(self.subscriber(), topic)
+    }
+
+    fn subscriber(&self) -> Subscriber {
+        Subscriber { shared: Arc::clone(&self.handle.shared), token: self.subscription_token.clone() }
     }
 
     /// Publishes `body` to `topic` with default options; see [`Self::publish_with`].
@@ -92,9 +149,7 @@ impl Client {
     /// [`SubscribeError`] for invalid arguments, and if the client is closed. If the node refuses the
     /// subscription, that arrives as [`crate::Event::Ended`].
     pub fn subscribe(&self, topic: &str, start: impl Into<Start>) -> Result<Subscription, SubscribeError> {
-        let shared = &self.handle.shared;
-        let id = shared.with(|locked, _| locked.session.subscribe(topic, start.into()))?;
-        Ok(Subscription::new(Arc::clone(shared), id, topic))
+        self.subscriber().open(topic, |session| session.subscribe(topic, start.into()))
     }
 
     /// Joins the consumer group `group` of a topic or filter. Its members, on any nodes, divide the partitions among
@@ -117,9 +172,7 @@ impl Client {
     /// # Errors
     /// As for [`Self::subscribe`], and [`SubscribeError::GroupInvalid`].
     pub fn subscribe_group(&self, topic: &str, group: &str) -> Result<Subscription, SubscribeError> {
-        let shared = &self.handle.shared;
-        let id = shared.with(|locked, _| locked.session.subscribe_group(topic, group))?;
-        Ok(Subscription::new(Arc::clone(shared), id, topic))
+        self.subscriber().open(topic, |session| session.subscribe_group(topic, group))
     }
 
     /// Subscribes to a topic or filter after the cursor that `store` has under `name`, or from
@@ -181,7 +234,7 @@ impl Client {
         range: HistoryRange,
         limit: usize,
     ) -> Result<HistoryPage, HistoryError> {
-        history::read(&self.handle.shared, topic, range, limit).await
+        history::read(&self.subscriber(), topic, range, limit).await
     }
 
     /// Subscribes to the system messages of the connected node (topics `sys.>`), from now on. Some nodes send

@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Size of the read buffer.
@@ -29,11 +30,17 @@ const DISCARDED_BYTES_MAX: usize = 64 * 1024;
 const IDLE_MAX: Duration = Duration::from_secs(3600);
 
 /// Runs a client until it is closed.
-pub(crate) async fn run(shared: Arc<Shared>, connector: impl Connector, token: Option<TokenSource>) {
+pub(crate) async fn run(
+    shared: Arc<Shared>,
+    connector: impl Connector,
+    token: Option<TokenSource>,
+    token_timeout: Duration,
+) {
     let _finish = FinishOnDrop(Arc::clone(&shared));
     tokio::select! {
         biased;
         () = fetch_tokens(&shared, token) => {}
+        () = fetch_subscription_tokens(&shared, token_timeout) => {}
         () = run_connections(&shared, connector) => {}
     }
 }
@@ -55,6 +62,28 @@ async fn fetch_tokens(shared: &Shared, token: Option<TokenSource>) {
                 }
                 () = shared.token_fetch.notified() => {}
             }
+        }
+    }
+}
+
+/// Calls the token functions of subscriptions whenever the session asks for it, several at a time. Never returns.
+async fn fetch_subscription_tokens(shared: &Shared, token_timeout: Duration) {
+    let mut calls = JoinSet::new();
+    loop {
+        while let Some((id, source)) =
+            shared.with(|locked, now_ms| locked.session.poll_subscription_token_fetch(now_ms))
+        {
+            calls.spawn(timeout(token_timeout, async move { Some((id, source.call()?.await)) }));
+        }
+        tokio::select! {
+            biased;
+            Some(ended) = calls.join_next() => {
+                // The session has its own time limit for a call without a result.
+                if let Ok(Ok(Some((id, fetched)))) = ended {
+                    shared.with(|locked, now_ms| locked.session.handle_subscription_token(id, fetched, now_ms));
+                }
+            }
+            () = shared.subscription_token_fetch.notified() => {}
         }
     }
 }

@@ -68,6 +68,9 @@ impl RefusalError {
                 | ErrorCode::GroupInvalid
                 | ErrorCode::CursorMismatch
                 | ErrorCode::TopicReserved
+                | ErrorCode::TokenInvalid
+                | ErrorCode::TokenExpired
+                | ErrorCode::TokenRevoked
                 | ErrorCode::Forbidden,
             )
             | None => false,

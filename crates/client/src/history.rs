@@ -7,12 +7,10 @@ use crate::cursor::{Cursor, Start};
 use crate::error::HistoryError;
 use crate::event::{Event, Message, Part};
 use crate::ids::PartitionId;
-use crate::shared::Shared;
-use crate::subscription::Subscription;
+use crate::subscription::{Subscriber, Subscription};
 use multibeam_wire::limits::RECENT_MAX;
 use multibeam_wire::{Offset, Position, TopicFilter};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -47,7 +45,7 @@ pub struct HistoryPage {
 }
 
 pub(crate) async fn read(
-    shared: &Arc<Shared>,
+    subscriber: &Subscriber,
     topic: &str,
     range: HistoryRange,
     limit: usize,
@@ -55,14 +53,14 @@ pub(crate) async fn read(
     let count = u32::try_from(limit).ok().filter(|count| (1..=RECENT_MAX).contains(count));
     // One more message than the limit tells whether there is an older page.
     let count = RECENT_MAX.min(count.ok_or(HistoryError::Limit)? + 1);
-    let id = shared.with(|locked, _| match &range {
-        HistoryRange::Newest => locked.session.subscribe_recent(topic, count, None),
-        HistoryRange::Before(bound) => locked.session.subscribe_recent(topic, count, Some(bound)),
-        HistoryRange::Oldest => locked.session.subscribe(topic, Start::First),
-        HistoryRange::Since(time) => locked.session.subscribe(topic, Start::Since(*time)),
-        HistoryRange::After(cursor) => locked.session.subscribe(topic, Start::After(cursor.clone())),
+    let subscription = subscriber.open(topic, |session| match &range {
+        HistoryRange::Newest => session.subscribe_recent(topic, count, None),
+        HistoryRange::Before(bound) => session.subscribe_recent(topic, count, Some(bound)),
+        HistoryRange::Oldest => session.subscribe(topic, Start::First),
+        HistoryRange::Since(time) => session.subscribe(topic, Start::Since(*time)),
+        HistoryRange::After(cursor) => session.subscribe(topic, Start::After(cursor.clone())),
     })?;
-    let mut subscription = Subscription::new(Arc::clone(shared), id, topic).with_progress();
+    let mut subscription = subscription.with_progress();
     let parts = match subscription.next().await {
         Some(Event::Subscribed { parts }) => parts,
         other => return Err(error_of(other)),

@@ -53,12 +53,17 @@
 //! subscription with these values. [`Start::Since`] begins at a time. [`Client::history`] reads stored messages page by page,
 //! forwards or backwards.
 //!
+//! # Presence
+//!
+//! [`Client::presence`] keeps the list of the users who subscribe to a topic, also over reconnects and the loss of a node.
+//!
 //! # Tokens
 //!
 //! A cluster with keys needs a token in [`Config::token`]. With [`TokenSource::from_fn`] the client renews the
 //! token on the open connection before it expires, and gets a new one if a node refuses it. With
 //! [`TokenSource::fixed`], or without a token, a refusal closes the client; [`Status::last_error`] has the
-//! reason. A request that the token does not allow fails with [`ErrorCode::Forbidden`].
+//! reason. A request that the token does not allow fails with [`ErrorCode::Forbidden`]; a subscription is first tried once more
+//! with a new token. [`Client::with_subscription_token`] gives single subscriptions their own tokens.
 //!
 //! ```no_run
 //! use multibeam_client::{Client, Config, Start, TcpConnector, TokenSource};
@@ -107,6 +112,7 @@ mod group;
 mod headers;
 mod history;
 mod ids;
+mod presence;
 mod publish;
 mod publishing;
 mod receipt;
@@ -136,8 +142,9 @@ pub use ids::PartitionId;
 pub use multibeam_wire::CursorError;
 pub use multibeam_wire::{
     CloseClass, CloseCode, ErrorCode, FilterError, Generation, HeadersError, Offset, Outcome, Position,
-    TemplateError, TopicError, TopicName, WindowUnit,
+    TemplateError, TopicError, TopicName, WindowUnit, topic_segment,
 };
+pub use presence::{Member, Presence, PresenceEvent};
 pub use publish::{Publish, Published, QueueFull};
 pub use publishing::Publishing;
 pub use receipt::Receipt;

@@ -10,7 +10,8 @@
 //! 3. calls [`Session::poll_replacement`] before each wait, for the second connection that a redirect needs;
 //! 4. drains [`Session::poll_output`] and [`Session::poll_notice`] after each call;
 //! 5. with a token function, asks [`Session::poll_token_fetch`] at the start and after each
-//!    [`Notice::TokenFetch`], and reports the result of the call with [`Session::handle_token`].
+//!    [`Notice::TokenFetch`], and reports the result of the call with [`Session::handle_token`]. The tokens of
+//!    subscriptions have [`Session::poll_subscription_token_fetch`] for that.
 //!
 //! Times are milliseconds on a monotonic clock.
 
@@ -27,6 +28,7 @@ mod replacement;
 mod replay;
 mod requests;
 mod retry_after;
+mod rights;
 mod selector;
 mod state;
 mod subscription;
@@ -49,6 +51,7 @@ use multibeam_wire::ProducerId;
 use publishes::Publishes;
 use redirect::{ClosingConnection, Redirect};
 use retry_after::RetryAfter;
+use rights::Rights;
 use state::SessionState;
 use std::collections::VecDeque;
 use subscriptions::Subscriptions;
@@ -105,7 +108,8 @@ impl Session {
             state: SessionState {
                 publishes: Publishes::new(&config),
                 subscriptions: Subscriptions::new(),
-                credentials: Credentials::new(&config),
+                credentials: Credentials::new(config.token.as_ref(), &config),
+                rights: Rights::default(),
                 token_topics: TokenTopics::default(),
                 stats: ClientStats::default(),
                 notices: VecDeque::new(),
@@ -283,7 +287,8 @@ impl Session {
         let publish = self.state.publishes.next_deadline_ms();
         let redirect = self.redirect.as_ref().and_then(|redirect| redirect.next_deadline_ms(may_dial));
         let answer = if self.redirect.is_none() { self.late_at_ms() } else { None };
-        let token = self.state.credentials.next_deadline_ms();
+        let token =
+            self.state.credentials.next_deadline_ms().into_iter().chain(self.state.rights.next_deadline_ms());
         link.into_iter().chain(publish).chain(redirect).chain(answer).chain(token).min()
     }
 

@@ -44,6 +44,8 @@ pub(crate) struct Shared {
     pub(crate) status: Notify,
     /// Notifies the part of the driver that calls the token function.
     pub(crate) token_fetch: Notify,
+    /// The same for the token functions of subscriptions.
+    pub(crate) subscription_token_fetch: Notify,
     /// Notifies tasks that wait for a subscription to a topic of the token.
     pub(crate) token_topics: Notify,
 }
@@ -58,6 +60,7 @@ impl Shared {
             work: Notify::new(),
             status: Notify::new(),
             token_fetch: Notify::new(),
+            subscription_token_fetch: Notify::new(),
             token_topics: Notify::new(),
         }
     }
@@ -71,7 +74,7 @@ impl Shared {
             let mut locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
             let returned = call(&mut locked, now_ms);
             while let Some(notice) = locked.session.poll_notice() {
-                status_changed |= notice == Notice::Status;
+                status_changed |= matches!(notice, Notice::Status | Notice::TokenFetched);
                 fetch_changed |= notice == Notice::TokenFetch;
                 topics_changed |= notice == Notice::TokenTopics;
                 wakers.extend(locked.handle_notice(notice));
@@ -84,6 +87,7 @@ impl Shared {
         }
         if fetch_changed {
             self.token_fetch.notify_one();
+            self.subscription_token_fetch.notify_one();
         }
         if topics_changed {
             self.token_topics.notify_waiters();
@@ -134,7 +138,7 @@ impl Locked {
                 waiter.waker.take()
             }
             Notice::Readable(id) => self.readers.remove(&id),
-            Notice::Status | Notice::TokenFetch | Notice::TokenTopics => None,
+            Notice::Status | Notice::TokenFetch | Notice::TokenFetched | Notice::TokenTopics => None,
         }
     }
 }

@@ -2,9 +2,11 @@
 
 use crate::ack::AckHandle;
 use crate::cursor::Cursor;
+use crate::error::SubscribeError;
 use crate::event::Event;
-use crate::session::NextEvent;
+use crate::session::{NextEvent, Session};
 use crate::shared::Shared;
+use crate::token::TokenSource;
 use futures_core::Stream;
 use multibeam_wire::SubscriptionId;
 use std::pin::Pin;
@@ -24,6 +26,31 @@ pub struct Subscription {
     topic: Arc<str>,
 }
 
+/// Makes subscriptions, each with a token of its own if there is a source for that. It does not keep the client open.
+#[derive(Debug)]
+pub(crate) struct Subscriber {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) token: Option<TokenSource>,
+}
+
+impl Subscriber {
+    pub(crate) fn open(
+        &self,
+        topic: &str,
+        add: impl FnOnce(&mut Session) -> Result<SubscriptionId, SubscribeError>,
+    ) -> Result<Subscription, SubscribeError> {
+        let id = self.shared.with(|locked, _| {
+            let id = add(&mut locked.session)?;
+            self.token
+                .clone()
+                .into_iter()
+                .for_each(|source| locked.session.set_subscription_token(id, source));
+            Ok::<_, SubscribeError>(id)
+        })?;
+        Ok(Subscription::new(Arc::clone(&self.shared), id, topic))
+    }
+}
+
 impl Subscription {
     pub(crate) fn new(shared: Arc<Shared>, id: SubscriptionId, topic: &str) -> Self {
         Self { shared, id, topic: Arc::from(topic) }
@@ -32,8 +59,8 @@ impl Subscription {
     /// Switches to manual acks: a message is processed when [`Message::ack`](crate::Message::ack) is called,
     /// in any order and from any task. A message that is dropped without an ack is delivered again.
     ///
-    /// The receive window limits how many messages can be unacknowledged. If one stays unacknowledged for too
-    /// long, the node closes the connection; the client reconnects and loses nothing. Events other than
+    /// The receive window limits how many messages can be unacknowledged. If a member of a group acknowledges nothing for
+    /// `ack_timeout_ms`, the node closes the connection, and the group gets its messages again. Events other than
     /// messages are still acknowledged automatically.
     #[must_use]
     pub fn with_manual_acks(self) -> Self {

@@ -45,6 +45,13 @@ impl TokenSource {
     }
 }
 
+impl TokenSource {
+    /// Calls the function. `None` for a fixed token.
+    pub(crate) fn call(&self) -> Option<TokenFuture> {
+        if let Source::Function(function) = &self.0 { Some(function()) } else { None }
+    }
+}
+
 impl Debug for TokenSource {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self.0 {

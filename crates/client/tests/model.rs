@@ -224,7 +224,11 @@ impl World {
                     self.publishes.get_mut(&publish_id).unwrap().accepted = true
                 }
                 Notice::PublishEnded(publish_id, outcome) => self.ended(publish_id, outcome),
-                Notice::Readable(_) | Notice::Status | Notice::TokenFetch | Notice::TokenTopics => {}
+                Notice::Readable(_)
+                | Notice::Status
+                | Notice::TokenFetch
+                | Notice::TokenFetched
+                | Notice::TokenTopics => {}
             }
         }
         let (messages, bytes) = self.held();

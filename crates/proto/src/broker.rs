@@ -65,6 +65,7 @@ pub use mail::command::{
     Command, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PublishRefusal, PublishRequest,
     Redirect, SpareCapacity, Stored,
 };
+pub use mail::groups::{GroupList, GroupRow, Lag, MemberRow};
 pub use mail::query::{
     ConnectionFilter, ConnectionList, ConnectionRow, Probed, Query, QueryResult, SocketId, Subscriber,
     UserRow,

@@ -86,7 +86,7 @@ pub struct Class {
     /// Subscribes each session to the whole class when it connects, if the client asks for it. At most one
     /// class can do so, and it must have one partition.
     pub on_connect: bool,
-    /// Whether clients may publish to the class. Otherwise only the admin server may.
+    /// Whether clients may publish to the class. Otherwise only back ends and the admin server may.
     pub clients_publish: bool,
     /// Whether messages are stored and delivered without their sender.
     pub hide_sender: bool,

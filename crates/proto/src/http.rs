@@ -226,7 +226,8 @@ pub const fn status_of_refusal(code: ErrorCode) -> u16 {
         | ErrorCode::SubscriptionsMax
         | ErrorCode::SubscriptionTaken
         | ErrorCode::SubscriptionUnknown => 400,
-        ErrorCode::Forbidden | ErrorCode::TopicReserved => 403,
+        ErrorCode::TokenInvalid | ErrorCode::TokenExpired => 401,
+        ErrorCode::Forbidden | ErrorCode::TopicReserved | ErrorCode::TokenRevoked => 403,
         ErrorCode::DedupExpired
         | ErrorCode::NumberReused
         | ErrorCode::NumberPassed

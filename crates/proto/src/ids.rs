@@ -36,7 +36,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Id and incarnation of the node, as presence names it.
+    /// Id and incarnation of the node, as presence lists and connection events name it.
     #[must_use]
     pub fn label(&self) -> String {
         format!("{:016x}-{}", self.node.0, self.incarnation.0)

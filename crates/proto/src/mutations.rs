@@ -318,12 +318,16 @@ mutations! {
     LongEventWhole "long-event-whole",
     /// Event streams stay on a node that drains.
     StreamNotDrained "stream-not-drained",
-    /// The stream of presence lacks those that leave.
+    /// Presence keeps the users that have left.
     LeaveOmitted "leave-omitted",
-    /// A leave that follows its join within one message is dropped, and the join is not.
-    LeaveNotMerged "leave-not-merged",
-    /// Changes of presence replace earlier ones that are not stored yet.
-    UnstoredChangesReplaced "unstored-changes-replaced",
+    /// A user leaves presence when any of its connections does.
+    LeaveOfOneConnection "leave-of-one-connection",
+    /// Presence keeps the users of a node that is gone.
+    GoneNodeKept "gone-node-kept",
+    /// A subscription continues after its token has expired.
+    SubscriptionTokenKept "subscription-token-kept",
+    /// A disconnect replaces the event of its connect if that is not stored yet.
+    ConnectionEventReplaced "connection-event-replaced",
     /// The probe of readiness uses no partition of another node.
     ProbeStaysLocal "probe-stays-local",
     /// `X-Forwarded-For` is believed although no trusted proxy has sent it.

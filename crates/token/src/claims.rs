@@ -2,14 +2,19 @@
 
 use crate::rights::Manage;
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 use std::num::{NonZeroU32, NonZeroU64};
 
 /// Subject in bytes: it has to fit into topic names, and is part of log lines.
 pub const SUBJECT_BYTES_MAX: usize = 128;
 
+/// Size of the claim `info` as compact JSON, in bytes. Each topic with presence stores it for each of its users.
+pub const INFO_BYTES_MAX: usize = 512;
+
 /// The claims that a node reads; it ignores all others. Times are seconds since 1970.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
+    #[serde(deserialize_with = "subject")]
     pub sub: String,
     #[serde(deserialize_with = "seconds")]
     pub exp: u64,
@@ -33,6 +38,12 @@ pub struct Claims {
     pub manage: Vec<Manage>,
     #[serde(default, skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,
+    /// Makes this the token of one subscription, to this topic or filter. A client cannot connect with such a token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subscription: Option<String>,
+    /// What presence shows of the user, such as a name: any JSON value of up to [`INFO_BYTES_MAX`] bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub info: Option<Value>,
 }
 
 /// Limits of one user on each shard of a node. The rate replaces the node's setting. An unknown name makes the token
@@ -69,6 +80,22 @@ impl Audience {
             Self::One(one) => one == audience,
             Self::Several(all) => all.iter().any(|one| one == audience),
         }
+    }
+}
+
+/// RFC 7519 asks for a string, but many back ends put the number of a database row there.
+fn subject<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    subject_of(Value::deserialize(deserializer)?)
+        .ok_or_else(|| serde::de::Error::custom("sub must be a string or a whole number"))
+}
+
+/// The subject that a JSON value stands for: a string, or a whole number in decimal digits.
+#[must_use]
+pub fn subject_of(value: Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text),
+        Value::Number(number) if !number.is_f64() => Some(number.to_string()),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => None,
     }
 }
 

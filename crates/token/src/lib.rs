@@ -18,11 +18,11 @@ mod revocations;
 mod rights;
 mod signing;
 
-pub use claims::{Audience, Claims, Limits, SUBJECT_BYTES_MAX};
+pub use claims::{Audience, Claims, INFO_BYTES_MAX, Limits, SUBJECT_BYTES_MAX, subject_of};
 pub use key::{Key, KeyError, KeyId};
 pub use policy::{Authorization, KEYS_MAX, Policy, Token, TokenError};
-pub use revocations::{MERGED_REVOCATIONS_MAX, REVOCATIONS_MAX, Revocation, Revocations};
-pub use rights::{Filters, Manage, Rights, RightsError};
+pub use revocations::{MERGED_REVOCATIONS_MAX, REMOVALS_BYTES_MAX, REVOCATIONS_MAX, Revocation, Revocations};
+pub use rights::{Action, Filters, Manage, Rights, RightsError};
 pub use signing::SigningKey;
 
 /// The first 128 bits of the SHA-256 of `parts`, each with its length. An attacker can't find other parts with the same result, so it

@@ -1,13 +1,13 @@
 //! Policy: which tokens a node accepts, and what clients without one may do.
 
-use crate::claims::{Claims, Limits, SUBJECT_BYTES_MAX};
+use crate::claims::{Claims, INFO_BYTES_MAX, Limits, SUBJECT_BYTES_MAX};
 use crate::key::{Algorithm, Key, KeyId};
 use crate::revocations::Revocations;
-use crate::rights::{Filters, Manage, Rights};
+use crate::rights::{Action, Filters, Manage, Rights};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use multibeam_wire::CloseCode;
 use multibeam_wire::limits::{TOKEN_BYTES_MAX, TOKEN_TOPIC_BYTES_MAX, TOKEN_TOPICS_MAX};
+use multibeam_wire::{CloseCode, ErrorCode, PRESENCE_PREFIX};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::time::Duration;
@@ -22,6 +22,8 @@ pub struct Policy {
     pub keys: Vec<Key>,
     /// What anybody may do, with or without a token. `None`: clients need a token.
     pub anonymous: Option<Rights>,
+    /// What every client with a valid token may do, besides what its token says. The filters may have `${sub}`.
+    pub authenticated: Rights,
     /// If set, `iss` must be this.
     pub issuer: Option<String>,
     /// If set, `aud` must contain this; otherwise a token must have no `aud`.
@@ -37,6 +39,7 @@ impl Default for Policy {
         Self {
             keys: Vec::new(),
             anonymous: Some(Rights::all_topics().with(Manage::Admin)),
+            authenticated: Rights::default(),
             issuer: None,
             audience: None,
             lifetime_max: Duration::from_hours(24),
@@ -53,6 +56,8 @@ pub struct Authorization {
     pub rights: Rights,
     pub topics: Filters,
     pub limits: Limits,
+    /// The claim `info` as compact JSON.
+    pub info: Option<Box<str>>,
     /// Milliseconds since 1970.
     pub expires_ms: u64,
     /// Seconds from `iat` to `exp`.
@@ -70,6 +75,8 @@ pub enum TokenError {
     Missing,
     #[error("the token is invalid: {0}")]
     Invalid(String),
+    #[error("the token is invalid: this node has no key {0:?} for its algorithm")]
+    UnknownKey(String),
     #[error("the token of {subject:?} expired {ago_s} s ago")]
     Expired { subject: SmolStr, ago_s: u64 },
     #[error(
@@ -92,11 +99,23 @@ impl TokenError {
     pub const fn close_code(&self) -> CloseCode {
         match self {
             Self::Missing => CloseCode::TokenMissing,
-            Self::Invalid(_) => CloseCode::TokenInvalid,
+            Self::Invalid(_) | Self::UnknownKey(_) => CloseCode::TokenInvalid,
             Self::Expired { .. } => CloseCode::TokenExpired,
             Self::Revoked { .. } | Self::KeyRemoved(_) => CloseCode::TokenRevoked,
             Self::PartiesChanged => CloseCode::RightsReduced,
             Self::NotReady => CloseCode::NotReady,
+        }
+    }
+
+    /// The code for the token of a subscription, whose failure does not close the connection.
+    #[must_use]
+    pub const fn error_code(&self) -> ErrorCode {
+        match self {
+            Self::Missing | Self::Invalid(_) | Self::UnknownKey(_) | Self::NotReady => {
+                ErrorCode::TokenInvalid
+            }
+            Self::Expired { .. } => ErrorCode::TokenExpired,
+            Self::Revoked { .. } | Self::KeyRemoved(_) | Self::PartiesChanged => ErrorCode::TokenRevoked,
         }
     }
 }
@@ -155,17 +174,51 @@ impl Policy {
     /// current, and otherwise answers with [`TokenError::NotReady`].
     ///
     /// # Errors
-    /// The token is invalid, expired or revoked.
+    /// The token is invalid, expired or revoked, or is for a subscription.
     pub fn verify(
         &self,
         token: &Token<'_>,
         revoked: &Revocations,
         wall_ms: u64,
     ) -> Result<Authorization, TokenError> {
+        let (authorization, claims) = self.verify_claims(token, revoked, wall_ms)?;
+        // Otherwise a user could escape the limits in the token of its connection.
+        if claims.subscription.is_some() {
+            return Err(invalid(
+                "it has the claim subscription, so it is only for a subscription and not for a connection",
+            ));
+        }
+        Ok(authorization)
+    }
+
+    /// As [`Policy::verify`], for the token of a subscription on a connection of `subject`.
+    ///
+    /// # Errors
+    /// The token is invalid, expired or revoked, or is for another subject.
+    pub fn verify_for_subscription(
+        &self,
+        token: &Token<'_>,
+        subject: Option<&str>,
+        revoked: &Revocations,
+        wall_ms: u64,
+    ) -> Result<Authorization, TokenError> {
+        let (authorization, _) = self.verify_claims(token, revoked, wall_ms)?;
+        if Some(authorization.subject.as_str()) != subject {
+            return Err(invalid("the token of a subscription needs the same sub as that of its connection"));
+        }
+        Ok(authorization)
+    }
+
+    fn verify_claims(
+        &self,
+        token: &Token<'_>,
+        revoked: &Revocations,
+        wall_ms: u64,
+    ) -> Result<(Authorization, Claims), TokenError> {
         let key = self.keys_for(token).find(|key| key.verifies(token.signed.as_bytes(), &token.signature));
         let key = key.ok_or_else(|| match (self.keys_for(token).next(), &token.header.kid) {
             (Some(_), _) => invalid("its signature is wrong; was it signed with another key?"),
-            (None, Some(kid)) => invalid(format_args!("this node has no key {kid:?} for its algorithm")),
+            (None, Some(kid)) => TokenError::UnknownKey(kid.clone()),
             (None, None) => invalid("this node has no key for its algorithm"),
         })?;
         let claims: Claims = serde_json::from_slice(&token.claims)
@@ -175,7 +228,7 @@ impl Policy {
             authorization(&claims, key.id, self.parties(), self.lifetime_s(&claims, wall_ms)?)?;
         authorization.check_expiry(wall_ms)?;
         self.check_revocation(&authorization, revoked)?;
-        Ok(authorization)
+        Ok((authorization, claims))
     }
 
     fn check_recipient(&self, claims: &Claims) -> Result<(), TokenError> {
@@ -233,9 +286,8 @@ impl Policy {
         revoked: &Revocations,
     ) -> Result<(), TokenError> {
         let (subject, lifetime_s) = (&authorization.subject, u64::from(authorization.lifetime_s));
-        let issued_s = authorization.expires_ms / 1000 - lifetime_s;
         if let Some(issued_up_to_s) =
-            revoked.time_of(authorization.subject_id).filter(|at_s| issued_s <= *at_s)
+            revoked.time_of(authorization.subject_id).filter(|at_s| authorization.issued_s() <= *at_s)
         {
             Err(TokenError::Revoked { subject: subject.clone(), issued_up_to_s })
         } else if !self.keys.iter().any(|key| key.id == authorization.key) {
@@ -247,6 +299,34 @@ impl Policy {
         } else {
             Err(TokenError::PartiesChanged)
         }
+    }
+
+    /// Checks the right to publish or subscribe to a topic or filter, with a token or without one.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Forbidden`] if the right is missing, and [`ErrorCode::TokenRevoked`] if the user was removed from a topic that
+    /// `text` matches after the token was issued. A removal does not take away what anonymous clients may do.
+    #[inline]
+    pub fn check(
+        &self,
+        authorization: Option<&Authorization>,
+        action: Action,
+        text: &str,
+        revoked: &Revocations,
+    ) -> Result<(), ErrorCode> {
+        if self.anonymous.as_ref().is_some_and(|rights| rights.filters(action).allow(text)) {
+            return Ok(());
+        }
+        let has_right = |token: &&Authorization| {
+            token.rights.filters(action).allow(text)
+                || self.authenticated.filters(action).allow_subject(text, &token.subject)
+        };
+        let token = authorization.filter(has_right).ok_or(ErrorCode::Forbidden)?;
+        let topics = text.strip_prefix(PRESENCE_PREFIX).unwrap_or(text);
+        if revoked.has_removed(token.subject_id, token.issued_s(), topics) {
+            return Err(ErrorCode::TokenRevoked);
+        }
+        Ok(())
     }
 
     /// Whether the rights of `authorization`, or those of anybody, allow something.
@@ -266,7 +346,7 @@ fn authorization(
     if !(1..=SUBJECT_BYTES_MAX).contains(&claims.sub.len()) {
         return Err(invalid(format_args!("sub must have 1 to {SUBJECT_BYTES_MAX} bytes")));
     }
-    let filters = |lists: &[&Vec<String>]| {
+    let filters = |lists: &[&[String]]| {
         Filters::new(lists.iter().copied().flatten().map(String::as_str), Some(&claims.sub)).map_err(invalid)
     };
     let topics = filters(&[&claims.topics])?;
@@ -279,12 +359,17 @@ fn authorization(
     }
     let mut rights = claims.manage.iter().copied().fold(Rights::default(), Rights::with);
     rights.publish = filters(&[&claims.publish])?;
-    rights.subscribe = filters(&[&claims.subscribe, &claims.topics])?;
+    rights.subscribe = filters(&[&claims.subscribe, &claims.topics, claims.subscription.as_slice()])?;
+    let info = claims.info.as_ref().map(|info| info.to_string().into_boxed_str());
+    if info.as_ref().is_some_and(|info| info.len() > INFO_BYTES_MAX) {
+        return Err(invalid(format_args!("info may have {INFO_BYTES_MAX} bytes as JSON")));
+    }
     Ok(Authorization {
         subject: SmolStr::new(&claims.sub),
         rights,
         topics,
         limits: claims.limits,
+        info,
         expires_ms: claims.exp.saturating_mul(1000),
         lifetime_s,
         parties,
@@ -294,6 +379,12 @@ fn authorization(
 }
 
 impl Authorization {
+    /// The claim `iat`.
+    #[must_use]
+    pub fn issued_s(&self) -> u64 {
+        self.expires_ms / 1000 - u64::from(self.lifetime_s)
+    }
+
     /// A cryptographic hash of the subject.
     #[must_use]
     pub const fn subject_id(&self) -> u64 {

@@ -1,6 +1,6 @@
 //! Rights: the topics that a client may publish and subscribe to, and what it may do with the node itself.
 
-use multibeam_wire::{FilterError, TopicFilter};
+use multibeam_wire::{FilterError, TopicFilter, segment_chars, topic_segment};
 use serde::de::IntoDeserializer;
 use serde::de::value::Error as ValueError;
 use serde::{Deserialize, Serialize};
@@ -22,14 +22,34 @@ pub struct Rights {
     manage: u8,
 }
 
-/// A right on the HTTP server.
+/// What a client wants to do with a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    Publish,
+    Subscribe,
+}
+
+impl Action {
+    /// The name of the claim that allows it.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Publish => "publish",
+            Self::Subscribe => "subscribe",
+        }
+    }
+}
+
+/// A right that does not concern single topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Manage {
     /// Reads metrics, the status of the cluster and the topic classes.
     Monitor,
-    /// Revokes tokens and ends their connections.
+    /// Revokes tokens and ends their connections, and removes users from topics.
     Revoke,
+    /// Publishes to the classes that are closed to clients, within its right to publish.
+    Backend,
     /// All of these, and changes of the cluster.
     Admin,
 }
@@ -41,7 +61,7 @@ pub enum RightsError {
     #[error("a right has more than {FILTERS_MAX} filters; use wildcards")]
     TooMany,
     #[error(
-        "a filter has {SUBJECT}, so sub must be one segment of a topic: no dot, white space, '*' or '>', and no '$' at its start"
+        "{SUBJECT} stands for the subject of a token, and anonymous clients have none; use it in authenticated"
     )]
     Subject,
     #[error(
@@ -51,11 +71,19 @@ pub enum RightsError {
 }
 
 impl Rights {
-    /// All topics, all consumer groups and all presence, but no right on the node.
+    /// All topics, consumer groups, presence and connection events, but no right on the node.
     #[must_use]
     pub const fn all_topics() -> Self {
-        let subscribe = Filters(SmolStr::new_static("> $group.* $presence $presence.>"));
+        let subscribe = Filters(SmolStr::new_static("> $group.* $presence.> $connections.>"));
         Self { publish: Filters(SmolStr::new_static(">")), subscribe, manage: 0 }
+    }
+
+    #[must_use]
+    pub const fn filters(&self, action: Action) -> &Filters {
+        match action {
+            Action::Publish => &self.publish,
+            Action::Subscribe => &self.subscribe,
+        }
     }
 
     #[must_use]
@@ -75,6 +103,16 @@ impl FromStr for Rights {
     type Err = RightsError;
 
     fn from_str(text: &str) -> Result<Self, RightsError> {
+        if text.contains(SUBJECT) { Err(RightsError::Subject) } else { Self::parse_with_subject(text) }
+    }
+}
+
+impl Rights {
+    /// Parses the form in the configuration, in which filters may have `${sub}`; see [`Filters::allow_subject`].
+    ///
+    /// # Errors
+    /// A right is unknown, or a filter is invalid.
+    pub fn parse_with_subject(text: &str) -> Result<Self, RightsError> {
         let mut rights = Self::default();
         for right in text.split(", ") {
             let unknown = || RightsError::Unknown(right.to_owned());
@@ -111,22 +149,19 @@ impl FromStr for Manage {
 pub struct Filters(SmolStr);
 
 impl Filters {
-    /// Validates the filters, with `subject` in place of `${sub}`.
+    /// Validates the filters. With a subject, it replaces `${sub}`.
     pub(crate) fn new<'a>(
         filters: impl Iterator<Item = &'a str>,
         subject: Option<&str>,
     ) -> Result<Self, RightsError> {
-        // Otherwise a user who can choose a name such as ">" or "$presence" would choose the rights too.
-        let segment =
-            subject.filter(|subject| !subject.contains(['.', '*', '>']) && !subject.starts_with('$'));
         let mut checked = Vec::new();
         for filter in filters {
             if checked.len() == FILTERS_MAX {
                 return Err(RightsError::TooMany);
             }
-            let filter = match segment {
-                Some(segment) => filter.replace(SUBJECT, segment),
-                None if filter.contains(SUBJECT) => return Err(RightsError::Subject),
+            let filter = match subject.filter(|_| filter.contains(SUBJECT)) {
+                // Without escaping, a user who can choose a name such as ">" or "$presence" would choose the rights too.
+                Some(subject) => filter.replace(SUBJECT, &topic_segment(subject)),
                 None => filter.to_owned(),
             };
             if let Err(error) = TopicFilter::check(&filter) {
@@ -152,24 +187,51 @@ impl Filters {
     #[must_use]
     #[inline]
     pub fn allow(&self, wanted: &str) -> bool {
-        if wanted.starts_with('$') {
-            return self.iter().any(|allowed| allowed.starts_with('$') && covers(allowed, wanted));
-        }
-        self.0 == ">" || self.iter().any(|allowed| covers(allowed, wanted))
+        (self.0 == ">" && !wanted.starts_with('$'))
+            || self.any_covers(wanted, |allowed, wanted| allowed == wanted)
+    }
+
+    /// As [`Filters::allow`], with `subject` in place of `${sub}`.
+    pub(crate) fn allow_subject(&self, wanted: &str, subject: &str) -> bool {
+        self.any_covers(wanted, |allowed, wanted| {
+            let expanded = allowed.split(SUBJECT).enumerate().flat_map(|(at, literal)| {
+                segment_chars(if at > 0 { subject } else { "" }).chain(literal.chars())
+            });
+            expanded.eq(wanted.chars())
+        })
+    }
+
+    fn any_covers(&self, wanted: &str, is_same: impl Fn(&str, &str) -> bool) -> bool {
+        let is_special = wanted.starts_with('$');
+        self.iter()
+            .any(|allowed| (!is_special || allowed.starts_with('$')) && covers(allowed, wanted, &is_same))
     }
 }
 
-fn covers(allowed: &str, wanted: &str) -> bool {
+/// `is_same` compares two segments.
+fn covers(allowed: &str, wanted: &str, is_same: impl Fn(&str, &str) -> bool) -> bool {
     let mut wanted = wanted.split('.');
     for segment in allowed.split('.') {
         match (segment, wanted.next()) {
             (">", Some(_)) => return true,
             (_, None | Some(">")) => return false,
-            (_, Some(other)) if segment != "*" && segment != other => return false,
+            (_, Some(other)) if segment != "*" && !is_same(segment, other) => return false,
             (_, Some(_)) => {}
         }
     }
     wanted.next().is_none()
+}
+
+/// Whether some topic matches both filters.
+pub(crate) fn overlap(one: &str, other: &str) -> bool {
+    let (mut one, mut other) = (one.split('.'), other.split('.'));
+    loop {
+        match (one.next(), other.next()) {
+            (None, None) | (Some(">"), Some(_)) | (Some(_), Some(">")) => return true,
+            (Some(one), Some(other)) if one == other || one == "*" || other == "*" => {}
+            _ => return false,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -201,6 +263,9 @@ mod tests {
             let expected = matched.all(|topic| TopicFilter::matches(allowed, topic));
             let filters = Filters::new(["x", allowed].into_iter(), None).unwrap();
             assert_eq!(filters.allow(wanted), expected, "{allowed} and {wanted}");
+            let is_shared =
+                |topic: &String| [allowed, wanted].iter().all(|it| TopicFilter::matches(it, topic));
+            assert_eq!(overlap(allowed, wanted), topics.iter().any(is_shared), "{allowed} and {wanted}");
         }
         assert!(!Filters::default().allow("a") && !Filters::default().allow(""));
     }
@@ -208,7 +273,7 @@ mod tests {
     #[test]
     fn names_with_a_dollar_sign_need_a_right_that_spells_it() {
         let filters = |list: &str| Filters::new(list.split(' '), None).unwrap();
-        for wanted in ["$group.a", "$presence", "$presence.a", "$presence.>"] {
+        for wanted in ["$group.a", "$connections.>", "$presence.a", "$presence.>"] {
             assert!(!filters(">").allow(wanted) && !filters("* *.* *.>").allow(wanted), "{wanted}");
             assert!(Rights::all_topics().subscribe.allow(wanted), "{wanted}");
         }
@@ -218,12 +283,31 @@ mod tests {
 
     #[test]
     fn subject_can_not_widen_a_filter() {
-        let filters = |subject| Filters::new(["user.${sub}.>"].into_iter(), Some(subject));
-        assert!(filters("42").unwrap().iter().eq(["user.42.>"]));
-        for subject in ["*", ">", "42.msg", "x >", "x admin", "$presence"] {
-            assert!(filters(subject).is_err(), "{subject}");
+        let text = "subscribe user.${sub}.> ${sub}.x";
+        let configured = Rights::parse_with_subject(text).unwrap().subscribe;
+        for (subject, segment) in [
+            ("42", "42"),
+            ("a@example.org", "a@example~2Eorg"),
+            ("a@example~2Eorg", "a@example~7E2Eorg"),
+            ("*", "~2A"),
+            ("x >", "x~20~3E"),
+            ("$presence", "~24presence"),
+            ("ä\u{a0}$", "ä~C2~A0$"),
+        ] {
+            let of_token = Filters::new(text.split(' ').skip(1), Some(subject)).unwrap();
+            assert_eq!(of_token.iter().next().unwrap(), format!("user.{segment}.>"));
+            for (topic, is_allowed) in [
+                (format!("user.{segment}.a"), true),
+                (format!("{segment}.x"), true),
+                (format!("user.{segment}x.a"), false),
+                (format!("user.{subject}.a"), subject == segment),
+                ("$presence.x".to_owned(), false),
+                ("user.*.a".to_owned(), false),
+            ] {
+                let allowed = [of_token.allow(&topic), configured.allow_subject(&topic, subject)];
+                assert_eq!(allowed, [is_allowed; 2], "{subject} and {topic}");
+            }
         }
-        assert!(Filters::new(["news.>"].into_iter(), Some("a@example.org")).is_ok());
     }
 
     #[test]

@@ -111,6 +111,7 @@ fn travels(frame_type: FrameType, direction: Direction) -> Result<(), Rejection>
         | FrameType::Cursors
         | FrameType::Unsubscribe
         | FrameType::Token
+        | FrameType::SubscriptionToken
         | FrameType::Ping => direction == Direction::ToNode,
         FrameType::Welcome
         | FrameType::Subscribed
@@ -122,6 +123,8 @@ fn travels(frame_type: FrameType, direction: Direction) -> Result<(), Rejection>
         | FrameType::Reject
         | FrameType::Results
         | FrameType::Receipts
+        | FrameType::SubscriptionAuthorized
+        | FrameType::Unsubscribed
         | FrameType::Authorized => direction == Direction::ToClient,
     };
     if travels { Ok(()) } else { Err(Misbehaved::WrongDirection(frame_type.label()).into()) }

@@ -69,7 +69,7 @@ error_codes! {
     NumberReused = 15 "NUMBER_REUSED",
     /// A later number was stored first, so this message was not and will not be stored; it needs a new number.
     NumberPassed = 16 "NUMBER_PASSED",
-    /// Clients may not publish to topics of the system, or use a filter for its internal ones.
+    /// Only back ends may publish to this class, and only nodes to topics that begin with '$'. Filters must not begin with '$.', and one for presence is '$presence.TOPIC.*'.
     TopicReserved = 17 "TOPIC_RESERVED",
     /// No node can store messages of this partition now; try again later.
     Offline = 18 "OFFLINE",
@@ -91,4 +91,10 @@ error_codes! {
     TokenLimit = 26 "TOKEN_LIMIT",
     /// The user publishes more messages per second than publishes_per_second allows, in its token or on the node; slow down.
     PublishRate = 27 "PUBLISH_RATE",
+    /// The token of the subscription is invalid, or is for another subject than that of the connection; the log of the node says why.
+    TokenInvalid = 28 "TOKEN_INVALID",
+    /// The token of the subscription has expired.
+    TokenExpired = 29 "TOKEN_EXPIRED",
+    /// The user was removed from this topic after the token was issued, or the token of the subscription was revoked.
+    TokenRevoked = 30 "TOKEN_REVOKED",
 }

@@ -13,7 +13,7 @@ mod message;
 mod subscription;
 
 pub use answer::{KeyResult, Receipt, Receipts, Refusal, Results};
-pub use authorization::{Authorized, Topics};
+pub use authorization::{Authorized, SubscriptionAuthorized, SubscriptionToken, Topics, Unsubscribed};
 pub use disconnect::{Addresses, Bye, GoAway, GoAwayReason, Reject};
 pub use handshake::{Hello, SystemStart, Welcome};
 pub use headers::{Headers, HeadersError};
@@ -73,6 +73,9 @@ pub enum Payload<'a> {
     Progress(Progress),
     Cursors(Cursors<'a>),
     Parts(Parts<'a>),
+    SubscriptionToken(SubscriptionToken<'a>),
+    SubscriptionAuthorized(SubscriptionAuthorized),
+    Unsubscribed(Unsubscribed<'a>),
 }
 
 impl<'a> Payload<'a> {
@@ -107,6 +110,9 @@ impl<'a> Payload<'a> {
             Self::Progress(_) => FrameType::Progress,
             Self::Cursors(_) => FrameType::Cursors,
             Self::Parts(_) => FrameType::Parts,
+            Self::SubscriptionToken(_) => FrameType::SubscriptionToken,
+            Self::SubscriptionAuthorized(_) => FrameType::SubscriptionAuthorized,
+            Self::Unsubscribed(_) => FrameType::Unsubscribed,
         }
     }
 
@@ -134,6 +140,9 @@ impl<'a> Payload<'a> {
             Self::Progress(progress) => progress.put(sink),
             Self::Cursors(cursors) => cursors.put(sink),
             Self::Parts(parts) => parts.put(sink),
+            Self::SubscriptionToken(token) => token.put(sink),
+            Self::SubscriptionAuthorized(authorized) => authorized.put(sink),
+            Self::Unsubscribed(unsubscribed) => unsubscribed.put(sink),
         }
     }
 
@@ -163,7 +172,10 @@ impl<'a> Payload<'a> {
             | Self::Ping
             | Self::Progress(_)
             | Self::Cursors(_)
-            | Self::Parts(_) => &[],
+            | Self::Parts(_)
+            | Self::SubscriptionToken(_)
+            | Self::SubscriptionAuthorized(_)
+            | Self::Unsubscribed(_) => &[],
         }
     }
 
@@ -212,6 +224,11 @@ impl<'a> Payload<'a> {
             FrameType::Progress => Self::Progress(Progress::decode(reader)?),
             FrameType::Cursors => Self::Cursors(Cursors::decode(reader)?),
             FrameType::Parts => Self::Parts(Parts::decode(reader)?),
+            FrameType::SubscriptionToken => Self::SubscriptionToken(SubscriptionToken::decode(reader)?),
+            FrameType::SubscriptionAuthorized => {
+                Self::SubscriptionAuthorized(SubscriptionAuthorized::decode(reader)?)
+            }
+            FrameType::Unsubscribed => Self::Unsubscribed(Unsubscribed::decode(reader)?),
         })
     }
 }

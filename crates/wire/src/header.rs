@@ -102,6 +102,12 @@ frame_types! {
     Cursors = 20 "CURSORS" false false,
     /// Parts that do not fit into the SUBSCRIBED that follows.
     Parts = 21 "PARTS" false false,
+    /// Presents or replaces the token of one subscription.
+    SubscriptionToken = 22 "SUBSCRIPTION_TOKEN" true false,
+    /// Answer to SUBSCRIPTION_TOKEN: the token is accepted.
+    SubscriptionAuthorized = 23 "SUBSCRIPTION_AUTHORIZED" false false,
+    /// The node has ended a subscription; the session continues.
+    Unsubscribed = 24 "UNSUBSCRIBED" false false,
 }
 
 /// A set of frame types: [`FrameType`], or that of the links between nodes.

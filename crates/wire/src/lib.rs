@@ -42,8 +42,8 @@ pub use error_code::{ErrorCode, Outcome};
 pub use frame::{
     Addresses, Authorized, Bye, Cursor, Cursors, Delivery, Direction, Frame, Gap, GapReason, GoAway,
     GoAwayReason, Headers, HeadersError, Hello, KeyResult, Keys, Metadata, Part, Parts, Payload, Progress,
-    Publish, Receipt, Receipts, Refusal, Reject, Replay, Results, Start, Subscribe, Subscribed, SystemStart,
-    Topics, Welcome,
+    Publish, Receipt, Receipts, Refusal, Reject, Replay, Results, Start, Subscribe, Subscribed,
+    SubscriptionAuthorized, SubscriptionToken, SystemStart, Topics, Unsubscribed, Welcome,
 };
 pub use header::{FrameType, HEADER_BYTES, Header, MAGIC, VERSION};
 pub use ids::{
@@ -52,4 +52,7 @@ pub use ids::{
 pub use proxy_header::{PROXY_HEADER_BYTES_MAX, proxy_header};
 pub use rejection::{Fault, Incompatible, InvalidPayload, Malformed, Misbehaved, Rejection};
 pub use saved_cursor::{CursorError, PartitionId, SavedCursor, ShortCursor};
-pub use topic::{FilterError, TemplateError, TopicError, TopicFilter, TopicName, fill_template};
+pub use topic::{
+    FilterError, PRESENCE_PREFIX, TemplateError, TopicError, TopicFilter, TopicName, fill_template,
+    segment_chars, topic_segment,
+};

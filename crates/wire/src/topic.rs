@@ -88,6 +88,33 @@ fn check_with(name: &str, is_bad: impl Fn(char) -> bool) -> Result<(), TopicErro
     Ok(())
 }
 
+/// The users who subscribe to a topic are the last values of this prefix, the topic, and one more segment.
+pub const PRESENCE_PREFIX: &str = "$presence.";
+
+/// Turns any text, such as an e-mail address, into one segment of a topic name. Different texts give different segments.
+///
+/// Dots, wildcards, white space, control characters, `~` and a leading `$` are replaced by `~` and two uppercase hexadecimal digits
+/// for each of their bytes in UTF-8: `ann@example.org` becomes `ann@example~2Eorg`. This is what `${sub}` stands for in a token.
+#[must_use]
+pub fn topic_segment(text: &str) -> String {
+    segment_chars(text).collect()
+}
+
+/// The characters of [`topic_segment`], without an allocation.
+pub fn segment_chars(text: &str) -> impl Iterator<Item = char> {
+    text.char_indices().flat_map(|(at, char)| {
+        let is_escaped = matches!(char, '.' | '*' | '>' | '~')
+            || char.is_whitespace()
+            || char.is_control()
+            || (at == 0 && char == '$');
+        let digit = |value: u8| char::from(b"0123456789ABCDEF"[usize::from(value)]);
+        let escaped = text[at..].bytes().take(if is_escaped { char.len_utf8() } else { 0 });
+        escaped
+            .flat_map(move |byte| ['~', digit(byte / 16), digit(byte % 16)])
+            .chain((!is_escaped).then_some(char))
+    })
+}
+
 /// Why a string is not a valid filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {

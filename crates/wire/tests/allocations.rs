@@ -77,7 +77,10 @@ fn touch(payload: &Payload<'_>) -> u64 {
         | Payload::Cursors(_)
         | Payload::Parts(_)
         | Payload::Ping
-        | Payload::Token(_) => 0,
+        | Payload::Token(_)
+        | Payload::SubscriptionToken(_)
+        | Payload::SubscriptionAuthorized(_)
+        | Payload::Unsubscribed(_) => 0,
         Payload::Authorized(authorized) => authorized.topics.iter().map(|topic| topic.len() as u64).sum(),
     }
 }

@@ -8,7 +8,8 @@ use multibeam_wire::{
     Addresses, Authorized, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap,
     GapReason, Generation, GoAway, Header, Headers, Hello, KeyResult, Keys, Metadata, Offset, Outcome, Part,
     Parts, Payload, Position, ProducerId, Progress, Publish, Receipt, Receipts, Refusal, Reject, Replay,
-    Results, Seq, Start, Subscribe, Subscribed, SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
+    Results, Seq, Start, Subscribe, Subscribed, SubscriptionAuthorized, SubscriptionId, SubscriptionToken,
+    SystemStart, Topics, Unsubscribed, Welcome, WindowUnit,
 };
 use std::iter;
 
@@ -153,6 +154,21 @@ impl<'a> Bytes<'a> {
                 return each(&Payload::Receipts(Receipts::new(&receipts)));
             }
             FrameType::Token if to_node => Payload::Token(self.text(TOKEN_BYTES_MAX)),
+            FrameType::SubscriptionToken if to_node => Payload::SubscriptionToken(SubscriptionToken {
+                subscription: SubscriptionId(self.number_u32()),
+                token: self.text(TOKEN_BYTES_MAX),
+            }),
+            FrameType::SubscriptionAuthorized if !to_node => {
+                Payload::SubscriptionAuthorized(SubscriptionAuthorized {
+                    subscription: SubscriptionId(self.number_u32()),
+                    valid_ms: self.number_u32(),
+                })
+            }
+            FrameType::Unsubscribed if !to_node => Payload::Unsubscribed(Unsubscribed {
+                subscription: SubscriptionId(self.number_u32()),
+                code: self.number() as u16,
+                detail: self.text(DETAIL_BYTES_MAX),
+            }),
             FrameType::Authorized if !to_node => {
                 let (valid_ms, topics) =
                     (self.number_u32(), self.list(|bytes| bytes.text(TOKEN_TOPIC_BYTES_MAX)));
@@ -177,6 +193,9 @@ impl<'a> Bytes<'a> {
             | FrameType::Progress
             | FrameType::Cursors
             | FrameType::Parts
+            | FrameType::SubscriptionToken
+            | FrameType::SubscriptionAuthorized
+            | FrameType::Unsubscribed
             | FrameType::Authorized => return,
         };
         each(&payload);

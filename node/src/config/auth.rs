@@ -1,7 +1,7 @@
 //! Section `[auth]` of the configuration file, and the rule that only loopback addresses are open by default.
 
 use super::layers::Source;
-use super::{ConfigError, NodeConfig, read_pem};
+use super::{ConfigError, Jwks, NodeConfig, read_pem};
 use multibeam_token::{KEYS_MAX, Key, Manage, Policy, Rights};
 use serde::{Deserialize, Deserializer};
 use std::net::SocketAddr;
@@ -23,6 +23,8 @@ const PUBLIC_EXTENSIONS: [&str; 5] = ["pub", "pem", "der", "crt", "cer"];
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Auth {
     pub key_files: Vec<PathBuf>,
+    /// The keys of an identity provider.
+    pub jwks: Option<Jwks>,
     /// Programs that embed a node may set keys here. The keys of the files are added to them.
     pub policy: Policy,
 }
@@ -30,7 +32,7 @@ pub struct Auth {
 impl Auth {
     #[must_use]
     pub const fn has_keys(&self) -> bool {
-        !self.key_files.is_empty() || !self.policy.keys.is_empty()
+        !self.key_files.is_empty() || self.jwks.is_some() || !self.policy.keys.is_empty()
     }
 
     /// Only callers on this machine may revoke tokens or change the cluster without a token.
@@ -39,7 +41,16 @@ impl Auth {
         if is_open && !admin.ip().is_loopback() { Err(ConfigError::AdminOpen(admin)) } else { Ok(()) }
     }
 
-    /// The policy with the present keys.
+    /// The same for the address that serves only the HTTP API.
+    pub(super) fn check_api_address(&self, api: Option<SocketAddr>) -> Result<(), ConfigError> {
+        let is_open =
+            self.policy.allows(None, |rights| rights.may(Manage::Revoke) || rights.may(Manage::Backend));
+        api.filter(|api| is_open && !api.ip().is_loopback())
+            .map_or(Ok(()), |api| Err(ConfigError::ApiOpen(api)))
+    }
+
+    /// The policy with the present keys. It blocks on the file system, and on the network if the keys of the identity provider are
+    /// not cached yet.
     ///
     /// # Errors
     /// Names the unusable file, the reason and the remedy.
@@ -50,6 +61,7 @@ impl Auth {
                 .map_err(|error| format!("{}, one of the keys in [auth]: {error}", path.display()));
             policy.keys.extend(keys?);
         }
+        policy.keys.extend(self.jwks.as_ref().map(Jwks::keys).transpose()?.unwrap_or_default());
         if policy.keys.len() > KEYS_MAX {
             return Err(format!(
                 "[auth] has {} keys, and the limit is {KEYS_MAX}; remove old ones",
@@ -87,6 +99,10 @@ pub(super) struct AuthFile {
     keys: Vec<PathBuf>,
     #[serde(deserialize_with = "rights")]
     anonymous: Option<Rights>,
+    #[serde(deserialize_with = "rights_of_subjects")]
+    authenticated: Rights,
+    jwks_url: Option<String>,
+    jwks_ca: Option<PathBuf>,
     issuer: Option<String>,
     audience: Option<String>,
     lifetime_max_ms: Option<u64>,
@@ -97,12 +113,34 @@ fn rights<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Rights>, 
     String::deserialize(deserializer)?.parse().map(Some).map_err(serde::de::Error::custom)
 }
 
+fn rights_of_subjects<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Rights, D::Error> {
+    let rights =
+        Rights::parse_with_subject(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)?;
+    if [Manage::Monitor, Manage::Revoke, Manage::Backend].into_iter().any(|right| rights.may(right)) {
+        return Err(serde::de::Error::custom(
+            "only publish and subscribe are allowed here; put manage into single tokens",
+        ));
+    }
+    Ok(rights)
+}
+
 impl AuthFile {
     pub(super) fn apply(self, source: Source<'_>, config: &mut NodeConfig) -> Result<(), ConfigError> {
         source.check_range("auth.lifetime_max_ms", self.lifetime_max_ms, LIFETIME_MS)?;
         source.check_range("auth.clock_skew_max_ms", self.clock_skew_max_ms, CLOCK_SKEW_MS)?;
         config.auth.key_files = self.keys;
+        if self
+            .jwks_url
+            .as_ref()
+            .is_some_and(|url| !url.starts_with("https://") && !url.starts_with("http://"))
+        {
+            let detail =
+                "auth.jwks_url: expected a URL such as https://login.example.org/.well-known/jwks.json";
+            return Err(source.invalid("auth.jwks_url", detail.to_owned()));
+        }
+        config.auth.jwks = self.jwks_url.map(|url| Jwks::new(url, self.jwks_ca, &config.data_dir));
         let policy = &mut config.auth.policy;
+        policy.authenticated = self.authenticated;
         (policy.anonymous, policy.issuer, policy.audience) = (self.anonymous, self.issuer, self.audience);
         policy.lifetime_max = self.lifetime_max_ms.map_or(policy.lifetime_max, Duration::from_millis);
         policy.clock_skew_max = self.clock_skew_max_ms.map_or(policy.clock_skew_max, Duration::from_millis);
@@ -114,6 +152,7 @@ impl AuthFile {
 /// admin server is open to every caller and must be on a loopback address.
 pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
     if config.auth.has_keys() {
+        config.auth.check_api_address(config.api)?;
         return config.auth.check_admin_address(config.admin);
     }
     if !config.admin.ip().is_loopback() {
@@ -122,7 +161,7 @@ pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
     let anonymous = &mut config.auth.policy.anonymous;
     let rights = anonymous.take().or_else(|| config.listen.ip().is_loopback().then(Rights::all_topics));
     *anonymous = Some(rights.ok_or(ConfigError::NoRights(config.listen))?.with(Manage::Admin));
-    Ok(())
+    config.auth.check_api_address(config.api)
 }
 
 #[cfg(test)]
@@ -157,6 +196,9 @@ mod tests {
         let with_keys = |rights| open(&format!("{admin}keys = ['a.pem']\nanonymous = '{rights}'"));
         assert!(with_keys("manage monitor").is_ok() && with_keys("manage revoke").is_err());
         assert!(with_keys("manage admin").unwrap_err().contains("anybody who reaches"));
+        assert!(open("api = '0.0.0.0:1'").unwrap_err().contains("api address"));
+        assert_eq!(open("api = '0.0.0.0:1'\n[auth]\njwks_url = 'https://a/b'"), Ok((false, false)));
+        assert!(open("[auth]\nauthenticated = 'manage monitor'").unwrap_err().contains("single tokens"));
         assert!(open(&format!("{all}anonymous = 'read a'")).unwrap_err().contains("line 3: anonymous: "));
     }
 }

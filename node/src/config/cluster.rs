@@ -44,6 +44,8 @@ pub struct ClusterSettings {
     pub advertise: Option<String>,
     /// Address at which clients reach this node.
     pub advertise_clients: Option<String>,
+    /// Whether clients are told the addresses of other nodes.
+    pub announce_nodes: bool,
     /// Name of the node, which determines its id.
     pub name: Option<String>,
     /// Link addresses of the first voters.
@@ -70,6 +72,7 @@ impl Default for ClusterSettings {
             listen: None,
             advertise: None,
             advertise_clients: None,
+            announce_nodes: false,
             name: None,
             initial_voters: Vec::new(),
             join: Vec::new(),
@@ -237,8 +240,11 @@ cluster_settings! {
         listen: Address, "none", "IP:PORT";
         /// Address at which other nodes reach `listen`.
         advertise: String, "`listen`", "HOST:PORT";
-        /// Address at which clients reach this node, for clients that other nodes redirect. Required if the
-        /// node listens for clients on all addresses.
+        /// Whether clients are told the addresses of the other nodes, and connect to those directly. Leave it off behind a
+        /// load balancer.
+        announce_nodes: bool, "`false`", "`true`, `false`";
+        /// Address at which clients reach this node directly. Required with `announce_nodes` if the node listens for
+        /// clients on all addresses.
         advertise_clients: String, "where it listens for clients", "HOST:PORT";
         /// Name of the node, which determines its id. A change needs an empty data directory; a node that had
         /// no name keeps its id.
@@ -309,6 +315,7 @@ impl ClusterFile {
         settings.listen = self.listen.map(|Address(listen)| listen).or(settings.listen);
         settings.advertise = self.advertise.or_else(|| settings.listen.map(|listen| listen.to_string()));
         settings.advertise_clients = self.advertise_clients;
+        settings.announce_nodes = self.announce_nodes.unwrap_or_default();
         settings.name = self.name;
         settings.zone = self.zone.unwrap_or_default();
         if settings.zone.len() > ZONE_BYTES_MAX || settings.zone.contains(char::is_control) {

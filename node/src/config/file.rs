@@ -22,6 +22,8 @@ pub(super) struct ConfigFile {
     listen: Option<SocketAddr>,
     #[serde(deserialize_with = "some_address")]
     admin: Option<SocketAddr>,
+    #[serde(deserialize_with = "some_address")]
+    api: Option<SocketAddr>,
     shards: Option<usize>,
     data_dir: Option<PathBuf>,
     #[serde(deserialize_with = "networks")]
@@ -30,6 +32,7 @@ pub(super) struct ConfigFile {
     admin_proxies: Vec<Network>,
     #[serde(deserialize_with = "filters")]
     presence: Vec<SmolStr>,
+    connection_events: bool,
     limits: LimitsFile,
     auth: AuthFile,
     tls: Option<TlsFile>,
@@ -90,6 +93,7 @@ impl ConfigFile {
     fn apply(self, source: Source<'_>, config: &mut NodeConfig) -> Result<(), ConfigError> {
         config.listen = self.listen.unwrap_or(config.listen);
         config.admin = self.admin.unwrap_or(config.admin);
+        config.api = self.api;
         let shards = *SHARDS.start() as u64..=*SHARDS.end() as u64;
         source.check_range("shards", self.shards.map(|shards| shards as u64), shards)?;
         config.shards = self.shards.unwrap_or(config.shards);
@@ -97,6 +101,7 @@ impl ConfigFile {
         config.limits.trusted_proxies = self.trusted_proxies;
         config.admin_proxies = self.admin_proxies;
         config.shard.presence = self.presence.into();
+        config.shard.connection_events = self.connection_events;
         config.tls = self.tls.map(|tls| tls.settings(source)).transpose()?;
         config.origins = self.websocket.origins;
         if !self.class.is_empty() {

@@ -75,6 +75,7 @@ pub fn keys() -> Vec<Key> {
     let mut keys = vec![
         key("listen", Text, BOUND, |it| json!(it.listen)),
         key("admin", Text, BOUND, |it| json!(it.admin)),
+        key("api", Text, BOUND, |it| json!(it.api)),
         key("shards", Toml, RINGS, |it| json!(it.shards)),
         key("data_dir", Text, LOCKED, |it| path(&it.data_dir)),
         key("trusted_proxies", List, None, |it| {
@@ -82,8 +83,16 @@ pub fn keys() -> Vec<Key> {
         }),
         key("admin_proxies", List, None, |it| it.admin_proxies.iter().map(ToString::to_string).collect()),
         key("presence", List, None, |it| json!(it.shard.presence[..])),
+        key("connection_events", Toml, None, |it| json!(it.shard.connection_events)),
         key("class", Toml, CLASSES, |it| it.shard.classes.iter().map(|(_, class)| json!(class)).collect()),
         key("auth.keys", List, None, |it| it.auth.key_files.iter().map(|file| path(file)).collect()),
+        key("auth.jwks_url", Text, None, |it| json!(it.auth.jwks.as_ref().map(|jwks| &jwks.url))),
+        key("auth.jwks_ca", Text, None, |it| {
+            json!(it.auth.jwks.as_ref().and_then(|jwks| jwks.ca.as_deref()).map(path))
+        }),
+        key("auth.authenticated", Text, None, |it| {
+            json!(Some(rights(&it.auth.policy.authenticated)).filter(|it| !it.is_empty()))
+        }),
         key("auth.anonymous", Text, None, |it| json!(it.auth.policy.anonymous.as_ref().map(rights))),
         key("auth.issuer", Text, None, |it| json!(it.auth.policy.issuer)),
         key("auth.audience", Text, None, |it| json!(it.auth.policy.audience)),
@@ -118,6 +127,7 @@ pub fn keys() -> Vec<Key> {
     keys.extend([
         key("cluster.listen", Text, BOUND, |it| json!(it.cluster.listen)),
         key("cluster.advertise", Text, CLUSTER, |it| json!(it.cluster.advertise)),
+        key("cluster.announce_nodes", Toml, CLUSTER, |it| json!(it.cluster.announce_nodes)),
         key("cluster.advertise_clients", Text, CLUSTER, |it| json!(it.cluster.advertise_clients)),
         key("cluster.name", Text, CLUSTER, |it| json!(it.cluster.name)),
         key("cluster.zone", Text, CLUSTER, |it| json!(it.cluster.zone)),
@@ -153,18 +163,15 @@ fn tls_files(config: &NodeConfig) -> Option<[Value; 2]> {
 /// Rights as the configuration has them.
 fn rights(rights: &Rights) -> String {
     let filters = |filters: &Filters| filters.iter().collect::<Vec<_>>().join(" ");
+    let names = [(Manage::Monitor, "monitor"), (Manage::Revoke, "revoke"), (Manage::Backend, "backend")];
+    let granted: Vec<&str> =
+        names.into_iter().filter(|(right, _)| rights.may(*right)).map(|(_, name)| name).collect();
     // `admin` includes the others.
-    let manage = match [Manage::Admin, Manage::Monitor, Manage::Revoke].map(|right| rights.may(right)) {
-        [true, ..] => "admin",
-        [false, true, true] => "monitor revoke",
-        [false, true, false] => "monitor",
-        [false, false, true] => "revoke",
-        [false, false, false] => "",
-    };
+    let manage = if rights.may(Manage::Admin) { "admin".to_owned() } else { granted.join(" ") };
     let parts = [
         ("publish", filters(&rights.publish)),
         ("subscribe", filters(&rights.subscribe)),
-        ("manage", manage.into()),
+        ("manage", manage),
     ];
     let parts = parts.iter().filter(|(_, values)| !values.is_empty());
     parts.map(|(right, values)| format!("{right} {values}")).collect::<Vec<_>>().join(", ")

@@ -49,6 +49,7 @@ impl NodeConfig {
         if self.auth.check_admin_address(self.admin).is_ok() {
             new.auth.check_admin_address(self.admin).map_err(|error| error.to_string())?;
         }
+        new.auth.check_api_address(self.api).map_err(|error| error.to_string())?;
         let change = |key: super::Key| {
             let (from, to) = (key.value(self), key.value(new));
             (from != to).then_some(Change { key: key.name, from, to, restart: key.restart })
@@ -58,6 +59,7 @@ impl NodeConfig {
         config.limits.trusted_proxies.clone_from(&new.limits.trusted_proxies);
         config.admin_proxies.clone_from(&new.admin_proxies);
         config.shard.presence = Arc::clone(&new.shard.presence);
+        config.shard.connection_events = new.shard.connection_events;
         for limit in LimitsFile::ALL {
             let is_applied = |change: &Change| {
                 change.restart.is_none() && change.key.strip_prefix("limits.") == Some(limit.key)

@@ -8,8 +8,8 @@ use multibeam_proto::cluster::metadata::{Backup, BadBackup, ClusterMetadata};
 use multibeam_wire::link::ClusterId;
 use serde::{Deserialize, Serialize};
 
-/// Revocations in one request to the controller.
-const REVOCATIONS_AT_ONCE: usize = 1024;
+/// Revocations in one request to the controller. So many removals from the longest topics fit into a batch.
+const REVOCATIONS_AT_ONCE: usize = 192;
 
 /// What was restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

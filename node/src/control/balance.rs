@@ -23,7 +23,10 @@ impl<P: Platform> Cluster<P> {
             let is_alone = self.metadata().members().len() < 2;
             let is_quiet = is_alone || self.is_isolated() || self.inner.draining.get().is_some();
             let answer = if is_quiet { None } else { self.report_clients(room).await };
-            let (surplus, room) = answer.unwrap_or_default();
+            let (mut surplus, mut room) = answer.unwrap_or_default();
+            if !self.inner.settings.announce_nodes {
+                (surplus.to_nodes, room) = Default::default();
+            }
             self.inner.control.set_room(room);
             if surplus.clients > 0 {
                 let (node, clients) = (self.id(), surplus.clients);

@@ -19,6 +19,7 @@ use multibeam_proto::Query;
 use multibeam_proto::cluster::metadata::Backup;
 use multibeam_proto::{Class, NodeId};
 use multibeam_token::Revocations;
+use smol_str::SmolStr;
 use std::cell::Cell;
 use std::pin::pin;
 use std::rc::Rc;
@@ -63,7 +64,10 @@ pub enum Request {
     Backup(Reply<Option<Backup>>),
     Query(Query, Reply<ClusterAnswer>),
     Overviews(Reply<Overviews>),
-    Revoke(String, Option<u64>, Reply<Result<u64, RevokeError>>),
+    Revoke(String, Option<SmolStr>, Option<u64>, Reply<Result<u64, RevokeError>>),
+    AwaitEnforcement(Reply<bool>),
+    /// A token has named a key that this node does not have.
+    UnknownKey(Reply<()>),
     LastKnownRevocations(Reply<Option<Arc<Revocations>>>),
     Reload(Reply<Result<Vec<Change>, String>>),
     Bootstrap(Reply<ChangeResult<Bootstrapped, BootstrapError>>),
@@ -117,8 +121,17 @@ async fn serve<P: Platform>(cluster: Cluster<P>, mut requests: mpsc::Receiver<Re
                 answer_later(&cluster, async move { own.query(&query).await }, reply)
             }
             Request::Overviews(reply) => answer_later(&cluster, async move { own.overviews().await }, reply),
-            Request::Revoke(subject, issued_up_to_s, reply) => {
-                answer_later(&cluster, async move { own.revoke(&subject, issued_up_to_s).await }, reply)
+            Request::Revoke(subject, topic, issued_up_to_s, reply) => answer_later(
+                &cluster,
+                async move { own.revoke(&subject, topic, issued_up_to_s).await },
+                reply,
+            ),
+            Request::AwaitEnforcement(reply) => {
+                answer_later(&cluster, async move { own.await_enforcement().await }, reply)
+            }
+            Request::UnknownKey(reply) => {
+                cluster.inner.unknown_keys_over_http.update(|count| count + 1);
+                let _ = reply.send(());
             }
             Request::LastKnownRevocations(reply) => {
                 answer_later(&cluster, async move { own.last_known_revocations().await }, reply)

@@ -72,6 +72,7 @@ struct PeerMetrics {
 #[derive(Clone, Debug)]
 pub struct ClusterMetrics {
     pub(crate) certificates: Option<Certificates>,
+    pub(crate) is_controller: bool,
     epoch: u64,
     members: usize,
     voters: usize,
@@ -328,6 +329,7 @@ impl<P: Platform> Cluster<P> {
             peers.filter(|peer| peer.peer.is_linked() || metadata.members().contains_key(&peer.peer.node));
         ClusterMetrics {
             certificates: Some(self.inner.certificates.borrow().clone()),
+            is_controller: agent.raft_state().is_controller,
             epoch: metadata.epoch(),
             members: metadata.members().len(),
             voters: agent.voters().all().count(),
@@ -379,6 +381,7 @@ impl ClusterMetrics {
         Self {
             certificates: None,
             epoch: 17,
+            is_controller: true,
             members: 3,
             voters: 5,
             health: Health {

@@ -3,11 +3,19 @@
 use super::Cluster;
 use super::routes::APPLIED_MAX;
 use crate::platform::Platform;
-use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Op, Refusal};
 use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::{Query, QueryResult, Time};
 use multibeam_token::{Revocation, Revocations};
+use smol_str::SmolStr;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Time for all members to apply a revocation to their clients.
+const ENFORCED_MAX: Duration = Duration::from_secs(3);
+
+/// Pause before the members are asked again whether they have done so.
+const ENFORCED_PAUSE: Duration = Duration::from_millis(20);
 
 /// Why tokens were not revoked.
 #[derive(Debug, thiserror::Error)]
@@ -30,11 +38,17 @@ pub enum RevokeError {
 
 impl<P: Platform> Cluster<P> {
     /// Revokes the tokens that were issued to `subject` up to a time, in seconds since 1970, and returns that time. By default
-    /// these are all that a node would accept now. Works at each node.
+    /// these are all that a node would accept now. With `topic`, a valid topic or filter, they are revoked only for that. Works at
+    /// each node.
     ///
     /// # Errors
     /// See [`RevokeError`]. With [`RevokeError::NotAgreed`] the revocation may still follow.
-    pub async fn revoke(&self, subject: &str, issued_up_to_s: Option<u64>) -> Result<u64, RevokeError> {
+    pub async fn revoke(
+        &self,
+        subject: &str,
+        topic: Option<SmolStr>,
+        issued_up_to_s: Option<u64>,
+    ) -> Result<u64, RevokeError> {
         let deadline = self.now() + APPLIED_MAX;
         let now_ms = loop {
             let agreed_ms = self.inner.agent.borrow().clocks().revocation_ms(self.now());
@@ -57,9 +71,25 @@ impl<P: Platform> Cluster<P> {
             return Err(RevokeError::TooFarAhead(latest_s));
         }
         let revocation = Revocation::new(subject, issued_up_to_s, now_ms / 1000, policy.lifetime_max);
-        self.add_revocations(&[revocation], deadline).await?;
-        tracing::info!(node = %self.id(), ?subject, issued_up_to_s, "tokens revoked");
+        self.add_revocations(&[revocation.for_topic(topic.clone())], deadline).await?;
+        tracing::info!(node = %self.id(), ?subject, topic = topic.as_deref(), issued_up_to_s, "tokens revoked");
         Ok(issued_up_to_s)
+    }
+
+    /// Waits until all members have applied the revocations that this node has to all their clients. Returns false if one has not
+    /// confirmed that in time.
+    pub async fn await_enforcement(&self) -> bool {
+        let query = Query::Enforced { epoch: self.metadata().epoch() };
+        let confirmed = async {
+            loop {
+                let answer = self.query(&query).await;
+                if answer.silent.is_empty() && answer.result == Some(QueryResult::Enforced(true)) {
+                    return;
+                }
+                self.inner.platform.sleep(ENFORCED_PAUSE).await;
+            }
+        };
+        self.inner.platform.timeout(ENFORCED_MAX, confirmed).await.is_some()
     }
 
     /// The revocations that this node knows, if it has no way to get the current ones. `None` while it may still get them, as during its
@@ -85,7 +115,7 @@ impl<P: Platform> Cluster<P> {
         let agreed = self.propose_until(deadline, |metadata| {
             let mut missing = revocations.iter().filter(|it| !metadata.revoked().has(it)).peekable();
             missing.peek().map_or(Ok(()), |first| metadata.check_revocation(first))?;
-            Ok::<_, Refusal>(missing.copied().map(Op::Revoke).collect())
+            Ok::<_, Refusal>(missing.cloned().map(Op::Revoke).collect())
         });
         agreed.await?.then_some(()).ok_or(RevokeError::NotAgreed)
     }

@@ -103,9 +103,11 @@ impl<P: Platform> Cluster<P> {
         let replica =
             |(node, member): (&NodeId, &Member)| Replica { node: *node, incarnation: member.incarnation };
         routes.members = metadata.members().iter().map(replica).collect();
+        routes.joined = metadata.members().iter().map(|(node, member)| (*node, member.joined)).collect();
         routes.agreed_offset_ms = agreed_offset_ms.or(before.agreed_offset_ms);
         routes.removed = metadata.removed().collect();
-        let others = client_addresses(metadata.members(), own.node);
+        let others =
+            client_addresses(metadata.members(), own.node).filter(|_| self.inner.settings.announce_nodes);
         self.inner.control.set_routes(Arc::new(routes.with_others(others)));
     }
 

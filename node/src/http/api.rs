@@ -12,6 +12,7 @@ mod history;
 mod messages;
 mod presence;
 mod publish;
+mod revoke;
 
 pub use calls::Calls;
 
@@ -19,9 +20,8 @@ use super::caller::Caller;
 use super::problem::Problem;
 use super::server::{LIMITS, Peer};
 use super::shares::{Charge, WAIT_MAX};
-use super::{Admin, BODY_TIMEOUT, JSON, json, read_json};
-use crate::control::{self, RevokeError};
-use axum::body::{Body, Bytes};
+use super::{Admin, BODY_TIMEOUT, JSON};
+use axum::body::Bytes;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
 use axum::handler::Handler;
@@ -31,9 +31,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use multibeam_proto::CallResult;
-use multibeam_token::{Manage, SUBJECT_BYTES_MAX};
+use multibeam_token::Manage;
 use multibeam_wire::CloseCode;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 const _: () = assert!(
     BODY_TIMEOUT.as_millis() + WAIT_MAX.as_millis() + calls::RESULT_MAX.as_millis()
@@ -49,7 +49,8 @@ pub(super) fn routes(admin: &Admin) -> Router<Admin> {
         .route("/v1/publish/{topic}", post(publish::one))
         .route("/v1/history", get(history::history))
         .route("/v1/presence", get(presence::presence))
-        .route("/v1/disconnect", post(disconnect.layer(audited)))
+        .route("/v1/disconnect", post(revoke::disconnect.layer(audited.clone())))
+        .route("/v1/unsubscribe", post(revoke::unsubscribe.layer(audited)))
         .route_layer(middleware::from_fn_with_state(admin.clone(), check_origin))
 }
 
@@ -72,7 +73,10 @@ async fn check_origin(
         if is_preflight { StatusCode::NO_CONTENT.into_response() } else { next.run(request).await };
     let fixed = [
         (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
-        (header::ACCESS_CONTROL_ALLOW_HEADERS, "authorization, content-type, idempotency-key"),
+        (
+            header::ACCESS_CONTROL_ALLOW_HEADERS,
+            "authorization, cache-control, content-type, idempotency-key, x-requested-with",
+        ),
         (header::ACCESS_CONTROL_MAX_AGE, "3600"),
         (header::VARY, "origin"),
     ];
@@ -118,36 +122,4 @@ fn closed(admin: &Admin, caller: &Caller, result: CallResult) -> Problem {
         unreachable!("{result:?} is for another kind of call")
     };
     admin.log_refusal(caller.address, Problem::closed(code, detail).with_retry_after(retry_after_ms))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Disconnect {
-    sub: String,
-    /// Seconds since 1970, like `iat`.
-    issued_up_to: Option<u64>,
-}
-
-async fn disconnect(State(admin): State<Admin>, body: Body) -> Result<Response, Problem> {
-    let body = read_json::<Disconnect>(body, 8 * SUBJECT_BYTES_MAX).await;
-    let Some(Disconnect { sub, issued_up_to }) =
-        body.filter(|body| (1..=SUBJECT_BYTES_MAX).contains(&body.sub.len()))
-    else {
-        return Err(Problem::malformed(format!(
-            r#"expected a body such as {{"sub": "42"}}, with 1 to {SUBJECT_BYTES_MAX} bytes of a subject, and optionally "issued_up_to" in whole seconds since 1970"#
-        )));
-    };
-    match admin
-        .cluster
-        .ask(|reply| control::Request::Revoke(sub.clone(), issued_up_to, reply))
-        .await
-        .map_err(Problem::unavailable)?
-    {
-        Ok(issued_up_to) => {
-            Ok(json(StatusCode::OK, &serde_json::json!({ "sub": sub, "issued_up_to": issued_up_to })))
-        }
-        Err(error @ RevokeError::TooFarAhead(_)) => Err(Problem::malformed(error)),
-        Err(error @ RevokeError::Refused(_)) => Err(Problem::new(StatusCode::CONFLICT, error)),
-        Err(error @ (RevokeError::NotAgreed | RevokeError::NoTime)) => Err(Problem::unavailable(error)),
-    }
 }

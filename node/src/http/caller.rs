@@ -73,8 +73,11 @@ async fn authenticate(
     if !is_current && !is_for_repair(parts) {
         return Err(TokenError::NotReady.into());
     }
-    let authorization =
-        policy.verify(&Token::parse(text)?, &admin.control.routes().revoked, admin.wall_ms())?;
+    let verified = policy.verify(&Token::parse(text)?, &admin.control.routes().revoked, admin.wall_ms());
+    if matches!(verified, Err(TokenError::UnknownKey(_))) {
+        let _ = admin.cluster.ask(control::Request::UnknownKey).await;
+    }
+    let authorization = verified?;
     if !is_current {
         let known = admin.cluster.ask(control::Request::LastKnownRevocations).await.ok().flatten();
         let known = known.ok_or(TokenError::NotReady)?;

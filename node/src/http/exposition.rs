@@ -9,7 +9,7 @@ use crate::linux::monitor::{Source, Tracker, Trouble};
 use crate::shard::close::CloseReason;
 use crate::shard::metrics::ShardMetrics;
 use multibeam_proto::latency::{LatencyReport, Stage};
-use multibeam_proto::{ClassSet, Stat, StatKind};
+use multibeam_proto::{ClassSet, GroupList, Stat, StatKind};
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -28,6 +28,7 @@ impl Exposition {
         &self,
         cluster: Option<ClusterMetrics>,
         latencies: Option<(LatencyReport, Arc<ClassSet>)>,
+        groups: Option<GroupList>,
         is_open_metrics: bool,
     ) -> String {
         let mut out = Writer { is_open_metrics, ..Writer::default() };
@@ -51,11 +52,31 @@ impl Exposition {
         if let Some((report, classes)) = &latencies {
             write_latencies(&mut out, report, classes);
         }
+        groups.iter().for_each(|groups| write_groups(&mut out, groups));
         if let Some(metrics) = &cluster {
             metrics.certificates.iter().for_each(|certificates| write_certificates(&mut out, certificates));
             write_cluster(&mut out, metrics);
         }
         out.text + "# EOF\n"
+    }
+}
+
+fn write_groups(out: &mut Writer, list: &GroupList) {
+    out.family(
+        "group_members",
+        GAUGE,
+        "Members of each consumer group in the cluster, reported by the controller.",
+    );
+    for ((group, topic), row) in &list.groups {
+        out.series("", &[("group", group), ("topic", topic)], &row.members.len());
+    }
+    out.family(
+        "group_lag",
+        GAUGE,
+        "Messages that each consumer group has not acknowledged, reported by the controller.",
+    );
+    for ((group, topic), row) in &list.groups {
+        out.series("", &[("group", group), ("topic", topic)], &list.lag(row).messages);
     }
 }
 
@@ -217,7 +238,7 @@ mod tests {
         closed[0] = 2;
         shards[0].publish(&stats, &closed);
         shards[1].publish(&stats, &closed);
-        let text = Exposition { shards, started_ms: 1_500, tracker: None }.text(None, None, true);
+        let text = Exposition { shards, started_ms: 1_500, tracker: None }.text(None, None, None, true);
         let reason = CloseReason::ALL[0].label();
         for line in [
             "multibeam_start_time_seconds 1.5",
@@ -259,6 +280,7 @@ multibeam_c_total 4
         let shards: Arc<[_]> = [ShardMetrics::new()].into();
         let text = Exposition { shards, started_ms: 0, tracker: None }.text(
             Some(ClusterMetrics::example()),
+            None,
             None,
             true,
         );

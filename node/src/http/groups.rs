@@ -1,20 +1,29 @@
-//! `DELETE /groups`: deletes the progress of a consumer group, which is a last value for each partition that it reads.
+//! `/groups`: lists the consumer groups, and deletes the progress of one, which is a last value for each partition that it reads.
 
 use super::api::query;
 use super::notice::store;
 use super::problem::Problem;
 use super::server::LIMITS;
+use super::why::hex;
 use super::{Admin, BODY_TIMEOUT, json};
+use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::{Properties, PublishRequest, progress_topics};
+use multibeam_proto::{
+    GroupList, GroupRow, MemberRow, NodeId, Properties, PublishRequest, QueryResult, progress_topics,
+};
 use serde::Deserialize;
+use serde_json::{Value, json};
+use smol_str::SmolStr;
 use std::time::Duration;
 
 /// Time to delete the progress of all partitions, one after the other.
 const DELETE_MAX: Duration = Duration::from_secs(8);
+
+/// Time for which the metrics wait for the groups. A node that does not answer takes 2 s.
+const METRICS_WAIT_MAX: Duration = Duration::from_secs(3);
 
 const _: () = assert!(BODY_TIMEOUT.as_secs() + DELETE_MAX.as_secs() < LIMITS.answer.as_secs());
 
@@ -47,5 +56,52 @@ pub(super) async fn delete(
             ))
         })?;
     }
-    Ok(json(StatusCode::OK, &serde_json::json!({ "group": group, "topic": topic, "partitions": partitions })))
+    Ok(json(StatusCode::OK, &json!({ "group": group, "topic": topic, "partitions": partitions })))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Selection {
+    group: Option<SmolStr>,
+}
+
+pub(super) async fn list(
+    State(admin): State<Admin>,
+    parameters: Result<Query<Selection>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let (list, silent) = ask(&admin, query(parameters)?.group).await?;
+    let member = |MemberRow { client, node, partitions }: &MemberRow| {
+        json!({
+            "client": client.id.to_string(), "sub": client.subject, "address": client.address.to_string(),
+            "node": hex(node.node), "partitions": partitions,
+        })
+    };
+    let group = |((name, topic), row): (&(SmolStr, SmolStr), &GroupRow)| {
+        let (members, lag) = (row.members.iter().map(member).collect::<Value>(), list.lag(row));
+        json!({ "group": name, "topic": topic, "members": members, "lag": lag.messages, "lag_is_upper_bound": lag.is_upper_bound })
+    };
+    let (groups, silent): (Value, Value) =
+        (list.groups.iter().map(group).collect(), silent.into_iter().map(hex).collect());
+    Ok(json(
+        StatusCode::OK,
+        &json!({ "groups": groups, "truncated": list.is_truncated, "silent_nodes": silent }),
+    ))
+}
+
+/// `None` unless all nodes have answered, because a part of the members would look like a failure of the others.
+pub(super) async fn for_metrics(admin: &Admin) -> Option<GroupList> {
+    let (list, silent) = tokio::time::timeout(METRICS_WAIT_MAX, ask(admin, None)).await.ok()?.ok()?;
+    silent.is_empty().then_some(list)
+}
+
+/// Returns the groups, and the nodes that did not answer.
+async fn ask(admin: &Admin, name: Option<SmolStr>) -> Result<(GroupList, Vec<NodeId>), Problem> {
+    let answer =
+        admin.cluster.ask(|reply| Request::Query(multibeam_proto::Query::Groups { name }, reply)).await;
+    let ClusterAnswer { result: Some(QueryResult::Groups(list)), silent } =
+        answer.map_err(Problem::unavailable)?
+    else {
+        return Err(Problem::unavailable("no node has answered; retry"));
+    };
+    Ok((list, silent))
 }

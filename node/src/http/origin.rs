@@ -29,7 +29,8 @@ pub(super) async fn check_host(
     next: Next,
 ) -> Response {
     let has_token = peer.current.config.auth.has_keys() && bearer(request.headers()).is_some();
-    if !admin.is_local || has_token || is_local(request.headers()) {
+    let api = peer.current.config.api.filter(|_| peer.is_api_only);
+    if !api.map_or(admin.is_local, |api| api.ip().is_loopback()) || has_token || is_local(request.headers()) {
         return next.run(request).await;
     }
     failed(

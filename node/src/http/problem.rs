@@ -3,8 +3,9 @@
 use super::json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use multibeam_proto::http::{status_of_close, status_of_refusal};
 use multibeam_token::TokenError;
-use multibeam_wire::{CloseClass, CloseCode, ErrorCode};
+use multibeam_wire::{CloseCode, ErrorCode};
 use serde::Serialize;
 
 /// The text for a malformed request may quote it, and is cut to this length.
@@ -48,45 +49,12 @@ impl Problem {
     }
 
     pub(super) fn refused(code: ErrorCode, error: impl ToString) -> Self {
-        let status = match code {
-            ErrorCode::TopicInvalid
-            | ErrorCode::FilterInvalid
-            | ErrorCode::KeysInvalid
-            | ErrorCode::HeadersInvalid
-            | ErrorCode::GroupInvalid
-            | ErrorCode::CursorMismatch
-            | ErrorCode::SubscriptionsMax
-            | ErrorCode::SubscriptionTaken
-            | ErrorCode::SubscriptionUnknown => StatusCode::BAD_REQUEST,
-            ErrorCode::Forbidden | ErrorCode::TopicReserved => StatusCode::FORBIDDEN,
-            ErrorCode::DedupExpired
-            | ErrorCode::NumberReused
-            | ErrorCode::NumberPassed
-            | ErrorCode::CursorAhead => StatusCode::CONFLICT,
-            ErrorCode::BodyTooLong => StatusCode::PAYLOAD_TOO_LARGE,
-            ErrorCode::PublishRate | ErrorCode::UsersBytesMax | ErrorCode::TokenLimit => {
-                StatusCode::TOO_MANY_REQUESTS
-            }
-            ErrorCode::ValuesFull => StatusCode::INSUFFICIENT_STORAGE,
-            ErrorCode::TopicsMax
-            | ErrorCode::GroupsMax
-            | ErrorCode::GroupsUnavailable
-            | ErrorCode::Deadline
-            | ErrorCode::Offline => StatusCode::SERVICE_UNAVAILABLE,
-        };
+        let status = status_of(status_of_refusal(code));
         Self { code: Some(Code { code: code as u16, name: code.label() }), ..Self::new(status, error) }
     }
 
     pub(super) fn closed(code: CloseCode, error: impl ToString) -> Self {
-        let status = match code.class() {
-            CloseClass::Token => StatusCode::UNAUTHORIZED,
-            CloseClass::Incompatible => StatusCode::FORBIDDEN,
-            CloseClass::Normal
-            | CloseClass::Malformed
-            | CloseClass::Misbehaved
-            | CloseClass::Overloaded
-            | CloseClass::Node => StatusCode::SERVICE_UNAVAILABLE,
-        };
+        let status = status_of(status_of_close(code));
         Self { code: Some(Code { code: code as u16, name: code.label() }), ..Self::new(status, error) }
     }
 
@@ -98,6 +66,10 @@ impl Problem {
     pub(super) fn with_outcome(self, is_not_stored: bool) -> Self {
         Self { outcome: Some(if is_not_stored { "not_stored" } else { "unknown" }), ..self }
     }
+}
+
+fn status_of(number: u16) -> StatusCode {
+    StatusCode::from_u16(number).expect("a status has three digits")
 }
 
 impl IntoResponse for Problem {

@@ -77,6 +77,8 @@ pub(super) struct Peer {
     /// The connection comes from a loopback address.
     pub(super) is_local: bool,
     pub(super) has_tls: bool,
+    /// The connection was made to the address `api`, which serves no admin endpoints.
+    pub(super) is_api_only: bool,
     pub(super) slot: Slot,
     pub(super) current: Arc<Current>,
 }
@@ -98,9 +100,10 @@ impl Activity {
     }
 }
 
-/// Serves until `stop` is sent or dropped, then finishes the responses in progress. Needs a `LocalSet`.
+/// Serves until `stop` is sent or dropped, then finishes the responses in progress. The second listener is that of
+/// the address `api`. Needs a `LocalSet`.
 pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
-    mut listener: L,
+    (mut listener, mut api): (L, Option<L>),
     router: Router,
     settings: CurrentReader,
     limits: Limits,
@@ -110,10 +113,11 @@ pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
     let (shares, mut connections) = (HttpShares::new(limits.connections, limits.bytes), JoinSet::new());
     let mut was_full = false;
     loop {
-        let (io, from) = tokio::select! {
+        let ((io, from), is_api_only) = tokio::select! {
             biased;
             _ = &mut stop => break,
-            accepted = listener.accept() => accepted,
+            accepted = listener.accept() => (accepted, false),
+            Some(accepted) = async { Some(api.as_mut()?.accept().await) } => (accepted, true),
         };
         while connections.try_join_next().is_some() {}
         let address = from.ip().to_canonical();
@@ -127,7 +131,8 @@ pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
         was_full = is_full;
         let activity = Rc::new(Cell::new(Activity::Waiting(Instant::now())));
         let (router, stopped, settings) = (router.clone(), stopped.clone(), Rc::clone(&settings));
-        let served = Served { router, limits, activity, stopped, settings, address, slot: slot.clone() };
+        let served =
+            Served { router, limits, activity, stopped, settings, address, is_api_only, slot: slot.clone() };
         let own = slot.clone();
         slot.set_task(connections.spawn_local(async move {
             served.open(io).await;
@@ -136,7 +141,7 @@ pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
         // The new connection reads its request before further ones are accepted, which could displace it.
         yield_now().await;
     }
-    drop((listener, stopping));
+    drop((listener, api, stopping));
     while connections.join_next().await.is_some() {}
 }
 
@@ -148,6 +153,7 @@ struct Served {
     stopped: watch::Receiver<()>,
     settings: Rc<CurrentReader>,
     address: IpAddr,
+    is_api_only: bool,
     slot: Slot,
 }
 
@@ -171,7 +177,7 @@ impl Served {
 
     /// Serves until the connection ends, exceeds a limit, or `stopped` is closed and the last response is sent.
     async fn serve(self, io: impl AsyncRead + AsyncWrite + Unpin + 'static, has_tls: bool) {
-        let Self { router, limits, activity, mut stopped, settings, address, slot } = self;
+        let Self { router, limits, activity, mut stopped, settings, address, is_api_only, slot } = self;
         let router = TowerToHyperService::new(router);
         let answering = Rc::clone(&activity);
         let answer = service_fn(move |mut request: Request<Incoming>| {
@@ -179,7 +185,14 @@ impl Served {
             slot.set_served(request.body().is_end_stream());
             let current = Arc::clone(&settings.load());
             let (is_local, address) = (address.is_loopback(), client_address(&request, address, &current));
-            request.extensions_mut().insert(Peer { address, is_local, has_tls, slot: slot.clone(), current });
+            request.extensions_mut().insert(Peer {
+                address,
+                is_local,
+                has_tls,
+                is_api_only,
+                slot: slot.clone(),
+                current,
+            });
             let (response, activity, slot) = (router.call(request), Rc::clone(&answering), slot.clone());
             async move {
                 let response = response.await;
@@ -274,7 +287,7 @@ mod tests {
             let (stop, stopped) = oneshot::channel();
             let config = crate::config::NodeConfig::with_data_dir("x".into());
             let settings = Current::cell(config, Default::default()).1.register();
-            let task = spawn_local(serve(listener, router, settings, limits, stopped));
+            let task = spawn_local(serve((listener, None), router, settings, limits, stopped));
             Self { address, asked, finish, stop, task }
         }
 

@@ -287,7 +287,9 @@ impl Platform for OsPlatform {
     }
 
     async fn bind_admin(&self, address: SocketAddr) -> io::Result<TcpListener> {
-        let listener = bind(address, "the admin server can't listen", "choose another with --admin").await?;
+        let listener =
+            bind(address, "the admin server can't listen", "choose another with --admin, or as the key api")
+                .await?;
         // Otherwise the kernel would hold megabytes of unread responses, which are charged to no user.
         set_connection_options(&listener)?;
         Ok(listener)

@@ -10,8 +10,8 @@ pub(super) const CASES: &[Case] = cases![
     storm_at_one_node,
     members_of_a_group_come_and_go,
     node_with_members_of_a_group_is_killed,
-    stream_of_presence_agrees_with_the_list,
-    node_with_present_clients_is_killed,
+    users_of_a_room_come_and_go,
+    node_with_users_of_a_room_is_killed,
     settings_are_reloaded_under_load,
     node_without_a_link_to_the_leader_is_not_ready,
     stations_and_latencies_agree_with_the_clients,
@@ -56,12 +56,19 @@ fn node_with_members_of_a_group_is_killed() {
     check(Story::Groups, true, &[]);
 }
 
-fn stream_of_presence_agrees_with_the_list() {
-    check(Story::Presence, false, &[Mutation::LeaveOmitted, Mutation::LeaveNotMerged]);
+fn users_of_a_room_come_and_go() {
+    let mutations = [
+        Mutation::LeaveOmitted,
+        Mutation::LeaveOfOneConnection,
+        Mutation::ReducedRightsKept,
+        Mutation::SubscriptionTokenKept,
+        Mutation::ConnectionEventReplaced,
+    ];
+    check(Story::Rooms, false, &mutations);
 }
 
-fn node_with_present_clients_is_killed() {
-    check(Story::Presence, true, &[Mutation::UnstoredChangesReplaced]);
+fn node_with_users_of_a_room_is_killed() {
+    check(Story::Rooms, true, &[Mutation::GoneNodeKept]);
 }
 
 fn settings_are_reloaded_under_load() {

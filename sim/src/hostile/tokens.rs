@@ -5,8 +5,8 @@
 
 use super::raw::Raw;
 use crate::oracles::p13_access::{CLOCK_ERROR_MS, ORACLE};
+use crate::plan::ADMIN_PORT;
 use crate::plan::tokens::{PRIVATE, token, token_issued_at, wall_ms};
-use crate::plan::{ADMIN_PORT, Disaster, FaultEvent, NodeFault};
 use crate::random::Random;
 use crate::workload::http;
 use crate::world::World;
@@ -135,13 +135,7 @@ fn has_revocation(world: &World, node: usize, subject: &str) -> bool {
 
 /// Presents a revoked token to the nodes while there are faults, above all to those that may lack the revocation.
 async fn keep_returning(world: Rc<World>, subject: String, token: String, mut random: Random) {
-    let loses_metadata = |(_, fault): &(u64, FaultEvent)| {
-        matches!(
-            fault,
-            FaultEvent::Node(NodeFault::Disaster(Disaster::RestoreAll { .. } | Disaster::LoseQuorum { .. }))
-        )
-    };
-    if world.plan.faults.iter().any(loses_metadata) {
+    if world.plan.loses_metadata() {
         return;
     }
     let (nodes, now_ms) = (&world.nodes[..world.plan.cluster.nodes], || world.time_us() / 1000);

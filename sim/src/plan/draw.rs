@@ -37,6 +37,7 @@ impl Plan {
             cluster,
             scenario: None,
             has_journal: false,
+            has_rooms: false,
         };
         plan.hostile.extend(crowd(&mut Random::new(seed, "crowd"), times));
         plan.hostile.extend(flood(&mut Random::new(seed, "flood"), times));
@@ -58,6 +59,9 @@ impl Plan {
         }
         if Self::has_tokens(seed) {
             plan.add_tokens(&mut Random::new(seed, "tokens"));
+        }
+        if Self::has_rooms(seed) {
+            plan.add_rooms();
         }
         if Self::has_http(seed) {
             plan.add_http(&mut Random::new(seed, "http"));

@@ -1,6 +1,6 @@
 //! Tokens in a plan.
 
-use super::{HostileKind, HostilePlan, Plan};
+use super::{Disaster, FaultEvent, HostileKind, HostilePlan, NodeFault, Plan};
 use crate::random::Random;
 use multibeam_token::{Claims, Key, Manage, Policy, Rights, SigningKey};
 use serde::{Deserialize, Serialize};
@@ -19,8 +19,7 @@ pub struct TokenKnobs {
 
 /// Hostile clients need no token, except for [`PRIVATE`] topics.
 pub(super) fn policy() -> Policy {
-    let rights =
-        "subscribe > $group.* $presence $presence.>, publish * *.* *.*.* *.*.*.* *.*.*.*.*".parse::<Rights>();
+    let rights = "subscribe > $group.* $presence.>, publish * *.* *.*.* *.*.*.* *.*.*.*.*".parse::<Rights>();
     let keys = Key::parse("", SECRET).unwrap_or_default();
     Policy { keys, anonymous: rights.ok().map(|rights| rights.with(Manage::Monitor)), ..Policy::default() }
 }
@@ -38,9 +37,19 @@ pub(crate) fn token(subject: &str, lifetime_s: u64) -> (String, u64) {
 /// As [`token`], from an issuer whose clock shows `now_s`.
 pub(crate) fn token_issued_at(subject: &str, now_s: u64, lifetime_s: u64) -> (String, u64) {
     let (sub, publish) = (subject.to_owned(), vec![format!("{PRIVATE}.${{sub}}")]);
-    let claims = Claims { sub, iat: Some(now_s), exp: now_s + lifetime_s, publish, ..Claims::default() };
-    let key = SigningKey::parse(SECRET).unwrap_or_else(|error| panic!("{error}"));
-    (key.sign(None, &claims), claims.exp * 1000)
+    let claims = Claims {
+        sub,
+        iat: Some(now_s),
+        exp: now_s + lifetime_s,
+        publish,
+        subscribe: vec![">".to_owned()],
+        ..Claims::default()
+    };
+    (sign(&claims), claims.exp * 1000)
+}
+
+pub(crate) fn sign(claims: &Claims) -> String {
+    SigningKey::parse(SECRET).unwrap_or_else(|error| panic!("{error}")).sign(None, claims)
 }
 
 impl Plan {
@@ -50,7 +59,19 @@ impl Plan {
         seed % 5 == 2
     }
 
-    pub(super) fn add_tokens(&mut self, random: &mut Random) {
+    /// Whether a disaster may make the cluster forget revocations.
+    pub(crate) fn loses_metadata(&self) -> bool {
+        self.faults.iter().any(|(_, fault)| {
+            matches!(
+                fault,
+                FaultEvent::Node(NodeFault::Disaster(
+                    Disaster::RestoreAll { .. } | Disaster::LoseQuorum { .. }
+                ))
+            )
+        })
+    }
+
+    pub(crate) fn add_tokens(&mut self, random: &mut Random) {
         self.node.tokens = Some(TokenKnobs { lifetime_s: random.pick(&[4, 8, 3600]) });
         // A HELLO is ten times as long with a token.
         self.node.hello_timeout_ms = self.node.hello_timeout_ms.max(1_000);

@@ -22,8 +22,8 @@ const HOLD_MAX: Duration = Duration::from_millis(50);
 /// Until a subscription is requested again that the node refused because it holds too many topics.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 
-/// Prefixes of topics that only hostile clients, the probes for availability and the journal publish to.
-const FOREIGN: &[&str] = &["hostile.", "churn.", "flood.", "private.", "probe.", "ledger."];
+/// Prefixes of topics that only hostile clients, the probes for availability, the journal and the rooms publish to.
+const FOREIGN: &[&str] = &["hostile.", "churn.", "flood.", "private.", "probe.", "ledger.", "room."];
 
 /// Deliveries of a message after which it is always acknowledged.
 const ATTEMPTS_MAX: u32 = 3;

@@ -89,6 +89,9 @@ impl Handshake {
                 | Payload::Progress(_)
                 | Payload::Cursors(_)
                 | Payload::Parts(_)
+                | Payload::SubscriptionToken(_)
+                | Payload::SubscriptionAuthorized(_)
+                | Payload::Unsubscribed(_)
                 | Payload::Ping
                 | Payload::Token(_)
                 | Payload::Authorized(_) => {

@@ -434,7 +434,8 @@ impl Client {
                 self.schedule_ack(context);
                 Ok(())
             }
-            Payload::Authorized(_) | Payload::Parts(_) => Ok(()),
+            Payload::Authorized(_) | Payload::SubscriptionAuthorized(_) | Payload::Parts(_) => Ok(()),
+            Payload::Unsubscribed(ended) => Err(format!("the server ended a subscription: {}", ended.detail)),
             Payload::Results(_) | Payload::Receipts(_) => {
                 Err("the server sent results of publishes that do not ask for results".to_owned())
             }
@@ -444,7 +445,10 @@ impl Client {
             | Payload::Unsubscribe(_)
             | Payload::Cursors(_)
             | Payload::Ping
-            | Payload::Token(_) => Err("the server sent a frame that only clients send".to_owned()),
+            | Payload::Token(_)
+            | Payload::SubscriptionToken(_) => {
+                Err("the server sent a frame that only clients send".to_owned())
+            }
         }
     }
 

@@ -244,6 +244,7 @@ impl Layout {
              name = \"{name}\"\n\
              {key} = [{}]\n\
              voters = {target}\n\
+             announce_nodes = true\n\
              {}{}",
             self.shards,
             voters.join(", "),

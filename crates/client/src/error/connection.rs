@@ -129,6 +129,9 @@ pub enum ConnectionError {
         /// Length of the token in bytes.
         len: usize,
     },
+    /// The client has got its first token, and replaces its connection that has none.
+    #[error("the client reconnects with its first token")]
+    LoggedIn,
     /// The application closed the client.
     #[error("the client is closed")]
     Closed,
@@ -156,6 +159,7 @@ impl ConnectionError {
             | Self::Protocol { .. }
             | Self::TokenUnavailable { .. }
             | Self::TokenTooLong { .. }
+            | Self::LoggedIn
             | Self::Closed => None,
         }
     }
@@ -187,6 +191,7 @@ impl ConnectionError {
             | Self::Unanswered { .. }
             | Self::NoLease { .. }
             | Self::MissesSystem { .. }
+            | Self::LoggedIn
             | Self::TokenUnavailable { .. } => true,
         }
     }

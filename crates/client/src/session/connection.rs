@@ -48,6 +48,7 @@ impl Connection {
     pub(super) fn activate(&mut self, state: &mut SessionState) {
         state.publishes.handle_connected();
         state.subscriptions.handle_connected(self.exchange.number());
+        state.rights.handle_connected(&mut state.subscriptions);
         self.exchange.activate(state.subscriptions.carried_bytes());
     }
 
@@ -69,6 +70,11 @@ impl Connection {
     pub(super) fn end_redirected(&mut self, cause: ConnectionError, hint: Option<ReconnectHint>) {
         let ending = Ending { hint, ..Ending::new(Some(CloseCode::Normal), cause) };
         self.ending.get_or_insert(ending);
+    }
+
+    /// Whether HELLO was sent without a token, so that the connection can't get one.
+    pub(super) const fn is_anonymous(&self) -> bool {
+        self.exchange.is_anonymous()
     }
 
     pub(super) const fn is_ending(&self) -> bool {

@@ -10,7 +10,7 @@ use super::backoff::Backoff;
 use super::outputs::Notice;
 use crate::config::{Config, millis};
 use crate::error::ConnectionError;
-use crate::token::Source;
+use crate::token::{Source, TokenSource};
 use multibeam_random::Random;
 use multibeam_wire::limits::TOKEN_BYTES_MAX;
 use std::collections::VecDeque;
@@ -50,13 +50,19 @@ pub(super) struct Credentials {
     usable_until_ms: u64,
     is_usable: bool,
     fetch: Fetch,
+    /// The rights may have changed since the running call began, so another call follows it.
+    is_call_outdated: bool,
+    /// When the last call began.
+    called_ms: u64,
+    /// Why the last call has failed, if it has.
+    failure: Option<ConnectionError>,
     timeout_ms: u64,
     backoff: Backoff,
 }
 
 impl Credentials {
-    pub(super) fn new(config: &Config) -> Self {
-        let (token, is_renewable) = match config.token.as_ref().map(|source| &source.0) {
+    pub(super) fn new(source: Option<&TokenSource>, config: &Config) -> Self {
+        let (token, is_renewable) = match source.map(|source| &source.0) {
             None => (None, false),
             Some(Source::Fixed(token)) => (Some(Secret(token.clone())), false),
             Some(Source::Function(_)) => (None, true),
@@ -68,6 +74,9 @@ impl Credentials {
             usable_until_ms: u64::MAX,
             is_usable: !is_renewable,
             fetch: if is_renewable { Fetch::Wanted } else { Fetch::Idle { next_at_ms: None } },
+            is_call_outdated: false,
+            called_ms: 0,
+            failure: None,
             timeout_ms: millis(config.token_timeout),
             backoff: Backoff::new(millis(config.backoff_min), millis(config.backoff_max)),
         }
@@ -95,6 +104,42 @@ impl Credentials {
         matches!(self.fetch, Fetch::Running { .. })
     }
 
+    /// The result of the last call, unless another one is due or running.
+    pub(super) fn result(&self) -> Option<Result<(), &ConnectionError>> {
+        matches!(self.fetch, Fetch::Idle { .. }).then(|| self.failure.as_ref().map_or(Ok(()), Err))
+    }
+
+    /// Whether there is no usable token yet, and a call for one is due or running that does not follow a failure.
+    pub(super) fn expects_token(&self) -> bool {
+        !self.is_usable && self.failure.is_none() && self.result().is_none()
+    }
+
+    /// Asks for a new token now. The present one stays in use meanwhile.
+    pub(super) fn refresh(&mut self, notices: &mut VecDeque<Notice>) {
+        if self.is_fetching() {
+            self.is_call_outdated = true;
+        } else if self.is_renewable {
+            self.fetch = Fetch::Wanted;
+            notices.push_back(Notice::TokenFetch);
+        }
+    }
+
+    /// Asks for a new token as soon as the last call is a second old.
+    pub(super) fn refresh_soon(&mut self, now_ms: u64) {
+        self.refresh_by(now_ms.max(self.called_ms + RENEWAL_MS_MIN), false);
+    }
+
+    /// Asks for a new token by this time. With `is_refused` the present one is no longer used.
+    pub(super) fn refresh_by(&mut self, at_ms: u64, is_refused: bool) {
+        if !self.is_renewable {
+            return;
+        }
+        self.is_usable &= !is_refused;
+        if let Fetch::Idle { next_at_ms } = &mut self.fetch {
+            *next_at_ms = Some(next_at_ms.map_or(at_ms, |due_ms| due_ms.min(at_ms)));
+        }
+    }
+
     pub(super) const fn next_deadline_ms(&self) -> Option<u64> {
         match self.fetch {
             Fetch::Idle { next_at_ms } => next_at_ms,
@@ -107,7 +152,7 @@ impl Credentials {
     pub(super) fn start_fetch(&mut self, now_ms: u64) -> bool {
         let is_wanted = self.fetch == Fetch::Wanted;
         if is_wanted {
-            self.fetch = Fetch::Running { until_ms: now_ms + self.timeout_ms };
+            (self.fetch, self.called_ms) = (Fetch::Running { until_ms: now_ms + self.timeout_ms }, now_ms);
         }
         is_wanted
     }
@@ -119,11 +164,14 @@ impl Credentials {
         now_ms: u64,
         random: &mut Random,
     ) -> Result<(), ConnectionError> {
-        match fetched.and_then(|token| check_length(&token).map(|()| token)) {
+        let fetched = fetched.and_then(|token| check_length(&token).map(|()| token));
+        let is_outdated = std::mem::take(&mut self.is_call_outdated);
+        self.failure = fetched.as_ref().err().cloned();
+        match fetched {
             Ok(token) => {
                 (self.token, self.number) = (Some(Secret(token)), TokenNumber(self.number.0 + 1));
                 (self.is_usable, self.usable_until_ms) = (true, u64::MAX);
-                self.fetch = Fetch::Idle { next_at_ms: None };
+                self.fetch = if is_outdated { Fetch::Wanted } else { Fetch::Idle { next_at_ms: None } };
                 self.backoff.reset();
                 Ok(())
             }

@@ -7,14 +7,21 @@
 //!
 //! An acknowledgement is sent when a quarter of the window is acked, or 500 ms after the first acked frame,
 //! whichever is first. Any other frame carries it too. Frames of consumer groups are acknowledged sooner.
+//!
+//! A frame that the application has not handled after a while is *overdue*. It is acknowledged nevertheless, and its credit is taken from
+//! the window until it is handled. So a slow handler does not close the connection, and holds up no other subscription as long as
+//! the window lasts. The frames of groups are never overdue, because their acknowledgement is the progress of the group.
 
 use multibeam_wire::{CloseCode, Misbehaved, Seq, WindowUnit, flow};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// How long an acknowledgement waits for another frame to carry it.
 const ACK_DELAY_MS_MAX: u64 = 500;
 
-/// The same for a frame of a consumer group, which repeats what is unacknowledged when a member fails.
+/// Time after which a frame is overdue. It is less than the shortest `ack_timeout_ms` of a node.
+const OVERDUE_MS: u64 = 750;
+
+/// The time of [`ACK_DELAY_MS_MAX`] for a frame of a consumer group, which repeats what is unacknowledged when a member fails.
 const GROUP_ACK_DELAY_MS_MAX: u64 = 20;
 
 /// Number of acked frames of consumer groups at which the acknowledgement is sent at once.
@@ -34,6 +41,7 @@ enum Kind {
 struct Frame {
     kind: Kind,
     of_group: bool,
+    received_ms: u64,
     acked: bool,
 }
 
@@ -58,6 +66,9 @@ pub(super) struct Deliveries {
     window_bytes_max: u32,
     /// Unacknowledged bytes from earlier connections; they reduce the window.
     carried_bytes: u64,
+    /// The credit of each overdue frame by its number, and their sum, which reduces the window too.
+    overdue: BTreeMap<u32, u32>,
+    overdue_bytes: u64,
     sent_window: u16,
     /// The largest window that the node may have seen.
     granted_bytes: u64,
@@ -81,6 +92,8 @@ impl Deliveries {
             unit,
             window_bytes_max,
             carried_bytes,
+            overdue: BTreeMap::new(),
+            overdue_bytes: 0,
             sent_window: 0,
             granted_bytes: 0,
         }
@@ -104,10 +117,20 @@ impl Deliveries {
     ///
     /// # Errors
     /// [`Misbehaved::WindowExceeded`].
-    pub(super) fn receive_data(&mut self, credit: u32, of_group: bool) -> Result<Seq, Misbehaved> {
+    pub(super) fn receive_data(
+        &mut self,
+        credit: u32,
+        of_group: bool,
+        now_ms: u64,
+    ) -> Result<Seq, Misbehaved> {
         let in_flight_bytes = self.in_flight_bytes;
         self.last = self.last.next();
-        self.unacked.push_back(Frame { kind: Kind::Data { credit }, of_group, acked: false });
+        self.unacked.push_back(Frame {
+            kind: Kind::Data { credit },
+            of_group,
+            received_ms: now_ms,
+            acked: false,
+        });
         self.in_flight_bytes += u64::from(credit);
         self.in_flight_data += 1;
         self.invariants();
@@ -118,9 +141,9 @@ impl Deliveries {
     ///
     /// # Errors
     /// [`CloseCode::WindowExceeded`] above [`GAPS_UNACKED_MAX`].
-    pub(super) fn receive_gap(&mut self, of_group: bool) -> Result<Seq, CloseCode> {
+    pub(super) fn receive_gap(&mut self, of_group: bool, now_ms: u64) -> Result<Seq, CloseCode> {
         self.last = self.last.next();
-        self.unacked.push_back(Frame { kind: Kind::Gap, of_group, acked: false });
+        self.unacked.push_back(Frame { kind: Kind::Gap, of_group, received_ms: now_ms, acked: false });
         self.in_flight_gaps += 1;
         self.invariants();
         if self.in_flight_gaps > GAPS_UNACKED_MAX + self.in_flight_data {
@@ -133,6 +156,7 @@ impl Deliveries {
     /// The application has acked the frame `seq`. Frames can be acked in any order; repeated calls have no
     /// effect.
     pub(super) fn ack(&mut self, seq: Seq, now_ms: u64) {
+        self.overdue_bytes -= u64::from(self.overdue.remove(&seq.0).unwrap_or(0));
         let Ok(index) = usize::try_from(i64::from(self.acked.distance(seq)) - 1) else { return };
         assert!(index < self.unacked.len(), "{seq:?} was never received");
         self.unacked[index].acked = true;
@@ -155,6 +179,28 @@ impl Deliveries {
             self.ack_due_ms = Some(now_ms);
         }
         self.invariants();
+    }
+
+    /// When the oldest frame that the application has not handled is overdue.
+    pub(super) fn overdue_at_ms(&self) -> Option<u64> {
+        let oldest =
+            self.unacked.front().filter(|oldest| !oldest.of_group && self.overdue.len() < GAPS_UNACKED_MAX);
+        oldest.map(|oldest| oldest.received_ms + OVERDUE_MS)
+    }
+
+    /// Acknowledges the frames that are overdue, and the following ones, so that each of them needs no acknowledgement of its own.
+    pub(super) fn ack_overdue(&mut self, now_ms: u64) {
+        if self.overdue_at_ms().is_none_or(|at_ms| now_ms < at_ms) {
+            return;
+        }
+        while self.overdue_at_ms().is_some() {
+            let credit = if let Kind::Data { credit } = self.unacked[0].kind { credit } else { 0 };
+            let seq = self.acked.next();
+            self.ack(seq, now_ms);
+            self.overdue.insert(seq.0, credit);
+            self.overdue_bytes += u64::from(credit);
+        }
+        self.ack_due_ms = Some(now_ms);
     }
 
     /// Sets what is left of the bytes from earlier connections. What they have delivered since this one was opened
@@ -193,10 +239,9 @@ impl Deliveries {
         self.invariants();
     }
 
-    /// The current receive window. It never shrinks during a connection, because `carried_bytes` does not
-    /// grow.
+    /// The current receive window. It shrinks only by the credit that an acknowledgement frees at the same time.
     fn window(&self) -> u16 {
-        let carried = u32::try_from(self.carried_bytes).unwrap_or(u32::MAX);
+        let carried = u32::try_from(self.carried_bytes + self.overdue_bytes).unwrap_or(u32::MAX);
         self.unit.window(self.window_bytes_max.saturating_sub(carried))
     }
 

@@ -49,12 +49,10 @@ pub(super) struct Redirect {
 impl Redirect {
     pub(super) fn new(request: RedirectRequest, servers: Vec<String>, earliest_ms: u64, now_ms: u64) -> Self {
         let RedirectRequest { cause, delay_ms, deadline_ms, addresses } = request;
-        // Without another server there is nothing to connect to before leaving; only the retry-after time matters.
-        let leave_ms = deadline_ms.map(|ms| if servers.is_empty() { ms.min(delay_ms) } else { ms });
         Self {
             cause,
             retry_at_ms: now_ms + delay_ms,
-            leave_at_ms: leave_ms.map(|ms| now_ms + ms),
+            leave_at_ms: deadline_ms.map(|ms| now_ms + ms),
             addresses,
             servers,
             untried: VecDeque::new(),
@@ -108,6 +106,11 @@ impl Redirect {
 
     pub(super) const fn has_servers(&self) -> bool {
         !self.servers.is_empty()
+    }
+
+    /// Whether the present round has servers left.
+    pub(super) fn has_untried(&self) -> bool {
+        !self.untried.is_empty()
     }
 
     pub(super) fn next_server(&mut self) -> Option<String> {

@@ -9,6 +9,10 @@ use crate::error::ConnectionError;
 use crate::status::State;
 use multibeam_wire::CloseCode;
 
+/// Time for which a client of a draining node looks for another node behind the same address. Then it leaves in any case, so that
+/// a client that reaches only this node does not delay its stop.
+const SAME_SERVER_MS_MAX: u64 = 2_000;
+
 impl Session {
     /// Returns what to do with the replacement connection, and appends output for it to `out`; with
     /// [`Replacement::Switch`] the output is for the old connection. [`Replacement::Dial`],
@@ -162,7 +166,7 @@ impl Session {
         connection.waits_since_ms().map(|since_ms| since_ms + millis(self.config.answer_timeout))
     }
 
-    fn start_redirect(&mut self, request: RedirectRequest, now_ms: u64) {
+    fn start_redirect(&mut self, mut request: RedirectRequest, now_ms: u64) {
         self.cancel_redirect(now_ms);
         let Link::Open(connection) = &self.link else { return };
         let pause_ms = if is_stable(connection, now_ms) {
@@ -171,8 +175,8 @@ impl Session {
         } else {
             self.redirect_backoff.next_ms(&mut self.state.random)
         };
-        // The current server name may lead to another node (DNS, load balancer). Try it last, and only if the
-        // current node is isolated: a draining node would redirect the client again, and a slow one welcome it.
+        // The current server name may lead to another node (DNS, load balancer). It is tried last if the node is isolated, and
+        // otherwise only if the client is asked to leave and knows no other server. A slow node would just welcome it again.
         let current = connection.server();
         let (mut servers, mut last) = (request.addresses.clone(), None);
         for server in &self.config.servers {
@@ -183,6 +187,10 @@ impl Session {
             }
         }
         servers.extend(last.filter(|last| !servers.contains(last)));
+        if servers.is_empty() && matches!(request.cause, ConnectionError::Redirected { .. }) {
+            servers.push(current.to_owned());
+            request.deadline_ms = request.deadline_ms.map(|ms| ms.min(request.delay_ms + SAME_SERVER_MS_MAX));
+        }
         // The empty hint replaces the servers of an earlier GOAWAY.
         let earliest_ms = self.retry_after.schedule(Some(ReconnectHint::default()), pause_ms, now_ms);
         self.redirect = Some(Redirect::new(request, servers, earliest_ms, now_ms));
@@ -249,7 +257,12 @@ impl Session {
 
     fn retry_redirect(&mut self, error: ConnectionError, hint: Option<ReconnectHint>, now_ms: u64) {
         let Some(redirect) = &mut self.redirect else { return };
-        let pause_ms = self.redirect_backoff.next_ms(&mut self.state.random);
+        // The pause grows with each round, so that a client reaches the one healthy node of many in time.
+        let pause_ms = if redirect.has_untried() {
+            millis(self.config.backoff_min)
+        } else {
+            self.redirect_backoff.next_ms(&mut self.state.random)
+        };
         redirect.attempt = Attempt::Waiting { until_ms: self.retry_after.schedule(hint, pause_ms, now_ms) };
         self.state.stats.disconnects += 1;
         self.status.last_error = Some(error);

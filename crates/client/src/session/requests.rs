@@ -15,6 +15,7 @@ use std::collections::VecDeque;
 pub(super) enum Request {
     Publish(PublishId),
     Subscribe(SubscriptionId),
+    SubscriptionToken(SubscriptionId),
     Unsubscribe,
 }
 

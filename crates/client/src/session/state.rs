@@ -3,6 +3,7 @@
 use super::credentials::Credentials;
 use super::outputs::Notice;
 use super::publishes::Publishes;
+use super::rights::Rights;
 use super::subscriptions::Subscriptions;
 use super::token_topics::TokenTopics;
 use crate::status::ClientStats;
@@ -15,6 +16,7 @@ pub(super) struct SessionState {
     pub(super) publishes: Publishes,
     pub(super) subscriptions: Subscriptions,
     pub(super) credentials: Credentials,
+    pub(super) rights: Rights,
     pub(super) token_topics: TokenTopics,
     pub(super) stats: ClientStats,
     /// Drained after each call into the session.

@@ -44,6 +44,10 @@ pub(super) struct Subscription {
     pub(super) reports_progress: bool,
     /// Number of the SUBSCRIBE frame on the current connection.
     pub(super) requested: Option<Seq>,
+    /// It is not requested until it has a token.
+    pub(super) is_held: bool,
+    /// It was refused for its rights since it last began, and has been requested again with a new token.
+    pub(super) has_retried: bool,
     /// Channels on the current connection, one for each partition.
     pub(super) channels: BTreeSet<ChannelId>,
     subscribed_queued: bool,
@@ -78,6 +82,8 @@ impl Subscription {
             is_muted: false,
             reports_progress: false,
             requested: None,
+            is_held: false,
+            has_retried: false,
             channels: BTreeSet::new(),
             subscribed_queued: false,
             unreachable: BTreeSet::new(),

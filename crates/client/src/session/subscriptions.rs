@@ -211,7 +211,7 @@ impl Subscriptions {
         for (&id, subscription) in &mut self.subscriptions {
             subscription.requested = None;
             subscription.channels.clear();
-            if !subscription.ended && id != SubscriptionId::SYSTEM {
+            if !subscription.ended && !subscription.is_held && id != SubscriptionId::SYSTEM {
                 self.to_subscribe.insert(id);
             }
         }
@@ -308,6 +308,7 @@ impl Subscriptions {
             self.channels.remove(&old);
         }
         self.channels.extend(parts().map(|part| (part.channel, (id, PartitionId(part.partition)))));
+        subscription.has_retried = false;
         if subscription.handle_subscribed(&all, is_complete) {
             notices.push_back(Notice::Readable(id));
         }
@@ -375,16 +376,50 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// The node refused the subscription. The error is its last event.
-    pub(super) fn handle_refusal(
-        &mut self,
-        id: SubscriptionId,
-        error: RefusalError,
-        notices: &mut VecDeque<Notice>,
-    ) {
+    /// Does not request a subscription until it is [released](Self::release).
+    pub(super) fn hold(&mut self, id: SubscriptionId) {
+        self.subscriptions.entry(id).and_modify(|subscription| subscription.is_held = true);
+        self.to_subscribe.remove(&id);
+    }
+
+    pub(super) fn release(&mut self, id: SubscriptionId) {
+        let was_held = self.subscriptions.get_mut(&id).is_some_and(|it| std::mem::take(&mut it.is_held));
+        if was_held && self.is_active(id) {
+            self.to_subscribe.insert(id);
+        }
+    }
+
+    /// Whether a subscription may be requested once more after a refusal. Returns true once until it begins.
+    pub(super) fn take_retry(&mut self, id: SubscriptionId) -> bool {
+        self.is_active(id)
+            && self.subscriptions.get_mut(&id).is_some_and(|it| !std::mem::replace(&mut it.has_retried, true))
+    }
+
+    /// Sends UNSUBSCRIBE for a subscription that has ended, even if it was not requested.
+    pub(super) fn unsubscribe(&mut self, id: SubscriptionId) {
+        self.to_unsubscribe.insert(id);
+    }
+
+    /// The node no longer has a subscription, which is held from now on. A group gets the events of its member again.
+    pub(super) fn handle_ended_by_node(&mut self, id: SubscriptionId) {
+        let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
+        subscription.requested = None;
+        for channel in std::mem::take(&mut subscription.channels) {
+            self.channels.remove(&channel);
+        }
+        if subscription.group.is_some() && !subscription.ended {
+            subscription.clear(&mut self.acked_frames);
+        }
+        self.hold(id);
+    }
+
+    /// Ends a subscription with an error, which is its last event.
+    pub(super) fn fail(&mut self, id: SubscriptionId, error: RefusalError, notices: &mut VecDeque<Notice>) {
         let subscription = self.subscriptions.get_mut(&id).filter(|it| !it.ended);
         let Some(subscription) = subscription else { return };
         subscription.end(Event::Ended(error));
+        self.to_subscribe.remove(&id);
+        self.to_unsubscribe.extend(subscription.requested.map(|_| id));
         notices.push_back(Notice::Readable(id));
     }
 

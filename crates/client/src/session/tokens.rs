@@ -1,10 +1,11 @@
 //! Methods of a session for tokens: calls of the application's function, and the topics of the token.
 
-use super::{Link, Session};
+use super::{Link, Notice, Session};
 use crate::cursor::{Cursor, Start};
 use crate::error::{ConnectionError, SubscribeError};
 use crate::status::State;
-use multibeam_wire::SubscriptionId;
+use crate::token::TokenSource;
+use multibeam_wire::{CloseCode, SubscriptionId};
 
 impl Session {
     /// Returns whether to call the token function now, once for each call. Report its result with
@@ -32,8 +33,57 @@ impl Session {
         if let Err(error) = self.state.credentials.handle_fetched(fetched, now_ms, &mut self.state.random) {
             self.report_token_failure(error);
         }
+        if let Link::Open(connection) = &mut self.link
+            && connection.is_anonymous()
+            && !self.state.credentials.token().is_empty()
+        {
+            connection.end(Some(CloseCode::Normal), ConnectionError::LoggedIn);
+        }
+        self.state.end_renewal();
+        self.state.notices.push_back(Notice::TokenFetched);
         self.wake = true;
         self.invariants();
+    }
+
+    /// Asks for a new token for the connection, and for each subscription that has its own.
+    pub fn refresh_token(&mut self) {
+        self.state.credentials.refresh(&mut self.state.notices);
+        self.state.rights.refresh(&mut self.state.notices);
+    }
+
+    /// The result of the last call of the token function; `None` while another one is due or running.
+    #[must_use]
+    pub fn token_result(&self) -> Option<Result<(), ConnectionError>> {
+        self.state.credentials.result().map(|result| result.map_err(Clone::clone))
+    }
+
+    /// Gives a subscription a token of its own. Call it before the output is next polled.
+    pub fn set_subscription_token(&mut self, id: SubscriptionId, source: TokenSource) {
+        self.state.rights.add(id, source, &self.config);
+        self.state.subscriptions.hold(id);
+        self.state.notices.push_back(Notice::TokenFetch);
+    }
+
+    /// Returns a subscription whose token function has to be called now, once for each call. Report its result with
+    /// [`Self::handle_subscription_token`].
+    pub fn poll_subscription_token_fetch(&mut self, now_ms: u64) -> Option<(SubscriptionId, TokenSource)> {
+        let fetch = self.state.rights.start_fetch(now_ms).filter(|_| !self.closed);
+        self.wake |= fetch.is_some();
+        fetch
+    }
+
+    /// As [`Self::handle_token`], for the token of a subscription. An empty token ends the subscription.
+    pub fn handle_subscription_token(
+        &mut self,
+        id: SubscriptionId,
+        fetched: Result<String, String>,
+        now_ms: u64,
+    ) {
+        let fetched = fetched.map_err(|detail| ConnectionError::TokenUnavailable { detail });
+        if let Err(error) = self.state.handle_subscription_token(id, fetched, now_ms) {
+            self.report_token_failure(error);
+        }
+        self.wake = true;
     }
 
     /// Subscribes to the topics of the token from now on, until the last listener is removed.
@@ -70,6 +120,10 @@ impl Session {
     pub(super) fn handle_token_timeout(&mut self, now_ms: u64) {
         let state = &mut self.state;
         if let Err(error) = state.credentials.handle_timeout(now_ms, &mut state.random, &mut state.notices) {
+            self.state.end_renewal();
+            self.report_token_failure(error);
+        }
+        if let Err(error) = self.state.handle_subscription_token_timeouts(now_ms) {
             self.report_token_failure(error);
         }
     }

@@ -264,6 +264,9 @@ fn owned(payload: &Payload<'_>) -> ClientFrame {
         | Payload::Heartbeat
         | Payload::Progress(_)
         | Payload::Parts(_)
+        | Payload::SubscriptionToken(_)
+        | Payload::SubscriptionAuthorized(_)
+        | Payload::Unsubscribed(_)
         | Payload::Cursors(_)
         | Payload::Receipts(_) => panic!("{payload:?} from a client"),
     }

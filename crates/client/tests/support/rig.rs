@@ -173,7 +173,11 @@ impl Rig {
             match notice {
                 Notice::PublishEnded(publish_id, outcome) => self.outcomes.push((publish_id, outcome)),
                 Notice::PublishAccepted(publish_id) => self.accepted.push(publish_id),
-                Notice::Readable(_) | Notice::Status | Notice::TokenFetch | Notice::TokenTopics => {}
+                Notice::Readable(_)
+                | Notice::Status
+                | Notice::TokenFetch
+                | Notice::TokenFetched
+                | Notice::TokenTopics => {}
             }
         }
     }

@@ -13,6 +13,7 @@
 //! | `ring_queue` | clients that wait for a slot in a ring, by user |
 //! | `busiest` | the users that cause the most work |
 //! | `access` | tokens and rights |
+//! | `subscription_tokens` | the tokens of single subscriptions |
 //! | `redirect` | asks clients to use another node, and tells all of them that the node stops |
 //! | `dismissals` | clients that have to reconnect, and are closed at the rate of admission |
 //!
@@ -31,6 +32,7 @@ mod rates;
 mod redirect;
 pub(crate) mod requests;
 mod ring_queue;
+mod subscription_tokens;
 pub(crate) mod window;
 
 pub use access::{CONSOLE_PREFIX, Denial};
@@ -68,6 +70,7 @@ use requests::Answer;
 use ring_queue::RingQueue;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
+use subscription_tokens::SubscriptionTokens;
 use window::Runs;
 
 /// The state that [`Clients`] works on. Indexing by slot panics if the slot has no client.
@@ -93,6 +96,7 @@ pub(crate) struct ClientsState {
     pending: Pending,
     rates: Rates,
     checks: AccessChecks,
+    subscription_tokens: SubscriptionTokens,
     /// The user for whom the internal client publishes at the moment.
     pub(crate) internal_user: UserId,
     /// Whether the node is stopping.
@@ -223,8 +227,10 @@ impl ClientsState {
         self.rows.put(id.slot, client);
     }
 
-    /// The connection exceeds the limit of the shard, and will be refused when it asks for admission.
-    pub(crate) fn mark_surplus(&mut self, id: ConnectionId) {
+    /// The connection exceeds `connections_max`, the limit of the shard. It is refused unless a slot can be found when it asks for
+    /// admission.
+    pub(crate) fn mark_surplus(&mut self, id: ConnectionId, connections_max: usize) {
+        self.pending.connections_max = connections_max;
         self.get_mut(id).into_iter().for_each(|client| client.gate = Gate::Full);
     }
 
@@ -379,6 +385,7 @@ impl Clients<'_> {
         let mut client = self.state.rows.take(id.slot).expect("the slot has a client");
         self.state.ledger.remove(id.slot);
         self.state.pending.remove(id.slot);
+        self.state.subscription_tokens.remove_client(id.slot);
         client.window.release_all(&mut self.state.runs);
         let connections = u64::from(!id.is_internal());
         self.turn.stats.sub(Stat::Connections, connections);

@@ -9,6 +9,7 @@
 //! | before each request | [`Broker::check_share`], [`Broker::check_request`] | go on, or stalled until later |
 //! | publish | [`Broker::publish`] | later, the request is done or has an answer |
 //! | subscribe | [`Broker::subscribe`], [`Broker::unsubscribe`] | later, an answer |
+//! | tokens | [`Broker::renew`], [`Broker::authorize_subscription`] | an answer |
 //! | next | [`Broker::outgoing`] | the answers, and for each pending subscription its messages and gaps |
 //! | sent | [`Outgoing`], then [`Broker::end_output`] | the cursors move |
 //! | acknowledged | [`Broker::acknowledge`] | the window opens, and groups make progress |
@@ -19,6 +20,7 @@
 
 mod class_change;
 mod publish;
+mod rights;
 mod sweeps;
 
 pub(crate) use class_change::ClassChange;
@@ -37,10 +39,9 @@ use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_token::TokenError;
 use multibeam_wire::{
-    CloseCode, Cursor, ErrorCode, Outcome, ProducerId, Start, Subscribe, SubscriptionId, SystemStart,
-    TopicFilter,
+    CloseCode, Cursor, ErrorCode, Outcome, PRESENCE_PREFIX, ProducerId, Start, Subscribe, SubscriptionId,
+    SystemStart, TopicFilter,
 };
-use smol_str::SmolStr;
 use std::collections::BTreeSet;
 
 /// Bytes in flight to a member of a group. The shard remembers each of these deliveries, and the next member of a partition waits for
@@ -90,6 +91,7 @@ impl<'a> Broker<'a> {
         match self.0.clients().connect(id, credentials, now) {
             Admitted::Yes => {
                 self.0.subscriptions().add_system(id, system);
+                self.0.note_connection(id, true);
                 self.touch(id);
                 self.displace();
                 // It may have been displaced itself, and must not subscribe then.
@@ -110,25 +112,6 @@ impl<'a> Broker<'a> {
     /// Adds the internal client, which needs no handshake.
     pub(crate) fn connect_internal(&mut self, id: ConnectionId, producer: ProducerId, now: Time) {
         self.0.clients.open_internal(id, producer, now);
-    }
-
-    /// Replaces the token of a client. The client is closed if the token is invalid, or does not allow its subscriptions or the
-    /// connections of its user.
-    pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) {
-        if self.check_dismissal(id).is_err() {
-            return;
-        }
-        match self.0.clients().renew(id, token, now) {
-            Ok(true) if !self.may_keep_subscriptions(id) => self.close(id, CloseCode::RightsReduced),
-            Ok(_) => {
-                if self.0.clients.ledger.exceeds_connections(id.slot, self.0.clients[id.slot].authorization())
-                {
-                    self.close(id, CloseCode::TokenLimit);
-                    self.0.clients.report_close(id, CloseCode::TokenLimit);
-                }
-            }
-            Err(error) => self.deny(id, &error),
-        }
     }
 
     /// Called before each piece of input is handled. Stalls the client if it has used up its share of this turn and `has_more` input.
@@ -187,14 +170,13 @@ impl<'a> Broker<'a> {
         self.0.turn.work += work::of_subscribers(self.0.clients[id.slot].cursors.end() as usize);
         let result = if subscription == SubscriptionId::SYSTEM || self.has_subscription(id, subscription) {
             Err(ErrorCode::SubscriptionTaken)
-        } else if topic.starts_with("$.") && TopicFilter::has_wildcard(topic) && !id.is_internal() {
-            // It would match the records of groups, and the secret topic of the console.
+        } else if is_reserved(topic) && !id.is_internal() {
             Err(ErrorCode::TopicReserved)
         } else if let Start::Group(name) = start {
             self.0.join_group((id, subscription, request), name, topic)
         } else {
             self.0.subscriptions().parts(subscribe, cursors).and_then(|parts| {
-                self.0.clients().check_subscribe(id, topic)?;
+                self.0.clients().check_subscribe((id, subscription), topic)?;
                 if !id.is_internal() && !self.may_add(id, parts.len()) {
                     return Err(ErrorCode::SubscriptionsMax);
                 }
@@ -212,18 +194,21 @@ impl<'a> Broker<'a> {
     /// Takes the next request of a client, which is done at once unless it is refused.
     pub(crate) fn unsubscribe(&mut self, id: ConnectionId, subscription: SubscriptionId) {
         let request = self.0.clients[id.slot].requests.open(0, None);
-        if !self.has_subscription(id, subscription) {
+        let had_token = self.0.clients.remove_subscription_token(id.slot, subscription);
+        if !had_token && !self.has_subscription(id, subscription) {
             let (code, outcome) = (ErrorCode::SubscriptionUnknown, Outcome::NotStored);
             return self.0.clients.answer(id.slot, Answer::Refused { request, code, outcome });
         }
-        // This also completes the request of the subscription, if that has no answer yet.
+        self.end_subscription(id, subscription);
+        self.0.clients[id.slot].requests.finish(request);
+    }
+
+    /// Also completes the request of the subscription, if that has no answer yet.
+    fn end_subscription(&mut self, id: ConnectionId, subscription: SubscriptionId) {
         let unanswered =
             self.0.clients[id.slot].cursors.with_id(subscription).next().and_then(|(_, sub)| sub.request());
         self.0.subscriptions().end(id, subscription);
-        unanswered
-            .into_iter()
-            .chain([request])
-            .for_each(|request| self.0.clients[id.slot].requests.finish(request));
+        unanswered.into_iter().for_each(|request| self.0.clients[id.slot].requests.finish(request));
         self.touch(id);
     }
 
@@ -328,6 +313,7 @@ impl<'a> Broker<'a> {
 
     /// Removes a client whose connection is gone.
     pub(crate) fn remove(&mut self, id: ConnectionId) {
+        self.0.note_connection(id, false);
         self.0.subscriptions().remove_client(id);
     }
 
@@ -339,18 +325,6 @@ impl<'a> Broker<'a> {
         self.close(id, code);
     }
 
-    fn may_keep_subscriptions(&mut self, id: ConnectionId) -> bool {
-        // The system subscription needs no right. It ends with a change of its class, like the subscriptions of topics that move.
-        let subs = self.0.clients[id.slot].cursors.iter().filter(|(_, sub)| sub.id != SubscriptionId::SYSTEM);
-        let mut texts: Vec<SmolStr> = subs
-            .map(|(_, sub)| self.0.logs[sub.log].text.clone())
-            .chain(self.0.state.rights_needed(id.slot))
-            .collect();
-        texts.dedup();
-        self.0.turn.work += work::of_subscribers(texts.len());
-        texts.iter().all(|text| self.0.clients().may_subscribe(id, text))
-    }
-
     #[cold]
     fn deny(&mut self, id: ConnectionId, error: &TokenError) {
         self.close(id, error.close_code());
@@ -360,5 +334,15 @@ impl<'a> Broker<'a> {
     fn stall(&mut self, id: ConnectionId, stall: Stall) -> Halted {
         self.0.clients().stall(id, stall);
         Halted
+    }
+}
+
+/// Whether clients may not subscribe to a topic or filter, whatever their rights are.
+fn is_reserved(text: &str) -> bool {
+    match text.strip_prefix(PRESENCE_PREFIX) {
+        // Any other form would get no messages, or those of more topics than its right names.
+        Some(rest) => rest != ">" && !rest.ends_with(".*"),
+        // It would match the records of groups, and the secret topic of the console.
+        None => text.starts_with("$.") && TopicFilter::has_wildcard(text),
     }
 }

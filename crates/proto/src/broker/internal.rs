@@ -10,7 +10,7 @@ use crate::broker::clients::ClientsState;
 use crate::broker::clients::requests::Answer;
 use crate::broker::interface::{Broker, Halted};
 use crate::broker::services::Services;
-use crate::broker::services::topics::{Task, Watched};
+use crate::broker::services::topics::{Kind, Task, Watched};
 use crate::broker::subscription::delivery::Next;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -118,7 +118,11 @@ impl Internal<'_> {
                     }
                 }
                 Answer::Refused { request, code, .. } => self.handle_refusal(request, code, now),
-                Answer::Connected { .. } | Answer::Authorized | Answer::Results { .. } => {
+                Answer::Connected { .. }
+                | Answer::Authorized
+                | Answer::SubscriptionAuthorized { .. }
+                | Answer::Unsubscribed { .. }
+                | Answer::Results { .. } => {
                     unreachable!("the internal client got {answer:?}")
                 }
             }
@@ -223,14 +227,16 @@ impl Internal<'_> {
         self.services.turn.work += work::FRAME;
         match task {
             Task::Publish(topic) => {
-                let ((body, ttl_ms), number) =
+                let ((body, kind), number) =
                     (self.services.state.topics().value(&topic), self.state.last_number + 1);
+                let ttl = if let Kind::LastValue(ttl) = kind { ttl } else { None };
+                let ttl_ms = ttl.map(|ttl| u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX));
                 self.services.clients.internal_user = self.services.state.topics().user(&topic);
                 let request = self.broker().publish(
                     id,
                     &Publish {
                         ttl_ms,
-                        is_last_value: ttl_ms.is_some(),
+                        is_last_value: kind != Kind::Message,
                         ..Publish::new(number, &topic, &body)
                     },
                     body.len() as u32,

@@ -12,7 +12,7 @@ pub(crate) mod pages;
 mod retention;
 pub(crate) mod seek;
 pub(crate) mod topic_log;
-mod values;
+pub(crate) mod values;
 
 pub use pages::{Page, PageRequest};
 pub use topic_log::{TopicLogName, TopicLogState};

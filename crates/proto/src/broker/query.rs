@@ -10,11 +10,12 @@ mod sessions;
 mod users;
 
 use crate::broker::base::columns::Column;
+use crate::broker::base::identity::ClientInfo;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::command::Command;
-use crate::broker::mail::query::{ConnectionList, Query, QueryResult, SocketId, UserRow};
-use crate::broker::services::{Services, subscriber};
+use crate::broker::mail::query::{ConnectionList, Query, QueryResult, SocketId, Subscriber, UserRow};
+use crate::broker::services::Services;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use smol_str::SmolStr;
@@ -97,6 +98,10 @@ impl Queries<'_> {
                 Query::Message { partition, position, topic } => Some(QueryResult::Message(
                     self.trace_message((*partition, *position), topic.as_deref(), now),
                 )),
+                Query::Groups { name } => Some(QueryResult::Groups(self.shard.list_groups(name.as_deref()))),
+                Query::Enforced { epoch } => Some(QueryResult::Enforced(
+                    self.shard.turn.routes().epoch >= *epoch && self.shard.clients.are_rights_checked(),
+                )),
                 Query::Load => {
                     let bytes_sent = self
                         .shard
@@ -146,12 +151,12 @@ impl Queries<'_> {
             .logs_of(topic)
             .flat_map(|slot| &logs[slot].subscribers)
             .take(listed.min(LISTED_MAX))
-            .filter_map(|listed| {
+            .map(|listed| {
                 let client = &clients[listed.client];
-                Some((
-                    turn.routes().own,
-                    subscriber(turn, (clients.id(listed.client), client), client.cursors[listed.sub].id)?,
-                ))
+                let id = turn.subscription_number(clients.id(listed.client), client.cursors[listed.sub].id);
+                let info = client.authorization().and_then(|token| token.info.as_deref()).map(SmolStr::new);
+                let ClientInfo { id: client, subject, .. } = client.info();
+                (turn.routes().own, Subscriber { id, client, subject, info })
             });
         let subscribers: Vec<_> = listed.collect();
         self.shard.turn.work += work::MATCH * subscribers.len() as u64;

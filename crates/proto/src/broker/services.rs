@@ -1,18 +1,19 @@
-//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, and the readiness probe.
+//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection events, and the readiness probe.
 //!
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order, replication and failover
 //! of partitions, and need no messages of their own between nodes.
 
+mod connection_events;
 mod groups;
 mod presence;
 mod probe;
 pub(crate) mod topics;
 
 pub use groups::progress_topics;
-pub(crate) use presence::subscriber;
 pub use probe::PROBE_MAX;
 
 use crate::broker::base::Turn;
+use crate::broker::base::routes::Routes;
 use crate::broker::clients::{Client, Clients, ClientsState};
 use crate::broker::feed::FeedsState;
 use crate::broker::log::Logs;
@@ -23,9 +24,10 @@ use crate::broker::subscription::{Observer, Subscriptions, SubscriptionsState};
 use crate::broker::trace::Trace;
 use crate::ids::ConnectionId;
 use crate::time::Time;
+use connection_events::ConnectionEvents;
 use groups::Groups;
 use multibeam_wire::{Position, SubscriptionId};
-use presence::Presence;
+use presence::{Cleaner, Presence};
 use probe::Probe;
 use topics::{ServiceTopics, Watched, Watcher};
 
@@ -35,6 +37,8 @@ pub(crate) struct ServicesState {
     topics: ServiceTopics,
     groups: Groups,
     presence: Presence,
+    presence_cleaner: Cleaner,
+    connection_events: ConnectionEvents,
     probe: Option<Probe>,
 }
 
@@ -60,7 +64,10 @@ impl ServicesState {
         [
             self.topics.next_retry(),
             self.groups.next_tick(),
-            self.presence.next_tick(),
+            // Without capacity they wait for a result of the internal client, which causes a turn.
+            self.presence.next_tick().filter(|_| self.topics.has_capacity()),
+            self.presence_cleaner.next_tick().filter(|_| self.topics.has_capacity()),
+            self.connection_events.next_tick().filter(|_| self.topics.has_capacity()),
             self.probe.as_ref().map(Probe::deadline),
         ]
         .into_iter()
@@ -68,7 +75,20 @@ impl ServicesState {
         .min()
     }
 
+    /// The routes of the shard are about to be replaced by these.
+    pub(crate) fn handle_routes(&mut self, turn: &mut Turn, routes: &Routes, now: Time) {
+        if routes.members != turn.routes().members {
+            self.reassign_groups(now);
+            self.connection_events.handle_members(turn, routes);
+        }
+        if routes.epoch != turn.routes().epoch {
+            self.presence.handle_routes(turn.routes(), routes);
+            self.presence_cleaner.hasten(now);
+        }
+    }
+
     pub(crate) fn invariants(&self, clients: &ClientsState) {
+        self.presence.invariants();
         self.groups.invariants(clients);
     }
 }
@@ -80,9 +100,9 @@ impl Observer for ServicesState {
         log: &TopicLog,
         client: (ConnectionId, &Client),
         id: SubscriptionId,
-        has_joined: bool,
-    ) {
-        self.presence.handle_change(turn, log, client, id, has_joined);
+        is_subscribed: bool,
+    ) -> (usize, usize) {
+        self.presence.handle_subscription(turn, log, client, id, is_subscribed)
     }
 
     fn handle_member_left(
@@ -133,10 +153,28 @@ impl Services<'_> {
         Subscriptions { state, observer: *observer, turn, trace, logs, outbox, partitions, feeds, clients }
     }
 
-    /// Takes the steps of groups and presence that are due.
+    /// Takes the steps that are due.
     pub(crate) fn advance(&mut self, now: Time) {
         self.advance_groups(now);
-        self.state.presence.publish(&mut self.state.topics, self.turn, now);
+        let ServicesState { topics, presence, presence_cleaner, connection_events, .. } = self.state;
+        presence.handle_results(topics, now);
+        connection_events.handle_results(topics);
+        // They take one step each, so that none of them gets all the capacity.
+        let work_max = self.turn.end_of_share();
+        while topics.has_capacity()
+            && presence.step(topics, self.turn, now)
+                | presence_cleaner.step(&self.logs.values, topics, self.turn, now)
+                | connection_events.step(topics, self.turn)
+            && self.turn.work < work_max
+        {}
+    }
+
+    /// A client has been admitted, or is about to be removed.
+    pub(crate) fn note_connection(&mut self, id: ConnectionId, is_open: bool) {
+        let client = &self.clients[id.slot];
+        if self.turn.config.connection_events && id.has_socket() && client.was_connected() {
+            self.state.connection_events.handle_client(self.turn, (id, client), is_open);
+        }
     }
 
     /// Passes on what the internal client has received for a watch, and the position that the watch has reached with it.

@@ -345,6 +345,7 @@ impl Shard {
             self.subscriptions.next_tick(),
             self.next_admission(),
             self.clients.next_dismissal(&self.turn),
+            self.clients.next_token_expiry(&self.turn),
             self.internal.next_tick(&self.clients),
             self.api.next_tick(),
             self.services.next_tick(),

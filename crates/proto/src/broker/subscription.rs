@@ -76,15 +76,15 @@ pub(crate) struct SubscriptionsState {
 
 /// Learns how subscriptions begin and end. This is how presence and groups hear of it.
 pub(crate) trait Observer {
-    /// A subscription has joined a topic log, or is about to leave it.
+    /// A subscription is in a topic log, or is about to leave it. Returns the bytes to release and to charge for its client.
     fn handle_presence(
         &mut self,
         turn: &mut Turn,
         log: &TopicLog,
         client: (ConnectionId, &Client),
         id: SubscriptionId,
-        has_joined: bool,
-    );
+        is_subscribed: bool,
+    ) -> (usize, usize);
 
     /// A subscription of a member of a group ends. With `None`, all its subscriptions do.
     fn handle_member_left(
@@ -290,6 +290,17 @@ impl Subscriptions<'_> {
         }
     }
 
+    /// Tells presence again about the subscriptions of a client, whose token or whose settings may have changed.
+    pub(crate) fn refresh_presence(&mut self, id: ConnectionId) {
+        for index in 0..self.clients[id.slot].cursors.end() {
+            let client = &self.clients[id.slot];
+            let Some(sub) = client.cursors.at(index) else { continue };
+            let (released, charged) =
+                self.observer.handle_presence(self.turn, &self.logs[sub.log], (id, client), sub.id, true);
+            self.clients.ledger.adjust(id.slot, released, charged);
+        }
+    }
+
     fn end_membership(&mut self, id: ConnectionId, subscription: Option<SubscriptionId>) {
         let client = &mut self.clients[id.slot];
         if client.is_in_group {
@@ -311,7 +322,7 @@ impl Subscriptions<'_> {
             self.state.catch_ups.remove(subscriber);
         }
         let log = &mut self.logs[sub.log];
-        self.observer.handle_presence(self.turn, log, (id, client), sub.id, false);
+        let (presence_bytes, _) = self.observer.handle_presence(self.turn, log, (id, client), sub.id, false);
         if client.tracing == Tracing::Send && self.trace.latencies().cancel(id, Some(index)) {
             client.tracing = Tracing::None;
         }
@@ -336,7 +347,7 @@ impl Subscriptions<'_> {
         } else {
             0
         };
-        self.clients.ledger.adjust(id.slot, SUBSCRIBER_BYTES + shared + before, memory);
+        self.clients.ledger.adjust(id.slot, SUBSCRIBER_BYTES + shared + before + presence_bytes, memory);
         if let Some(moved) = log.subscribers.get(sub.subscriber as usize) {
             self.clients[moved.client].cursors[moved.sub].subscriber = sub.subscriber;
             self.clients.ledger.adjust(moved.client, 0, shared);

@@ -1,6 +1,6 @@
 //! Pattern of a topic class.
 
-use multibeam_wire::{FilterError, TopicFilter};
+use multibeam_wire::{FilterError, PRESENCE_PREFIX, TopicFilter};
 use std::fmt;
 
 /// A filter in which one segment may be `{name}`. It matches like `*`, and the matched segment is the key
@@ -80,7 +80,7 @@ impl Pattern {
         match self.key {
             // Faster for short segments than the pattern '.'.
             Some(at) => topic.split(['.']).nth(at),
-            None => Some(topic),
+            None => Some(default_key(topic)),
         }
     }
 
@@ -88,7 +88,7 @@ impl Pattern {
     #[must_use]
     pub fn key_of_filter<'f>(&self, filter: &'f str) -> Option<&'f str> {
         self.key
-            .map_or(Some(filter), |at| filter.split('.').nth(at))
+            .map_or(Some(default_key(filter)), |at| filter.split('.').nth(at))
             .filter(|key| !TopicFilter::has_wildcard(key))
     }
 
@@ -119,6 +119,12 @@ impl Pattern {
             }
         }
     }
+}
+
+/// The key of a topic or filter whose class names none. All users of one topic have their presence in the same partition.
+fn default_key(text: &str) -> &str {
+    let is_presence = text.starts_with(PRESENCE_PREFIX) && !text.ends_with('>');
+    is_presence.then(|| text.rsplit_once('.')).flatten().map_or(text, |(key, _)| key)
 }
 
 impl From<Pattern> for String {

@@ -27,6 +27,12 @@ const CLIENTS_MAX: (u64, u64) = (6, 5);
 /// Smallest surplus that is moved. A single client would only move back and forth.
 const SURPLUS_MIN: u64 = 2;
 
+/// Time after which the clients that a node has asked to leave are compared with those that it has lost.
+const TRIAL: Duration = Duration::from_secs(5);
+
+/// The longest pause of a node whose clients keep returning to it.
+const PAUSE_MAX: Duration = Duration::from_secs(3600);
+
 /// Clients that a node should ask to use other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Surplus {
@@ -46,9 +52,40 @@ struct Report {
     capacity: u32,
 }
 
+/// Tells whether the clients of a member really move. They do not if they know no other node, or if their load balancer is sticky.
+#[derive(Clone, Copy, Debug, Default)]
+struct Trial {
+    began_at: Time,
+    clients_before: u64,
+    asked: u64,
+    /// The last pause, which doubles with each trial that fails.
+    pause: Duration,
+}
+
+impl Trial {
+    /// Whether the member may ask `leaving` more of its `clients` to leave.
+    fn allows(&mut self, clients: u64, leaving: u64, now: Time) -> bool {
+        if self.asked > 0 && now >= self.began_at + TRIAL {
+            let has_failed = 16 * self.clients_before.saturating_sub(clients) < self.asked;
+            let pause =
+                if has_failed { (2 * self.pause).clamp(2 * TRIAL, PAUSE_MAX) } else { Duration::ZERO };
+            *self = Self { began_at: self.began_at + TRIAL + pause, pause, ..Self::default() };
+        }
+        if now < self.began_at {
+            return false;
+        }
+        if self.asked == 0 {
+            (self.began_at, self.clients_before) = (now, clients);
+        }
+        self.asked += leaving;
+        true
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Balance {
     reports: BTreeMap<NodeId, Report>,
+    trials: BTreeMap<NodeId, Trial>,
 }
 
 impl Balance {
@@ -64,6 +101,7 @@ impl Balance {
         self.reports.insert(node, Report { clients, at: now, promised: 0, capacity: 0 });
         let members = metadata.members();
         self.reports.retain(|node, _| members.contains_key(node));
+        self.trials.retain(|node, _| members.contains_key(node));
         let is_up = |node: &NodeId| members.get(node).is_some_and(|member| member.state == MemberState::Up);
         let is_recent = |report: &Report| now.since(report.at) < REPORT_AGE_MAX;
         let reports: Vec<(NodeId, Report)> =
@@ -77,6 +115,7 @@ impl Balance {
         let mean = reports.iter().map(|(_, report)| report.clients).sum::<u64>() / reports.len() as u64;
         let surplus = clients.saturating_sub(mean);
         if surplus < SURPLUS_MIN || clients * CLIENTS_MAX.1 <= mean * CLIENTS_MAX.0 {
+            self.trials.remove(&node);
             return Surplus::default();
         }
         let capacity = |(node, report): &(NodeId, Report)| {
@@ -88,6 +127,9 @@ impl Balance {
         // All redirected clients try the first node of the list first.
         let Some((capacity, first)) = others.first().copied() else { return Surplus::default() };
         let leaving = surplus.min(rate.into()).min(capacity);
+        if !self.trials.entry(node).or_default().allows(clients, leaving, now) {
+            return Surplus::default();
+        }
         if let Some(report) = self.reports.get_mut(&first) {
             report.promised += leaving;
         }
@@ -141,6 +183,15 @@ mod tests {
         // All reports are known only in the second round.
         let _: Vec<u32> = (1..).zip(clients).map(&mut report).collect();
         (1..).zip(clients).map(report).collect()
+    }
+
+    #[test]
+    fn clients_that_return_to_their_node_are_seldom_asked_again() {
+        let (metadata, mut balance) = (members(2), Balance::default());
+        let is_asked =
+            |second: &u64| surplus(&mut balance, &metadata, &[300, 0], Time(second * 1_000_000))[0] > 0;
+        let seconds: Vec<u64> = (1..1000).filter(is_asked).collect();
+        assert!(seconds.len() < 40 && seconds.last() > Some(&500), "{seconds:?}");
     }
 
     #[test]

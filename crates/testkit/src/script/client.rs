@@ -324,6 +324,9 @@ impl Client {
             | Payload::Ping
             | Payload::Cursors(_)
             | Payload::Parts(_)
+            | Payload::SubscriptionToken(_)
+            | Payload::SubscriptionAuthorized(_)
+            | Payload::Unsubscribed(_)
             | Payload::Progress(_)
             | Payload::Token(_)
             | Payload::Authorized(_) => return Err(format!("{:?} from a node", frame.header.frame_type)),

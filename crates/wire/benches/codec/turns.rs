@@ -130,6 +130,9 @@ fn checksum(payload: &Payload<'_>) -> u64 {
         | Payload::Progress(_)
         | Payload::Cursors(_)
         | Payload::Parts(_)
+        | Payload::SubscriptionToken(_)
+        | Payload::SubscriptionAuthorized(_)
+        | Payload::Unsubscribed(_)
         | Payload::Ping
         | Payload::Token(_)
         | Payload::Authorized(_) => 0,

@@ -10,7 +10,8 @@ use multibeam_wire::{
     Addresses, Authorized, Bye, ChannelId, Cursor, Cursors, Delivery, Direction, Features, FrameType, Gap,
     GapReason, Generation, GoAway, Headers, Hello, KeyResult, Keys, Metadata, Offset, Outcome, Part, Parts,
     Payload, Position, ProducerId, Progress, Publish, Receipt, Receipts, Refusal, Reject, Replay, Results,
-    Seq, Start, Subscribe, Subscribed, SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
+    Seq, Start, Subscribe, Subscribed, SubscriptionAuthorized, SubscriptionId, SubscriptionToken,
+    SystemStart, Topics, Unsubscribed, Welcome, WindowUnit,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -30,6 +31,7 @@ pub(crate) const TO_NODE: &[FrameType] = &[
     FrameType::Token,
     FrameType::Ping,
     FrameType::Cursors,
+    FrameType::SubscriptionToken,
 ];
 
 /// Frame types that a node sends.
@@ -50,6 +52,8 @@ pub(crate) const TO_CLIENT: &[FrameType] = &[
     FrameType::Authorized,
     FrameType::Progress,
     FrameType::Parts,
+    FrameType::SubscriptionAuthorized,
+    FrameType::Unsubscribed,
 ];
 
 /// Frame types of a direction.
@@ -100,6 +104,10 @@ impl Drawn {
                 Payload::Hello(Hello { agent: text, token: texts.first().unwrap_or(&""), ..hello })
             }
             Payload::Token(_) => Payload::Token(text),
+            Payload::SubscriptionToken(token) => {
+                Payload::SubscriptionToken(SubscriptionToken { token: text, ..token })
+            }
+            Payload::Unsubscribed(ended) => Payload::Unsubscribed(Unsubscribed { detail: text, ..ended }),
             Payload::Authorized(authorized) => {
                 Payload::Authorized(Authorized { topics: Topics::new(&texts), ..authorized })
             }
@@ -131,6 +139,7 @@ impl Drawn {
             Payload::Results(results) => Payload::Results(Results::new(results.ref_seq, &self.results)),
             Payload::Receipts(_) => Payload::Receipts(Receipts::new(&self.receipts)),
             bare @ (Payload::Heartbeat
+            | Payload::SubscriptionAuthorized(_)
             | Payload::Ack
             | Payload::WindowUpdate
             | Payload::Ping
@@ -236,6 +245,27 @@ pub(crate) fn payload_of(frame_type: FrameType, direction: Direction) -> BoxedSt
         FrameType::Token => {
             text(TOKEN_BYTES_MAX).prop_map(|text| Drawn { text, ..Payload::Token("").into() }).boxed()
         }
+        FrameType::SubscriptionToken => (number_u32(), text(TOKEN_BYTES_MAX))
+            .prop_map(|(id, text)| {
+                let token = SubscriptionToken { subscription: SubscriptionId(id), token: "" };
+                Drawn { text, ..Payload::SubscriptionToken(token).into() }
+            })
+            .boxed(),
+        FrameType::SubscriptionAuthorized => (number_u32(), number_u32())
+            .prop_map(|(id, valid_ms)| {
+                Payload::SubscriptionAuthorized(SubscriptionAuthorized {
+                    subscription: SubscriptionId(id),
+                    valid_ms,
+                })
+                .into()
+            })
+            .boxed(),
+        FrameType::Unsubscribed => (number_u32(), any::<u16>(), text(DETAIL_BYTES_MAX))
+            .prop_map(|(id, code, text)| {
+                let ended = Unsubscribed { subscription: SubscriptionId(id), code, detail: "" };
+                Drawn { text, ..Payload::Unsubscribed(ended).into() }
+            })
+            .boxed(),
         FrameType::Authorized => (number_u32(), vec(text(TOKEN_TOPIC_BYTES_MAX), 0..=TOKEN_TOPICS_MAX))
             .prop_map(|(valid_ms, texts)| {
                 let authorized = Authorized { valid_ms, topics: Topics::new(&[]) };

@@ -67,6 +67,19 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
             }
         }
         Payload::Token(token) => line.text("token", token),
+        Payload::SubscriptionToken(token) => {
+            line.plain("subscription", token.subscription.0);
+            line.text("token", token.token);
+        }
+        Payload::SubscriptionAuthorized(authorized) => {
+            line.plain("subscription", authorized.subscription.0);
+            line.plain("valid_ms", authorized.valid_ms);
+        }
+        Payload::Unsubscribed(ended) => {
+            line.plain("subscription", ended.subscription.0);
+            line.plain("code", ended.code);
+            line.text("detail", ended.detail);
+        }
         Payload::Authorized(authorized) => {
             line.plain("valid_ms", authorized.valid_ms);
             for topic in authorized.topics.iter() {

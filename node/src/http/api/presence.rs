@@ -11,15 +11,17 @@ use axum::extract::{Query as UrlQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::{LISTED_MAX, Query, QueryResult, Replica, Subscriber};
-use multibeam_token::Manage;
-use multibeam_wire::{ErrorCode, TopicName};
+use multibeam_token::{Action, Manage};
+use multibeam_wire::{ErrorCode, PRESENCE_PREFIX, TopicName};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 const LISTED_DEFAULT: usize = 100;
 
 /// The charge for each subscriber that may be listed.
-const LISTED_BYTES: usize = 1024;
+const LISTED_BYTES: usize = 2048;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -37,10 +39,11 @@ pub(super) async fn presence(
     TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
     let listed = Some(limit.unwrap_or(LISTED_DEFAULT)).filter(|limit| *limit <= LISTED_MAX);
     let listed = listed.ok_or_else(|| Problem::malformed(format!("limit must be 0 to {LISTED_MAX}")))?;
-    let stream = format!("$presence.{topic}");
-    if !caller.policy.allows(caller.authorization(), |rights| {
-        rights.subscribe.allow(&stream) || rights.may(Manage::Monitor)
-    }) {
+    let stream = format!("{PRESENCE_PREFIX}{topic}");
+    let (token, revoked) = (caller.authorization(), Arc::clone(&admin.control.routes().revoked));
+    if !caller.policy.allows(token, |rights| rights.may(Manage::Monitor))
+        && caller.policy.check(token, Action::Subscribe, &stream, &revoked).is_err()
+    {
         return Err(caller.forbidden(&admin, "subscribe", &stream));
     }
     let mut charge = caller.charge(0)?;
@@ -57,11 +60,15 @@ pub(super) async fn presence(
         value["node"] = node.label().into();
         value
     };
-    let subscribers: Value = subscribers.into_iter().map(with_node).collect();
+    let subscribers: Vec<Value> = subscribers.into_iter().map(with_node).collect();
+    let user =
+        |it: &Value| Some((it["sub"].as_str()?.to_owned(), json!({ "sub": it["sub"], "info": it["info"] })));
+    let users: Value =
+        subscribers.iter().filter_map(user).collect::<BTreeMap<_, _>>().into_values().collect();
     let silent: Value = silent.into_iter().map(hex).collect();
     respond_json(
         StatusCode::OK,
-        &json!({ "count": count, "subscribers": subscribers, "silent_nodes": silent }),
+        &json!({ "count": count, "users": users, "subscribers": subscribers, "silent_nodes": silent }),
         charge,
     )
 }

@@ -138,7 +138,7 @@ impl<K: Kernel> Loop<K> {
             self.shard.set_socket(id, socket);
         }
         if is_surplus {
-            self.shard.mark_surplus(id);
+            self.shard.mark_surplus(id, self.limits.connections_max);
         }
         self.log_connection_limit(full, now);
         self.refresh(token.slot(), now);

@@ -10,15 +10,16 @@ use crate::session::credentials::TokenNumber;
 use crate::session::deliveries::Deliveries;
 use crate::session::queued_event::{FrameId, ReceivedFrame};
 use crate::session::requests::{Request, Requests};
+use crate::session::rights::Refused;
 use crate::session::state::SessionState;
 use crate::session::subscriptions::Subscriptions;
 use multibeam_random::Random;
 use multibeam_wire::limits::PARTS_MAX;
 use multibeam_wire::limits::{EARLY_CREDIT_BYTES, REQUESTS_IN_FLIGHT_MAX};
 use multibeam_wire::{
-    self as wire, Authorized, Bye, CloseCode, Cursors, Encoder, Features, Frame, GoAwayReason, Header, Hello,
-    KeyResult, Offset, Payload, Position, ProducerId, Receipts, Refusal, Reject, Rejection, Results, Seq,
-    Subscribe, SystemStart, Welcome, flow,
+    self as wire, Authorized, Bye, CloseCode, Cursors, Encoder, ErrorCode, Features, Frame, GoAwayReason,
+    Header, Hello, KeyResult, Offset, Outcome, Payload, Position, ProducerId, Receipts, Refusal, Reject,
+    Rejection, Results, Seq, Subscribe, SubscriptionToken, SystemStart, Unsubscribed, Welcome, flow,
 };
 
 /// Size of the unwritten output above which no more requests are added.
@@ -38,6 +39,8 @@ pub(super) struct Exchange {
     hello_sent: bool,
     /// The token in HELLO or in the last TOKEN.
     token_sent: TokenNumber,
+    /// HELLO had no token.
+    is_anonymous: bool,
     /// HELLO asked for new system messages only.
     begins_system: bool,
     /// Requests that were sent before WELCOME, with their headers.
@@ -74,6 +77,7 @@ impl Exchange {
             is_returning,
             hello_sent: false,
             token_sent: TokenNumber::default(),
+            is_anonymous: false,
             begins_system: false,
             early_bytes: 0,
             active: false,
@@ -89,6 +93,10 @@ impl Exchange {
 
     pub(super) fn server(&self) -> &str {
         &self.server
+    }
+
+    pub(super) const fn is_anonymous(&self) -> bool {
+        self.is_anonymous
     }
 
     pub(super) const fn begins_system(&self) -> bool {
@@ -159,7 +167,7 @@ impl Exchange {
             .map_err(|error| self.invalid_frame(error.into()))?;
         if let Payload::Error(refusal) = &frame.payload {
             // Before the acknowledgement in the header, which may cover the refused request.
-            self.handle_refusal(refusal, state)?;
+            self.handle_refusal(refusal, now_ms, state)?;
         }
         // Before the acknowledgement in the header, which completes the publishes.
         if let Payload::Receipts(receipts) = &frame.payload {
@@ -190,7 +198,7 @@ impl Exchange {
                 let of_group = subscriptions.is_group_channel(delivery.channel);
                 let seq = self
                     .deliveries
-                    .receive_data(credit, of_group)
+                    .receive_data(credit, of_group, now_ms)
                     .map_err(|error| self.invalid_frame(error.into()))?;
                 let received = self.frame(seq, credit);
                 let queued = subscriptions.handle_delivery(delivery, received, stats, notices);
@@ -198,13 +206,15 @@ impl Exchange {
             }
             Payload::Gap(gap) => {
                 let of_group = subscriptions.is_group_channel(gap.channel);
-                let seq = self.deliveries.receive_gap(of_group).map_err(|code| self.violation(code))?;
+                let seq =
+                    self.deliveries.receive_gap(of_group, now_ms).map_err(|code| self.violation(code))?;
                 let queued = subscriptions.handle_gap(gap, self.frame(seq, 0), stats, notices);
                 (seq, queued.map_err(|code| self.violation(code))?)
             }
             Payload::Progress(progress) => {
                 let of_group = subscriptions.is_group_channel(progress.channel);
-                let seq = self.deliveries.receive_gap(of_group).map_err(|code| self.violation(code))?;
+                let seq =
+                    self.deliveries.receive_gap(of_group, now_ms).map_err(|code| self.violation(code))?;
                 subscriptions.handle_progress(progress, notices).map_err(|code| self.violation(code))?;
                 (seq, false)
             }
@@ -227,6 +237,18 @@ impl Exchange {
                 return Ok(());
             }
             Payload::Authorized(authorized) => return self.handle_authorized(authorized, now_ms, state),
+            Payload::SubscriptionAuthorized(authorized) => {
+                state.handle_subscription_authorized(*authorized, now_ms);
+                return Ok(());
+            }
+            Payload::Unsubscribed(Unsubscribed { subscription, code, detail }) => {
+                let error = RefusalError {
+                    detail: (*detail).to_owned(),
+                    ..RefusalError::new(*code, Outcome::NotStored)
+                };
+                state.handle_subscription_refusal(*subscription, Refused::Subscription, error, now_ms);
+                return Ok(());
+            }
             Payload::Reject(_) => return Err(self.violation(CloseCode::HelloTwice)),
             Payload::Welcome(_)
             | Payload::Error(_)
@@ -242,6 +264,7 @@ impl Exchange {
             | Payload::Cursors(_)
             | Payload::Unsubscribe(_)
             | Payload::Ping
+            | Payload::SubscriptionToken(_)
             | Payload::Token(_) => {
                 return Err(self.violation(CloseCode::WrongDirection));
             }
@@ -304,19 +327,33 @@ impl Exchange {
         Ok(())
     }
 
-    fn handle_refusal(&mut self, refusal: &Refusal<'_>, state: &mut SessionState) -> Result<(), Ending> {
+    fn handle_refusal(
+        &mut self,
+        refusal: &Refusal<'_>,
+        now_ms: u64,
+        state: &mut SessionState,
+    ) -> Result<(), Ending> {
         let request =
             self.requests.get(refusal.ref_seq, "ERROR").map_err(|error| self.invalid_frame(error.into()))?;
         let error = RefusalError::from(refusal);
         match request {
             Some(Request::Publish(id)) => {
+                // The message is not repeated, because later ones may have been stored. The next one gets the new rights.
+                if matches!(error.code, Some(ErrorCode::Forbidden | ErrorCode::TokenRevoked)) {
+                    state.credentials.refresh_soon(now_ms);
+                }
                 state.publishes.handle_refusal(id, PublishError::Refused(error), &mut state.notices);
             }
-            Some(Request::Subscribe(id)) => state.subscriptions.handle_refusal(id, error, &mut state.notices),
+            Some(Request::Subscribe(id)) => {
+                state.handle_subscription_refusal(id, Refused::Subscribe, error, now_ms)
+            }
+            Some(Request::SubscriptionToken(id)) => {
+                state.handle_subscription_refusal(id, Refused::Token, error, now_ms)
+            }
             Some(Request::Unsubscribe) => {}
             None => {
                 if let Some(id) = state.subscriptions.requested_by(refusal.ref_seq) {
-                    state.subscriptions.handle_refusal(id, error, &mut state.notices);
+                    state.handle_subscription_refusal(id, Refused::Subscription, error, now_ms);
                 }
             }
         }
@@ -376,7 +413,7 @@ impl Exchange {
                         state.stats.publishes_stored += 1;
                     }
                 }
-                Request::Subscribe(_) | Request::Unsubscribe => {}
+                Request::Subscribe(_) | Request::SubscriptionToken(_) | Request::Unsubscribe => {}
             }
         }
         Ok(())
@@ -409,6 +446,7 @@ impl Exchange {
                 },
             };
             self.token_sent = state.credentials.number();
+            self.is_anonymous = hello.token.is_empty();
             self.begins_system = hello.system == SystemStart::New;
             self.put(&Payload::Hello(hello), now_ms, out, &mut state.random);
         }
@@ -419,8 +457,13 @@ impl Exchange {
             self.token_sent = state.credentials.number();
             self.put(&Payload::Token(state.credentials.token()), now_ms, out, &mut state.random);
         }
+        state.rights.remove_ended(&mut state.subscriptions);
         self.put_subscriptions(now_ms, out, state);
-        self.put_publishes(now_ms, out, state);
+        self.put_subscription_tokens(now_ms, out, state);
+        if !state.rights.expect_token() {
+            self.put_publishes(now_ms, out, state);
+        }
+        self.deliveries.ack_overdue(now_ms);
         self.put_due(now_ms, out, &mut state.random);
     }
 
@@ -458,6 +501,22 @@ impl Exchange {
             let seq = self.requests.send(Request::Subscribe(id), 0, now_ms);
             subscriptions.subscribe_sent(id, seq);
             self.timers.frame_sent(now_ms, random);
+        }
+    }
+
+    fn put_subscription_tokens(&mut self, now_ms: u64, out: &mut Vec<u8>, state: &mut SessionState) {
+        while self.established.is_some()
+            && out.len() < OUTPUT_BYTES_MAX
+            && self.requests.has_capacity_for_request()
+            && let Some((subscription, token)) = state.rights.take_unsent()
+        {
+            self.requests.send(Request::SubscriptionToken(subscription), 0, now_ms);
+            self.put(
+                &Payload::SubscriptionToken(SubscriptionToken { subscription, token }),
+                now_ms,
+                out,
+                &mut state.random,
+            );
         }
     }
 
@@ -551,7 +610,7 @@ impl Exchange {
 
     pub(super) fn next_deadline_ms(&self) -> u64 {
         let due = self.timers.next_ms(self.waits_since_ms());
-        self.deliveries.ack_due_ms().map_or(due, |ack| ack.min(due))
+        self.deliveries.ack_due_ms().into_iter().chain(self.deliveries.overdue_at_ms()).fold(due, u64::min)
     }
 
     /// Takes over acknowledgements of the application. Returns whether there is something to send, or a new

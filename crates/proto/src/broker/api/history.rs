@@ -119,6 +119,8 @@ impl Reading {
                 Answer::Subscribed { .. }
                 | Answer::Connected { .. }
                 | Answer::Authorized
+                | Answer::SubscriptionAuthorized { .. }
+                | Answer::Unsubscribed { .. }
                 | Answer::Results { .. } => {}
             }
         }

@@ -142,7 +142,11 @@ impl Publishing {
                 Answer::Results { request } => {
                     self.results_of(request).copy_from_slice(requests.results(request))
                 }
-                Answer::Connected { .. } | Answer::Authorized | Answer::Subscribed { .. } => {}
+                Answer::Connected { .. }
+                | Answer::Authorized
+                | Answer::SubscriptionAuthorized { .. }
+                | Answer::Unsubscribed { .. }
+                | Answer::Subscribed { .. } => {}
             }
             requests.answer_sent();
         }

@@ -75,8 +75,10 @@ pub struct ShardConfig {
     pub group_expiry: Duration,
     /// Number of sends that the delivery history keeps.
     pub history_entries: usize,
-    /// Filters of the topics whose joins and leaves are published.
+    /// Filters of the topics whose users are published.
     pub presence: Arc<[SmolStr]>,
+    /// Whether each connect and disconnect of a client is published.
+    pub connection_events: bool,
 }
 
 impl ShardConfig {
@@ -134,6 +136,7 @@ impl Default for ShardConfig {
             group_expiry: Duration::from_secs(7 * 24 * 3600),
             history_entries: 64 * 1024,
             presence: Arc::default(),
+            connection_events: false,
         }
     }
 }

@@ -81,6 +81,8 @@ pub struct Routes {
     pub revoked: Arc<Revocations>,
     /// Ordered by node.
     pub members: Vec<Replica>,
+    /// The epoch in which each member has joined. It differs each time that a node joins.
+    pub joined: BTreeMap<NodeId, u64>,
     /// Former members, each with the epoch in which it was removed.
     pub removed: BTreeMap<Replica, u64>,
     /// The time that the voters agree on minus the monotonic clock of this node, in milliseconds. It is accurate to about a second.
@@ -116,7 +118,12 @@ impl Routes {
     #[must_use]
     pub fn alone(own: Replica, generation: Generation) -> Self {
         let routes = Self::new(own, generation.0, None, BTreeMap::new());
-        Self { alone: Some(generation), members: vec![own], ..routes }
+        Self {
+            alone: Some(generation),
+            members: vec![own],
+            joined: [(own.node, generation.0)].into(),
+            ..routes
+        }
     }
 
     pub(crate) fn is_member(&self, node: Replica) -> bool {

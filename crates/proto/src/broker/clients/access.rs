@@ -4,16 +4,17 @@
 //! It does the same when the policy changes, since that gives rights too.
 
 use super::ledger::token_bytes;
-use super::{Clients, ClientsState, CloseDetail, Phase};
+use super::subscription_tokens::{INDEX_BYTES, TOKENS_PER_CLIENT_MAX};
+use super::{Clients, ClientsState, CloseDetail, Exceeded, Phase};
 use crate::broker::base::config::Access;
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{ClientSlot, work};
+use crate::broker::base::{ClientSlot, Turn, work};
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_token::{Authorization, Filters, Manage, Rights, Token, TokenError};
+use multibeam_token::{Action, Authorization, Manage, Policy, Token, TokenError};
 use multibeam_wire::limits::DETAIL_BYTES_MAX;
-use multibeam_wire::{CloseCode, ErrorCode};
+use multibeam_wire::{CloseCode, ErrorCode, PRESENCE_PREFIX, SubscriptionId};
 use std::collections::VecDeque;
 
 /// Start of the topic of the console. The rest is a secret that the admin server tells.
@@ -77,6 +78,36 @@ impl ClientsState {
         self.checks.is_due = !mutations::on(Mutation::RevokedSessionsKept);
     }
 
+    /// Whether all clients have been checked against the present revocations.
+    pub(crate) const fn are_rights_checked(&self) -> bool {
+        !self.checks.has_backlog()
+    }
+
+    /// Removes the token of a subscription. Returns false if it has none.
+    pub(crate) fn remove_subscription_token(
+        &mut self,
+        slot: ClientSlot,
+        subscription: SubscriptionId,
+    ) -> bool {
+        let token = self.subscription_tokens.remove(slot, subscription);
+        token.map(|token| self.ledger.release(slot, token_bytes(&token) + INDEX_BYTES)).is_some()
+    }
+
+    /// When the next token of a subscription expires.
+    pub(crate) fn next_token_expiry(&self, turn: &Turn) -> Option<Time> {
+        let first = self
+            .subscription_tokens
+            .first_expiry()
+            .filter(|_| !mutations::on(Mutation::SubscriptionTokenKept));
+        first.map(|(expires_ms, ..)| turn.config.access.time_of(expires_ms))
+    }
+
+    /// A subscription whose token has expired. The caller removes that token.
+    pub(crate) fn expired_token(&self, turn: &Turn) -> Option<(ConnectionId, SubscriptionId)> {
+        self.next_token_expiry(turn).filter(|at| *at <= turn.now)?;
+        self.subscription_tokens.first_expiry().map(|(_, slot, subscription)| (self.id(slot), subscription))
+    }
+
     /// Begins the check if one is due. A check in progress is completed first, so that frequent revocations reach all slots.
     pub(crate) fn begin_revocation_check(&mut self) {
         if self.checks.unchecked == 0 && std::mem::take(&mut self.checks.is_due) {
@@ -114,10 +145,16 @@ impl Clients<'_> {
         if token.is_empty() || policy.keys.is_empty() {
             return if policy.anonymous.is_some() { Ok(None) } else { Err(TokenError::Missing) };
         }
-        self.verify(token, now).map(Some)
+        self.verify(token, None, now).map(Some)
     }
 
-    fn verify(&mut self, token: &str, now: Time) -> Result<Authorization, TokenError> {
+    /// `subscriber` is set for the token of a subscription.
+    fn verify(
+        &mut self,
+        token: &str,
+        subscriber: Option<ConnectionId>,
+        now: Time,
+    ) -> Result<Authorization, TokenError> {
         if now >= self.state.checks.current_until && !mutations::on(Mutation::OldRevocationsBelieved) {
             return Err(TokenError::NotReady);
         }
@@ -125,14 +162,21 @@ impl Clients<'_> {
         self.turn.work += work::of_parsed(token.len());
         let token = Token::parse(token)?;
         self.turn.work += work::SIGNATURE * access.policy.keys_for(&token).count() as u64;
-        let authorization = access.policy.verify(&token, &self.turn.routes().revoked, access.wall_ms(now))?;
-        self.turn.stats.add(Stat::Tokens, 1);
-        Ok(authorization)
+        let (revoked, wall_ms) = (&self.turn.routes().revoked, access.wall_ms(now));
+        let verified = match subscriber {
+            Some(id) => {
+                access.policy.verify_for_subscription(&token, self.state[id.slot].subject(), revoked, wall_ms)
+            }
+            None => access.policy.verify(&token, revoked, wall_ms),
+        };
+        self.turn.stats.add(Stat::Tokens, verified.is_ok().into());
+        self.turn.stats.add(Stat::UnknownKeys, matches!(verified, Err(TokenError::UnknownKey(_))).into());
+        verified
     }
 
-    /// Replaces the token of a client. Returns whether its rights have changed.
+    /// Replaces the token of a client. Returns whether its subscriptions have to be checked again.
     pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) -> Result<bool, TokenError> {
-        let renewed = self.verify(token, now)?;
+        let renewed = self.verify(token, None, now)?;
         let client = &mut self.state[id.slot];
         let Some(present) =
             client.authorization.as_deref_mut().filter(|present| present.subject == renewed.subject)
@@ -141,7 +185,10 @@ impl Clients<'_> {
                 "it can only replace a token with the same sub; reconnect with it in HELLO".to_owned(),
             ));
         };
-        let has_changed = present.rights != renewed.rights;
+        // An older token may be covered by a removal from a topic.
+        let has_changed = present.rights != renewed.rights
+            || present.info != renewed.info
+            || renewed.issued_s() < present.issued_s();
         let (released, charged) = (token_bytes(present), token_bytes(&renewed));
         *present = renewed;
         client.requests.answer_token();
@@ -160,58 +207,170 @@ impl Clients<'_> {
         }
     }
 
-    /// Whether a client has the right to subscribe to a topic or filter. A missing right is not reported.
-    pub(crate) fn may_subscribe(&mut self, id: ConnectionId, text: &str) -> bool {
-        let (policy, authorization) = (&self.turn.config.access.policy, self.state[id.slot].authorization());
-        let is_monitor = || policy.allows(authorization, |rights| rights.may(Manage::Monitor));
-        (text.starts_with(CONSOLE_PREFIX) && is_monitor())
-            || self.has_right(id, text, |rights| &rights.subscribe)
-            || (mutations::on(Mutation::WildcardGrantsAll)
-                && self.has_right(id, ">", |rights| &rights.subscribe))
+    /// Sets or replaces the token of a subscription, and returns for how many milliseconds it is valid. After an error the
+    /// previous token stays. The outer error closes the connection.
+    pub(crate) fn set_subscription_token(
+        &mut self,
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        token: &str,
+        now: Time,
+    ) -> Result<Result<u64, ErrorCode>, TokenError> {
+        if self.turn.config.access.policy.keys.is_empty() {
+            return Ok(Ok(u64::MAX));
+        }
+        let token = match self.verify(token, Some(id), now) {
+            Ok(token) => token,
+            Err(TokenError::NotReady) => return Err(TokenError::NotReady),
+            Err(error) => return Ok(Err(self.report_once(id, error.error_code(), || error.to_string()))),
+        };
+        let tokens = &self.state.subscription_tokens;
+        let others = tokens.of_client(id.slot).filter(|(other, _)| *other != subscription).count();
+        self.turn.work += work::of_subscribers(others);
+        if others >= TOKENS_PER_CLIENT_MAX {
+            return Ok(Err(ErrorCode::SubscriptionsMax));
+        }
+        // A renewal needs no free memory unless the new token is larger.
+        let bytes = token_bytes(&token) + INDEX_BYTES;
+        let replaced = tokens.get(id.slot, subscription).map_or(0, |known| token_bytes(known) + INDEX_BYTES);
+        if bytes > replaced
+            && let Err(limit) = self.state.charge(id.slot, bytes - replaced, &self.turn.config)
+        {
+            return Ok(Err(Exceeded::error_code(limit)));
+        }
+        self.state.ledger.release(id.slot, replaced.saturating_sub(bytes));
+        let valid_ms = token.expires_ms - self.turn.config.access.wall_ms(now);
+        self.state.subscription_tokens.remove(id.slot, subscription);
+        self.state.subscription_tokens.insert(id.slot, subscription, token);
+        Ok(Ok(valid_ms))
     }
 
-    /// Fails with [`ErrorCode::Forbidden`].
+    /// The subscriptions of a client whose tokens were revoked.
+    pub(crate) fn revoked_subscription_tokens(&mut self, id: ConnectionId) -> Vec<SubscriptionId> {
+        let (policy, revoked) = (&self.turn.config.access.policy, &self.turn.setup.routes.revoked);
+        let tokens =
+            self.state.subscription_tokens.of_client(id.slot).inspect(|_| self.turn.work += work::MATCH);
+        tokens
+            .filter(|(_, token)| policy.check_revocation(token, revoked).is_err())
+            .map(|(id, _)| id)
+            .collect()
+    }
+
+    /// Checks the right of a subscription to a topic or filter. A missing right is not reported.
+    pub(crate) fn may_subscribe(
+        &mut self,
+        (id, subscription): (ConnectionId, SubscriptionId),
+        text: &str,
+    ) -> Result<(), ErrorCode> {
+        let (policy, own) = (&self.turn.config.access.policy, self.state[id.slot].authorization());
+        let is_monitor = || policy.allows(own, |rights| rights.may(Manage::Monitor));
+        if id.is_internal() || (text.starts_with(CONSOLE_PREFIX) && is_monitor()) {
+            return Ok(());
+        }
+        // The last segment stands for the users, and is no part of the right.
+        let text = text.strip_suffix(".*").filter(|_| text.starts_with(PRESENCE_PREFIX)).unwrap_or(text);
+        let is_wildcard_enough = mutations::on(Mutation::WildcardGrantsAll) && text.starts_with('$');
+        let text = if is_wildcard_enough { ">" } else { text };
+        check(self.turn, own, Action::Subscribe, text).or_else(|code| {
+            let token = self.state.subscription_tokens.get(id.slot, subscription).ok_or(code)?;
+            check(self.turn, Some(token), Action::Subscribe, text)
+        })
+    }
+
+    /// Fails like [`Policy::check`].
     #[inline]
     pub(crate) fn check_publish(&mut self, id: ConnectionId, topic: &str) -> Result<(), ErrorCode> {
-        if self.has_right(id, topic, |rights| &rights.publish) {
-            Ok(())
-        } else {
-            self.forbid(id, "publish", topic)
+        match check(self.turn, self.state[id.slot].authorization(), Action::Publish, topic) {
+            Err(code) if !id.is_internal() => self.check_publish_with_subscription_tokens(id, topic, code),
+            Ok(()) | Err(_) => Ok(()),
         }
     }
 
-    /// Fails with [`ErrorCode::Forbidden`].
-    pub(crate) fn check_subscribe(&mut self, id: ConnectionId, text: &str) -> Result<(), ErrorCode> {
-        if self.may_subscribe(id, text) { Ok(()) } else { self.forbid(id, "subscribe", text) }
+    /// `code` is the result for the token of the connection.
+    fn check_publish_with_subscription_tokens(
+        &mut self,
+        id: ConnectionId,
+        topic: &str,
+        mut code: ErrorCode,
+    ) -> Result<(), ErrorCode> {
+        let wall_ms = self.turn.config.access.wall_ms(self.turn.now);
+        for (_, token) in self.state.subscription_tokens.of_client(id.slot) {
+            self.turn.work += work::MATCH;
+            match token.check_expiry(wall_ms).map(|()| check(self.turn, Some(token), Action::Publish, topic))
+            {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(ErrorCode::TokenRevoked)) => code = ErrorCode::TokenRevoked,
+                Ok(Err(_)) | Err(_) => {}
+            }
+        }
+        self.forbid(id, Action::Publish, topic, code)
     }
 
-    #[inline]
-    fn has_right(&mut self, id: ConnectionId, topic: &str, filters: impl Fn(&Rights) -> &Filters) -> bool {
-        let authorization = self.state[id.slot].authorization();
-        self.turn.work +=
-            work::of_parsed(authorization.map_or(0, |authorization| filters(&authorization.rights).bytes()));
-        id.is_internal()
-            || self.turn.config.access.policy.allows(authorization, |rights| filters(rights).allow(topic))
+    /// Fails like [`Policy::check`].
+    pub(crate) fn check_subscribe(
+        &mut self,
+        subscription: (ConnectionId, SubscriptionId),
+        text: &str,
+    ) -> Result<(), ErrorCode> {
+        self.may_subscribe(subscription, text)
+            .or_else(|code| self.forbid(subscription.0, Action::Subscribe, text, code))
+    }
+
+    /// Whether a client may publish to the classes that are closed to clients. On a node without keys, anybody has all rights on the
+    /// admin server, but not on the client port.
+    pub(crate) fn is_backend(&self, id: ConnectionId) -> bool {
+        let (policy, token): (&Policy, _) =
+            (&self.turn.config.access.policy, self.state[id.slot].authorization());
+        token.is_some_and(|token| token.rights.may(Manage::Backend))
+            || (!id.has_socket() && policy.allows(None, |rights| rights.may(Manage::Backend)))
     }
 
     /// Counts and reports a missing right.
     #[cold]
-    fn forbid(&mut self, id: ConnectionId, right: &str, topic: &str) -> Result<(), ErrorCode> {
+    fn forbid(
+        &mut self,
+        id: ConnectionId,
+        action: Action,
+        topic: &str,
+        code: ErrorCode,
+    ) -> Result<(), ErrorCode> {
         if mutations::on(Mutation::RightsIgnored) {
             return Ok(());
         }
         self.turn.stats.add(Stat::Forbidden, 1);
-        let client = &mut self.state[id.slot];
-        if !std::mem::replace(&mut client.was_forbidden, true) {
-            let detail = match client.authorization() {
-                Some(Authorization { subject, .. }) => {
-                    format!("the token of {subject:?} has no right to {right} to {topic:?}")
-                }
-                None => format!("clients without a token have no right to {right} to {topic:?}"),
-            };
-            let code = (ErrorCode::Forbidden as u16, ErrorCode::Forbidden.label());
-            self.state.checks.denials.push_back(Denial { connection: id, code, detail });
-        }
-        Err(ErrorCode::Forbidden)
+        let (subject, right) = (self.state[id.slot].info().subject, action.label());
+        Err(self.report_once(id, code, || match subject {
+            Some(subject) if code == ErrorCode::TokenRevoked => {
+                format!("{subject:?} was removed from {topic:?} after its token was issued")
+            }
+            Some(subject) => format!("the token of {subject:?} has no right to {right} to {topic:?}"),
+            None => format!("clients without a token have no right to {right} to {topic:?}"),
+        }))
     }
+
+    /// Tells the log of the first request of a client that is refused for its rights. Returns `code`.
+    fn report_once(
+        &mut self,
+        id: ConnectionId,
+        code: ErrorCode,
+        detail: impl FnOnce() -> String,
+    ) -> ErrorCode {
+        if !std::mem::replace(&mut self.state[id.slot].was_forbidden, true) {
+            let denial = Denial { connection: id, code: (code as u16, code.label()), detail: detail() };
+            self.state.checks.denials.push_back(denial);
+        }
+        code
+    }
+}
+
+/// Calls [`Policy::check`], and counts its work.
+#[inline]
+fn check(
+    turn: &mut Turn,
+    token: Option<&Authorization>,
+    action: Action,
+    text: &str,
+) -> Result<(), ErrorCode> {
+    turn.work += work::of_parsed(token.map_or(0, |token| token.rights.filters(action).bytes()));
+    turn.config.access.policy.check(token, action, text, &turn.routes().revoked)
 }

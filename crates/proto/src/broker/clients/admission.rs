@@ -218,6 +218,14 @@ impl Clients<'_> {
             self.state.begin_close(id.slot, CloseCode::Excluded);
             return Admitted::No;
         }
+        if matches!(self.state.redirects.all(), Redirect::Drain { .. }) && id.has_socket() {
+            return self.refuse_while_draining(id);
+        }
+        if self.state[id.slot].gate == Gate::Full
+            && self.state.has_free_slot(self.turn.stats.load(Stat::Connections) as usize)
+        {
+            self.state[id.slot].gate = Gate::New;
+        }
         // A client beyond the limit may get the slot of a silent connection or of a larger user, but there is no slot in which it could wait.
         let is_surplus = self.state[id.slot].gate == Gate::Full;
         let silent = is_surplus.then(|| self.state.silent_with_slot()).flatten();
@@ -369,6 +377,14 @@ impl Clients<'_> {
         let addresses = if code != CloseCode::TokenLimit { self.other_nodes(now) } else { Vec::new() };
         let retry_after = LIMIT_PAUSE + LIMIT_PAUSE * self.turn.random.below(1024) as u32 / 1024;
         self.refuse(id, code, retry_after, addresses);
+        Admitted::No
+    }
+
+    /// A load balancer may send clients here until its health check has noticed the drain. They try again after their own delay.
+    fn refuse_while_draining(&mut self, id: ConnectionId) -> Admitted {
+        let addresses = self.turn.routes().others().into_iter().map(SmolStr::new).collect();
+        self.state.begin_close(id.slot, CloseCode::Shutdown);
+        self.state.set_close_detail(id.slot, CloseDetail::Retry { after_ms: 0, addresses });
         Admitted::No
     }
 

@@ -178,7 +178,7 @@ impl Client {
         self.set_producer(producer_of_key(self.subject(), self.address, key));
     }
 
-    fn subject(&self) -> Option<&str> {
+    pub(crate) fn subject(&self) -> Option<&str> {
         self.authorization().map(|authorization| authorization.subject.as_str())
     }
 

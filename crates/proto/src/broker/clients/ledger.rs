@@ -171,7 +171,10 @@ fn rehash(secret: u64, accounts: &Table<Account>) -> impl Fn(&u32) -> u64 + '_ {
 /// Memory of a verified token.
 pub(super) fn token_bytes(token: &Authorization) -> usize {
     let texts = [token.rights.publish.bytes(), token.rights.subscribe.bytes(), token.topics.bytes()];
-    size_of::<Authorization>() + token.subject.len() + texts.iter().sum::<usize>()
+    size_of::<Authorization>()
+        + token.subject.len()
+        + token.info.as_deref().map_or(0, str::len)
+        + texts.iter().sum::<usize>()
 }
 
 impl Ledger {

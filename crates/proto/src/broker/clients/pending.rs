@@ -40,6 +40,8 @@ pub(super) struct Pending {
     counts: BTreeMap<ClientAddress, u32>,
     /// One entry for each address. The last one loses a connection first.
     ranks: BTreeSet<Rank>,
+    /// The slots of the shard, as of the last connection that has found none.
+    pub(super) connections_max: usize,
 }
 
 /// The number of pending connections of an address, and the oldest of them.
@@ -107,6 +109,13 @@ impl Pending {
 }
 
 impl ClientsState {
+    /// Whether the shard has a free slot although it has this many connections, because some of them were accepted without one.
+    pub(super) fn has_free_slot(&self, connections: usize) -> bool {
+        let slots = self.pending.by_slot.keys().take(SEARCHED_MAX);
+        let without_slot = slots.filter(|slot| self[**slot].gate == Gate::Full).count();
+        connections - without_slot < self.pending.connections_max
+    }
+
     /// A connection that has a slot and has not sent its handshake yet, from the address with the most pending connections.
     pub(super) fn silent_with_slot(&self) -> Option<ClientSlot> {
         let Pending { by_slot, by_address, ranks, .. } = &self.pending;

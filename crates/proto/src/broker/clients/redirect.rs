@@ -141,9 +141,10 @@ impl ClientsState {
         self.is_stopping.then_some(CloseCode::Shutdown).or(excluded)
     }
 
-    /// Asks this many clients to use one of the nodes at these addresses. Clients are chosen round-robin.
+    /// Asks this many clients to use one of the nodes at these addresses, or without addresses any node that their load balancer
+    /// chooses. Clients are chosen round-robin.
     pub(crate) fn balance(&mut self, clients: u32, to: Arc<[SmolStr]>) {
-        if self.redirects.all != Redirect::None || to.is_empty() {
+        if self.redirects.all != Redirect::None {
             return;
         }
         self.redirects.balance_to = to;

@@ -7,7 +7,7 @@ use crate::broker::base::numbers::RequestNumber;
 use crate::broker::mail::command::{PublishRefusal, PublishResult, Stored};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::limits::{DEDUP_WINDOW, RECEIPT_RANGES_MAX};
+use multibeam_wire::limits::{DEDUP_WINDOW, RECEIPT_RANGES_MAX, REQUESTS_IN_FLIGHT_MAX};
 use multibeam_wire::{ErrorCode, Offset, Outcome, Position, SubscriptionId};
 use std::collections::VecDeque;
 
@@ -33,6 +33,17 @@ pub(crate) enum Answer {
     },
     /// The latest token was accepted.
     Authorized,
+    /// The token of a subscription was accepted, and is valid for this long.
+    SubscriptionAuthorized {
+        request: RequestNumber,
+        subscription: SubscriptionId,
+        valid_ms: u32,
+    },
+    /// The shard has ended a subscription, because the client has lost the right to it.
+    Unsubscribed {
+        subscription: SubscriptionId,
+        code: ErrorCode,
+    },
     /// The subscription has started. `request` is `None` for the system subscription.
     Subscribed {
         request: Option<RequestNumber>,
@@ -50,12 +61,19 @@ pub(crate) enum Answer {
 }
 
 impl Answer {
+    /// The subscription whose start it reports.
+    const fn started(self) -> Option<SubscriptionId> {
+        if let Self::Subscribed { subscription, .. } = self { Some(subscription) } else { None }
+    }
+
     /// The request that it answers.
     fn request(self) -> Option<RequestNumber> {
         match self {
-            Self::Connected { .. } | Self::Authorized => None,
+            Self::Connected { .. } | Self::Authorized | Self::Unsubscribed { .. } => None,
             Self::Subscribed { request, .. } => request,
-            Self::Refused { request, .. } | Self::Results { request } => Some(request),
+            Self::Refused { request, .. }
+            | Self::Results { request }
+            | Self::SubscriptionAuthorized { request, .. } => Some(request),
         }
     }
 }
@@ -150,6 +168,8 @@ impl Requests {
         busy.open.len() >= config.requests_in_flight_max
             || busy.credit >= config.publish_window_bytes.into()
             || busy.keys >= DEDUP_WINDOW
+            // Not every answer belongs to an open request.
+            || busy.answers.len() > 2 * REQUESTS_IN_FLIGHT_MAX
             || busy.receipts.len() >= RECEIPT_RANGES_MAX
     }
 
@@ -319,13 +339,7 @@ impl Requests {
     /// Queues another answer for a subscription, because more of its partitions have started.
     pub(crate) fn answer_again(&mut self, subscription: SubscriptionId) {
         let answer = Answer::Subscribed { request: None, subscription };
-        let is_same = |queued: &Answer| match queued {
-            Answer::Subscribed { subscription: queued, .. } => *queued == subscription,
-            Answer::Connected { .. }
-            | Answer::Authorized
-            | Answer::Refused { .. }
-            | Answer::Results { .. } => false,
-        };
+        let is_same = |queued: &Answer| queued.started() == Some(subscription);
         // One queued answer is enough, because its content is built when it is sent.
         if !self.busy().answers.iter().any(is_same) {
             self.busy().answers.push_back(answer);
@@ -335,13 +349,8 @@ impl Requests {
     /// Removes the unsent [`Answer::Subscribed`] of a subscription that has ended, or of all if `ended` is `None`. Their
     /// requests are done.
     pub(crate) fn withdraw(&mut self, ended: Option<SubscriptionId>) {
-        let begun = |answer: &Answer| match answer {
-            Answer::Subscribed { subscription, .. } => ended.is_none_or(|ended| ended == *subscription),
-            Answer::Connected { .. }
-            | Answer::Authorized
-            | Answer::Refused { .. }
-            | Answer::Results { .. } => false,
-        };
+        let begun =
+            |answer: &Answer| answer.started().is_some_and(|it| ended.is_none_or(|ended| ended == it));
         while let Some(busy) = &mut self.busy
             && let Some(at) = busy.answers.iter().position(begun)
         {

@@ -71,7 +71,8 @@ impl Broker<'_> {
         self.0.turn.stats.add(Stat::Refused, 1);
         // The first attempt may have had the right, or have been within the rate.
         let may_be_stored =
-            matches!(code, ErrorCode::Forbidden | ErrorCode::PublishRate) && publish.retry_of.is_some();
+            matches!(code, ErrorCode::Forbidden | ErrorCode::TokenRevoked | ErrorCode::PublishRate)
+                && publish.retry_of.is_some();
         let refusal = PublishRefusal::of_attempt(code, may_be_stored);
         self.0.clients().end_publish(id, request, Err(refusal));
         Ok(request)
@@ -150,9 +151,8 @@ impl Broker<'_> {
         topic: &str,
         partition: PartitionId,
     ) -> Result<(), ErrorCode> {
-        // Only nodes and their admin servers may publish to these.
-        let is_reserved =
-            topic.starts_with('$') || !self.0.turn.config.classes.class(partition.class).clients_publish;
+        let is_for_backends = !self.0.turn.config.classes.class(partition.class).clients_publish;
+        let is_reserved = topic.starts_with('$') || (is_for_backends && !self.0.clients().is_backend(id));
         if is_reserved && !id.is_internal() {
             Err(ErrorCode::TopicReserved)
         } else {

@@ -4,30 +4,34 @@
 use super::{Broker, Halted};
 use crate::broker::base::work;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::CloseCode;
+use multibeam_wire::{CloseCode, ErrorCode};
 
 impl Broker<'_> {
-    /// Continues to check all clients after a revocation or a change of the policy.
+    /// Continues to end the subscriptions whose tokens have expired, and to check all clients after a revocation or a change of the
+    /// policy. This takes at most half of the output of a turn.
     pub(crate) fn check_revocations(&mut self) {
         self.0.clients.begin_revocation_check();
-        let work_max = self.0.turn.end_of_share();
-        while self.0.turn.work < work_max
-            && let Some(id) = self.0.clients.poll_unchecked()
-        {
-            self.check_rights(id);
+        let (work_max, mut outputs) = (self.0.turn.end_of_share(), self.0.turn.output_capacity.div_ceil(2));
+        while self.0.turn.work < work_max && outputs > 0 {
+            if let Some((id, subscription)) = self.0.clients.expired_token(self.0.turn) {
+                self.withdraw(id, subscription, ErrorCode::TokenExpired);
+                outputs -= 1;
+            } else if let Some(id) = self.0.clients.poll_unchecked() {
+                outputs -= usize::from(self.check_rights(id));
+            } else {
+                return;
+            }
         }
     }
 
-    /// Dismisses an open client if its token was revoked, or if it may not keep its subscriptions.
-    pub(crate) fn check_rights(&mut self, id: ConnectionId) {
+    /// Dismisses an open client if its token was revoked, and ends the subscriptions that it may not keep. Returns whether any has
+    /// ended in the second way.
+    pub(crate) fn check_rights(&mut self, id: ConnectionId) -> bool {
         self.0.turn.work += work::SUBSCRIPTION;
-        match self.0.clients().check_revocation(id) {
-            Ok(()) if mutations::on(Mutation::ReducedRightsKept) || self.may_keep_subscriptions(id) => {}
-            Ok(()) => self.dismiss(id, CloseCode::RightsReduced),
-            Err(error) => self.dismiss(id, error.close_code()),
-        }
+        let Err(error) = self.0.clients().check_revocation(id) else { return self.check_subscriptions(id) };
+        self.dismiss(id, error.close_code());
+        false
     }
 
     /// Called when a timer of a client expires. Dismisses the client if its token has expired, and fails if that has closed it.

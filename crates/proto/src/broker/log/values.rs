@@ -50,7 +50,7 @@ struct PartitionValues {
 
 /// The index of the budget that a value is charged to.
 fn budget_of(entry: &Entry) -> usize {
-    usize::from(entry.topic.starts_with('$'))
+    usize::from(entry.topic.starts_with("$."))
 }
 
 fn memory_of(entry: &Entry) -> usize {
@@ -153,6 +153,20 @@ impl Values {
         let values =
             self.partitions.get(&partition).into_iter().flat_map(move |values| values.by_offset.range(range));
         values.map(|(offset, value)| (*offset, value))
+    }
+
+    /// The values whose topics begin with `prefix`, by partition and then by topic, after one of them.
+    pub(crate) fn with_prefix<'a>(
+        &'a self,
+        prefix: &'a str,
+        (first, after): &'a (PartitionId, SmolStr),
+    ) -> impl Iterator<Item = (PartitionId, &'a Entry)> {
+        self.partitions.range(first..).flat_map(move |(partition, values)| {
+            let start = if partition == first { prefix.max(after) } else { prefix };
+            let topics = values.by_topic.range::<str, _>((Bound::Excluded(start), Bound::Unbounded));
+            let matching = topics.take_while(move |(topic, _)| topic.starts_with(prefix));
+            matching.map(|(_, offset)| (*partition, &*values.by_offset[offset]))
+        })
     }
 
     /// Reads the values that match a topic or filter, after one offset and up to another. It examines at most `step` values, and reads

@@ -1,5 +1,6 @@
 //! Queries of the runtime thread about the clients and messages of a shard, and their results. `query/` answers them.
 
+use super::groups::GroupList;
 use crate::broker::base::identity::{ClientId, ClientInfo, ClientName, User};
 use crate::broker::trace::latency::LatencyReport;
 use crate::broker::trace::trace_event::MessageReport;
@@ -43,6 +44,14 @@ pub enum Query {
     Users {
         listed: usize,
     },
+    /// The consumer groups, or those of one name.
+    Groups {
+        name: Option<SmolStr>,
+    },
+    /// Whether the revocations of this epoch have been applied to all clients.
+    Enforced {
+        epoch: u64,
+    },
 }
 
 /// The result from one shard, or the merged results from several.
@@ -62,13 +71,22 @@ pub enum QueryResult {
     },
     Connections(ConnectionList),
     Users(Vec<UserRow>),
+    Groups(GroupList),
+    Enforced(bool),
 }
 
 impl Query {
     /// Whether other nodes may send this query.
     #[must_use]
     pub const fn is_for_all_nodes(&self) -> bool {
-        matches!(self, Self::Presence { .. } | Self::Why { .. } | Self::Message { .. })
+        matches!(
+            self,
+            Self::Presence { .. }
+                | Self::Why { .. }
+                | Self::Message { .. }
+                | Self::Groups { .. }
+                | Self::Enforced { .. }
+        )
     }
 }
 
@@ -97,6 +115,8 @@ impl QueryResult {
                 *count = count.saturating_add(more);
                 subscribers.extend(others.into_iter().take(listed.saturating_sub(subscribers.len())));
             }
+            (Self::Groups(own), Self::Groups(other), _) => own.merge(other),
+            (Self::Enforced(own), Self::Enforced(other), _) => *own &= other,
             (Self::Message(own), Self::Message(other), _) => own.merge(other),
             (Self::Load { latencies, bytes_sent }, Self::Load { latencies: other, bytes_sent: more }, _) => {
                 latencies.merge(other);
@@ -190,12 +210,15 @@ pub struct Subscriber {
     pub id: u64,
     pub client: ClientId,
     pub subject: Option<SmolStr>,
+    /// The claim `info` of its token, as JSON.
+    pub info: Option<SmolStr>,
 }
 
 impl Subscriber {
-    /// The JSON form that presence events and the HTTP API use.
+    /// The JSON form that the HTTP API uses.
     #[must_use]
     pub fn to_json(&self) -> Value {
-        json!({ "id": format!("{:016x}", self.id), "client": self.client.to_string(), "sub": self.subject })
+        let info = self.info.as_ref().and_then(|info| serde_json::from_str::<Value>(info).ok());
+        json!({ "id": format!("{:016x}", self.id), "client": self.client.to_string(), "sub": self.subject, "info": info })
     }
 }

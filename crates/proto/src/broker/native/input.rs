@@ -103,6 +103,9 @@ impl Native<'_> {
             Payload::Cursors(cursors) => self.handle_cursors(id, cursors),
             Payload::Unsubscribe(subscription) => self.broker.unsubscribe(id, *subscription),
             Payload::Token(token) => self.broker.renew(id, token, now),
+            Payload::SubscriptionToken(token) => {
+                self.broker.authorize_subscription(id, token.subscription, token.token, now)
+            }
             Payload::Ack | Payload::WindowUpdate => {}
             Payload::Heartbeat => self.answer_heartbeat(id, now),
             Payload::Ping => {
@@ -125,6 +128,8 @@ impl Native<'_> {
             | Payload::Reject(_)
             | Payload::Results(_)
             | Payload::Receipts(_)
+            | Payload::SubscriptionAuthorized(_)
+            | Payload::Unsubscribed(_)
             | Payload::Authorized(_) => self.broker.close(id, CloseCode::WrongDirection),
         }
         Ok(())

@@ -22,8 +22,9 @@
 
 mod assignment;
 mod claim;
+mod report;
 
-use super::topics::{Watched, Watcher};
+use super::topics::{Kind, Watched, Watcher};
 use super::{Services, ServicesState};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
@@ -245,6 +246,12 @@ fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
     Ok(format_smolstr!("$.{name}-{hash:032x}"))
 }
 
+/// The name of a group in its key, or in the beginning of one of its topics.
+fn name_of(key: &str) -> &str {
+    let segment = key.split('.').nth(1).unwrap_or_default();
+    segment.rsplit_once('-').map_or(segment, |(name, _hash)| name)
+}
+
 fn progress_topic(key: &GroupKey, partition: PartitionId) -> SmolStr {
     format_smolstr!("{key}.cursor.{}", partition.number())
 }
@@ -279,10 +286,12 @@ impl ServicesState {
     }
 
     /// The topics and filters that a client needs permission to subscribe to because of its groups.
-    pub(crate) fn rights_needed(&self, client: ClientSlot) -> impl Iterator<Item = SmolStr> {
-        self.groups.of_client(client).flat_map(|(_, key)| {
-            let (name, _hash) = key["$.".len()..].rsplit_once('-').expect("a key ends with a hash");
-            [right_of(name), self.groups.all[key].text.clone()]
+    pub(crate) fn rights_needed(
+        &self,
+        client: ClientSlot,
+    ) -> impl Iterator<Item = (SubscriptionId, SmolStr)> {
+        self.groups.of_client(client).flat_map(|(subscription, key)| {
+            [right_of(name_of(key)), self.groups.all[key].text.clone()].map(|text| (subscription, text))
         })
     }
 
@@ -305,8 +314,8 @@ impl Services<'_> {
     ) -> Result<(), ErrorCode> {
         let key = key_of(name, text)?;
         let partitions = partitions_of(&self.turn.config.classes, text)?.len();
-        self.clients().check_subscribe(connection, text)?;
-        self.clients().check_subscribe(connection, &right_of(name))?;
+        self.clients().check_subscribe((connection, subscription), text)?;
+        self.clients().check_subscribe((connection, subscription), &right_of(name))?;
         if self.turn.config.classes.internal_class().is_none() {
             return Err(ErrorCode::GroupsUnavailable);
         }
@@ -411,7 +420,7 @@ impl Services<'_> {
         let group = self.state.groups.known(key);
         match watched {
             Watched::Message(body) => {
-                group.partitions.extend(claim::decode_progress(body).map(|(partition, _)| partition))
+                group.partitions.extend(claim::decode_progress(body).map(|(partition, ..)| partition))
             }
             Watched::Current => {
                 group.partitions_watch.take().into_iter().for_each(|watch| self.state.topics.unwatch(watch));
@@ -458,7 +467,7 @@ impl Services<'_> {
         if record != group.own || group.must_repeat {
             (group.own, group.must_repeat) = (Record { version: record.version + 1, ..record }, false);
             let body = postcard::to_extend(&group.own, Vec::new()).unwrap_or_default();
-            topics.put_for(group.user, &topic, body, None);
+            topics.put_for(group.user, &topic, body, Kind::Message);
         }
         if !group.members.is_empty() || !group.claims.is_empty() {
             return pause;

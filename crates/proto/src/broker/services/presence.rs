@@ -1,200 +1,273 @@
-//! Presence: publishes the joins and leaves of the subscribers of a topic on this shard.
+//! Presence: keeps one last value for each user who subscribes to a topic on this shard.
 //!
-//! For the topics in [`crate::ShardConfig::presence`], the shard collects changes and publishes them as one JSON message to
-//! `$presence.TOPIC`. A node that dies can't do that, so other nodes report on `$presence` that it is gone.
+//! ```text
+//!  $presence.TOPIC.NODE-JOINED-SHARD-USER    {"sub": "42", "info": {"name": "Ann"}}
+//! ```
+//!
+//! So a client gets the exact list like any other state: it replays the values of `$presence.TOPIC.*`, follows their changes, and
+//! begins again after a gap. A user with connections on several shards has several values. The shard publishes all its values
+//! again when a partition has lost its messages, or when the node has joined the cluster anew. [`Cleaner`] deletes the values of nodes
+//! that have left it.
 
-use super::ServicesState;
-use super::topics::ServiceTopics;
+mod cleaner;
+
+pub(super) use cleaner::Cleaner;
+
+use super::topics::{Kind, ServiceTopics};
+use crate::broker::base::identity::UserId;
 use crate::broker::base::routes::Routes;
-use crate::broker::base::{Turn, work};
+use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::Client;
 use crate::broker::log::topic_log::TopicLog;
-use crate::broker::mail::query::Subscriber;
-use crate::ids::{ConnectionId, Replica};
+use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::limits::BODY_BYTES_MAX;
-use multibeam_wire::{SubscriptionId, TopicFilter, TopicName};
-use serde_json::{Value, json};
+use multibeam_token::digest;
+use multibeam_wire::limits::TOPIC_BYTES_MAX;
+use multibeam_wire::{PRESENCE_PREFIX, SubscriptionId, TopicFilter};
+use serde_json::json;
 use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::time::Duration;
 
-/// Changes within this time become one message.
-const MERGED_WITHIN: Duration = Duration::from_millis(250);
+/// A user who stays for less than this, for example to read a page of history, is not shown.
+const JOIN_DELAY: Duration = Duration::from_millis(100);
 
-/// Subscribers that a message names. Further ones are only counted.
-const NAMED_MAX: usize = 100;
+/// A user who returns within this time, at any node, does not leave. That covers a reconnect and the reload of a page.
+const LEAVE_DELAY: Duration = Duration::from_secs(2);
 
-/// Logs with changes that are not published. Beyond that, `$presence` says that changes were lost.
-const TOPICS_MAX: usize = 16 * 1024;
+/// Pause before a value is published again for which the cluster had no capacity.
+const FULL_PAUSE: Duration = Duration::from_secs(10);
 
-/// The shard publishes changes while the internal client has fewer values to store, so that groups and probes do not wait long.
-const UNSTORED_MAX: usize = 128;
+/// The charge for a subscription with presence, besides its value.
+const SUBSCRIPTION_BYTES: usize = 512;
 
-/// Members of the cluster that report the loss of another one.
-const REPORTERS: usize = 3;
+/// The longest topic with presence, in bytes and in segments. The name of a value has two more segments.
+const TEXT_BYTES_MAX: usize = TOPIC_BYTES_MAX - PRESENCE_PREFIX.len() - 60;
+const TEXT_SEGMENTS_MAX: usize = 14;
 
-/// Topic for what concerns all logs.
-const NODES_TOPIC: SmolStr = SmolStr::new_static("$presence");
+/// A user in a topic. The fields are ordered so that the queue can be served round-robin by `payer`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// The user in whose share the value is stored.
+    payer: UserId,
+    /// A hash of the subject, or the id of a client without a token.
+    user: u64,
+    topic: SmolStr,
+}
 
 #[derive(Debug, Default)]
-pub(super) struct Presence {
-    /// By the topic of the stream.
-    changes: BTreeMap<SmolStr, Changes>,
-    /// The topic that was published last. The next ones follow it, round-robin.
-    last: SmolStr,
-    /// Logs that were looked at since the pause.
-    looked_at: usize,
-    gone: BTreeSet<Replica>,
-    /// Changes that were dropped at the limit of topics.
-    lost: u64,
+struct Entry {
+    subscriptions: u32,
+    body: Box<str>,
+    /// A value may have been stored, so that it has to be deleted in the end.
+    is_published: bool,
+    /// The stored value may differ from `body`.
+    is_outdated: bool,
+    /// Its time in [`Presence::delayed`].
     due_at: Option<Time>,
 }
 
 #[derive(Debug, Default)]
-struct Changes {
-    joined: Vec<Subscriber>,
-    left: Vec<Subscriber>,
-    more_joined: usize,
-    more_left: usize,
-}
-
-impl Changes {
-    fn add(&mut self, subscriber: Subscriber, has_joined: bool) {
-        let has_capacity = self.joined.len() + self.left.len() < NAMED_MAX;
-        let (same, opposite, more) = if has_joined {
-            (&mut self.joined, &mut self.left, &mut self.more_joined)
-        } else {
-            (&mut self.left, &mut self.joined, &mut self.more_left)
-        };
-        match opposite.iter().position(|known| known.id == subscriber.id) {
-            Some(at) if !mutations::on(Mutation::LeaveNotMerged) => drop(opposite.swap_remove(at)),
-            Some(_) => {}
-            None if has_capacity => same.push(subscriber),
-            None => *more += 1,
-        }
-    }
-
-    /// `None` if the changes have cancelled each other.
-    fn encode(mut self, node: &str) -> Option<Vec<u8>> {
-        let list =
-            |subscribers: &[Subscriber]| subscribers.iter().map(Subscriber::to_json).collect::<Value>();
-        let Self { joined, left, more_joined, more_left } = &self;
-        if joined.len() + left.len() + more_joined + more_left == 0 {
-            return None;
-        }
-        let body = json!({
-            "node": node, "joined": list(joined), "left": list(left), "more_joined": more_joined, "more_left": more_left,
-        });
-        let body = body.to_string().into_bytes();
-        if body.len() <= BODY_BYTES_MAX {
-            return Some(body);
-        }
-        self.more_joined += std::mem::take(&mut self.joined).len();
-        self.more_left += std::mem::take(&mut self.left).len();
-        self.encode(node)
-    }
-}
-
-/// How a subscription is shown in presence. `None` for the internal client.
-pub(crate) fn subscriber(
-    turn: &Turn,
-    (connection, client): (ConnectionId, &Client),
-    id: SubscriptionId,
-) -> Option<Subscriber> {
-    let (id, client) = (turn.subscription_number(connection, id), client.info());
-    (!connection.is_internal()).then_some(Subscriber { id, client: client.id, subject: client.subject })
-}
-
-impl ServicesState {
-    /// The members of the cluster are about to change to those in `routes`.
-    pub(crate) fn handle_members_changed(&mut self, turn: &Turn, routes: &Routes, now: Time) {
-        self.reassign_groups(now);
-        let is_reporter =
-            turn.setup.id.0 == 0 && routes.members.iter().take(REPORTERS).any(|member| *member == routes.own);
-        if is_reporter && !turn.config.presence.is_empty() {
-            for gone in turn.routes().members.iter().filter(|member| !routes.is_member(**member)) {
-                self.presence.gone.insert(*gone);
-                self.presence.due_at = Some(now);
-            }
-        }
-    }
+pub(super) struct Presence {
+    /// The subscriptions that count, each with the bytes that are charged for it.
+    subscriptions: BTreeMap<(ClientSlot, SubscriptionId), (Key, usize)>,
+    entries: BTreeMap<Key, Entry>,
+    delayed: BTreeSet<(Time, Key)>,
+    /// Entries whose delay is over.
+    queue: BTreeSet<Key>,
+    last_payer: UserId,
+    /// While all entries are published again: the last one that was queued for that.
+    repeated_to: Option<Key>,
+    /// Values that the internal client has not stored yet.
+    storing: Vec<(SmolStr, Key)>,
 }
 
 impl Presence {
-    pub(super) const fn next_tick(&self) -> Option<Time> {
-        self.due_at
+    pub(super) fn next_tick(&self) -> Option<Time> {
+        let is_due = !self.queue.is_empty() || self.repeated_to.is_some();
+        if is_due { Some(Time::default()) } else { self.delayed.first().map(|(at, _)| *at) }
     }
 
-    /// A subscription has joined a topic log, or leaves it.
-    pub(super) fn handle_change(
+    /// See [`crate::broker::subscription::Observer::handle_presence`]. It may be called again for a subscription that stays.
+    pub(super) fn handle_subscription(
         &mut self,
         turn: &mut Turn,
         log: &TopicLog,
-        client: (ConnectionId, &Client),
+        (connection, client): (ConnectionId, &Client),
         id: SubscriptionId,
-        has_joined: bool,
-    ) {
-        let is_wanted = turn.config.presence.iter().any(|filter| TopicFilter::matches(filter, &log.text));
-        if !is_wanted
-            || log.filter
-            || log.text.starts_with('$')
-            || (!has_joined && mutations::on(Mutation::LeaveOmitted))
-        {
-            return;
+        is_subscribed: bool,
+    ) -> (usize, usize) {
+        let known = self.subscriptions.remove(&(connection.slot, id));
+        let mut charged = 0;
+        if is_subscribed && connection.has_socket() && has_presence(&turn.config.presence, log) {
+            let (user, body) = describe(client);
+            let key = Key { payer: client.user_id(), user, topic: log.text.clone() };
+            turn.work += work::FRAME;
+            charged = SUBSCRIPTION_BYTES + body.len();
+            self.join(&key, body, turn.now);
+            self.subscriptions.insert((connection.slot, id), (key, charged));
         }
-        let topic = format_smolstr!("{NODES_TOPIC}.{}", log.text);
-        let Some(subscriber) = subscriber(turn, client, id).filter(|_| TopicName::check(&topic).is_ok())
-        else {
-            return;
-        };
-        turn.work += work::SUBSCRIPTION;
-        self.due_at.get_or_insert(turn.now + MERGED_WITHIN);
-        if self.changes.len() < TOPICS_MAX || self.changes.contains_key(&topic) {
-            self.changes.entry(topic).or_default().add(subscriber, has_joined);
-        } else {
-            self.lost += 1;
+        let released = known.map_or(0, |(key, bytes)| {
+            self.leave(&key, !is_subscribed, turn.now);
+            bytes
+        });
+        (released, charged)
+    }
+
+    fn join(&mut self, key: &Key, body: Box<str>, now: Time) {
+        let entry = self.entries.entry(key.clone()).or_default();
+        entry.subscriptions += 1;
+        entry.is_outdated |= entry.body != body;
+        entry.body = body;
+        if entry.is_outdated && !self.queue.contains(key) {
+            let at = entry.due_at.map_or(now + JOIN_DELAY, |at| at.min(now + JOIN_DELAY));
+            self.delay(key, Some(at));
         }
     }
 
-    /// Publishes the changes if they are due, as far as the turn allows.
-    pub(super) fn publish(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) {
-        if self.due_at.is_none_or(|at| now < at) {
+    fn leave(&mut self, key: &Key, has_ended: bool, now: Time) {
+        let entry = self.entries.get_mut(key).expect("a subscription has its entry");
+        entry.subscriptions -= 1;
+        if has_ended && entry.subscriptions > 0 && mutations::on(Mutation::LeaveOfOneConnection) {
+            (entry.body, entry.is_outdated) = (Box::default(), true);
+        } else if entry.subscriptions > 0 {
             return;
         }
-        let node = turn.routes().own.label();
-        if (!self.gone.is_empty() || self.lost > 0) && topics.is_stored(&NODES_TOPIC) {
-            let gone: Value = self.gone.iter().map(Replica::label).collect();
-            topics.put(
-                &NODES_TOPIC,
-                json!({ "node": node, "gone": gone, "lost": self.lost }).to_string().into_bytes(),
-            );
-            (self.gone, self.lost) = (BTreeSet::new(), 0);
+        let is_published = entry.is_published;
+        self.queue.remove(key);
+        self.delay(key, is_published.then_some(now + LEAVE_DELAY));
+        if !is_published && self.entries[key].subscriptions == 0 {
+            self.entries.remove(key);
         }
-        let work_max = turn.end_of_share();
-        while self.looked_at < self.changes.len() {
-            if turn.work >= work_max || topics.unstored() >= UNSTORED_MAX {
-                self.due_at =
-                    Some(now + if turn.work >= work_max { Duration::ZERO } else { MERGED_WITHIN / 25 });
-                return;
-            }
-            let after = (std::ops::Bound::Excluded(self.last.clone()), std::ops::Bound::Unbounded);
-            let next = self.changes.range(after).next().or_else(|| self.changes.first_key_value());
-            self.last = next.map(|(topic, _)| topic.clone()).unwrap_or_default();
-            turn.work += work::FRAME;
-            // Changes are merged until the last message is stored, so that they do not replace it.
-            if !topics.is_stored(&self.last) && !mutations::on(Mutation::UnstoredChangesReplaced) {
-                self.looked_at += 1;
-            } else if let Some(body) =
-                self.changes.remove(&self.last).and_then(|changes| changes.encode(&node))
-            {
-                turn.work += work::of_parsed(body.len());
-                topics.put(&self.last, body);
-            }
-        }
-        self.looked_at = 0;
-        let has_more = !self.changes.is_empty() || !self.gone.is_empty() || self.lost > 0;
-        self.due_at = has_more.then_some(now + MERGED_WITHIN);
     }
+
+    /// Replaces the time at which an entry is queued.
+    fn delay(&mut self, key: &Key, until: Option<Time>) {
+        let entry = self.entries.get_mut(key).expect("only entries are delayed");
+        if let Some(at) = std::mem::replace(&mut entry.due_at, until) {
+            self.delayed.remove(&(at, key.clone()));
+        }
+        self.delayed.extend(until.map(|at| (at, key.clone())));
+    }
+
+    /// The routes are about to change from `before` to `after`.
+    pub(super) fn handle_routes(&mut self, before: &Routes, after: &Routes) {
+        let has_lost_values = || {
+            after
+                .iter()
+                .any(|(id, record)| before.record(id).is_none_or(|old| old.generation != record.generation))
+        };
+        if !self.entries.is_empty() && (own_membership(before) != own_membership(after) || has_lost_values())
+        {
+            self.repeated_to = Some(Key::default());
+        }
+    }
+
+    /// Looks for values that were refused.
+    pub(super) fn handle_results(&mut self, topics: &mut ServiceTopics, now: Time) {
+        let ended: Vec<_> = self.storing.extract_if(.., |(name, _)| topics.is_stored(name)).collect();
+        for (name, key) in ended {
+            if topics.take_refusal(&name)
+                && let Some(entry) = self.entries.get_mut(&key)
+            {
+                entry.is_outdated = true;
+                self.delay(&key, Some(now + FULL_PAUSE));
+            }
+        }
+    }
+
+    /// Publishes at most one value. Returns false if nothing was due.
+    pub(super) fn step(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) -> bool {
+        if self.next_tick().is_none_or(|at| now < at) {
+            return false;
+        }
+        turn.work += work::SUBSCRIPTION;
+        // All that is due enters the queue first, so that the entries of one user do not delay those of the others.
+        if let Some((_, key)) = self.delayed.first().filter(|(at, _)| *at <= now).cloned() {
+            self.delay(&key, None);
+            self.queue.insert(key);
+        } else if let Some(after) = self.repeated_to.take() {
+            if let Some((key, entry)) =
+                self.entries.range_mut((Bound::Excluded(after), Bound::Unbounded)).next()
+            {
+                entry.is_outdated = true;
+                self.queue.extend((entry.subscriptions > 0).then(|| key.clone()));
+                self.repeated_to = Some(key.clone());
+            }
+        } else if let Some(key) = self.next_in_queue() {
+            self.publish(key, topics, turn);
+        }
+        true
+    }
+
+    fn next_in_queue(&mut self) -> Option<Key> {
+        // No topic comes after this one.
+        let last = Key { payer: self.last_payer, user: u64::MAX, topic: SmolStr::new_static("\u{10ffff}") };
+        let key = self.queue.range(last..).next().or(self.queue.first())?.clone();
+        self.last_payer = key.payer;
+        self.queue.take(&key)
+    }
+
+    fn publish(&mut self, key: Key, topics: &mut ServiceTopics, turn: &mut Turn) {
+        let entry = self.entries.get_mut(&key).expect("only entries are queued");
+        let body = if entry.subscriptions == 0 {
+            self.delay(&key, None);
+            self.entries.remove(&key);
+            (!mutations::on(Mutation::LeaveOmitted)).then(Vec::new)
+        } else {
+            entry.is_published = true;
+            std::mem::take(&mut entry.is_outdated).then(|| entry.body.as_bytes().to_vec())
+        };
+        // A node that is no member publishes all values when it has joined again.
+        let Some((body, joined)) = body.zip(own_membership(turn.routes())) else { return };
+        let (node, shard) = (turn.routes().own.node.0, turn.setup.id.0);
+        // A client without a token may have two addresses for a moment, which other clients must not learn.
+        let user = digest(&[
+            &key.user.to_be_bytes(),
+            &key.payer.bits().to_be_bytes(),
+            &turn.setup.seed.to_be_bytes(),
+        ]) as u64;
+        let name = format_smolstr!("{PRESENCE_PREFIX}{}.{node:x}-{joined:x}-{shard:x}-{user:x}", key.topic);
+        turn.work += work::FRAME;
+        topics.put_for(key.payer, &name, body, Kind::LastValue(None));
+        if !self.storing.iter().any(|(known, _)| *known == name) {
+            self.storing.push((name, key));
+        }
+    }
+
+    pub(super) fn invariants(&self) {
+        let counted: usize = self.entries.values().map(|entry| entry.subscriptions as usize).sum();
+        assert_eq!(counted, self.subscriptions.len(), "the subscriptions with presence are miscounted");
+        assert!(self.delayed.iter().all(|(at, key)| self.entries[key].due_at == Some(*at)));
+        let is_pending = |key: &Key, entry: &Entry| entry.due_at.is_some() || self.queue.contains(key);
+        assert!(
+            self.entries.iter().all(|(key, entry)| entry.subscriptions > 0 || is_pending(key, entry)),
+            "a user who has left is never deleted"
+        );
+    }
+}
+
+/// The epoch in which this node has joined the cluster, while it is a member.
+fn own_membership(routes: &Routes) -> Option<u64> {
+    routes.joined.get(&routes.own.node).copied().filter(|_| routes.is_member(routes.own))
+}
+
+fn has_presence(filters: &[SmolStr], log: &TopicLog) -> bool {
+    filters.iter().any(|filter| TopicFilter::matches(filter, &log.text))
+        && !log.filter
+        && !log.text.starts_with('$')
+        && log.text.len() <= TEXT_BYTES_MAX
+        && log.text.split('.').count() <= TEXT_SEGMENTS_MAX
+}
+
+/// The number and the value of the user of a client. Without a token, each client is a user of its own.
+fn describe(client: &Client) -> (u64, Box<str>) {
+    let Some(token) = client.authorization() else {
+        let id = client.info().id;
+        return (id.0, json!({ "client": id.to_string() }).to_string().into());
+    };
+    let info = token.info.as_deref().unwrap_or("null");
+    (token.subject_id(), format!(r#"{{"sub":{},"info":{info}}}"#, json!(token.subject)).into())
 }

@@ -16,6 +16,9 @@ use std::time::Duration;
 /// Pause before a refused request is repeated.
 const RETRY: Duration = Duration::from_millis(200);
 
+/// Presence and connection events wait while this many values are not stored yet, so that groups and probes do not wait long.
+const UNSTORED_MAX: usize = 128;
+
 /// What a watch is for.
 #[derive(Clone, Debug)]
 pub(crate) enum Watcher {
@@ -63,12 +66,19 @@ enum Progress {
     Current,
 }
 
+/// How a value is published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Message,
+    /// As the last value of its topic, which is never evicted. It may have a time to live.
+    LastValue(Option<Duration>),
+}
+
 #[derive(Debug)]
 struct Value {
     user: UserId,
     body: Vec<u8>,
-    /// Set if it is published as the last value of its topic: the time to live of that.
-    ttl_ms: Option<u32>,
+    kind: Kind,
     /// The body has changed since it was last published.
     is_newer: bool,
 }
@@ -89,14 +99,12 @@ pub(crate) struct ServiceTopics {
 /// For the services.
 impl ServiceTopics {
     pub(super) fn put(&mut self, topic: &SmolStr, body: Vec<u8>) {
-        self.put_for(UserId::default(), topic, body, None);
+        self.put_for(UserId::default(), topic, body, Kind::Message);
     }
 
-    /// As [`ServiceTopics::put`], in the share of a user. With a time to live, the message becomes the last value of the topic, so that
-    /// it is never evicted.
-    pub(super) fn put_for(&mut self, user: UserId, topic: &SmolStr, body: Vec<u8>, ttl: Option<Duration>) {
-        let ttl_ms = ttl.map(|ttl| u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX));
-        if self.values.insert(topic.clone(), Value { user, body, ttl_ms, is_newer: true }).is_none() {
+    /// As [`ServiceTopics::put`], in the share of a user.
+    pub(super) fn put_for(&mut self, user: UserId, topic: &SmolStr, body: Vec<u8>, kind: Kind) {
+        if self.values.insert(topic.clone(), Value { user, body, kind, is_newer: true }).is_none() {
             self.queued.push_back(Task::Publish(topic.clone()));
         }
     }
@@ -111,9 +119,9 @@ impl ServiceTopics {
         self.refused.remove(topic)
     }
 
-    /// Number of values that are not stored yet.
-    pub(super) fn unstored(&self) -> usize {
-        self.values.len()
+    /// Whether presence and connection events may put further values.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.values.len() < UNSTORED_MAX
     }
 
     /// `text` has to be in one partition.
@@ -175,9 +183,9 @@ impl ServiceTopics {
         }
     }
 
-    /// The value that a publish has to store, and its time to live if it is a last value.
-    pub(crate) fn value(&self, topic: &str) -> (Vec<u8>, Option<u32>) {
-        (self.values[topic].body.clone(), self.values[topic].ttl_ms)
+    /// The value that a publish has to store.
+    pub(crate) fn value(&self, topic: &str) -> (Vec<u8>, Kind) {
+        (self.values[topic].body.clone(), self.values[topic].kind)
     }
 
     /// The user for whom a value is stored.

@@ -138,6 +138,9 @@ impl Shard {
     /// Replaces the settings, including the keys for tokens. The classes stay, because they come with the routes.
     pub fn configure(&mut self, config: &ShardConfig) {
         self.clients().set_access(config.access.clone());
+        if config.presence != self.turn.config.presence {
+            self.clients.request_revocation_check();
+        }
         if !mutations::on(Mutation::ReloadIgnored) {
             self.turn.config =
                 ShardConfig { classes: Arc::clone(&self.turn.config.classes), ..config.clone() };
@@ -153,9 +156,7 @@ impl Shard {
         if routes.revoked != self.turn.routes().revoked {
             self.clients.request_revocation_check();
         }
-        if routes.members != self.turn.routes().members {
-            self.services.handle_members_changed(&self.turn, &routes, now);
-        }
+        self.services.handle_routes(&mut self.turn, &routes, now);
         let is_own = |partition: &PartitionId| partition.home(self.turn.setup.shards) == self.turn.setup.id;
         let partitions: BTreeSet<PartitionId> =
             routes.ids().filter(is_own).chain(self.partitions.ids()).collect();

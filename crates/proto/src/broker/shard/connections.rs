@@ -42,8 +42,8 @@ impl Shard {
     }
 
     /// The connection exceeds the limit of the shard, so its HELLO will be refused.
-    pub fn mark_surplus(&mut self, id: ConnectionId) {
-        self.clients.mark_surplus(id);
+    pub fn mark_surplus(&mut self, id: ConnectionId, connections_max: usize) {
+        self.clients.mark_surplus(id, connections_max);
     }
 
     /// Sets the address of the client, before its HELLO.

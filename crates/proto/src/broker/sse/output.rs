@@ -134,6 +134,8 @@ impl Writer<'_> {
                 Answer::Subscribed { .. }
                 | Answer::Connected { .. }
                 | Answer::Authorized
+                | Answer::SubscriptionAuthorized { .. }
+                | Answer::Unsubscribed { .. }
                 | Answer::Results { .. },
                 _,
             ) => {}
@@ -259,7 +261,8 @@ impl Writer<'_> {
             Some(CloseDetail::Text(detail)) => StreamError::closed(code, detail),
             Some(CloseDetail::Retry { after_ms, .. }) => {
                 let mut problem = StreamError::closed(code, code.sentence());
-                problem.retry_ms = Some(*after_ms);
+                // With 0 the client is to use a delay of its own.
+                problem.retry_ms = Some(*after_ms).filter(|after_ms| *after_ms > 0);
                 problem
             }
         });

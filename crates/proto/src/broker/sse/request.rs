@@ -61,6 +61,7 @@ impl<'a> Head<'a> {
 impl Parameters {
     pub(super) fn parse(head: &Head<'_>) -> Result<Self, StreamError> {
         let (mut topics, mut start, mut since, mut after) = (Vec::new(), None, None, None);
+        let mut last_event_id = None;
         for (name, value) in form_urlencoded::parse(head.query.as_bytes()) {
             match (&*name, &*value) {
                 ("topic", _) if topics.len() == TOKEN_TOPICS_MAX => {
@@ -70,6 +71,10 @@ impl Parameters {
                 }
                 ("topic", _) => topics.push(value.into_owned()),
                 ("after", _) => after = Some(value.into_owned()),
+                // Polyfills of `EventSource` send the id in the URL, because a header would need a preflight request.
+                ("lastEventId" | "evs_last_event_id", id) => {
+                    last_event_id = Some(id.to_owned()).filter(|id| !id.is_empty())
+                }
                 ("start", "new") => start = Some(Start::New),
                 ("start", "last") => start = Some(Start::Last),
                 ("start", "first") => start = Some(Start::First),
@@ -78,11 +83,16 @@ impl Parameters {
                     let time_ms = since_ms(&value).map_err(StreamError::malformed)?;
                     since = Some(Start::Replay(Replay::Since(time_ms), Cursors::new(&[])));
                 }
-                _ => {
+                ("start", _) => {
+                    return Err(StreamError::malformed("start must be new, last, first or values"));
+                }
+                ("token" | "access_token" | "authorization", _) => {
                     return Err(StreamError::malformed(
-                        "the parameters are topic, after, since, and start=new, last, first or values",
+                        "proxies write URLs to their logs, so send the token in the header Authorization or in the cookie multibeam_token",
                     ));
                 }
+                // Libraries add parameters of their own, for example to bypass caches.
+                _ => {}
             }
         }
         if start.is_some() && since.is_some() {
@@ -91,7 +101,8 @@ impl Parameters {
             ));
         }
         // `EventSource` reconnects with the same URL, so the header is the newer one.
-        let after = head.last_event_id.map(|id| String::from_utf8_lossy(id).into_owned()).or(after);
+        let after =
+            head.last_event_id.map(|id| String::from_utf8_lossy(id).into_owned()).or(last_event_id).or(after);
         Ok(Self { topics, start: start.or(since).unwrap_or(Start::New), after })
     }
 }
@@ -110,6 +121,17 @@ mod tests {
         assert_eq!([token(cookie, true), token(cookie, false)], ["c", ""]);
         assert_eq!(token(&format!("{cookie}\r\nauthorization: BEARER  h"), true), "h");
         assert_eq!(token(&format!("{cookie}\r\nAuthorization: Basic h"), true), "-");
+    }
+
+    #[test]
+    fn parameters_of_polyfills_are_accepted() {
+        let after = |query: &str| {
+            let request = format!("GET /v1/subscribe?topic=a&after=1:1&{query} HTTP/1.1\r\n\r\n");
+            Parameters::parse(&Head::parse(request.as_bytes(), true).unwrap()).ok().and_then(|it| it.after)
+        };
+        assert_eq!(after("lastEventId=1%3A2&r=123").unwrap(), "1:2");
+        assert_eq!(after("lastEventId=&_=123&evs_preamble").unwrap(), "1:1");
+        assert_eq!([after("start=old"), after("access_token=x")], [None, None]);
     }
 
     #[test]

@@ -60,7 +60,7 @@ impl StreamError {
         if self.status == NO_CONTENT {
             write_start("204 No Content", origin, out);
             return out.extend_from_slice(
-                b"Access-Control-Allow-Headers: authorization, cache-control, last-event-id\r\n\
+                b"Access-Control-Allow-Headers: authorization, cache-control, content-type, last-event-id, x-requested-with\r\n\
                   Access-Control-Max-Age: 3600\r\n\r\n",
             );
         }

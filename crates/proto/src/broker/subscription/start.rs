@@ -216,9 +216,10 @@ impl Subscriptions<'_> {
         log.subscribers.push(subscriber);
         self.state.waiting.insert((slot, subscriber), part.replay);
         self.turn.stats.add(Stat::Subscriptions, u64::from(!id.is_internal()));
-        self.observer.handle_presence(self.turn, log, (id, client), subscription, true);
+        let (released, charged) =
+            self.observer.handle_presence(self.turn, log, (id, client), subscription, true);
         let memory = client.cursors.memory();
-        self.clients.ledger.adjust(id.slot, unneeded, memory);
+        self.clients.ledger.adjust(id.slot, unneeded + released, memory + charged);
         let replies_needed = self.feeds().follow(slot, sub.resumes_at());
         self.clients[id.slot].cursors[subscriber.sub].state =
             SubState::Waiting(Waiting { replies_needed, ..waiting });

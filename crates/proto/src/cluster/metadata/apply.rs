@@ -188,6 +188,10 @@ pub enum Refusal {
         "{REVOCATIONS_MAX} subjects are revoked already; remove the key of the tokens instead, or use tokens with a shorter lifetime"
     )]
     RevocationsFull,
+    #[error(
+        "the cluster remembers too many removals from topics, in all or for this subject; revoke all tokens of the subject instead (/v1/disconnect), or lower lifetime_max_ms"
+    )]
+    RemovalsFull,
 }
 
 impl ClusterMetadata {

@@ -5,7 +5,6 @@
 
 use super::tickets::KEYS_MAX;
 use super::{Batch, ClusterMetadata};
-use multibeam_token::MERGED_REVOCATIONS_MAX;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -68,7 +67,7 @@ impl ClusterMetadata {
     /// The bytes are damaged or of another version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Undecodable> {
         let metadata: Self = decode(bytes)?;
-        let fits = metadata.ticket_keys.len() <= KEYS_MAX && metadata.revoked.len() <= MERGED_REVOCATIONS_MAX;
+        let fits = metadata.ticket_keys.len() <= KEYS_MAX && metadata.revoked.is_within_limits();
         let joined = metadata.members.values().all(|member| member.joined <= metadata.epoch);
         let records = metadata.records.values().all(|record| {
             record.generation.0 <= EPOCH_MAX

@@ -6,7 +6,7 @@ use super::codec::EPOCH_MAX;
 use super::{Batch, ClusterMetadata, Departure, Op};
 use crate::class::{Class, ClassError, ClassSet};
 use crate::stable_hash;
-use multibeam_token::{MERGED_REVOCATIONS_MAX, Revocations};
+use multibeam_token::Revocations;
 use multibeam_wire::link::{ClusterId, DiskId, Identity, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -77,7 +77,7 @@ impl Backup {
         if self.format != BACKUP_FORMAT {
             return Err(BadBackup::Format(self.format));
         }
-        let is_in_range = self.epoch < EPOCH_MAX / 2 && self.revocations.len() <= MERGED_REVOCATIONS_MAX;
+        let is_in_range = self.epoch < EPOCH_MAX / 2 && self.revocations.is_within_limits();
         if is_in_range && self.checksum == self.expected_checksum() {
             Ok(())
         } else {

@@ -13,7 +13,11 @@ impl ClusterMetadata {
     /// # Errors
     /// Why [`super::Op::Revoke`] would be refused.
     pub fn check_revocation(&self, revocation: &Revocation) -> Result<(), Refusal> {
-        if self.revoked.has_capacity_for(revocation) { Ok(()) } else { Err(Refusal::RevocationsFull) }
+        match (self.revoked.has_capacity_for(revocation), revocation.is_removal()) {
+            (true, _) => Ok(()),
+            (false, false) => Err(Refusal::RevocationsFull),
+            (false, true) => Err(Refusal::RemovalsFull),
+        }
     }
 
     pub(super) fn revoke(&mut self, revocation: &Revocation) -> Result<bool, Refusal> {
@@ -39,7 +43,9 @@ mod tests {
         let mut apply = |op| metadata.apply(&Batch { if_epoch: None, ops: vec![op] });
         let revocation = Revocation::new("42", 5, 5, Duration::from_secs(1));
         apply(join(1));
-        assert!(apply(Op::Revoke(revocation)).changed && !apply(Op::Revoke(revocation)).changed);
+        assert!(
+            apply(Op::Revoke(revocation.clone())).changed && !apply(Op::Revoke(revocation.clone())).changed
+        );
         assert!(ClusterMetadata::decode(&metadata.encode()).unwrap().revoked().has(&revocation));
     }
 }

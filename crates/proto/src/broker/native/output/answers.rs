@@ -12,7 +12,8 @@ use crate::broker::subscription::delivery::{Outgoing, Started};
 use multibeam_wire::limits::{PARTS_MAX, RECEIPT_RANGES_MAX};
 use multibeam_wire::{
     Addresses, Authorized, Bye, CloseCode, Features, Generation, GoAway, KeyResult, Part, Parts, Payload,
-    Position, Receipt, Receipts, Refusal, Reject, Results, Seq, Subscribed, SubscriptionId, Topics, Welcome,
+    Position, Receipt, Receipts, Refusal, Reject, Results, Seq, Subscribed, SubscriptionAuthorized,
+    SubscriptionId, Topics, Unsubscribed, Welcome,
 };
 use smallvec::SmallVec;
 use smol_str::SmolStr;
@@ -59,6 +60,14 @@ impl Sender<'_> {
                         &Payload::Subscribed(Subscribed { subscription, parts: Parts::new(last) }),
                         Effect::Answer,
                     );
+                }
+                Answer::SubscriptionAuthorized { subscription, valid_ms, .. } => {
+                    let authorized = SubscriptionAuthorized { subscription, valid_ms };
+                    output.frame(&Payload::SubscriptionAuthorized(authorized), Effect::Answer);
+                }
+                Answer::Unsubscribed { subscription, code } => {
+                    output
+                        .frame(&Payload::Unsubscribed(Unsubscribed::new(subscription, code)), Effect::Answer);
                 }
                 Answer::Refused { request, code, outcome } => {
                     output

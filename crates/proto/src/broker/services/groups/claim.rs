@@ -5,7 +5,7 @@ use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::{Turn, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::services::Services;
-use crate::broker::services::topics::{Watched, Watcher};
+use crate::broker::services::topics::{Kind, Watched, Watcher};
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -56,16 +56,20 @@ struct Consumer {
     revoked_until: Option<Time>,
 }
 
-/// The length is fixed, so that a full budget for values does not refuse later progress.
-fn encode_progress(partition: PartitionId, position: Position) -> Vec<u8> {
-    [partition.number().into(), position.generation.0, position.offset.0].map(u64::to_be_bytes).concat()
+/// The length is the same for all progress of a group, so that a full budget for values does not refuse later progress. `text` is the topic
+/// or filter, which `multibeam groups` shows for a group without members.
+fn encode_progress(partition: PartitionId, position: Position, text: &str) -> Vec<u8> {
+    let numbers = [partition.number().into(), position.generation.0, position.offset.0].map(u64::to_be_bytes);
+    [numbers.as_flattened(), text.as_bytes()].concat()
 }
 
-pub(super) fn decode_progress(body: &[u8]) -> Option<(PartitionId, Position)> {
-    let ([partition, generation, offset], []) = body.as_chunks() else { return None };
+pub(super) fn decode_progress(body: &[u8]) -> Option<(PartitionId, Position, &str)> {
+    let (numbers, text) = body.split_at_checked(24)?;
+    let ([partition, generation, offset], []) = numbers.as_chunks() else { return None };
     let [partition, generation, offset] =
         [partition, generation, offset].map(|word| u64::from_be_bytes(*word));
-    Some((PartitionId::from_number(partition.try_into().ok()?), Position::new(generation, offset)))
+    let partition = PartitionId::from_number(partition.try_into().ok()?);
+    Some((partition, Position::new(generation, offset), str::from_utf8(text).ok()?))
 }
 
 impl Claim {
@@ -82,6 +86,11 @@ impl Claim {
             renew_at: Time(0),
             consumer: None,
         }
+    }
+
+    /// The progress of the partition, while a member here reads it.
+    pub(super) fn progress_of_consumer(&self) -> Option<Position> {
+        self.consumer.as_ref().and(self.progress)
     }
 
     pub(super) fn note_sent(&mut self, number: DeliveryNumber, cursor: Position) {
@@ -134,7 +143,7 @@ impl Claim {
             // An empty message deletes the progress, but the group still has members.
             Watched::Lost | Watched::Message([]) => self.stored = None,
             Watched::Message(body) => {
-                let read = decode_progress(body).map(|(_, position)| position);
+                let read = decode_progress(body).map(|(_, position, _)| position);
                 let is_news = read > self.progress;
                 (self.progress, self.stored) = (self.progress.max(read), self.stored.max(read));
                 self.is_new &= !is_news;
@@ -182,9 +191,10 @@ impl Services<'_> {
             claim.progress.filter(|_| claim.progress > claim.stored || claim.renew_at <= now)
         {
             self.turn.work += work::MATCH;
-            let (body, expiry) = (encode_progress(partition, progress), self.turn.config.group_expiry);
+            let (body, expiry) =
+                (encode_progress(partition, progress, &group.text), self.turn.config.group_expiry);
             (claim.stored, claim.renew_at) = (claim.progress, now + expiry / RENEWALS);
-            self.state.topics.put_for(group.user, &claim.topic, body, Some(expiry));
+            self.state.topics.put_for(group.user, &claim.topic, body, Kind::LastValue(Some(expiry)));
         }
         match (&mut claim.consumer, next) {
             (Some(Consumer { revoked_until: Some(_), .. }), _) => Some(HAND_OVER_EACH),

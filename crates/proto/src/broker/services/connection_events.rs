@@ -1,0 +1,155 @@
+//! [`ConnectionEvents`]: publishes the connects and disconnects of the clients of this shard, if the settings ask for that.
+//!
+//! ```text
+//!  $connections.user.SUBJECT        {"event": "connect", …} and {"event": "disconnect", …}
+//!  $connections.anonymous.ADDRESS   the same for clients without a token
+//!  $connections.node.NODE           {"event": "node_gone", …} and {"event": "lost", …}
+//! ```
+//!
+//! A topic has one event on its way at a time, which keeps its events in order and serves the users round-robin.
+
+use super::topics::{Kind, ServiceTopics};
+use crate::broker::base::identity::UserId;
+use crate::broker::base::routes::Routes;
+use crate::broker::base::shares::Shares;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{Turn, work};
+use crate::broker::clients::Client;
+use crate::broker::trace::why::Ending;
+use crate::ids::{ConnectionId, Replica};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{CloseCode, TopicName, topic_segment};
+use serde_json::{Value, json};
+use smol_str::{SmolStr, format_smolstr};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Memory for events that wait, which is enough for about 30,000. Beyond it, those of the largest users are dropped first.
+const WAITING_BYTES_MAX: usize = 16 << 20;
+
+/// Memory of an event that waits, besides its body.
+const EVENT_BYTES: usize = 256;
+
+/// Members of the cluster that report the loss of another one.
+const REPORTERS: usize = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct ConnectionEvents {
+    /// Each of these topics is either in `queue` or in `storing`.
+    waiting: BTreeMap<SmolStr, VecDeque<(UserId, Box<[u8]>)>>,
+    queue: VecDeque<SmolStr>,
+    storing: Vec<SmolStr>,
+    bytes: Shares<UserId>,
+    /// Events that were dropped since the last report of that.
+    lost: u64,
+}
+
+impl ConnectionEvents {
+    pub(super) fn next_tick(&self) -> Option<Time> {
+        (!self.queue.is_empty()).then(Time::default)
+    }
+
+    /// A client has been admitted, or its connection has ended.
+    pub(super) fn handle_client(
+        &mut self,
+        turn: &mut Turn,
+        (id, client): (ConnectionId, &Client),
+        is_open: bool,
+    ) {
+        let info = client.info();
+        let mut event = json!({
+            "event": if is_open { "connect" } else { "disconnect" },
+            "connection": format!("{:016x}", turn.session_number(id)),
+            "client": info.id.to_string(),
+            "sub": info.subject,
+            "address": info.address.to_string(),
+            "node": turn.routes().own.label(),
+        });
+        if !is_open {
+            event["reason"] = reason(client.ending().unwrap_or(Ending::Broken)).into();
+        }
+        let topic = match &info.subject {
+            Some(subject) => format_smolstr!("$connections.user.{}", topic_segment(subject)),
+            None => format_smolstr!("$connections.anonymous.{}", topic_segment(&info.address.to_string())),
+        };
+        // No subject is escaped as two tildes.
+        let topic = if TopicName::check(&topic).is_ok() {
+            topic
+        } else {
+            SmolStr::new_static("$connections.user.~~")
+        };
+        turn.work += 2 * work::FRAME;
+        self.push(turn, client.user_id(), topic, &event);
+    }
+
+    /// The members of the cluster are about to change to those in `routes`. A node that dies reports no disconnects.
+    pub(super) fn handle_members(&mut self, turn: &mut Turn, routes: &Routes) {
+        let is_reporter =
+            turn.setup.id.0 == 0 && routes.members.iter().take(REPORTERS).any(|member| *member == routes.own);
+        if is_reporter && turn.config.connection_events {
+            for gone in turn.routes().members.clone().into_iter().filter(|member| !routes.is_member(*member))
+            {
+                let event = json!({ "event": "node_gone", "node": gone.label() });
+                self.push(turn, UserId::default(), node_topic(gone), &event);
+            }
+        }
+    }
+
+    fn push(&mut self, turn: &mut Turn, user: UserId, topic: SmolStr, event: &Value) {
+        let body: Box<[u8]> = event.to_string().into_bytes().into();
+        if !self.bytes.may_keep(user, EVENT_BYTES + body.len(), WAITING_BYTES_MAX) {
+            self.lost += 1;
+            return turn.stats.add(Stat::ConnectionEventsLost, 1);
+        }
+        self.bytes.adjust(user, 0, EVENT_BYTES + body.len());
+        let events = self.waiting.entry(topic.clone()).or_insert_with(|| {
+            self.queue.push_back(topic);
+            VecDeque::with_capacity(1)
+        });
+        if mutations::on(Mutation::ConnectionEventReplaced) {
+            events.clear();
+        }
+        events.push_back((user, body));
+    }
+
+    /// Lets the topics whose events are stored publish their next ones.
+    pub(super) fn handle_results(&mut self, topics: &ServiceTopics) {
+        for topic in self.storing.extract_if(.., |topic| topics.is_stored(topic)) {
+            if self.waiting[&topic].is_empty() {
+                self.waiting.remove(&topic);
+            } else {
+                self.queue.push_back(topic);
+            }
+        }
+    }
+
+    /// Publishes one event. Returns false if none can be published now.
+    pub(super) fn step(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
+        let Some(topic) = self.queue.pop_front() else { return false };
+        let events = self.waiting.get_mut(&topic);
+        let (user, body) = events.and_then(VecDeque::pop_front).expect("a topic in the queue has an event");
+        self.bytes.adjust(user, EVENT_BYTES + body.len(), 0);
+        turn.work += work::FRAME;
+        topics.put_for(user, &topic, body.into(), Kind::Message);
+        self.storing.push(topic);
+        if self.lost > 0 && !self.waiting.contains_key(&node_topic(turn.routes().own)) {
+            let (own, count) = (turn.routes().own, std::mem::take(&mut self.lost));
+            let event = json!({ "event": "lost", "node": own.label(), "count": count });
+            self.push(turn, UserId::default(), node_topic(own), &event);
+        }
+        true
+    }
+}
+
+fn node_topic(node: Replica) -> SmolStr {
+    format_smolstr!("$connections.node.{:016x}", node.node.0)
+}
+
+/// The name of the close code. It is `CLOSED` if the client has closed its socket without one, and `CONNECTION_LOST` if that broke.
+fn reason(ending: Ending) -> &'static str {
+    match ending {
+        Ending::Code(number) => CloseCode::from_number(number.into()).map_or("UNKNOWN", CloseCode::label),
+        Ending::Closed => "CLOSED",
+        Ending::Broken => "CONNECTION_LOST",
+    }
+}

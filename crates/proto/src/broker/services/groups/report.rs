@@ -1,0 +1,61 @@
+//! What a shard knows about consumer groups, for `multibeam groups` and the metrics.
+
+use super::claim::decode_progress;
+use super::name_of;
+use crate::broker::base::work;
+use crate::broker::log::TopicLogName;
+use crate::broker::mail::groups::{GroupList, Lag, MemberRow, NAMED_ENTRIES};
+use crate::broker::services::Services;
+use crate::class::PartitionId;
+use multibeam_wire::{Position, TopicFilter};
+use smol_str::{SmolStr, format_smolstr};
+
+impl Services<'_> {
+    /// Lists the groups with members here, and those whose progress is in a partition that this shard leads. With `only`, it lists those
+    /// of that name.
+    pub(crate) fn list_groups(&mut self, only: Option<&str>) -> GroupList {
+        let prefix = only.map_or(SmolStr::new_static("$."), |name| format_smolstr!("$.{name}-"));
+        let is_listed = |key: &str| only.is_none_or(|name| name == name_of(key));
+        let (mut list, routes) = (GroupList::default(), self.turn.routes());
+        let groups =
+            self.state.groups.all.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&*prefix));
+        for (key, group) in groups.filter(|(key, _)| is_listed(key)) {
+            let Some(row) =
+                list.row(name_of(key), &group.text, NAMED_ENTRIES * group.members.len() + group.claims.len())
+            else {
+                break;
+            };
+            row.members.extend(group.members.iter().map(|(number, member)| MemberRow {
+                client: self.clients[member.connection.slot].info(),
+                node: routes.own,
+                partitions: group.assigned.iter().flatten().filter(|(_, to)| *to == number).count(),
+            }));
+            row.lags.extend(group.claims.iter().filter_map(|(partition, claim)| {
+                Some((*partition, self.lag_after(&group.text, *partition, claim.progress_of_consumer()?)?))
+            }));
+        }
+        let leads = |partition| routes.leader(partition) == Some(routes.own.node);
+        for (stored_in, value) in self.logs.values.with_prefix(&prefix, &Default::default()) {
+            let is_wanted = leads(stored_in) && is_listed(&value.topic);
+            let progress = decode_progress(&value.body).filter(|_| is_wanted);
+            let Some((partition, position, text)) = progress else { continue };
+            let Some(row) = list.row(name_of(&value.topic), text, 1) else { break };
+            row.progress.insert(partition, position);
+        }
+        let led = self.partitions.ids().into_iter().filter(|partition| leads(*partition));
+        list.ends = led
+            .filter_map(|partition| Some((partition, self.partitions.newest(partition, self.turn)?)))
+            .collect();
+        self.turn.work += work::MATCH * list.entries() as u64;
+        list
+    }
+
+    /// The messages of a topic or filter after a position. Those that are no longer in its log can only be estimated.
+    fn lag_after(&self, text: &SmolStr, partition: PartitionId, progress: Position) -> Option<Lag> {
+        let name = TopicLogName { text: text.clone(), partition, filter: TopicFilter::has_wildcard(text) };
+        let log = self.logs.find_both(&name).map(|slot| &self.logs[slot]).find(|log| log.has_state())?;
+        let in_log = log.next_index().saturating_sub(log.index_after(progress));
+        let before = Lag::between(progress, log.first_prev());
+        Some(Lag { messages: in_log + before.messages, ..before })
+    }
+}

@@ -1,0 +1,113 @@
+//! [`Jwks`]: the keys of an identity provider, which the node fetches from a URL as a JSON Web Key Set (RFC 7517).
+//!
+//! The last valid set is cached in the data directory, and is read from there like any file with keys. So an outage of the provider
+//! changes nothing, even across a restart of the node.
+
+use super::read_pem;
+use multibeam_token::{KEYS_MAX, Key, digest};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+
+/// Time limit for one request, from resolving the name to the end of the response.
+const FETCH_MAX: Duration = Duration::from_secs(5);
+
+/// Size of the largest key set. Sixteen RSA keys with their certificates take about 50 KB.
+const SET_BYTES_MAX: u64 = 256 << 10;
+
+/// See the module's documentation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Jwks {
+    pub url: String,
+    /// Certificates that are trusted for the URL, in place of the public authorities.
+    pub ca: Option<PathBuf>,
+    /// Its name depends on the URL, so that the keys of a former provider are never used.
+    cache: PathBuf,
+}
+
+impl Jwks {
+    pub(super) fn new(url: String, ca: Option<PathBuf>, data_dir: &Path) -> Self {
+        let cache = data_dir.join(format!("jwks-{:032x}.json", digest(&[url.as_bytes()])));
+        Self { url, ca, cache }
+    }
+
+    /// The cached keys. They are fetched if there are none.
+    pub(super) fn keys(&self) -> Result<Vec<Key>, String> {
+        let cached = read_pem(&self.cache).ok().and_then(|set| parse(&set).ok());
+        cached.map_or_else(|| self.refresh(), Ok)
+    }
+
+    /// Fetches the keys, and replaces the cached ones. This blocks for up to five seconds.
+    ///
+    /// # Errors
+    /// Names the URL and the reason. The cached keys stay.
+    pub fn refresh(&self) -> Result<Vec<Key>, String> {
+        let fetched = self.fetch().and_then(|set| {
+            let keys = parse(&set)?;
+            self.store(&set).map_err(|error| format!("can't write {}: {error}", self.cache.display()))?;
+            Ok(keys)
+        });
+        fetched
+            .map_err(|error| format!("can't get the keys from {}, the jwks_url in [auth]: {error}", self.url))
+    }
+
+    fn fetch(&self) -> Result<Vec<u8>, String> {
+        let roots = self.ca.as_deref().map_or(Ok(RootCerts::WebPki), read_roots)?;
+        let config = ureq::Agent::config_builder()
+            .timeout_global(Some(FETCH_MAX))
+            // A redirect must not lead to a connection without TLS.
+            .https_only(self.url.starts_with("https://"))
+            .tls_config(TlsConfig::builder().root_certs(roots).build());
+        let response = config.build().new_agent().get(&self.url).call();
+        let set = response
+            .and_then(|response| response.into_body().into_with_config().limit(SET_BYTES_MAX).read_to_vec());
+        set.map_err(|error| error.to_string())
+    }
+
+    fn store(&self, set: &[u8]) -> io::Result<()> {
+        if fs::read(&self.cache).is_ok_and(|cached| cached == set) {
+            return Ok(());
+        }
+        self.cache
+            .parent()
+            .map(|folder| DirBuilder::new().recursive(true).mode(0o700).create(folder))
+            .transpose()?;
+        let temporary = self.cache.with_extension("new");
+        let mut file = File::create(&temporary)?;
+        file.write_all(set)?;
+        file.sync_all()?;
+        fs::rename(temporary, &self.cache)
+    }
+}
+
+fn parse(set: &[u8]) -> Result<Vec<Key>, String> {
+    if !set.trim_ascii().starts_with(b"{") {
+        return Err(
+            "the response is not a JSON Web Key Set; use the jwks_uri of the provider's OpenID configuration"
+                .to_owned(),
+        );
+    }
+    let keys = Key::parse("", set).map_err(|error| error.to_string())?;
+    if keys.iter().any(Key::is_secret) {
+        return Err("the key set has a shared secret, with which anybody who can read it could sign tokens"
+            .to_owned());
+    }
+    if keys.len() > KEYS_MAX {
+        return Err(format!("the key set has {} keys, and the limit is {KEYS_MAX}", keys.len()));
+    }
+    Ok(keys)
+}
+
+fn read_roots(path: &Path) -> Result<RootCerts, String> {
+    let pem = read_pem(path).map_err(|error| format!("{}, the jwks_ca: {error}", path.display()))?;
+    let certificates: Vec<_> = parse_pem(&pem)
+        .filter_map(|item| if let Ok(PemItem::Certificate(it)) = item { Some(it) } else { None })
+        .collect();
+    if certificates.is_empty() {
+        return Err(format!("{}, the jwks_ca, has no certificate in PEM form", path.display()));
+    }
+    Ok(RootCerts::new_with_certs(&certificates))
+}

@@ -1,0 +1,46 @@
+//! Keeps the cached keys of the identity provider current. The periodic reload then reads them from their file.
+
+use super::Cluster;
+use crate::platform::Platform;
+use multibeam_proto::Stat;
+use std::time::Duration;
+
+/// A key that the provider has withdrawn is accepted for at most this long, while the provider can be reached.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Shortest time between two requests, however many tokens name an unknown key.
+const PAUSE_MIN: Duration = Duration::from_secs(3);
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+impl<P: Platform> Cluster<P> {
+    /// Runs as long as the node.
+    pub(super) async fn refresh_jwks(self) {
+        let (mut due_at, mut unknown_before, mut has_failed) = (self.now(), 0, false);
+        loop {
+            // A token with an unknown key is the usual sign that the provider has a new one.
+            let of_shards: u64 = self.inner.metrics.iter().map(|shard| shard.load(Stat::UnknownKeys)).sum();
+            let unknown = of_shards + self.inner.unknown_keys_over_http.get();
+            let jwks = self.current().config.auth.jwks.clone();
+            let Some(jwks) = jwks.filter(|_| unknown > unknown_before || self.now() >= due_at) else {
+                self.inner.platform.sleep(CHECK_INTERVAL).await;
+                continue;
+            };
+            let fetched = self.inner.platform.run_blocking("jwks", move || jwks.refresh()).await;
+            match fetched.map_err(|error| error.to_string()).flatten() {
+                Ok(_) if std::mem::take(&mut has_failed) => {
+                    tracing::info!("the identity provider answers again")
+                }
+                Err(error) if !std::mem::replace(&mut has_failed, true) => {
+                    tracing::warn!(
+                        error,
+                        "keys of the identity provider not refreshed, the cached ones stay in use"
+                    );
+                }
+                Ok(_) | Err(_) => {}
+            }
+            (due_at, unknown_before) = (self.now() + REFRESH_INTERVAL, unknown);
+            self.inner.platform.sleep(PAUSE_MIN).await;
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! `POST /v1/disconnect` and `POST /v1/unsubscribe`: revoke the tokens of a user, as a whole or for some topics.
+
+use super::super::problem::Problem;
+use super::super::{Admin, json, read_json};
+use crate::control::{Request, RevokeError};
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use multibeam_token::{SUBJECT_BYTES_MAX, subject_of};
+use multibeam_wire::limits::TOPIC_BYTES_MAX;
+use multibeam_wire::{ErrorCode, TopicFilter};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use smol_str::SmolStr;
+
+/// JSON may use six bytes for each byte of a text.
+const BODY_BYTES_MAX: usize = 8 * (SUBJECT_BYTES_MAX + TOPIC_BYTES_MAX);
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Fields {
+    sub: Value,
+    topic: Option<SmolStr>,
+    /// Seconds since 1970, like `iat`.
+    issued_up_to: Option<u64>,
+}
+
+pub(super) async fn disconnect(State(admin): State<Admin>, body: Body) -> Result<Response, Problem> {
+    let Some((sub, None, issued_up_to)) = read(body).await else { return Err(malformed(r#"{"sub": "42"}"#)) };
+    let issued_up_to = revoke(&admin, &sub, None, issued_up_to).await?;
+    Ok(json(StatusCode::OK, &json!({ "sub": sub, "issued_up_to": issued_up_to })))
+}
+
+pub(super) async fn unsubscribe(State(admin): State<Admin>, body: Body) -> Result<Response, Problem> {
+    let Some((sub, Some(topic), issued_up_to)) = read(body).await else {
+        return Err(malformed(r#"{"sub": "42", "topic": "chat.7.>"}"#));
+    };
+    TopicFilter::check(&topic).map_err(|error| Problem::refused(ErrorCode::FilterInvalid, error))?;
+    let issued_up_to = revoke(&admin, &sub, Some(topic.clone()), issued_up_to).await?;
+    let confirmed = admin.cluster.ask(Request::AwaitEnforcement).await.unwrap_or(false);
+    Ok(json(
+        StatusCode::OK,
+        &json!({ "sub": sub, "topic": topic, "issued_up_to": issued_up_to, "confirmed": confirmed }),
+    ))
+}
+
+async fn read(body: Body) -> Option<(String, Option<SmolStr>, Option<u64>)> {
+    let Fields { sub, topic, issued_up_to } = read_json(body, BODY_BYTES_MAX).await?;
+    Some((subject_of(sub).filter(|sub| (1..=SUBJECT_BYTES_MAX).contains(&sub.len()))?, topic, issued_up_to))
+}
+
+fn malformed(example: &str) -> Problem {
+    Problem::malformed(format!(
+        r#"expected a body such as {example}, with 1 to {SUBJECT_BYTES_MAX} bytes of a subject, and optionally "issued_up_to" in whole seconds since 1970"#
+    ))
+}
+
+async fn revoke(
+    admin: &Admin,
+    sub: &str,
+    topic: Option<SmolStr>,
+    issued_up_to: Option<u64>,
+) -> Result<u64, Problem> {
+    let revoked =
+        admin.cluster.ask(|reply| Request::Revoke(sub.to_owned(), topic, issued_up_to, reply)).await;
+    revoked.map_err(Problem::unavailable)?.map_err(|error| match error {
+        RevokeError::TooFarAhead(_) => Problem::malformed(error),
+        RevokeError::Refused(_) => Problem::new(StatusCode::CONFLICT, error),
+        RevokeError::NotAgreed | RevokeError::NoTime => Problem::unavailable(error),
+    })
+}
