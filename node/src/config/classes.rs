@@ -245,7 +245,7 @@ pub fn class_settings() -> Vec<KeyHelp> {
             "clients_publish",
             "true",
             "`true`, `false`".to_owned(),
-            "Whether clients may publish to the class; otherwise only the admin server may.",
+            "Whether clients may publish to the class; otherwise only back ends and the admin server may.",
         ),
         setting(
             "hide_sender",
