@@ -5,15 +5,18 @@ export type {
   Client,
   ClientOptions,
   HistoryOptions,
+  PresenceOptions,
   PublishOptions,
   StatusEvent,
   SubscribeOptions,
   TokenSubscriptionOptions,
 } from "./client.js";
-export type { TokenFunction } from "./config.js";
+export type { Token, TokenFunction } from "./config.js";
 export { ConnectionError, MultibeamError, PublishError, SubscribeError } from "./errors.js";
 export type * from "./events.js";
+export type { Presence } from "./presence.js";
 export type { ReadOptions, Subscription } from "./subscription.js";
 export { ErrorCode } from "./wire/codes.js";
 export type { Outcome, Receipt } from "./wire/node-frames.js";
 export type { Position } from "./wire/position.js";
+export { topicSegment } from "./wire/topic.js";

@@ -1,17 +1,19 @@
 // The client handle: turns the outputs of a session into promises and events.
 //
-//   Client, Subscription     handles of the application
+//   Client, Subscription, …  handles of the application
 //          │
 //       Session              state machine without I/O or clock
 //          │
 //        Driver ── Transport
 
-import type { Config, Settings } from "./config.js";
+import type { Config, Settings, Token } from "./config.js";
 import { Driver, type Notice, nowMs } from "./driver.js";
 import { ConnectionError, PublishError, SubscribeError } from "./errors.js";
 import type { HistoryPage, HistoryRange, Stats, Status } from "./events.js";
+import { Presence } from "./presence.js";
 import { Session } from "./session.js";
 import { OutputKind } from "./session/context.js";
+import { Members } from "./session/members.js";
 import type { Stream } from "./session/stream.js";
 import { type Owner, type ReadOptions, Subscription } from "./subscription.js";
 import type { Transport } from "./transport.js";
@@ -49,7 +51,16 @@ export interface TokenSubscriptionOptions extends ReadOptions {
   from?: "new" | "last" | "first" | "values" | Date | ((topic: string) => string | Date | null | undefined);
 }
 
-export interface SubscribeOptions extends ReadOptions {
+interface TokenOptions {
+  /**
+   * A token for this subscription alone, which may have rights that the token of the connection lacks. A function is
+   * called before the subscription begins, before its token expires, and after that was revoked. If it returns an
+   * empty string, the subscription ends with FORBIDDEN. A failure is retried.
+   */
+  token?: Token;
+}
+
+export interface SubscribeOptions extends ReadOptions, TokenOptions {
   /**
    * The next message (default), the last stored one, the oldest retained one, the last value of each topic, the first
    * message at or after a time, or the first after a cursor. All later messages follow.
@@ -62,8 +73,13 @@ export interface SubscribeOptions extends ReadOptions {
   group?: string;
 }
 
-export interface HistoryOptions extends HistoryRange {
+export interface HistoryOptions extends HistoryRange, TokenOptions {
   /** Rejects the call with the reason of the signal. The call has no time limit of its own. */
+  signal?: AbortSignal;
+}
+
+export interface PresenceOptions extends TokenOptions {
+  /** Closes the presence. The iteration throws the reason of the signal. */
   signal?: AbortSignal;
 }
 
@@ -96,14 +112,14 @@ export class Client extends EventTarget {
   readonly #publishes = new Map<number, (result: Receipt[] | PublishError) => void>();
   /** Resumes the iteration of a subscription that waits for an event. */
   readonly #readers = new Map<number, () => void>();
-  /** Checks the conditions of the pending calls of `waitConnected`, `waitForCapacity` and `tokenSubscriptions`. */
+  /** Checks the conditions of the pending calls of `waitConnected`, `refreshToken` and the like. */
   readonly #waiters = new Set<() => void>();
 
   /** Applications call `connect`. */
   constructor(config: Config, transport: Transport, producer: Uint8Array) {
     super();
     this.#session = new Session(config, producer, Math.random);
-    this.#driver = new Driver(this.#session, transport, config.token, (notice) => this.#handleNotice(notice));
+    this.#driver = new Driver(this.#session, transport, (notice) => this.#handleNotice(notice));
     this.#serverCount = config.servers.length;
     this.#owner = {
       session: this.#session,
@@ -138,7 +154,7 @@ export class Client extends EventTarget {
   subscribe(topic: string, options: SubscribeOptions = {}): Subscription {
     return new Subscription(
       this.#owner,
-      this.#session.subscribe(topic, options.from, options.group),
+      this.#session.subscribe(topic, options.from, options.group, options.token),
       options,
     );
   }
@@ -149,7 +165,7 @@ export class Client extends EventTarget {
    */
   async history(topic: string, options: HistoryOptions = {}): Promise<HistoryPage> {
     const { signal } = options;
-    const history = this.#session.history(topic, options);
+    const history = this.#session.history(topic, options, options.token);
     const subscription = new Subscription(this.#owner, history.stream, { signal });
     try {
       for (;;) {
@@ -163,6 +179,14 @@ export class Client extends EventTarget {
     } finally {
       subscription.close();
     }
+  }
+
+  /**
+   * Follows the users who subscribe to a topic, at any node. The topic must match the setting `presence` of the
+   * nodes, and the client needs the right to subscribe to `$presence.TOPIC`. Throws a `SubscribeError`.
+   */
+  presence(topic: string, { token, signal }: PresenceOptions = {}): Presence {
+    return new Presence(this.#owner, new Members(this.#session, topic, token), signal);
   }
 
   /** Subscribes to the notices of the cluster (topics `sys.>`), from now on. Throws a `SubscribeError`. */
@@ -192,6 +216,31 @@ export class Client extends EventTarget {
       tokenTopics.removeListener();
       this.#driver.wake();
     }
+  }
+
+  /**
+   * Gets a new token from the function in the option `token` now, for example after a login or a change of the
+   * user's rights. Later requests have the rights of that token. The tokens of subscriptions are replaced too, but
+   * this call does not wait for those.
+   *
+   * Rejects with a `ConnectionError` if the function fails. The client then keeps its token, and tries again later.
+   */
+  async refreshToken(): Promise<void> {
+    const { credentials } = this.#session;
+    this.#session.refreshToken();
+    this.#driver.wake();
+    await this.#until(() => credentials.isIdle, undefined);
+    if (this.#session.isClosed) throw new ConnectionError("closed", "client is closed");
+    if (credentials.failure) throw credentials.failure;
+  }
+
+  /**
+   * Replaces the connection by a new one now, or ends the pause before the next attempt. Subscriptions and publishes
+   * continue. A client that a node has rejected still waits for its retry-after time, and a closed one stays closed.
+   */
+  reconnect(): void {
+    this.#session.reconnect(nowMs());
+    this.#driver.wake();
   }
 
   /**

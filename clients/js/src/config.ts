@@ -11,12 +11,14 @@ export const TOKEN_RULE = `token must be a string of at most ${TOKEN_BYTES_MAX} 
 /** Returns a new token. The signal ends a call that takes too long, or outlasts the client. */
 export type TokenFunction = (signal: AbortSignal) => string | Promise<string>;
 
+export type Token = string | TokenFunction;
+
 export interface Settings {
   /**
    * For a cluster that asks for a token. With a function the client renews the token before it expires, and gets a
    * new one if a node refuses it. With a string, or without a token, a refusal closes the client.
    */
-  token: string | TokenFunction | undefined;
+  token: Token | undefined;
   /** Time limit for one call of the token function. Default 10 s. */
   tokenTimeoutMs: number;
   /** Name and version of the application for the log of the node; truncated to 64 bytes. */
@@ -57,7 +59,7 @@ export function configure(servers: string[], settings: Partial<Settings>): Confi
   };
   const backoffMsMin = number("backoffMsMin", 100, 1, 2 ** 32);
   const { token } = settings;
-  if (token !== undefined && typeof token !== "function" && !isToken(token)) throw new RangeError(TOKEN_RULE);
+  checkToken(token);
   return {
     servers,
     token,
@@ -74,6 +76,11 @@ export function configure(servers: string[], settings: Partial<Settings>): Confi
     publishQueueMessagesMax: number("publishQueueMessagesMax", 16 * DEDUP_WINDOW),
     publishQueueBytesMax: number("publishQueueBytesMax", 4 << 20, PAYLOAD_BYTES_MAX),
   };
+}
+
+/** Throws a RangeError unless the value is valid for an option `token`. */
+export function checkToken(token: unknown): void {
+  if (token !== undefined && typeof token !== "function" && !isToken(token)) throw new RangeError(TOKEN_RULE);
 }
 
 export function isToken(token: unknown): token is string {

@@ -1,9 +1,10 @@
-// Driver of a client: opens, writes and closes sockets, calls the token function and keeps one timer, as the
-// session tells it.
+// Driver of a client: opens, writes and closes sockets, calls the token functions and keeps one timer, as the
+// session tells it. In a browser it also tells the session when the network may have changed.
 
-import type { Settings, TokenFunction } from "./config.js";
+import type { TokenFunction } from "./config.js";
 import type { Session } from "./session.js";
 import { type Output, OutputKind } from "./session/context.js";
+import type { Credentials } from "./session/credentials.js";
 import type { Socket, Transport } from "./transport.js";
 
 /** How long a socket stays open after BYE. Closing it with unread input could make the node lose the BYE. */
@@ -13,7 +14,7 @@ const CLOSING_MS_MAX = 1000;
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
 /** Outputs for the application. */
-export type Notice = Exclude<Output, { connection: number } | { kind: OutputKind.FETCH | OutputKind.CANCEL }>;
+export type Notice = Exclude<Output, { connection: number } | { credentials: Credentials }>;
 
 type Timer = ReturnType<typeof setTimeout>;
 
@@ -26,28 +27,22 @@ export class Driver {
   readonly finished: Promise<void>;
   readonly #session: Session;
   readonly #transport: Transport;
-  readonly #token: Settings["token"];
   readonly #notify: (notice: Notice) => void;
   /** The current connection, a replacement, and those of the last second that are closing. */
   readonly #sockets = new Map<number, { socket: Socket; closing?: Timer }>();
-  /** Aborts the last call of the token function. */
-  #tokenCall: AbortController | undefined;
+  /** Aborts the last call of each token function. */
+  readonly #tokenCalls = new WeakMap<Credentials, AbortController>();
   #finish!: () => void;
   #isWoken = false;
   #timer: Timer | undefined;
   #timerAtMs = Infinity;
 
-  constructor(
-    session: Session,
-    transport: Transport,
-    token: Settings["token"],
-    notify: (notice: Notice) => void,
-  ) {
+  constructor(session: Session, transport: Transport, notify: (notice: Notice) => void) {
     this.#session = session;
     this.#transport = transport;
-    this.#token = token;
     this.#notify = notify;
     this.finished = new Promise((resolve) => (this.#finish = resolve));
+    this.#watchPage();
     this.wake();
   }
 
@@ -61,23 +56,39 @@ export class Driver {
     });
   }
 
+  /** A connection that breaks in a change of the network, or while a page is frozen, gets no event of its own. */
+  #watchPage(): void {
+    const controller = new AbortController();
+    const { signal } = controller;
+    const probe = () => {
+      this.#session.probe(nowMs());
+      this.wake();
+    };
+    // A worker has no document, and Node.js has neither source of events.
+    globalThis.addEventListener?.("online", probe, { signal });
+    globalThis.document?.addEventListener("visibilitychange", () => document.hidden || probe(), { signal });
+    void this.finished.then(() => controller.abort());
+  }
+
   #poll(): void {
     for (const output of this.#session.poll(nowMs())) {
       if (output.kind === OutputKind.DIAL) this.#dial(output.connection, output.server);
       else if (output.kind === OutputKind.SEND)
         this.#sockets.get(output.connection)?.socket.send(output.bytes);
       else if (output.kind === OutputKind.CLOSE) this.#close(output.connection);
-      else if (output.kind === OutputKind.FETCH) void this.#fetchToken(this.#token as TokenFunction);
-      else if (output.kind === OutputKind.CANCEL) this.#tokenCall?.abort();
+      else if (output.kind === OutputKind.FETCH) void this.#fetchToken(output.credentials);
+      else if (output.kind === OutputKind.CANCEL) this.#tokenCalls.get(output.credentials)?.abort();
       else this.#notify(output);
     }
     this.#setTimer(this.#session.nextDeadlineMs);
     if (this.#session.isClosed && this.#sockets.size === 0) this.#finish();
   }
 
-  async #fetchToken(fetchToken: TokenFunction): Promise<void> {
-    const { credentials } = this.#session;
-    const { signal } = (this.#tokenCall = new AbortController());
+  async #fetchToken(credentials: Credentials): Promise<void> {
+    const fetchToken = credentials.supplied as TokenFunction;
+    const controller = new AbortController();
+    const { signal } = controller;
+    this.#tokenCalls.set(credentials, controller);
     try {
       const token = await fetchToken(signal);
       if (!signal.aborted) credentials.handleToken(token, nowMs());

@@ -75,6 +75,7 @@ export class ConnectionError extends MultibeamError<
   | "bye"
   | "rejected"
   | "redirected"
+  | "replaced"
   | "unanswered"
   | "no_lease"
   | "misses_system"

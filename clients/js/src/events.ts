@@ -1,4 +1,4 @@
-// Events of a subscription, pages of history, and the status of a client.
+// Events of a subscription, pages of history, presence, and the status of a client.
 
 import type { ConnectionError } from "./errors.js";
 import type { Gap } from "./wire/node-frames.js";
@@ -93,6 +93,22 @@ export interface HistoryPage {
   /** Whether the next page may have messages. */
   more: boolean;
 }
+
+/** A user who subscribes to a topic, with any number of connections. */
+export interface Member {
+  /** The subject of its token. A client without a token has none, and is a member of its own. */
+  sub: string | undefined;
+  /** The id of a client without a token. */
+  client: string | undefined;
+  /** The claim `info` of its token, or null. If its connections have different ones, this is the newest. */
+  info: any;
+}
+
+/**
+ * `ready` is the first event: the list is complete, and those who are in it have no event `joined`. `updated`: the
+ * `info` of a user has changed. `left`: the last subscription of a user has ended, or its node is gone.
+ */
+export type PresenceEvent = { type: "ready" } | { type: "joined" | "updated" | "left"; member: Member };
 
 export interface Status {
   /**

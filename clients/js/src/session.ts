@@ -3,7 +3,7 @@
 // A driver reports what happens to connections with the `handle` methods. After any call, and at
 // `nextDeadlineMs`, it calls `poll` and carries out the outputs. Times are milliseconds on a monotonic clock.
 
-import type { Config } from "./config.js";
+import { checkToken, type Config, type Token } from "./config.js";
 import { ConnectionError, PublishError, SubscribeError } from "./errors.js";
 import type { HistoryRange, Stats, Status } from "./events.js";
 import { Backoff } from "./session/backoff.js";
@@ -14,6 +14,7 @@ import { History } from "./session/history.js";
 import { Publishes, type PublishRequest } from "./session/publishes.js";
 import { Redirect, type RedirectRequest } from "./session/redirect.js";
 import { RetryAfter } from "./session/retry-after.js";
+import { Rights } from "./session/rights.js";
 import type { Stream } from "./session/stream.js";
 import { Subscriptions } from "./session/subscriptions.js";
 import { TokenTopics } from "./session/token-topics.js";
@@ -23,8 +24,9 @@ const CLOSED = "client is closed; create a new one";
 
 export class Session {
   status: Status = { state: "connecting", failuresInRow: 0 };
-  /** Takes the results of the token function. */
+  /** The token of the connection. */
   readonly credentials: Credentials;
+  readonly rights: Rights;
   readonly tokenTopics: TokenTopics;
   readonly context: Context;
   readonly publishes: Publishes;
@@ -44,7 +46,10 @@ export class Session {
     this.context = new Context(config, producer, random);
     this.publishes = new Publishes(this.context);
     this.subscriptions = new Subscriptions(this.context);
-    this.credentials = new Credentials(this.context, (error) => this.#reportTokenFailure(error));
+    this.credentials = new Credentials(this.context, config.token, (error) =>
+      this.#reportTokenFailure(error),
+    );
+    this.rights = new Rights(this.context, this.subscriptions, this.credentials);
     this.tokenTopics = new TokenTopics(this.context, this.subscriptions);
     this.#backoff = new Backoff(this.context);
     this.#redirectBackoff = new Backoff(this.context);
@@ -68,6 +73,7 @@ export class Session {
     const mayDial = this.credentials.isUsable;
     return Math.min(
       this.credentials.nextDeadlineMs,
+      this.rights.nextDeadlineMs,
       this.#current?.nextDeadlineMs ?? (mayDial ? this.#dialAtMs : Infinity),
       this.#redirect?.nextDeadlineMs(mayDial) ?? this.#current?.lateAtMs ?? Infinity,
       this.publishes.nextDeadlineMs,
@@ -86,19 +92,23 @@ export class Session {
   }
 
   /** The application reads the events from the inbox of the result. Throws a {@link SubscribeError}. */
-  subscribe(topic: string, from: string | Date | undefined, group?: string): Stream {
-    if (this.isClosed) throw new SubscribeError("closed", CLOSED);
-    return this.subscriptions.add(topic, from, group);
+  subscribe(topic: string, from: string | Date | undefined, group?: string, token?: Token): Stream {
+    this.#checkSubscribe(token);
+    const stream = this.subscriptions.add(topic, from, group);
+    this.rights.add(stream, token);
+    return stream;
   }
 
   /** The application polls the result, and then unsubscribes from its stream. Throws a {@link SubscribeError}. */
-  history(topic: string, range: HistoryRange): History {
-    if (this.isClosed) throw new SubscribeError("closed", CLOSED);
-    return new History(this.subscriptions, topic, range);
+  history(topic: string, range: HistoryRange, token?: Token): History {
+    this.#checkSubscribe(token);
+    const history = new History(this.subscriptions, topic, range);
+    this.rights.add(history.stream, token);
+    return history;
   }
 
   subscribeSystem(): Stream {
-    if (this.isClosed) throw new SubscribeError("closed", CLOSED);
+    this.#checkSubscribe();
     return this.subscriptions.addSystem();
   }
 
@@ -106,12 +116,42 @@ export class Session {
     this.subscriptions.remove(stream);
   }
 
+  /** Asks for a new token for the connection, and for each subscription that has its own. */
+  refreshToken(): void {
+    if (!this.isClosed) for (const credentials of this.#allCredentials) credentials.refresh();
+  }
+
+  /**
+   * The network may have changed, or the process may have stood still. Checks the connection with a short deadline,
+   * and ends all pauses of the client's own. The retry-after time of a REJECT still holds.
+   */
+  probe(nowMs: number): void {
+    if (this.isClosed) return;
+    const earliestMs = this.#retryAfter.schedule(undefined, 0, nowMs);
+    this.#backoff.reset();
+    this.#redirectBackoff.reset();
+    this.#dialAtMs = Math.min(this.#dialAtMs, earliestMs);
+    for (const credentials of this.#allCredentials) credentials.retryNow();
+    this.#current?.probe(nowMs);
+    const redirect = this.#redirect;
+    redirect?.attempt?.probe(nowMs);
+    if (redirect?.hasSeenSilence) redirect.attemptAtMs = Math.min(redirect.attemptAtMs, earliestMs);
+  }
+
+  /** Replaces the connection or the attempt by a new one to the same server, without a pause. */
+  reconnect(nowMs: number): void {
+    const current = this.#current;
+    const hint = current && { addresses: [current.server], retryAfterMs: 0 };
+    current?.end(current.error("replaced", "is dialled again by the application"), CloseCode.NORMAL, hint);
+    this.probe(nowMs);
+  }
+
   /** Ends the connection with BYE, and all publishes and subscriptions. Queued events can be read, except of groups. */
   close(nowMs: number): void {
     if (this.isClosed) return;
     this.publishes.close();
     this.subscriptions.close();
-    this.credentials.close();
+    for (const credentials of this.#allCredentials) credentials.close();
     this.#cancelRedirect(nowMs);
     this.#current?.end(new ConnectionError("closed", "client is closed"), CloseCode.NORMAL);
     this.#current?.close(nowMs);
@@ -146,6 +186,7 @@ export class Session {
   poll(nowMs: number): Output[] {
     this.publishes.expire(nowMs);
     this.credentials.poll(nowMs);
+    this.rights.poll(nowMs);
     if (this.#current) this.#pollCurrent(this.#current, nowMs);
     if (!this.#current && nowMs >= this.#dialAtMs && this.credentials.isUsable) {
       this.#current = this.#dial(this.#retryAfter.named.shift() ?? this.#nextServer(), nowMs);
@@ -154,8 +195,20 @@ export class Session {
     return this.context.outputs.splice(0);
   }
 
+  get #allCredentials(): Credentials[] {
+    return [this.credentials, ...this.rights.ownCredentials];
+  }
+
+  #checkSubscribe(token?: Token): void {
+    if (this.isClosed) throw new SubscribeError("closed", CLOSED);
+    checkToken(token);
+  }
+
   #pollCurrent(current: Connection, nowMs: number): void {
     current.handleTimeout(nowMs);
+    if (current.isAnonymous && this.credentials.token) {
+      current.end(current.error("replaced", "is dialled again with the first token"), CloseCode.NORMAL);
+    }
     if (current.welcome) this.#checkNode(current, nowMs);
     const redirect = this.#redirect;
     if (redirect && nowMs >= redirect.leaveAtMs) {
@@ -182,7 +235,8 @@ export class Session {
     if (wasStable) this.#backoff.reset();
     const pauseMs = this.#backoff.nextMs();
     this.#dialAtMs = this.#retryAfter.schedule(hint, hint && wasStable ? 0 : pauseMs, nowMs);
-    const hasFailed = !current.welcome && nowMs >= this.#retryAfter.othersAtMs;
+    const hasFailed =
+      !current.welcome && ending.error.code !== "replaced" && nowMs >= this.#retryAfter.othersAtMs;
     const failuresInRow = ending.error.code === "rejected" ? 0 : this.status.failuresInRow + +hasFailed;
     const change = { failuresInRow, lastError: ending.error };
     if (this.credentials.isRenewable || !isTokenRefusal(ending.error.number)) {
@@ -257,7 +311,9 @@ export class Session {
       const { error, hint } = attempt.ending;
       attempt.close(nowMs);
       redirect.attempt = undefined;
-      redirect.attemptAtMs = this.#retryAfter.schedule(hint, this.#redirectBackoff.nextMs(), nowMs);
+      // The pause grows with each round, so that a client reaches the one healthy node of many in time.
+      const pauseMs = redirect.hasUntried ? this.context.config.backoffMsMin : this.#redirectBackoff.nextMs();
+      redirect.attemptAtMs = this.#retryAfter.schedule(hint, pauseMs, nowMs);
       this.#setStatus({ lastError: error });
     }
     if (

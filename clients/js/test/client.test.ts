@@ -24,7 +24,7 @@ test("bundle for browsers is small and imports nothing", (t) => {
 
 test("bundle renames no property of the public interface or of the runtime", () => {
   const renamed = new Set(read("clients/js/internal-properties.txt").replace(/#.*/g, "").match(/\w+/g));
-  const files = ["client", "config", "errors", "events", "subscription", "wire/position"];
+  const files = ["client", "config", "errors", "events", "presence", "subscription", "wire/position"];
   const declarations = files.map((file) => read(`clients/js/dist/${file}.d.ts`)).join("");
   const visible = declarations.replace(/^export interface (Owner|Config) [^]*?^}/gm, "");
   const members = [...visible.matchAll(/^ +(?:readonly |get )?(\w+)[?:(]/gm)].map(([, name]) => name!);

@@ -7,7 +7,14 @@ import { WINDOW_UNIT_LOG2 } from "../config.js";
 import { ConnectionError } from "../errors.js";
 import { concat, truncate } from "../wire/bytes.js";
 import { type ClientFrame, encodePayload } from "../wire/client-frames.js";
-import { CloseCode, Feature, GoAwayReason, isTokenRefusal, Violation } from "../wire/codes.js";
+import {
+  CloseCode,
+  Feature,
+  GoAwayReason,
+  isMissingRight,
+  isTokenRefusal,
+  Violation,
+} from "../wire/codes.js";
 import { creditOf, Decoder, encodeFrame, FrameType, type Header, nextSeq } from "../wire/framing.js";
 import { DETAIL_BYTES_MAX, EARLY_CREDIT_BYTES, PARTS_MAX, REQUESTS_IN_FLIGHT_MAX } from "../wire/limits.js";
 import type { GoAway, NodeFrame, ReceiptRange, Reject, Welcome } from "../wire/node-frames.js";
@@ -18,7 +25,8 @@ import type { Credentials } from "./credentials.js";
 import { Deliveries } from "./deliveries.js";
 import type { Publish, Publishes } from "./publishes.js";
 import { Requests } from "./requests.js";
-import { Silence } from "./silence.js";
+import type { Rights } from "./rights.js";
+import { PROBE_MS, Silence } from "./silence.js";
 import type { Subscriptions } from "./subscriptions.js";
 import type { TokenTopics } from "./token-topics.js";
 
@@ -59,6 +67,7 @@ export interface SessionState {
   publishes: Publishes;
   subscriptions: Subscriptions;
   credentials: Credentials;
+  rights: Rights;
   tokenTopics: TokenTopics;
 }
 
@@ -70,6 +79,8 @@ export class Connection {
   goAway: GoAway | undefined;
   /** Whether the node said that it is cut off from its cluster. */
   isIsolated = false;
+  /** HELLO had no token, so the connection can't get one. */
+  isAnonymous = false;
   readonly silence: Silence;
   readonly #context: Context;
   readonly #session: SessionState;
@@ -117,6 +128,7 @@ export class Connection {
       this.#pingAtMs,
       this.silence.nextDeadlineMs,
       this.#deliveries.ackDueMs,
+      this.#deliveries.overdueAtMs,
     );
   }
 
@@ -139,6 +151,13 @@ export class Connection {
     this.#isActive = true;
     this.#session.publishes.handleConnected();
     this.#session.subscriptions.handleConnected();
+    this.#session.rights.handleConnected();
+  }
+
+  /** The network may have changed, so the node has little time to answer a PING or to accept the connection. */
+  probe(nowMs: number): void {
+    if (this.welcome) this.silence.probe(nowMs);
+    else if (!this.isOpen) this.#timeoutAtMs = Math.min(this.#timeoutAtMs, nowMs + PROBE_MS);
   }
 
   /** An error whose subject is the server. */
@@ -168,6 +187,7 @@ export class Connection {
     const { token, tokenNumber } = this.#session.credentials;
     if (token !== undefined) this.#offered |= Feature.token;
     this.#tokenSent = tokenNumber;
+    this.isAnonymous = !token;
     const features = this.isReturning ? this.#offered | Feature.returning : this.#offered;
     this.#put(
       { type: FrameType.HELLO, features, unitLog2: WINDOW_UNIT_LOG2, producer, agent, system, token },
@@ -220,7 +240,9 @@ export class Connection {
       // An UNSUBSCRIBE may have released the discarded frames of a group.
       this.#deliveries.update(nowMs);
       if (this.welcome) {
-        this.#putPublishes(this.welcome.generation, nowMs);
+        this.#putSubscriptionTokens(nowMs);
+        if (!this.#session.rights.expectsToken) this.#putPublishes(this.welcome.generation, nowMs);
+        this.#deliveries.ackOverdue(nowMs);
         if (nowMs >= this.#pingAtMs) {
           this.#put({ type: FrameType.PING }, nowMs);
           this.silence.pingSent(this.#intervalMs, nowMs);
@@ -276,7 +298,7 @@ export class Connection {
       );
     }
     // The acknowledgement in the same header may cover the answered request, and would end it as stored.
-    this.#handleAnswer(frame);
+    this.#handleAnswer(frame, nowMs);
     for (const publish of this.#requests.handleAck(header.ack, nowMs))
       this.#session.publishes.handleAck(publish);
     if (frame.type === FrameType.WELCOME) this.#handleWelcome(frame, nowMs);
@@ -285,7 +307,9 @@ export class Connection {
 
     if (frame.type === FrameType.DATA || frame.type === FrameType.GAP || frame.type === FrameType.PROGRESS) {
       const credit = frame.type === FrameType.DATA ? creditOf(payload) : 0;
-      this.#session.subscriptions.handleFrame(frame, (group) => this.#deliveries.receive(credit, group));
+      this.#session.subscriptions.handleFrame(frame, (group) =>
+        this.#deliveries.receive(credit, group, nowMs),
+      );
     } else if (frame.type === FrameType.PARTS) {
       this.#session.subscriptions.handleParts(frame.parts);
     } else if (frame.type === FrameType.SUBSCRIBED) {
@@ -295,6 +319,10 @@ export class Connection {
         throw new Violation(CloseCode.FEATURE_MISSING, "AUTHORIZED without a token");
       this.#session.credentials.handleAuthorized(this.#tokenSent, frame.validMs, nowMs);
       this.#session.tokenTopics.handleAuthorized(frame.topics);
+    } else if (frame.type === FrameType.SUBSCRIPTION_AUTHORIZED) {
+      this.#session.rights.handleAuthorized(frame.subscription, frame.validMs, nowMs);
+    } else if (frame.type === FrameType.UNSUBSCRIBED) {
+      this.#session.rights.handleUnsubscribed(frame.subscription, frame, nowMs);
     } else if (frame.type === FrameType.GOAWAY) {
       if (frame.reason === GoAwayReason.ISOLATED) this.isIsolated = true;
       if (frame.reason === GoAwayReason.WITHDRAWN) this.isIsolated = false;
@@ -321,11 +349,14 @@ export class Connection {
     return !!(this.welcome && this.welcome.features & feature);
   }
 
-  #handleAnswer(frame: NodeFrame): void {
+  #handleAnswer(frame: NodeFrame, nowMs: number): void {
     if (frame.type === FrameType.ERROR) {
       const publish = this.#requests.publishOf(frame.refSeq);
-      if (publish) this.#session.publishes.handleRefusal(publish, frame);
-      else this.#session.subscriptions.handleRefusal(frame.refSeq, frame);
+      const isAcknowledged = ((this.#requests.acked - frame.refSeq) | 0) >= 0;
+      if (!publish) return this.#session.rights.handleRefusal(frame.refSeq, isAcknowledged, frame, nowMs);
+      // The message is not repeated, because later ones may have been stored. The next one gets the new rights.
+      if (isMissingRight(frame.code)) this.#session.credentials.refreshSoon();
+      this.#session.publishes.handleRefusal(publish, frame);
     } else if (frame.type === FrameType.RESULTS) {
       const publish = this.#requests.publishOf(frame.refSeq);
       if (publish) this.#session.publishes.handleResults(publish, frame.results);
@@ -392,6 +423,17 @@ export class Connection {
       this.#requests.add(nowMs);
       this.#putPayload(frame.type, payload, nowMs);
       this.#session.subscriptions.frontSent(frame, this.#requests.last);
+    }
+  }
+
+  #putSubscriptionTokens(nowMs: number): void {
+    const requests = this.#requests;
+    for (
+      let frame;
+      requests.hasCapacity && (frame = this.#session.rights.takeUnsent((requests.last + 1) >>> 0));
+    ) {
+      requests.add(nowMs);
+      this.#put(frame, nowMs);
     }
   }
 

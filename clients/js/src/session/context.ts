@@ -4,6 +4,7 @@ import type { Config } from "../config.js";
 import type { PublishError } from "../errors.js";
 import { Stats, type Status } from "../events.js";
 import type { Receipt } from "../wire/node-frames.js";
+import type { Credentials } from "./credentials.js";
 
 /** A bundler inlines an enum. */
 export enum OutputKind {
@@ -12,6 +13,7 @@ export enum OutputKind {
   CLOSE,
   FETCH,
   CANCEL,
+  FETCHED,
   SUBSCRIPTION,
   PUBLISHED,
   READABLE,
@@ -24,9 +26,11 @@ export type Output =
   | { kind: OutputKind.SEND; connection: number; bytes: Uint8Array }
   /** Close the connection after what was sent, or stop opening it. The session ignores it from now on. */
   | { kind: OutputKind.CLOSE; connection: number }
-  /** Call the token function, and pass its result to the credentials of the session; or abort that call. */
-  | { kind: OutputKind.FETCH }
-  | { kind: OutputKind.CANCEL }
+  /** Call the token function of these credentials, and pass its result to them; or abort that call. */
+  | { kind: OutputKind.FETCH; credentials: Credentials }
+  | { kind: OutputKind.CANCEL; credentials: Credentials }
+  /** A token function has returned a token. A failure changes the status instead. */
+  | { kind: OutputKind.FETCHED }
   /** There is a new subscription to a topic of the token. */
   | { kind: OutputKind.SUBSCRIPTION }
   | { kind: OutputKind.PUBLISHED; publish: number; result: Receipt[] | PublishError }

@@ -1,8 +1,8 @@
-// Credentials of a session: the newest token, and when to ask the application for the next one.
+// Credentials of a connection or a subscription: the newest token, and when to ask the application for the next one.
 //
 // The token is never parsed. Its lifetime is known only from AUTHORIZED.
 
-import { isToken, TOKEN_RULE } from "../config.js";
+import { isToken, type Token, TOKEN_RULE } from "../config.js";
 import { ConnectionError } from "../errors.js";
 import { Backoff } from "./backoff.js";
 import { type Context, OutputKind } from "./context.js";
@@ -17,27 +17,62 @@ export class Credentials {
   token: string | undefined;
   /** Counts the tokens, so that a connection can tell whether it has sent the newest. */
   tokenNumber = 0;
-  /** Whether a connection may be opened, as of the last `poll`. */
+  /** Whether the token may be presented to a node, as of the last `poll`. */
   isUsable = true;
   /** Whether the application can supply another token. */
   readonly isRenewable: boolean;
-  /** When to call the function, or to give up the running call. */
+  /** When to call the function, or to give up the running call. It is 0 if a call was asked for. */
   nextDeadlineMs = Infinity;
+  /** Why the last call has failed, if it has. */
+  failure: ConnectionError | undefined;
   readonly #context: Context;
   readonly #backoff: Backoff;
-  readonly #report: (error: ConnectionError) => void;
   #isFetching = false;
+  /** The rights may have changed since the running call began, so another call follows it. */
+  #isCallOutdated = false;
+  /** When the last call began. */
+  #calledMs = 0;
   #usableUntilMs = Infinity;
 
-  /** `report` gets the failures of the function. */
-  constructor(context: Context, report: (error: ConnectionError) => void) {
-    const { token } = context.config;
+  /** `report` gets the failures of the function. The credentials of the connection have no `subscription`. */
+  constructor(
+    context: Context,
+    readonly supplied: Token | undefined,
+    readonly report: (error: ConnectionError) => void,
+    readonly subscription?: number,
+  ) {
     this.#context = context;
     this.#backoff = new Backoff(context);
-    this.#report = report;
-    this.isRenewable = typeof token === "function";
-    if (typeof token === "string") this.token = token;
+    this.isRenewable = typeof supplied === "function";
+    if (typeof supplied === "string") this.token = supplied;
     this.handleRefused(this.tokenNumber);
+  }
+
+  /** Whether no call is running or was asked for. One may be scheduled for later. */
+  get isIdle(): boolean {
+    return !this.#isFetching && this.nextDeadlineMs > 0;
+  }
+
+  /** Asks for a new token now. The present one stays in use meanwhile. */
+  refresh(): void {
+    this.#isCallOutdated = this.#isFetching;
+    this.refreshBy(0);
+  }
+
+  /** Asks for a new token as soon as the last call is a second old. */
+  refreshSoon(): void {
+    this.refreshBy(this.#calledMs + RENEWAL_MS_MIN);
+  }
+
+  /** Asks for a new token by this time, unless a call is running. */
+  refreshBy(atMs: number): void {
+    if (this.isRenewable && !this.#isFetching) this.nextDeadlineMs = Math.min(this.nextDeadlineMs, atMs);
+  }
+
+  /** Ends the pause after a failed call. */
+  retryNow(): void {
+    this.#backoff.reset();
+    if (this.failure) this.refreshBy(0);
   }
 
   /** Asks for a call that is due, or ends one that takes too long. */
@@ -46,11 +81,13 @@ export class Credentials {
     this.isUsable &&= nowMs < this.#usableUntilMs;
     if (nowMs < this.nextDeadlineMs) return;
     if (this.#isFetching) {
-      outputs.push({ kind: OutputKind.CANCEL });
+      outputs.push({ kind: OutputKind.CANCEL, credentials: this });
       return this.handleFailure(`no result within ${config.tokenTimeoutMs} ms`, nowMs);
     }
-    outputs.push({ kind: OutputKind.FETCH });
+    outputs.push({ kind: OutputKind.FETCH, credentials: this });
     this.#isFetching = true;
+    this.#isCallOutdated = false;
+    this.#calledMs = nowMs;
     this.nextDeadlineMs = nowMs + config.tokenTimeoutMs;
   }
 
@@ -62,8 +99,11 @@ export class Credentials {
     this.tokenNumber++;
     this.isUsable = true;
     this.#isFetching = false;
-    this.#usableUntilMs = this.nextDeadlineMs = Infinity;
+    this.failure = undefined;
+    this.#usableUntilMs = Infinity;
+    this.nextDeadlineMs = this.#isCallOutdated ? 0 : Infinity;
     this.#backoff.reset();
+    this.#context.outputs.push({ kind: OutputKind.FETCHED });
   }
 
   /** The running call has failed. The previous token stays in use. */
@@ -71,7 +111,8 @@ export class Credentials {
     if (!this.#isFetching) return;
     this.#isFetching = false;
     this.nextDeadlineMs = nowMs + this.#backoff.nextMs();
-    this.#report(new ConnectionError("token", `token function failed: ${cause}`, { cause }));
+    this.failure = new ConnectionError("token", `token function failed: ${cause}`, { cause });
+    this.report(this.failure);
   }
 
   /** A node has accepted this token. Schedules the renewal. */
@@ -79,7 +120,7 @@ export class Credentials {
     if (!this.isRenewable || tokenNumber !== this.tokenNumber) return;
     this.#usableUntilMs = nowMs + validMs;
     // A token that another node has refused is replaced as already scheduled.
-    if (this.#isFetching || !this.isUsable) return;
+    if (!this.isIdle || !this.isUsable) return;
     const renewalMs = this.#context.between(Math.floor(0.6 * validMs), 0.8 * validMs);
     this.nextDeadlineMs = nowMs + Math.max(renewalMs, RENEWAL_MS_MIN);
   }
@@ -88,11 +129,11 @@ export class Credentials {
   handleRefused(tokenNumber: number): void {
     if (!this.isRenewable || tokenNumber !== this.tokenNumber) return;
     this.isUsable = false;
-    if (!this.#isFetching) this.nextDeadlineMs = 0;
+    this.refreshBy(0);
   }
 
   close(): void {
-    if (this.#isFetching) this.#context.outputs.push({ kind: OutputKind.CANCEL });
+    if (this.#isFetching) this.#context.outputs.push({ kind: OutputKind.CANCEL, credentials: this });
     this.#isFetching = false;
     this.nextDeadlineMs = Infinity;
   }

@@ -10,6 +10,12 @@
 import type { ConnectionError } from "../errors.js";
 import type { Connection, Hint } from "./connection.js";
 
+/**
+ * Time for which a client of a draining node looks for another node behind the same address. Then it leaves in any
+ * case, so that a client that reaches only this node does not delay its stop.
+ */
+const SAME_SERVER_MS_MAX = 2000;
+
 /** Times are in milliseconds from now. */
 export interface RedirectRequest {
   cause: ConnectionError;
@@ -44,17 +50,20 @@ export class Redirect {
     nowMs: number,
   ) {
     const { cause, delayMs, deadlineMs, addresses } = request;
-    // The current server name may lead to another node (DNS, load balancer). It is tried last, and only if the
-    // node is isolated: a draining node would redirect the client again, and a slow one welcome it.
+    // The current server name may lead to another node (DNS, load balancer). It is tried last if the node is
+    // isolated, and otherwise only if the client is asked to leave and knows no other server. A slow node would just
+    // welcome it again.
     const last = current.isIsolated && configured.includes(current.server) ? [current.server] : [];
     const others = configured.filter((server) => server !== current.server);
     this.#servers = [...new Set([...addresses, ...others, ...last])];
     this.cause = cause;
     this.addresses = addresses;
     this.#retryAtMs = nowMs + delayMs;
-    // Without another server there is nothing to connect to before leaving; only the retry-after time matters.
-    this.leaveAtMs =
-      nowMs + (!this.hasServers && deadlineMs < Infinity ? Math.min(deadlineMs, delayMs) : deadlineMs);
+    this.leaveAtMs = nowMs + deadlineMs;
+    if (!this.hasServers && this.isRequested) {
+      this.#servers.push(current.server);
+      if (deadlineMs < Infinity) this.leaveAtMs = nowMs + Math.min(deadlineMs, delayMs + SAME_SERVER_MS_MAX);
+    }
     this.attemptAtMs = Math.max(nowMs + delayMs, earliestMs);
   }
 
@@ -90,6 +99,11 @@ export class Redirect {
 
   get hasServers(): boolean {
     return this.#servers.length > 0;
+  }
+
+  /** Whether the present round has servers left. */
+  get hasUntried(): boolean {
+    return this.#untried.length > 0;
   }
 
   /** What remains of the redirect if the current connection ends first. */

@@ -10,13 +10,13 @@ import type { Publish } from "./publishes.js";
 
 export class Requests {
   last = 0;
+  acked = 0;
   /** Granted by the node; 0 before WELCOME. */
   windowBytes = 0;
   countMax = REQUESTS_IN_FLIGHT_MAX;
   /** Since when the node has answered no request; `Infinity` if none is open. */
   waitsSinceMs = Infinity;
-  #acked = 0;
-  /** SUBSCRIBE and UNSUBSCRIBE have no publish and no credit. */
+  /** The requests for subscriptions have no publish and no credit. */
   readonly #inFlight: { publish?: Publish; credit: number }[] = [];
   #inFlightBytes = 0;
 
@@ -38,12 +38,12 @@ export class Requests {
 
   /** Processes a cumulative acknowledgement and returns the publishes that it covers, oldest first. */
   handleAck(ack: number, nowMs: number): Publish[] {
-    const count = (ack - this.#acked) >>> 0;
+    const count = (ack - this.acked) >>> 0;
     if (count === 0) return [];
     if (count > this.#inFlight.length) throw this.#invalid(ack);
     const done = this.#inFlight.splice(0, count);
     for (const { credit } of done) this.#inFlightBytes -= credit;
-    this.#acked = ack;
+    this.acked = ack;
     this.waitsSinceMs = this.#inFlight.length > 0 ? nowMs : Infinity;
     return done.flatMap(({ publish }) => publish ?? []);
   }
@@ -51,13 +51,13 @@ export class Requests {
   /** The publish of the frame `seq`, if it is in flight. Throws if that frame was never sent. */
   publishOf(seq: number): Publish | undefined {
     if (((this.last - seq) | 0) < 0) throw this.#invalid(seq);
-    return this.#inFlight[((seq - this.#acked) | 0) - 1]?.publish;
+    return this.#inFlight[((seq - this.acked) | 0) - 1]?.publish;
   }
 
   #invalid(seq: number): Violation {
     return new Violation(
       CloseCode.ACK_INVALID,
-      `answer to ${seq} is outside of ${this.#acked} to ${this.last}`,
+      `answer to ${seq} is outside of ${this.acked} to ${this.last}`,
     );
   }
 }

@@ -24,6 +24,12 @@ const PAUSE_MS_MAX = 6000;
 /** Time for the driver to read an answer that arrived while this process stood still. */
 const LAST_READ_MS = 100;
 
+/**
+ * Time for an answer after the network may have changed. A false alarm costs little, because the client keeps its
+ * connection until it has another one.
+ */
+export const PROBE_MS = 1000;
+
 enum Contact {
   HEARD,
   ASKED,
@@ -43,6 +49,8 @@ export class Silence {
   #bursts = 0;
   /** The pause that causes a PING if the stream is steady. */
   #pauseMs = 0;
+  /** The next PING is due now, and has little time for its answer. */
+  #isProbing = false;
 
   constructor(context: Context, nowMs: number) {
     this.#context = context;
@@ -65,9 +73,16 @@ export class Silence {
     this.#pauseMs = this.#context.between(Math.max(PAUSE_MS_MIN, gapMs + BURST_MS), PAUSE_MS_MAX);
   }
 
+  /** The connection may be broken. Asks the node now, unless it is already suspected. */
+  probe(nowMs: number): void {
+    if (this.#contact === Contact.HEARD) this.#isProbing = true;
+    else if (!this.isSilent) this.nextDeadlineMs = Math.min(this.nextDeadlineMs, nowMs + PROBE_MS);
+  }
+
   /** When the node has been quiet for so long that a PING is due. */
   pingAtMs(intervalMs: number, waitsSinceMs: number): number {
     if (this.#contact !== Contact.HEARD) return Infinity;
+    if (this.#isProbing) return 0;
     return Math.min(
       this.receivedMs + intervalMs,
       this.#streamPausedAtMs,
@@ -80,6 +95,8 @@ export class Silence {
     if (this.#contact !== Contact.HEARD) return;
     this.#contact = Contact.ASKED;
     this.nextDeadlineMs = nowMs + Math.min(this.#context.config.answerTimeoutMs, intervalMs);
+    if (this.#isProbing) this.probe(nowMs);
+    this.#isProbing = false;
   }
 
   handleTimeout(nowMs: number): void {

@@ -31,6 +31,10 @@ export class Stream {
   error: SubscribeError | undefined;
   /** Number of the SUBSCRIBE frame on the current connection. */
   requestSeq: number | undefined;
+  /** It is not requested until it has a token. */
+  isHeld = false;
+  /** It was refused for its rights since it last began, and is requested again with a new token. */
+  hasRetried = false;
   /** Channels on the current connection. */
   channels = new Set<number>();
   readonly isFilter: boolean;
@@ -96,6 +100,7 @@ export class Stream {
 
   /** With `isComplete`, partitions without a part do not belong to the subscription any more. */
   handleSubscribed(parts: Part[], isComplete: boolean): void {
+    this.hasRetried = false;
     if (this.group) {
       this.received = new Cursor([]);
       this.#unreachable = [];

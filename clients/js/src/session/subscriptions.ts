@@ -1,11 +1,11 @@
 // All subscriptions of a client: the requests to send, and the channels of the current connection.
 
-import { refused, SubscribeError } from "../errors.js";
+import { SubscribeError } from "../errors.js";
 import { type ClientFrame, ReplayKind } from "../wire/client-frames.js";
 import { CloseCode, Violation } from "../wire/codes.js";
 import { FrameType } from "../wire/framing.js";
 import { GROUP_BYTES_MAX, PARTITIONS_MAX } from "../wire/limits.js";
-import type { Delivery, Gap, Part, Progress, Refusal, Subscribed } from "../wire/node-frames.js";
+import type { Delivery, Gap, Part, Progress, Subscribed } from "../wire/node-frames.js";
 import { hasWildcard, isGroupName, topicFault } from "../wire/topic.js";
 import type { Context } from "./context.js";
 import { Cursor } from "./cursor.js";
@@ -22,7 +22,7 @@ const SUBSCRIPTIONS_MAX = 65_536;
  */
 const backlogEventsMax = (windowBytes: number) => GAPS_UNACKED_MAX + windowBytes / 8;
 
-type Request = Extract<ClientFrame, { subscription: number }>;
+type Request = Extract<ClientFrame, { type: FrameType.SUBSCRIBE | FrameType.UNSUBSCRIBE }>;
 
 export class Subscriptions {
   /** Exists without a subscriber, so that its position is known when the application subscribes. */
@@ -81,21 +81,55 @@ export class Subscriptions {
 
   /** Ends a subscription and drops its events. */
   remove(stream: Stream): void {
-    this.stop(stream, true);
+    this.stop(stream);
     stream.inbox?.clear();
     stream.inbox = undefined;
   }
 
   /** Stops the deliveries of a subscription. Those of the system topics can't be stopped. */
-  stop(stream: Stream, tellsNode: boolean): void {
+  stop(stream: Stream): void {
     stream.notify();
     if (stream === this.system || !this.#streams.delete(stream.id)) return;
     stream.isEnded = true;
     this.#toSubscribe.delete(stream);
     for (const channel of stream.channels) this.#channels.delete(channel);
-    if (!tellsNode || stream.requestSeq === undefined) return;
-    this.#toUnsubscribe.add(stream.id);
+    if (stream.requestSeq === undefined) return;
+    this.unsubscribe(stream.id);
     if (stream.group) this.#context.isLeavingGroup = true;
+  }
+
+  /** Sends UNSUBSCRIBE for a subscription that has ended. */
+  unsubscribe(id: number): void {
+    this.#toUnsubscribe.add(id);
+  }
+
+  /** Does not request a subscription until it is released. */
+  hold(stream: Stream): void {
+    stream.isHeld = true;
+    this.#toSubscribe.delete(stream);
+  }
+
+  release(stream: Stream): void {
+    if (stream.isHeld && !stream.isEnded) this.#toSubscribe.add(stream);
+    stream.isHeld = false;
+  }
+
+  streamOf(id: number): Stream | undefined {
+    return this.#streams.get(id);
+  }
+
+  /** The subscription whose SUBSCRIBE had this number on the current connection. */
+  requestedBy(seq: number): Stream | undefined {
+    return [...this.#streams.values()].find(({ requestSeq }) => requestSeq === seq);
+  }
+
+  /** The node no longer has a subscription, which is held from now on. A group gets the events of its member again. */
+  handleEndedByNode(stream: Stream): void {
+    stream.requestSeq = undefined;
+    for (const channel of stream.channels) this.#channels.delete(channel);
+    stream.channels.clear();
+    if (stream.group) stream.inbox?.clear();
+    this.hold(stream);
   }
 
   /** The connection has sent its last frame. Drops the events of groups, which get them again. */
@@ -113,7 +147,7 @@ export class Subscriptions {
     for (const stream of this.#streams.values()) {
       stream.requestSeq = undefined;
       stream.channels.clear();
-      if (stream !== this.system) this.#toSubscribe.add(stream);
+      if (stream !== this.system && !stream.isHeld) this.#toSubscribe.add(stream);
     }
   }
 
@@ -189,15 +223,6 @@ export class Subscriptions {
       stream.handleDelivery(frame, topic, partition, receive(stream.group));
     }
     this.#checkBacklog(stream);
-  }
-
-  /** The node may refuse a SUBSCRIBE after it has acknowledged it, when it reaches a partition late. */
-  handleRefusal(seq: number, refusal: Refusal): void {
-    for (const stream of this.#streams.values()) {
-      if (stream.requestSeq !== seq) continue;
-      stream.error = new SubscribeError(...refused(`subscription to "${stream.topic}"`, refusal));
-      return this.stop(stream, false);
-    }
   }
 
   /** The last event of a group counts as processed. */

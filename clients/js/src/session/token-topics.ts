@@ -34,7 +34,7 @@ export class TokenTopics {
       if (listed.includes(topic) && !stream.isEnded) continue;
       this.#followed.delete(topic);
       if (this.#untaken.delete(stream)) this.#subscriptions.remove(stream);
-      else this.#subscriptions.stop(stream, true);
+      else this.#subscriptions.stop(stream);
     }
     for (const topic of listed) if (this.#listeners > 0 && !this.#followed.has(topic)) this.#follow(topic);
   }
@@ -84,7 +84,7 @@ export class TokenTopics {
         error instanceof SubscribeError
           ? error
           : new SubscribeError("invalid", `the function "from" failed for "${topic}": ${error}`);
-      this.#subscriptions.stop(stream, false);
+      this.#subscriptions.stop(stream);
       return stream;
     }
   }

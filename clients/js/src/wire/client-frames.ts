@@ -65,6 +65,7 @@ export type ClientFrame =
   | { type: FrameType.UNSUBSCRIBE; subscription: number }
   | { type: FrameType.CURSORS; cursors: PartCursor[] }
   | { type: FrameType.TOKEN; token: string }
+  | { type: FrameType.SUBSCRIPTION_TOKEN; subscription: number; token: string }
   | { type: FrameType.BYE; code: number; detail: string }
   | { type: FrameType.HEARTBEAT | FrameType.ACK | FrameType.WINDOW_UPDATE | FrameType.PING };
 
@@ -116,6 +117,8 @@ function fieldsOf(frame: ClientFrame): Field[] {
       return [cursorFields(frame.cursors)];
     case FrameType.TOKEN:
       return [frame.token];
+    case FrameType.SUBSCRIPTION_TOKEN:
+      return [frame.subscription, frame.token];
     case FrameType.BYE:
       return [frame.code, frame.detail];
     default:

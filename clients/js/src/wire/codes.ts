@@ -27,7 +27,15 @@ export const ErrorCode = {
   USERS_BYTES_MAX: 25,
   TOKEN_LIMIT: 26,
   PUBLISH_RATE: 27,
+  TOKEN_INVALID: 28,
+  TOKEN_EXPIRED: 29,
+  TOKEN_REVOKED: 30,
 } as const;
+
+/** Whether an error code says that the token lacks a right, which a newer token may have. */
+export function isMissingRight(code: number): boolean {
+  return code === ErrorCode.FORBIDDEN || code === ErrorCode.TOKEN_REVOKED;
+}
 
 /** The close codes that a client sends. A bundler inlines an enum. */
 export enum CloseCode {

@@ -28,6 +28,9 @@ export enum FrameType {
   PROGRESS,
   CURSORS,
   PARTS,
+  SUBSCRIPTION_TOKEN,
+  SUBSCRIPTION_AUTHORIZED,
+  UNSUBSCRIBED,
 }
 
 const SEQUENCED: FrameType[] = [
@@ -36,6 +39,7 @@ const SEQUENCED: FrameType[] = [
   FrameType.UNSUBSCRIBE,
   FrameType.GAP,
   FrameType.PROGRESS,
+  FrameType.SUBSCRIPTION_TOKEN,
 ];
 export const FIXED_ONLY: FrameType[] = [
   FrameType.HELLO,
@@ -48,6 +52,9 @@ export const FIXED_ONLY: FrameType[] = [
   FrameType.PROGRESS,
   FrameType.CURSORS,
   FrameType.PARTS,
+  FrameType.SUBSCRIPTION_TOKEN,
+  FrameType.SUBSCRIPTION_AUTHORIZED,
+  FrameType.UNSUBSCRIBED,
 ];
 const CLIENT_ONLY: FrameType[] = [
   FrameType.HELLO,
@@ -56,6 +63,7 @@ const CLIENT_ONLY: FrameType[] = [
   FrameType.TOKEN,
   FrameType.PING,
   FrameType.CURSORS,
+  FrameType.SUBSCRIPTION_TOKEN,
 ];
 
 const HEADER_BYTES = 16;
@@ -167,7 +175,8 @@ export class Decoder {
   }
 
   #type(type: number): FrameType {
-    if (type > FrameType.PARTS) throw new Violation(CloseCode.UNKNOWN_TYPE, `frame type ${type} is unknown`);
+    if (type > FrameType.UNSUBSCRIBED)
+      throw new Violation(CloseCode.UNKNOWN_TYPE, `frame type ${type} is unknown`);
     if (this.forbidden.includes(type)) {
       throw new Violation(CloseCode.WRONG_DIRECTION, `frame type ${type} is not allowed in this direction`);
     }

@@ -123,6 +123,8 @@ export type NodeFrame =
   | { type: FrameType.RESULTS; refSeq: number; results: (Receipt | Refusal)[] }
   | { type: FrameType.RECEIPTS; receipts: ReceiptRange[] }
   | { type: FrameType.AUTHORIZED; validMs: number; topics: string[] }
+  | { type: FrameType.SUBSCRIPTION_AUTHORIZED; subscription: number; validMs: number }
+  | { type: FrameType.UNSUBSCRIBED; subscription: number; code: number; detail: string }
   | { type: FrameType.BYE; code: number; detail: string }
   | { type: FrameType.HEARTBEAT | FrameType.ACK | FrameType.WINDOW_UPDATE };
 
@@ -170,6 +172,10 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
       const topic = () => reader.string(limits.TOKEN_TOPIC_BYTES_MAX);
       return { type, validMs: reader.number(), topics: reader.list(limits.TOKEN_TOPICS_MAX, 0, topic) };
     }
+    case FrameType.SUBSCRIPTION_AUTHORIZED:
+      return { type, subscription: reader.number(), validMs: reader.number() };
+    case FrameType.UNSUBSCRIBED:
+      return { type, subscription: reader.number(), code: code(), detail: detail() };
     case FrameType.BYE:
       return { type, code: code(), detail: detail() };
     case FrameType.RESULTS: {

@@ -14,6 +14,17 @@ export function isGroupName(name: string): boolean {
   return SEGMENT.test(name) && !name.includes(".") && utf8(name).length <= GROUP_BYTES_MAX;
 }
 
+/**
+ * Escapes a text so that it is one segment of a topic, as a node does for `${sub}` in a token. For example,
+ * `ann@example.org` becomes `ann@example~2Eorg`.
+ */
+export function topicSegment(text: string | number): string {
+  const escape = (byte: number) => `~${byte.toString(16).toUpperCase().padStart(2, "0")}`;
+  return String(text).replace(/^\$|[\p{White_Space}\p{Cc}.*>~]/gu, (it) =>
+    Array.from(utf8(it), escape).join(""),
+  );
+}
+
 /** The rule that a topic name or filter breaks, if any. */
 export function topicFault(topic: string, isFilter = false): string | undefined {
   const segments = topic.split(".");

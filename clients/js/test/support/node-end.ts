@@ -118,6 +118,10 @@ export function parseNodeFrame(line: Line): NodeFrame {
       return { type, code: number("code"), retryAfterMs, addresses, detail };
     case FrameType.AUTHORIZED:
       return { type, validMs: number("valid_ms"), topics: line.all("topic") };
+    case FrameType.SUBSCRIPTION_AUTHORIZED:
+      return { type, subscription: number("subscription"), validMs: number("valid_ms") };
+    case FrameType.UNSUBSCRIBED:
+      return { type, subscription: number("subscription"), code: number("code"), detail };
     case FrameType.BYE:
       return { type, code: number("code"), detail };
     case FrameType.RESULTS:
@@ -200,6 +204,10 @@ function fieldsOf(frame: NodeFrame): Field[] {
       return [frame.code, frame.retryAfterMs, addresses, frame.detail];
     case FrameType.AUTHORIZED:
       return [frame.validMs, frame.topics.map((topic) => [topic])];
+    case FrameType.SUBSCRIPTION_AUTHORIZED:
+      return [frame.subscription, frame.validMs];
+    case FrameType.UNSUBSCRIBED:
+      return [frame.subscription, frame.code, frame.detail];
     case FrameType.BYE:
       return [frame.code, frame.detail];
     case FrameType.RESULTS:
@@ -239,6 +247,8 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
     }
     case FrameType.TOKEN:
       return { type, token: reader.string(4096) };
+    case FrameType.SUBSCRIPTION_TOKEN:
+      return { type, subscription: reader.number(), token: reader.string(4096) };
     case FrameType.DATA: {
       const flags = reader.number(31);
       return {
@@ -306,6 +316,8 @@ export function describe({ type, seq, ack, window }: Header, frame: ClientFrame)
     }
     case FrameType.TOKEN:
       return line({ token: frame.token });
+    case FrameType.SUBSCRIPTION_TOKEN:
+      return line({ subscription: frame.subscription, token: frame.token });
     case FrameType.DATA: {
       const { number, topic, retryOf, ttlMs, keys, headers, lastValue, body } = frame;
       return line({

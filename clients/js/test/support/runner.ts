@@ -5,6 +5,7 @@ import { configure } from "../../dist/config.js";
 import { type ConnectionError, PublishError, SubscribeError } from "../../dist/errors.js";
 import { Session } from "../../dist/session.js";
 import { OutputKind } from "../../dist/session/context.js";
+import type { Credentials } from "../../dist/session/credentials.js";
 import type { Entry, Inbox, QueuedEvent } from "../../dist/session/inbox.js";
 import type { Stream } from "../../dist/session/stream.js";
 import type { Receipt } from "../../dist/wire/node-frames.js";
@@ -43,6 +44,8 @@ export class Runner {
   readonly #publishes = new Map<number, string>();
   /** Results of publishes and calls of the token function that the script has not yet expected. */
   readonly #results: Line[] = [];
+  /** The credentials of the subscriptions whose token function was called, by their names. */
+  readonly #credentials = new Map<string, Credentials>();
 
   constructor(text: string, random: () => number, backoffMsMax = 100) {
     const line = Line.parse(text);
@@ -52,8 +55,7 @@ export class Runner {
       publishQueueMessagesMax: line.number("queue_messages"),
       publishQueueBytesMax: line.number("queue_bytes"),
       systemMessages: line.flag("system", true),
-      // The session never calls the function; the script supplies its results.
-      token: line.flag("token_function") ? () => assert.fail() : line.field("token"),
+      token: parseToken(line),
       backoffMsMax,
     });
     this.#answersPings = line.flag("answer_pings", true);
@@ -142,11 +144,13 @@ export class Runner {
         if (line.flag("graceful")) this.#reading(name).inbox.ackLast();
         return session.unsubscribe(this.#reading(name).stream);
       case "token":
-        if (line.field("error")) return session.credentials.handleFailure(line.field("error"), this.#nowMs);
-        return session.credentials.handleToken(
-          line.field("value") ?? "x".repeat(line.number("size")!),
-          this.#nowMs,
-        );
+        return this.#supplyToken(name ? this.#credentials.get(name)! : session.credentials, line);
+      case "refresh":
+        return session.refreshToken();
+      // The steps `probe` and `reconnect` are only for the tests of this SDK.
+      case "probe":
+      case "reconnect":
+        return session[verb](this.#nowMs);
       case "listen":
         return session.tokenTopics.addListener((topic) =>
           topic === line.field("topic") ? line.field("after") : parseFrom(line),
@@ -174,6 +178,11 @@ export class Runner {
     assert.ok(minMs === maxMs || this.#outputs().length > 0, "no output");
   }
 
+  #supplyToken(credentials: Credentials, line: Line): void {
+    if (line.field("error")) credentials.handleFailure(line.field("error"), this.#nowMs);
+    else credentials.handleToken(line.field("value") ?? "x".repeat(line.number("size")!), this.#nowMs);
+  }
+
   #publish(name: string, line: Line): void {
     const request = {
       topic: line.field("topic") ?? "a.b",
@@ -195,7 +204,12 @@ export class Runner {
   #subscribe(name: string, line: Line): void {
     const stream = line.flag("system")
       ? this.#session.subscribeSystem()
-      : this.#session.subscribe(line.field("topic") ?? "a.b", parseFrom(line), line.field("group"));
+      : this.#session.subscribe(
+          line.field("topic") ?? "a.b",
+          parseFrom(line),
+          line.field("group"),
+          parseToken(line),
+        );
     const inbox = stream.inbox!;
     inbox.manualAcks = line.flag("manual");
     this.#subscriptions.set(name, { stream, inbox, entries: new Map() });
@@ -231,7 +245,7 @@ export class Runner {
         if (output.kind === OutputKind.SEND) connection.frames.push(...connection.node.decode(output.bytes));
         else connection.hasClosed = !connection.isDropped;
       } else if (output.kind === OutputKind.FETCH || output.kind === OutputKind.CANCEL) {
-        this.#results.push(Line.parse(output.kind === OutputKind.FETCH ? "fetch" : "fetch cancelled"));
+        this.#recordCall(output.credentials, output.kind === OutputKind.CANCEL);
       } else if (output.kind === OutputKind.PUBLISHED) {
         this.#results.push(describeResult(this.#publishes.get(output.publish)!, output.result));
       }
@@ -241,6 +255,18 @@ export class Runner {
       frames.pop();
       this.#session.handleBytes(id, node.encode(Line.parse("HEARTBEAT")), this.#nowMs);
       this.#poll();
+    }
+  }
+
+  /** Scripts do not say when the call for a subscription is given up. */
+  #recordCall(credentials: Credentials, isCancelled: boolean): void {
+    const [name] =
+      [...this.#subscriptions].find(([, { stream }]) => stream.id === credentials.subscription) ?? [];
+    if (!name) {
+      this.#results.push(Line.parse(isCancelled ? "fetch cancelled" : "fetch"));
+    } else if (!isCancelled) {
+      this.#credentials.set(name, credentials);
+      this.#results.push(Line.parse(`fetch for ${name}`));
     }
   }
 
@@ -261,6 +287,11 @@ export class Runner {
   #reading(name: string): Reading {
     return this.#subscriptions.get(name) ?? assert.fail(`no ${name}`);
   }
+}
+
+function parseToken(line: Line) {
+  // The session never calls the function; the script supplies its results.
+  return line.flag("token_function") ? () => assert.fail() : line.field("token");
 }
 
 function parseFrom(line: Line): string | Date | undefined {

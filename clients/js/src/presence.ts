@@ -1,0 +1,59 @@
+// The presence handle.
+
+import type { Member, PresenceEvent } from "./events.js";
+import type { Members } from "./session/members.js";
+import type { Owner } from "./subscription.js";
+
+/**
+ * The users who subscribe to a topic, over all reconnects. A `for await` loop yields the changes of the list, and
+ * leaving it closes the presence. The loop throws a `SubscribeError` if the node refuses or ends the subscription.
+ */
+export class Presence implements AsyncIterable<PresenceEvent> {
+  readonly #owner: Owner;
+  readonly #members: Members;
+  readonly #signal: AbortSignal | undefined;
+  readonly #events = this.#read();
+
+  /** Applications call `Client.presence`. */
+  constructor(owner: Owner, members: Members, signal: AbortSignal | undefined) {
+    this.#owner = owner;
+    this.#members = members;
+    this.#signal = signal;
+    signal?.addEventListener("abort", this.close);
+    if (signal?.aborted) this.close();
+    owner.driver.wake();
+  }
+
+  /** A new array with the members as of the last event of the loop, each once. It is empty before `ready`. */
+  get members(): Member[] {
+    return [...(this.#members.listed?.values() ?? [])];
+  }
+
+  [Symbol.asyncIterator](): AsyncGenerator<PresenceEvent, undefined> {
+    return this.#events;
+  }
+
+  /** Unsubscribes and ends the iteration. The members stay readable. */
+  readonly close = (): void => {
+    this.#signal?.removeEventListener("abort", this.close);
+    this.#owner.session.unsubscribe(this.#members.stream);
+    this.#owner.driver.wake();
+  };
+
+  async *#read(): AsyncGenerator<PresenceEvent, undefined> {
+    const { session, driver, readable } = this.#owner;
+    const members = this.#members;
+    try {
+      for (;;) {
+        this.#signal?.throwIfAborted();
+        if (session.isClosed || (members.stream.isEnded && !members.stream.error)) return;
+        const event = members.poll();
+        driver.wake();
+        if (event) yield event;
+        else await readable(members.stream);
+      }
+    } finally {
+      this.close();
+    }
+  }
+}
