@@ -102,7 +102,7 @@ impl Runner {
                 self.step(&format!("{name} < WELCOME {fields}"), false);
             }
             ["dial", name, server] => self.network.expect_dial(name, server),
-            ["fetch"] | ["fetch", "cancelled"] | ["result", ..] => {
+            ["fetch" | "result", ..] => {
                 line.assert_matches(
                     &self.results.pop_front().expect("a result or a call of the token function"),
                 );
@@ -146,14 +146,13 @@ impl Runner {
                 session.unsubscribe(self.subscriptions[name], *now_ms);
             }
             ["token"] => {
-                let token =
-                    line.field("value").map_or_else(|| "x".repeat(line.number_or("size", 0)), str::to_owned);
-                session.handle_token(
-                    line.field("error").map_or(Ok(token), |error| Err(error.to_owned())),
-                    *now_ms,
-                );
+                session.handle_token(fetched(line), *now_ms);
                 self.is_fetching = false;
             }
+            ["token", name] => {
+                session.handle_subscription_token(self.subscriptions[name], fetched(line), *now_ms);
+            }
+            ["refresh"] => session.refresh_token(),
             ["listen"] => {
                 let saved = line
                     .field("topic")
@@ -231,6 +230,9 @@ impl Runner {
         if line.flag_or("manual", false) {
             session.set_manual_acks(id);
         }
+        if let Some(source) = token_source(line) {
+            session.set_subscription_token(id, source);
+        }
         self.subscriptions.insert(name.to_owned(), id);
     }
 
@@ -257,6 +259,10 @@ impl Runner {
             self.results.push_back(Line::parse("fetch"));
         }
         self.is_fetching = session.is_fetching_token();
+        while let Some((id, _)) = session.poll_subscription_token_fetch(*now_ms) {
+            let (name, _) = self.subscriptions.iter().find(|(_, known)| **known == id).unwrap();
+            self.results.push_back(Line::parse(&format!("fetch for {name}")));
+        }
     }
 
     /// The outputs that the script has not yet expected.
@@ -275,6 +281,12 @@ fn token_source(line: &Line) -> Option<TokenSource> {
     line.field("token")
         .map(TokenSource::fixed)
         .or_else(|| line.flag_or("token_function", false).then(function))
+}
+
+/// The result of a token function.
+fn fetched(line: &Line) -> Result<String, String> {
+    let token = line.field("value").map_or_else(|| "x".repeat(line.number_or("size", 0)), str::to_owned);
+    line.field("error").map_or(Ok(token), |error| Err(error.to_owned()))
 }
 
 /// Parses `N..M`, or `N` for `N..N`.

@@ -5,7 +5,7 @@ use multibeam_wire::{
     Addresses, Authorized, Bye, ChannelId, Cursors, Delivery, Direction, Encoder, Features, Frame, Gap,
     GapReason, Generation, GoAway, Headers, Inbound, KeyResult, Metadata, Offset, Outcome, Part, Parts,
     Payload, Position, Progress, Receipt, Receipts, Refusal, Reject, Replay, Results, Seq, Start, Subscribed,
-    SubscriptionId, SystemStart, Topics, Welcome, WindowUnit,
+    SubscriptionAuthorized, SubscriptionId, SystemStart, Topics, Unsubscribed, Welcome, WindowUnit,
 };
 
 pub(super) struct NodeEnd {
@@ -128,6 +128,15 @@ fn payload<'a>(line: &'a Line, lists: &'a Lists<'a>) -> Payload<'a> {
         "AUTHORIZED" => Payload::Authorized(Authorized {
             valid_ms: line.number("valid_ms"),
             topics: Topics::new(&lists.topics),
+        }),
+        "SUBSCRIPTION_AUTHORIZED" => Payload::SubscriptionAuthorized(SubscriptionAuthorized {
+            subscription: SubscriptionId(line.number("subscription")),
+            valid_ms: line.number("valid_ms"),
+        }),
+        "UNSUBSCRIBED" => Payload::Unsubscribed(Unsubscribed {
+            subscription: SubscriptionId(line.number("subscription")),
+            code: line.number("code"),
+            detail,
         }),
         "BYE" => Payload::Bye(Bye { code: line.number("code"), detail }),
         "RESULTS" => Payload::Results(Results::new(Seq(line.number("ref_seq")), &lists.results)),
@@ -258,6 +267,9 @@ fn describe(Frame { header, payload }: &Frame<'_>) -> Line {
         }
         Payload::Unsubscribe(id) => line.with("subscription", id.0),
         Payload::Token(token) => line.with("token", token),
+        Payload::SubscriptionToken(sent) => {
+            line.with("subscription", sent.subscription.0).with("token", sent.token)
+        }
         Payload::Bye(bye) => line.with("code", bye.code),
         _ => line,
     }
