@@ -16,7 +16,7 @@ COPY --from=build --chown=65532:65532 /out/empty/ /etc/multibeam/secrets/
 USER 65532:65532
 # Makes /var/lib/multibeam the default of data_dir, which a configuration file can still override.
 ENV PATH=/usr/bin XDG_DATA_HOME=/var/lib
-EXPOSE 7400 7401 7480
+EXPOSE 7400 7401 7480 7481
 HEALTHCHECK --interval=5s --timeout=5s CMD ["multibeam", "ready"]
 ENTRYPOINT ["multibeam"]
 CMD ["serve", "--listen", "0.0.0.0:7400"]

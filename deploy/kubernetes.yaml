@@ -7,6 +7,13 @@ data:
   multibeam.toml: |
     listen = "0.0.0.0:7400"
     admin = "0.0.0.0:7480"
+    api = "0.0.0.0:7481"
+    # With ingress.yaml: the addresses of the ingress controller, and of no other pods. README.md explains them.
+    # trusted_proxies = ["10.0.8.0/24"]
+    # admin_proxies = ["10.0.8.0/24"]
+
+    [websocket]
+    origins = ["https://app.example.org"]
 
     [auth]
     keys = ["/etc/multibeam/secrets/token.key"]
@@ -31,7 +38,9 @@ spec:
   selector: {app.kubernetes.io/name: multibeam}
   ports:
     - {name: links, port: 7401}
+    - {name: admin, port: 7480}
 ---
+# For clients and back ends. It has no admin port, so it can be exposed as a whole.
 apiVersion: v1
 kind: Service
 metadata:
@@ -40,7 +49,7 @@ spec:
   selector: {app.kubernetes.io/name: multibeam}
   ports:
     - {name: clients, port: 7400}
-    - {name: admin, port: 7480}
+    - {name: api, port: 7481}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -100,13 +109,8 @@ spec:
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: NAMESPACE
-              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: MULTIBEAM_CLUSTER_ADVERTISE
               value: $(POD).multibeam-nodes:7401
-            # Redirected clients must be able to reach this address.
-            - name: MULTIBEAM_CLUSTER_ADVERTISE_CLIENTS
-              value: $(POD).multibeam-nodes.$(NAMESPACE).svc:7400
             # Kubernetes 1.35 and later copy this label from the machine to the pod. Without it, the node has no zone.
             - name: MULTIBEAM_CLUSTER_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
@@ -117,6 +121,7 @@ spec:
             - {name: clients, containerPort: 7400}
             - {name: links, containerPort: 7401}
             - {name: admin, containerPort: 7480}
+            - {name: api, containerPort: 7481}
           readinessProbe:
             httpGet: {path: /readyz, port: admin}
             periodSeconds: 2

@@ -22,7 +22,10 @@ services:
       MULTIBEAM_CLUSTER_ADVERTISE: node-1:7401
       MULTIBEAM_CLUSTER_ADVERTISE_CLIENTS: 127.0.0.1:${CLIENTS_1:-7400}
       MULTIBEAM_CLUSTER_REDIRECT_RATE: ${REDIRECT_RATE:-1000}
-    ports: ["127.0.0.1:${CLIENTS_1:-7400}:7400", "127.0.0.1:${ADMIN_1:-7480}:7480"]
+    ports:
+      - 127.0.0.1:${CLIENTS_1:-7400}:7400
+      - 127.0.0.1:${ADMIN_1:-7480}:7480
+      - 127.0.0.1:${API_1:-7481}:7481
     volumes:
       - ./multibeam.toml:/etc/multibeam/multibeam.toml:ro
       - secrets:/etc/multibeam/secrets:ro
@@ -34,7 +37,10 @@ services:
       MULTIBEAM_CLUSTER_ADVERTISE: node-2:7401
       MULTIBEAM_CLUSTER_ADVERTISE_CLIENTS: 127.0.0.1:${CLIENTS_2:-7410}
       MULTIBEAM_CLUSTER_REDIRECT_RATE: ${REDIRECT_RATE:-1000}
-    ports: ["127.0.0.1:${CLIENTS_2:-7410}:7400", "127.0.0.1:${ADMIN_2:-7490}:7480"]
+    ports:
+      - 127.0.0.1:${CLIENTS_2:-7410}:7400
+      - 127.0.0.1:${ADMIN_2:-7490}:7480
+      - 127.0.0.1:${API_2:-7491}:7481
     volumes:
       - ./multibeam.toml:/etc/multibeam/multibeam.toml:ro
       - secrets:/etc/multibeam/secrets:ro
@@ -46,7 +52,10 @@ services:
       MULTIBEAM_CLUSTER_ADVERTISE: node-3:7401
       MULTIBEAM_CLUSTER_ADVERTISE_CLIENTS: 127.0.0.1:${CLIENTS_3:-7420}
       MULTIBEAM_CLUSTER_REDIRECT_RATE: ${REDIRECT_RATE:-1000}
-    ports: ["127.0.0.1:${CLIENTS_3:-7420}:7400", "127.0.0.1:${ADMIN_3:-7500}:7480"]
+    ports:
+      - 127.0.0.1:${CLIENTS_3:-7420}:7400
+      - 127.0.0.1:${ADMIN_3:-7500}:7480
+      - 127.0.0.1:${API_3:-7501}:7481
     volumes:
       - ./multibeam.toml:/etc/multibeam/multibeam.toml:ro
       - secrets:/etc/multibeam/secrets:ro
