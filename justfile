@@ -41,6 +41,16 @@ scan-api:
 scan-deploy:
     .ci/scan deploy
 
+# Run the configurations for nginx and HAProxy in front of real nodes
+scan-proxies:
+    cargo build
+    .ci/scan proxies
+
+# Run the chat example in Chromium while its nodes are restarted; needs Python with venv
+test-chat:
+    cargo build
+    examples/chat/test
+
 # Ask a Prometheus each expression of deploy/monitoring
 scan-monitoring:
     cargo build
