@@ -1,0 +1,57 @@
+"""Client of a Multibeam cluster, for asyncio. `multibeam.blocking` has the same classes for programs with threads."""
+
+from . import blocking
+from ._api import HttpApi, Removal
+from ._client import Client
+from ._errors import ApiError, ConnectError, HistoryError, MultibeamError, PublishError, SubscribeError
+from ._native import topic_segment
+from ._streams import Presence, Subscription
+from ._tokens import Token, sign_token
+from ._values import (
+    Event,
+    Gap,
+    Member,
+    Message,
+    Page,
+    Part,
+    Position,
+    PresenceChange,
+    Progress,
+    Receipt,
+    Start,
+    Status,
+    Subscribed,
+    Unreachable,
+)
+
+__all__ = [
+    "ApiError",
+    "Client",
+    "ConnectError",
+    "Event",
+    "Gap",
+    "HistoryError",
+    "HttpApi",
+    "Member",
+    "Message",
+    "MultibeamError",
+    "Page",
+    "Part",
+    "Position",
+    "Presence",
+    "PresenceChange",
+    "Progress",
+    "PublishError",
+    "Receipt",
+    "Removal",
+    "Start",
+    "Status",
+    "SubscribeError",
+    "Subscribed",
+    "Subscription",
+    "Token",
+    "Unreachable",
+    "blocking",
+    "sign_token",
+    "topic_segment",
+]

@@ -1,0 +1,71 @@
+"""Tokens: signs them for a back end, and calls the function that gives a client its token."""
+
+import base64
+import hmac
+import inspect
+import json
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any
+
+Token = str | Callable[[], str | Awaitable[str]]
+
+# A node refuses shorter secrets.
+SECRET_BYTES_MIN = 32
+
+
+def sign_token(
+    secret: str | bytes,
+    sub: str | int,
+    *,
+    lifetime: float = 3600,
+    publish: Iterable[str] = (),
+    subscribe: Iterable[str] = (),
+    topics: Iterable[str] = (),
+    manage: Iterable[str] = (),
+    subscription: str | None = None,
+    info: Any = None,
+    limits: Mapping[str, int] | None = None,
+    issued_at: float | None = None,
+    issuer: str | None = None,
+    audience: str | None = None,
+    kid: str | None = None,
+) -> str:
+    """Signs a token with HS256: for a connection, or with `subscription` for one subscription.
+
+    `secret` is the content of a key file of the nodes. `lifetime` is in seconds, and `issued_at` in seconds since 1970.
+    docs/ACCESS.md explains the claims.
+    """
+    key = (secret.encode() if isinstance(secret, str) else secret).strip()
+    if len(key) < SECRET_BYTES_MIN or b"-----BEGIN" in key:
+        raise ValueError(f"the secret must be one line of at least {SECRET_BYTES_MIN} characters, and not a PEM key")
+    iat = int(time.time() if issued_at is None else issued_at)
+    claims = {"sub": str(sub), "iat": iat, "exp": iat + int(lifetime), "iss": issuer, "aud": audience}
+    claims |= {"subscription": subscription, "info": info}
+    rights = {"publish": publish, "subscribe": subscribe, "topics": topics, "manage": manage}
+    lists = {name: as_list(values) or None for name, values in rights.items()}
+    header = _encode_json({"alg": "HS256", "typ": "JWT", "kid": kid})
+    signed = header + "." + _encode_json({**claims, **lists, "limits": dict(limits) if limits else None})
+    return signed + "." + _encode(hmac.digest(key, signed.encode(), "sha256"))
+
+
+def as_list(values: Iterable[str]) -> list[str]:
+    """Takes a string as one value. Its single characters could include the filter `>`, which allows everything."""
+    return [values] if isinstance(values, str) else list(values)
+
+
+def _encode_json(fields: Mapping[str, Any]) -> str:
+    present = {name: value for name, value in fields.items() if value is not None}
+    return _encode(json.dumps(present, separators=(",", ":"), ensure_ascii=False).encode())
+
+
+def _encode(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+
+
+async def fetch_token(token: Token) -> str:
+    result = token if isinstance(token, str) else token()
+    text = await result if inspect.isawaitable(result) else result
+    if not isinstance(text, str):
+        raise TypeError(f"the token function returned {type(text).__name__} instead of str")
+    return text

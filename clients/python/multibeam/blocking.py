@@ -1,0 +1,244 @@
+"""Blocking wrappers of the classes for asyncio, which document the methods. Any thread may use them."""
+
+import asyncio
+import os
+import threading
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from datetime import datetime
+from typing import Any, Generic, Literal, Self, TypeVar
+
+from . import _api, _client, _streams
+from ._api import Removal
+from ._values import Event, Member, Page, PresenceChange, Receipt, Start, Status
+
+__all__ = ["Client", "HttpApi", "Presence", "Subscription", "Token"]
+
+T = TypeVar("T")
+
+Token = str | Callable[[], str]
+
+
+class _LoopThread:
+    """An event loop in a thread of its own, which ends when this object is garbage-collected.
+
+    The loop outlives `Client.close`, so that later calls have the same results as with asyncio.
+    """
+
+    def __init__(self) -> None:
+        self._loop = loop = asyncio.new_event_loop()
+
+        def run() -> None:
+            loop.run_forever()
+            loop.close()
+
+        threading.Thread(target=run, name="multibeam-loop", daemon=True).start()
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        future: Future[T] = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+        try:
+            return future.result()
+        finally:
+            # After a KeyboardInterrupt the coroutine is still running.
+            future.cancel()
+
+    def __del__(self) -> None:
+        self._loop.call_soon_threadsafe(self._loop.stop)
+
+
+def _in_thread(token: Token | None) -> str | Callable[[], Coroutine[Any, Any, str]] | None:
+    """Keeps a token function that blocks out of the event loop."""
+    return (lambda: asyncio.to_thread(token)) if callable(token) else token
+
+
+class _Stream(Generic[T]):
+    def __init__(self, thread: _LoopThread, stream: _streams.Stream[T]) -> None:
+        self._thread = thread
+        self._stream = stream
+
+    def next(self, timeout: float | None = None) -> T:
+        return self._thread.run(self._stream.next(timeout))
+
+    def close(self) -> None:
+        self._stream.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        try:
+            return self._thread.run(self._stream.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self._stream._close(is_processed=error_type is None)
+
+
+class Subscription(_Stream[Event]):
+    _stream: _streams.Subscription
+
+    @property
+    def cursor(self) -> str | None:
+        return self._stream.cursor
+
+    @property
+    def acked_cursor(self) -> str | None:
+        return self._stream.acked_cursor
+
+
+class Presence(_Stream[PresenceChange]):
+    _stream: _streams.Presence
+
+    @property
+    def members(self) -> list[Member]:
+        return self._stream.members
+
+
+class Client:
+    def __init__(
+        self,
+        servers: str | Iterable[str],
+        *,
+        token: Token | None = None,
+        tls: bool = False,
+        ca_file: str | os.PathLike[str] | None = None,
+        window_bytes: int = 256 * 1024,
+        token_timeout: float = 10,
+    ) -> None:
+        async def create() -> _client.Client:
+            return _client.Client(
+                servers,
+                token=_in_thread(token),
+                tls=tls,
+                ca_file=ca_file,
+                window_bytes=window_bytes,
+                token_timeout=token_timeout,
+            )
+
+        self._thread = _LoopThread()
+        self._client = self._thread.run(create())
+
+    def publish(
+        self,
+        topic: str,
+        body: bytes | str,
+        *,
+        headers: Mapping[str, str] | None = None,
+        last_value: bool = False,
+        ttl: float | None = None,
+        timeout: float = 30,
+    ) -> Receipt:
+        return self._thread.run(
+            self._client.publish(topic, body, headers=headers, last_value=last_value, ttl=ttl, timeout=timeout)
+        )
+
+    def publish_each(
+        self,
+        template: str,
+        keys: Iterable[str],
+        body: bytes | str,
+        *,
+        headers: Mapping[str, str] | None = None,
+        last_value: bool = False,
+        ttl: float | None = None,
+        timeout: float = 30,
+    ) -> list[Receipt]:
+        publishing = self._client.publish_each(
+            template, keys, body, headers=headers, last_value=last_value, ttl=ttl, timeout=timeout
+        )
+        return self._thread.run(publishing)
+
+    def subscribe(
+        self,
+        topic: str,
+        *,
+        start: Start = "new",
+        after: str | None = None,
+        manual_acks: bool = False,
+        progress: bool = False,
+        token: Token | None = None,
+    ) -> Subscription:
+        subscription = self._client.subscribe(
+            topic, start=start, after=after, manual_acks=manual_acks, progress=progress, token=_in_thread(token)
+        )
+        return Subscription(self._thread, subscription)
+
+    def subscribe_group(
+        self, topic: str, group: str, *, manual_acks: bool = False, token: Token | None = None
+    ) -> Subscription:
+        # The set of members that the client keeps may be used only by the event loop.
+        async def join() -> _streams.Subscription:
+            return self._client.subscribe_group(topic, group, manual_acks=manual_acks, token=_in_thread(token))
+
+        return Subscription(self._thread, self._thread.run(join()))
+
+    def presence(self, topic: str, *, token: Token | None = None) -> Presence:
+        return Presence(self._thread, self._client.presence(topic, token=_in_thread(token)))
+
+    def history(
+        self,
+        topic: str,
+        *,
+        limit: int = 100,
+        before: str | None = None,
+        start: Literal["first"] | datetime | None = None,
+        after: str | None = None,
+        token: Token | None = None,
+        timeout: float | None = 30,
+    ) -> Page:
+        """Raises TimeoutError after `timeout` seconds."""
+        page = self._client.history(
+            topic, limit=limit, before=before, start=start, after=after, token=_in_thread(token)
+        )
+        return self._thread.run(asyncio.wait_for(page, timeout))
+
+    def refresh_token(self) -> None:
+        self._thread.run(self._client.refresh_token())
+
+    def wait_connected(self) -> None:
+        self._thread.run(self._client.wait_connected())
+
+    @property
+    def status(self) -> Status:
+        return self._client.status
+
+    def status_changes(self) -> Iterator[Status]:
+        changes = self._client.status_changes()
+
+        async def next_change() -> Status | None:
+            return await anext(changes, None)
+
+        while status := self._thread.run(next_change()):
+            yield status
+
+    def close(self) -> None:
+        self._thread.run(self._client.close())
+
+    def __enter__(self) -> Self:
+        self._thread.run(self._client.__aenter__())
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self._thread.run(self._client.__aexit__(error_type))
+
+
+class HttpApi:
+    def __init__(
+        self,
+        url: str,
+        *,
+        token: Token | None = None,
+        ca_file: str | os.PathLike[str] | None = None,
+        timeout: float = 30,
+    ) -> None:
+        self._api = _api.HttpApi(url, token=token, ca_file=ca_file, timeout=timeout)
+
+    def unsubscribe(self, sub: str | int, topic: str, *, issued_up_to: float | None = None) -> Removal:
+        return asyncio.run(self._api.unsubscribe(sub, topic, issued_up_to=issued_up_to))
+
+    def disconnect(self, sub: str | int, *, issued_up_to: float | None = None) -> int:
+        return asyncio.run(self._api.disconnect(sub, issued_up_to=issued_up_to))
