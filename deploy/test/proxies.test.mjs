@@ -155,7 +155,7 @@ for (const proxy of ["nginx", "haproxy"]) {
     });
 
     test("a rolling restart loses and repeats nothing, and clients return to the last node", OPTIONS, async (t) => {
-      await Promise.all(crowd.splice(15).map(({ client }) => client.close()));
+      await Promise.all(crowd.splice(21).map(({ client }) => client.close()));
       const streams = [1, 2, 3].map(() => stream("news.all"));
       const [sent, failures] = [[], []];
       let isRestarting = true;
