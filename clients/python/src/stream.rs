@@ -104,11 +104,11 @@ impl Source {
 
 /// Acknowledges a message. Dropping it unused is a negative acknowledgement.
 #[pyclass(frozen, module = "multibeam._native")]
-pub(crate) struct Ack(Mutex<Option<sdk::Message>>);
+pub(crate) struct Ack(Mutex<Option<Box<sdk::Message>>>);
 
 impl From<sdk::Message> for Ack {
     fn from(message: sdk::Message) -> Self {
-        Self(Mutex::new(Some(message)))
+        Self(Mutex::new(Some(Box::new(message))))
     }
 }
 
