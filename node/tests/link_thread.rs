@@ -230,6 +230,28 @@ fn silent_peer_is_disconnected_and_idle_one_is_not() {
     });
 }
 
+#[test]
+fn node_with_many_connections_sends_fewer_keep_alives_and_waits_for_a_slower_peer() {
+    run(async {
+        let a = Node::start(1);
+        let mut peers = Vec::new();
+        for id in 2..42 {
+            let (mut other_end, stream) = duplex(1 << 10);
+            other_end.write_all(&[0, 0, 0, 0, 255, 255, 255, 4]).await.unwrap();
+            peers
+                .push((other_end, a.link(Replica { node: NodeId(id), incarnation: Incarnation(1) }, stream)));
+        }
+        let (other_end, end) = peers.swap_remove(0);
+        let end = end.await.unwrap();
+        assert!(matches!(end, LinkEnd::Silent(time) if time == HEARTBEAT * 8), "{end:?}");
+        let mut received = Vec::new();
+        { other_end }.read_to_end(&mut received).await.unwrap();
+        // Nine intervals have begun. With few connections, the node would have sent four keep-alives.
+        let paces: Vec<u8> = received.chunks(8).map(|keep_alive| keep_alive[7]).collect();
+        assert_eq!(paces, [5, 5]);
+    });
+}
+
 /// Two peers fall silent after their connections became quiet. Only one of them is sent a message.
 #[test]
 fn quiet_connection_notices_a_silent_peer_by_the_next_message() {
@@ -246,7 +268,7 @@ fn quiet_connection_notices_a_silent_peer_by_the_next_message() {
         for _ in 0..15 {
             sleep(HEARTBEAT).await;
             for stream in &mut streams {
-                stream.write_all(&[0, 0, 0, 0, 255, 255, 255, 255]).await.unwrap();
+                stream.write_all(&[0, 0, 0, 0, 255, 255, 255, 1]).await.unwrap();
             }
         }
         a.push(messages(peers[1], links[1], b"unanswered"));

@@ -24,7 +24,7 @@ use connection::Connection;
 use multibeam_proto::{PEER_MESSAGE_BYTES_MAX, PeerMessages, Replica};
 use port::{ChangedPorts, Port};
 use router::Router;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub struct LinkSetup {
     pub shards: u16,
     /// Requests of one thread to another that may be unanswered.
     pub ring_replies: usize,
-    /// A connection that has nothing to send sends a keep-alive this often.
+    /// A connection that has nothing to send sends a keep-alive this often, or less often in a large cluster.
     pub heartbeat: Duration,
     /// A connection is closed when the peer was silent for this long.
     pub silent_after: Duration,
@@ -134,6 +134,8 @@ struct Shared {
     setup: LinkSetup,
     counters: Arc<LinkCounters>,
     changed_ports: ChangedPorts,
+    /// Number of open connections.
+    connections: Cell<usize>,
     /// Holds input only while a connection is being read.
     read_buffer: RefCell<Vec<u8>>,
     #[allow(clippy::vec_box, reason = "commands contain boxes, which are reused")]
@@ -146,6 +148,7 @@ impl Shared {
             setup,
             counters,
             changed_ports: ChangedPorts::default(),
+            connections: Cell::default(),
             read_buffer: RefCell::new(vec![0; READ_BYTES_MAX]),
             spares: RefCell::default(),
         })
@@ -180,6 +183,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
+        shared.connections.set(connections.len());
         let can_wait = router.settle();
         tokio::select! {
             biased;

@@ -3,7 +3,7 @@
 //! It reads only while all messages that it has read were passed on, so that a slow shard holds back the peer through
 //! the window of TCP, and no other connection.
 
-use super::framing::{self, KEEP_ALIVE_PARTITION, MessageTooLong, Splitter};
+use super::framing::{self, MessageTooLong, Splitter};
 use super::port::{Outgoing, Port};
 use super::{LinkEnd, Shared};
 use crate::peer::link_tls::MaybeTls;
@@ -29,6 +29,10 @@ const BUSY_INTERVALS: u32 = 10;
 /// be well below `exclude_after_ms`: a keep-alive is what tells the dialler that the other side has closed a quiet connection.
 const QUIET_HEARTBEATS: u32 = 15;
 
+/// A node waits one more interval before a keep-alive for each so many connections. So it sends about this many in an interval at most,
+/// however large the cluster is. A peer that dies is noticed by the controller, whose heartbeats keep their interval.
+const CONNECTIONS_PER_PACE: usize = 8;
+
 pub(super) struct Connection<T: LinkThread> {
     thread: T,
     stream: MaybeTls<T::Stream>,
@@ -39,8 +43,11 @@ pub(super) struct Connection<T: LinkThread> {
     written: usize,
     /// Nothing written waits in the buffer of TLS.
     flushed: bool,
-    /// Nothing was written since the last heartbeat interval began.
-    idle: bool,
+    /// Intervals that began since something was written.
+    idle_intervals: u8,
+    /// Idle intervals before a keep-alive on a busy connection, as this side and the peer have last announced them.
+    pace: u8,
+    peer_pace: u8,
     /// Intervals that began since the peer was heard.
     silent_intervals: u32,
     /// Intervals until the connection is quiet.
@@ -57,7 +64,9 @@ impl<T: LinkThread> Connection<T> {
             splitter: Splitter::default(),
             written: 0,
             flushed: true,
-            idle: true,
+            idle_intervals: 1,
+            pace: 1,
+            peer_pace: 1,
             silent_intervals: 0,
             busy_intervals: BUSY_INTERVALS,
         }
@@ -124,9 +133,14 @@ impl<T: LinkThread> Connection<T> {
     fn begin_interval(&mut self) -> Result<(), LinkEnd> {
         let setup = &self.shared.setup;
         let mut to_send = self.port.to_send.borrow_mut();
-        if std::mem::replace(&mut self.idle, true) && to_send.is_empty() {
-            to_send.push_back(Outgoing::KeepAlive);
+        let pace = self.shared.connections.get().div_ceil(CONNECTIONS_PER_PACE).max(1) as u8;
+        let is_due = self.idle_intervals >= if self.busy_intervals > 0 { pace } else { 1 };
+        // The peer has to know a new pace before it applies.
+        if (is_due || pace != self.pace) && to_send.is_empty() {
+            to_send.push_back(Outgoing::KeepAlive(framing::keep_alive(pace)));
+            self.pace = pace;
         }
+        self.idle_intervals = self.idle_intervals.saturating_add(1);
         let is_reading = self.port.received.borrow().is_empty();
         self.silent_intervals = if is_reading { self.silent_intervals + 1 } else { 0 };
         let has_waiting = !is_reading || to_send.iter().any(|next| matches!(next, Outgoing::Messages(..)));
@@ -136,8 +150,10 @@ impl<T: LinkThread> Connection<T> {
             1 => (self.busy_intervals, self.silent_intervals) = (0, 0),
             _ => self.busy_intervals -= 1,
         }
-        if setup.heartbeat * self.silent_intervals > setup.silent_after {
-            return Err(LinkEnd::Silent(setup.silent_after));
+        let extra_intervals = if self.busy_intervals > 0 { self.peer_pace.saturating_sub(1) } else { 0 };
+        let allowed = setup.silent_after + setup.heartbeat * extra_intervals.into();
+        if setup.heartbeat * self.silent_intervals > allowed {
+            return Err(LinkEnd::Silent(allowed));
         }
         Ok(())
     }
@@ -174,7 +190,7 @@ impl<T: LinkThread> Connection<T> {
             Poll::Ready(written) => written?,
             Poll::Pending => return Ok(false),
         };
-        (self.flushed, self.idle) = (false, false);
+        (self.flushed, self.idle_intervals) = (false, 0);
         self.written += written;
         while let Some(bytes) = to_send.front().map(|first| first.bytes().len())
             && self.written >= bytes
@@ -223,7 +239,8 @@ impl<T: LinkThread> Connection<T> {
         let (port, shared) = (&self.port, &self.shared);
         let mut received = port.received.borrow_mut();
         let split = self.splitter.split(input, |partition, message| {
-            if partition == KEEP_ALIVE_PARTITION {
+            if let Some(pace) = framing::announced_pace(partition) {
+                self.peer_pace = pace;
                 return;
             }
             shared.counters.received(message.len() as u64);

@@ -2,15 +2,23 @@
 //!
 //! ```text
 //!  length u32 │ partition u32 │ message          both numbers are big-endian; a keep-alive is
-//!  0          │ ffffffff      │                  a prefix alone
+//!  0          │ ffffff, pace  │                  a prefix alone
 //! ```
 
 use multibeam_proto::{PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES};
 
-/// Takes the position of the partition's number in a keep-alive.
-pub(super) const KEEP_ALIVE_PARTITION: u32 = u32::MAX;
+/// Takes the position of the partition's number in a keep-alive, with the pace in its last byte.
+const KEEP_ALIVE_PARTITION: u32 = 0xffff_ff00;
 
-pub(super) const KEEP_ALIVE: [u8; PEER_PREFIX_BYTES] = [0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
+/// A keep-alive that announces the sender's *pace*: the number of idle heartbeat intervals before it sends one.
+pub(super) const fn keep_alive(pace: u8) -> [u8; PEER_PREFIX_BYTES] {
+    [0, 0, 0, 0, 0xff, 0xff, 0xff, pace]
+}
+
+/// The pace, if this number in the position of a partition marks a keep-alive.
+pub(super) fn announced_pace(partition: u32) -> Option<u8> {
+    partition.checked_sub(KEEP_ALIVE_PARTITION).map(|pace| pace as u8)
+}
 
 /// Memory that a connection keeps for incomplete messages. A longer one is rare, and its memory is freed.
 const KEPT_BYTES_MAX: usize = 64 << 10;
@@ -106,7 +114,7 @@ pub(super) mod tests {
 
     #[test]
     fn messages_are_found_however_the_bytes_are_cut() {
-        let mut bytes = KEEP_ALIVE.to_vec();
+        let mut bytes = keep_alive(0).to_vec();
         put(1, b"first", &mut bytes);
         put(2, b"", &mut bytes);
         put(0x0003_0004, &[7; 300], &mut bytes);

@@ -1,6 +1,6 @@
 //! Port: the queues and flags that the router shares with the task of one connection.
 
-use multibeam_proto::{PeerMessages, Replica, ShardId};
+use multibeam_proto::{PEER_PREFIX_BYTES, PeerMessages, Replica, ShardId};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -11,14 +11,14 @@ use tokio::sync::Notify;
 pub(super) enum Outgoing {
     /// Messages of a shard, which gets them back.
     Messages(ShardId, Box<PeerMessages>),
-    KeepAlive,
+    KeepAlive([u8; PEER_PREFIX_BYTES]),
 }
 
 impl Outgoing {
     pub(super) fn bytes(&self) -> &[u8] {
         match self {
             Self::Messages(_, messages) => &messages.bytes,
-            Self::KeepAlive => &super::framing::KEEP_ALIVE,
+            Self::KeepAlive(bytes) => bytes,
         }
     }
 }
