@@ -17,6 +17,9 @@ use std::time::Duration;
 
 struct Stream {
     peer: Peer,
+    /// Received, and not a complete head or chunk yet.
+    input: Vec<u8>,
+    has_last_chunk: bool,
     /// Received, and not returned as events yet.
     text: Vec<u8>,
     head: String,
@@ -27,7 +30,8 @@ impl Stream {
     fn ask(node: &mut Node, request: &str) -> Self {
         let mut peer = node.connect();
         peer.send_raw(node, request.as_bytes());
-        Self { peer, text: Vec::new(), head: String::new(), last_id: String::new() }
+        let (input, has_last_chunk, text, head, last_id) = Default::default();
+        Self { peer, input, has_last_chunk, text, head, last_id }
     }
 
     fn open(node: &mut Node, query: &str, headers: &str) -> Self {
@@ -46,20 +50,28 @@ impl Stream {
             if bytes.is_empty() {
                 break;
             }
-            self.text.extend(bytes);
+            self.input.extend(bytes);
         }
-        if let (true, Some((head, _))) =
-            (self.head.is_empty(), str::from_utf8(&self.text).unwrap().split_once("\r\n\r\n"))
-        {
-            self.head = head.to_owned();
-            self.text.drain(..self.head.len() + 4);
+        let find = |bytes: &[u8], end: &[u8]| bytes.windows(end.len()).position(|it| it == end);
+        if let Some(end) = find(&self.input, b"\r\n\r\n").filter(|_| self.head.is_empty()) {
+            self.head = String::from_utf8(self.input.drain(..end + 4).collect()).unwrap();
+        }
+        if !self.head.is_empty() && !self.head.contains("Transfer-Encoding: chunked") {
+            self.text.append(&mut self.input);
+        }
+        while let Some(at) = find(&self.input, b"\r\n").filter(|_| !self.head.is_empty()) {
+            let size = usize::from_str_radix(str::from_utf8(&self.input[..at]).unwrap(), 16).unwrap();
+            let Some(chunk) = self.input.get(at + 2..at + 4 + size) else { break };
+            self.text.extend(chunk.strip_suffix(b"\r\n").unwrap());
+            assert!(!std::mem::replace(&mut self.has_last_chunk, size == 0));
+            self.input.drain(..at + 4 + size);
         }
         str::from_utf8(&self.text).unwrap()
     }
 
     /// The data of all new events.
     fn events(&mut self, node: &mut Node) -> Vec<Value> {
-        let text = self.read(node).to_owned();
+        let text = self.read(node).trim_end_matches(":\n").to_owned();
         assert!(
             text.is_empty() || (self.head.starts_with("HTTP/1.1 200 ") && text.ends_with("\n\n")),
             "{text}"
@@ -228,8 +240,22 @@ fn quiet_stream_gets_comments_and_unread_stream_is_closed() {
         assert_eq!(node.stat(Stat::Subscriptions), 3);
         node.advance(Duration::from_secs(4));
         assert_eq!(node.stat(Stat::Subscriptions), 1);
-        assert!(quiet.read(&mut node).starts_with(&":\n\n".repeat(5)));
+        assert!(quiet.read(&mut node).starts_with(&":\n".repeat(5)));
     });
+}
+
+#[test]
+fn stream_is_chunked_unless_the_client_speaks_http_1_0_and_may_be_asked_for_with_post() {
+    let mut node = node();
+    for (method, version, is_chunked) in [("GET", "1.1", true), ("GET", "1.0", false), ("POST", "1.1", true)]
+    {
+        let request = format!("{method} /v1/subscribe?topic=a HTTP/{version}\r\nHost: localhost\r\n\r\n{{}}");
+        let mut stream = Stream::ask(&mut node, &request);
+        assert_eq!(stream.summary(&mut node), ["subscribed"]);
+        assert_eq!(stream.head.contains("chunked"), is_chunked);
+        assert!(stream.head.contains("charset=utf-8") && !stream.has_last_chunk);
+    }
+    assert_eq!(Stream::ask(&mut node, "HEAD /v1/subscribe HTTP/1.1\r\n\r\n").refusal(&mut node), (400, 0));
 }
 
 #[test]
@@ -240,7 +266,9 @@ fn surge_ends_a_stream_so_that_it_is_retried() {
             [(); 3].map(|()| Stream::open(&mut node, "topic=a", "Origin: http://localhost:8000\r\n"));
         assert!(refused.read(&mut node).starts_with("retry: 2000\n"), "{}", refused.head);
         assert!(refused.head.contains("Access-Control-Allow-Origin: http://localhost:8000\r\n"));
-        assert!(refused.summary(&mut node) == ["SURGE"] && refused.peer.ended(&node));
+        assert!(
+            refused.summary(&mut node) == ["SURGE"] && refused.has_last_chunk && refused.peer.ended(&node)
+        );
         assert!(first.summary(&mut node) == ["subscribed"] && queued.read(&mut node).is_empty());
         node.advance(Duration::from_secs(1));
         assert_eq!(queued.summary(&mut node), ["subscribed"]);
@@ -303,12 +331,16 @@ fn preflight_is_answered_without_a_token() {
     let mut node = tokens::node();
     let mut preflight = Stream::ask(
         &mut node,
-        "OPTIONS /push/v1/subscribe?topic=a HTTP/1.1\r\nOrigin: http://localhost\r\n\r\n",
+        "OPTIONS /push/v1/subscribe?topic=a HTTP/1.1\r\nOrigin: http://localhost\r\n\
+         Access-Control-Request-Headers: authorization,traceparent\r\n\r\n",
     );
     assert!(preflight.read(&mut node).is_empty() && preflight.peer.ended(&node));
-    for part in
-        ["HTTP/1.1 204 ", "Allow-Origin: http://localhost\r\n", "Allow-Credentials: true", "authorization"]
-    {
+    for part in [
+        "HTTP/1.1 204 ",
+        "Allow-Origin: http://localhost\r\n",
+        "Allow-Credentials: true",
+        "Allow-Headers: authorization,traceparent\r\n",
+    ] {
         assert!(preflight.head.contains(part), "{}", preflight.head);
     }
 }

@@ -57,10 +57,9 @@ pub enum Kind {
 /// Detects the kind of a stream from its first bytes; `None` if more bytes are needed.
 #[must_use]
 pub fn sniff(first: &[u8]) -> Option<Kind> {
+    let methods = [&b"GET "[..], b"OPTIONS ", b"POST ", b"HEAD "].map(|start| (start, Kind::Http));
     // A handshake record, and the major version of all of TLS.
-    for (start, kind) in
-        [(&b"GET "[..], Kind::Http), (b"OPTIONS ", Kind::Http), (&[0x16, 0x03][..], Kind::Tls)]
-    {
+    for (start, kind) in methods.into_iter().chain([(&[0x16, 0x03][..], Kind::Tls)]) {
         if first.starts_with(start) {
             return Some(kind);
         }

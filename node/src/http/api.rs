@@ -69,18 +69,17 @@ async fn check_origin(
         return Err(admin.log_refusal(peer.address, Problem::closed(CloseCode::OriginRefused, detail)));
     }
     let is_preflight = request.method() == Method::OPTIONS;
+    // Tracing libraries add headers of their own, so the page may send whichever it asks for.
+    let asked = request.headers().get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned();
     let mut response =
         if is_preflight { StatusCode::NO_CONTENT.into_response() } else { next.run(request).await };
     let fixed = [
         (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
-        (
-            header::ACCESS_CONTROL_ALLOW_HEADERS,
-            "authorization, cache-control, content-type, idempotency-key, x-requested-with",
-        ),
         (header::ACCESS_CONTROL_MAX_AGE, "3600"),
         (header::VARY, "origin"),
     ];
     response.headers_mut().extend(fixed.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    response.headers_mut().extend(asked.map(|asked| (header::ACCESS_CONTROL_ALLOW_HEADERS, asked)));
     response.headers_mut().insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     Ok(response)
 }

@@ -16,6 +16,7 @@ use multibeam_token::{Authorization, Manage, Policy, Token, TokenError};
 use multibeam_wire::{CloseCode, ErrorCode};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The commands that an operator needs at a node without a cluster, or without a quorum.
 const REPAIRS: [&str; 5] =
@@ -23,6 +24,10 @@ const REPAIRS: [&str; 5] =
 
 /// The charge for any request in progress, whatever its size.
 const REQUEST_BYTES: usize = 4096;
+
+/// How long a request with a token waits for the first metadata of a node, and how often it checks for them.
+const START_WAIT_MAX: Duration = Duration::from_secs(2);
+const START_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A client that the node accepts.
 pub(super) struct Caller {
@@ -69,6 +74,9 @@ async fn authenticate(
     let Some(text) = text.filter(|_| !policy.keys.is_empty()) else {
         return if policy.anonymous.is_some() { Ok(None) } else { Err(TokenError::Missing.into()) };
     };
+    if !is_for_repair(parts) {
+        await_first_metadata(admin).await;
+    }
     let is_current = admin.monotonic_clock.now() < admin.lease.metadata_current_until();
     if !is_current && !is_for_repair(parts) {
         return Err(TokenError::NotReady.into());
@@ -84,6 +92,14 @@ async fn authenticate(
         policy.check_revocation(&authorization, &known)?;
     }
     Ok(Some((text.to_owned(), authorization)))
+}
+
+/// A proxy without health checks sends requests as soon as the port is open, and does not repeat a POST that is refused.
+async fn await_first_metadata(admin: &Admin) {
+    let deadline = admin.monotonic_clock.now() + START_WAIT_MAX;
+    while admin.lease.metadata_current_until() == Time::default() && admin.monotonic_clock.now() < deadline {
+        tokio::time::sleep(START_CHECK_INTERVAL).await;
+    }
 }
 
 /// Whether an operator inspects, creates or recovers a cluster, which has to work at a node that can't get the current metadata.

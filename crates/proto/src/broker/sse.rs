@@ -66,6 +66,8 @@ pub(crate) struct SseState {
 #[derive(Debug)]
 pub(crate) struct Stream {
     step: Step,
+    /// The client speaks HTTP/1.1. With chunks it can tell a broken connection from the end, and libraries pass each on at once.
+    is_chunked: bool,
     /// Its ids have a tag for each topic.
     is_tagged: bool,
     /// Number of its subscriptions, whose ids count from 0.
@@ -225,6 +227,7 @@ impl Sse<'_> {
     pub(crate) fn open(&mut self, id: ConnectionId, rules: StreamRules, now: Time) {
         let stream = Stream {
             step: Step::Requesting(rules),
+            is_chunked: false,
             is_tagged: false,
             topics: 0,
             is_heartbeat_owed: false,
@@ -268,9 +271,10 @@ impl Sse<'_> {
         if let Some(origin) = head.origin {
             self.state.streams[id.slot].rare().origin = Some(origin.into());
         }
-        if head.is_preflight {
-            return Err(StreamError::PREFLIGHT);
+        if let Some(headers) = head.preflight {
+            return Err(StreamError::preflight(headers));
         }
+        self.state.streams[id.slot].is_chunked = head.takes_chunks;
         let parameters = Parameters::parse(&head)?;
         let random = &mut self.broker.turn().random;
         let credentials = Credentials {

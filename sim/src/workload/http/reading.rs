@@ -164,7 +164,7 @@ impl Reader {
         }
         let Some(data) = field("data:") else { return };
         let event: Value = serde_json::from_str(data).unwrap_or_default();
-        if matches!(event["type"].as_str(), Some("subscribed" | "unreachable" | "end")) {
+        if matches!(event["type"].as_str(), Some("subscribed" | "unreachable" | "progress" | "end")) {
             return tracing::debug!("client {} got {event}", self.client.index);
         }
         let (world, topic) = (&self.client.world, event["topic"].as_str().unwrap_or_default());

@@ -1,7 +1,7 @@
 //! Output: writes the response and its events, and moves the cursors at once.
 
 use super::encoded::EncodedMessages;
-use super::response::{StreamError, write_stream_head};
+use super::response::{LAST_CHUNK, StreamError, make_chunk, write_stream_head};
 use super::{Sse, Step, Stream, id};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{SubIndex, work};
@@ -25,6 +25,8 @@ struct Writer<'a> {
     encoded: &'a mut EncodedMessages,
     from: Outgoing<'a>,
     out: &'a mut Vec<u8>,
+    /// Where the events in `out` begin. `None` as long as the response has no body with events.
+    events_at: &'a mut Option<usize>,
 }
 
 impl Sse<'_> {
@@ -38,16 +40,24 @@ impl Sse<'_> {
         now: Time,
     ) -> usize {
         let (start, work_max) = (out.len(), self.broker.turn().end_of_share());
+        let mut events_at = (self.state[id.slot].step == Step::Streaming).then_some(start);
         loop {
             let mut writer = Writer {
                 stream: &mut self.state.streams[id.slot],
                 encoded: &mut self.state.encoded,
                 from: self.broker.outgoing(id, now),
                 out,
+                events_at: &mut events_at,
             };
             match writer.write(start + bytes_max, work_max) {
                 Ok(()) => break,
                 Err(problem) => self.end(id, problem),
+            }
+        }
+        if let Some(events_at) = events_at.filter(|_| self.state[id.slot].is_chunked) {
+            make_chunk(events_at, out);
+            if self.state[id.slot].is_ended() {
+                out.extend_from_slice(LAST_CHUNK);
             }
         }
         let (turn, bytes) = (self.broker.turn(), out.len() - start);
@@ -80,11 +90,14 @@ impl Writer<'_> {
         let is_between_events = self.stream.rare.as_ref().is_none_or(|rare| rare.long.is_none());
         let is_quiet = self.out.len() == start && self.from.client.phase() == Phase::Open;
         if self.stream.is_heartbeat_owed && is_quiet && is_between_events {
-            self.out.extend_from_slice(b":\n");
+            // Some libraries report each blank line as an event, so one follows only data.
             if self.stream.is_id_owed {
+                self.out.extend_from_slice(b"event: progress\ndata: {\"type\":\"progress\"}\n");
                 id::write(self.stream, &mut self.from, self.out);
+                self.out.push(b'\n');
+            } else {
+                self.out.extend_from_slice(b":\n");
             }
-            self.out.push(b'\n');
         }
         Ok(())
     }
@@ -145,7 +158,8 @@ impl Writer<'_> {
 
     fn write_head(&mut self, retry_ms: Option<u32>) {
         let origin = self.stream.rare.as_mut().and_then(|rare| rare.origin.take());
-        write_stream_head(origin.as_deref(), self.out);
+        write_stream_head(origin.as_deref(), self.stream.is_chunked, self.out);
+        *self.events_at = Some(self.out.len());
         let retry_ms = retry_ms.unwrap_or(RETRY_MS + self.from.turn.random.below(RETRY_SPREAD_MS) as u32);
         put(self.out, format_args!("retry: {retry_ms}\n"));
         self.stream.step = Step::Streaming;

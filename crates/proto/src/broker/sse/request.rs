@@ -11,10 +11,15 @@ const HEADERS_MAX: usize = 96;
 /// Scheme, host name and port. A stream keeps the origin until it has started.
 const ORIGIN_BYTES_MAX: usize = 300;
 
+/// A longer list of headers in a preflight request is not allowed.
+const PREFLIGHT_BYTES_MAX: usize = 1024;
+
 /// What matters of the request line and the headers.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Head<'a> {
-    pub(super) is_preflight: bool,
+    /// For a preflight request of CORS, the list of the headers that the page wants to send.
+    pub(super) preflight: Option<&'a str>,
+    pub(super) takes_chunks: bool,
     pub(super) origin: Option<&'a str>,
     /// Empty if there is none.
     pub(super) token: &'a str,
@@ -37,6 +42,10 @@ impl<'a> Head<'a> {
         if !request.parse(bytes).is_ok_and(|status| status.is_complete()) {
             return Err(StreamError::malformed("the request is not valid HTTP/1.1"));
         }
+        // Some libraries send POST, with a body that is ignored here.
+        if !matches!(request.method, Some("GET" | "POST" | "OPTIONS")) {
+            return Err(StreamError::malformed("ask for a stream with the method GET"));
+        }
         let values = |name: &'static str| {
             let named = request.headers.iter().filter(move |header| header.name.eq_ignore_ascii_case(name));
             named.map(|header| header.value)
@@ -46,10 +55,16 @@ impl<'a> Head<'a> {
             let origin = str::from_utf8(origin).ok().filter(|_| is_valid);
             origin.ok_or_else(|| StreamError::malformed("the header Origin is invalid"))
         });
+        let asked_headers = || {
+            let list =
+                values("access-control-request-headers").find(|list| list.len() <= PREFLIGHT_BYTES_MAX);
+            list.and_then(|list| str::from_utf8(list).ok()).unwrap_or_default()
+        };
         let cookie = || cookie_token(values("cookie")).filter(|_| takes_cookie);
         let token = values("authorization").next().map(bearer_token).or_else(cookie);
         Ok(Self {
-            is_preflight: request.method == Some("OPTIONS"),
+            preflight: (request.method == Some("OPTIONS")).then(asked_headers),
+            takes_chunks: request.version == Some(1),
             origin: origin.transpose()?,
             token: token.unwrap_or_default(),
             query: request.path.and_then(|path| path.split_once('?')).map_or("", |(_, query)| query),

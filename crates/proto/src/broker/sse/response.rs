@@ -13,6 +13,7 @@ const NO_CONTENT: u16 = 204;
 #[derive(Debug)]
 pub(super) struct StreamError {
     status: u16,
+    /// For a preflight request, the headers that it has asked for.
     error: String,
     code: Option<Code>,
     /// When the client should return, if the node has planned that.
@@ -26,9 +27,10 @@ enum Code {
 }
 
 impl StreamError {
-    /// Ends a preflight request of CORS, which only asks for headers.
-    pub(super) const PREFLIGHT: Self =
-        Self { status: NO_CONTENT, error: String::new(), code: None, retry_ms: None };
+    /// Ends a preflight request of CORS, and allows the headers that it has asked for. Tracing libraries add their own.
+    pub(super) fn preflight(headers: &str) -> Self {
+        Self { status: NO_CONTENT, ..Self::malformed(headers) }
+    }
 
     pub(super) fn malformed(error: impl ToString) -> Self {
         Self { status: 400, error: error.to_string(), code: None, retry_ms: None }
@@ -59,10 +61,8 @@ impl StreamError {
     pub(super) fn write_response(&self, origin: Option<&str>, out: &mut Vec<u8>) {
         if self.status == NO_CONTENT {
             write_start("204 No Content", origin, out);
-            return out.extend_from_slice(
-                b"Access-Control-Allow-Headers: authorization, cache-control, content-type, last-event-id, x-requested-with\r\n\
-                  Access-Control-Max-Age: 3600\r\n\r\n",
-            );
+            put(out, format_args!("Access-Control-Allow-Headers: {}\r\n", self.error));
+            return out.extend_from_slice(b"Access-Control-Max-Age: 3600\r\n\r\n");
         }
         let reason = match self.status {
             400 => "Bad Request",
@@ -98,12 +98,28 @@ impl StreamError {
     }
 }
 
-/// Writes the head of a response with events. Its body ends with the connection.
-pub(super) fn write_stream_head(origin: Option<&str>, out: &mut Vec<u8>) {
+/// Writes the head of a response with events.
+pub(super) fn write_stream_head(origin: Option<&str>, is_chunked: bool, out: &mut Vec<u8>) {
     write_start("200 OK", origin, out);
-    // nginx would collect the events in a buffer.
-    out.extend_from_slice(b"Content-Type: text/event-stream\r\nX-Accel-Buffering: no\r\n\r\n");
+    if is_chunked {
+        out.extend_from_slice(b"Transfer-Encoding: chunked\r\n");
+    }
+    // Some libraries assume Latin-1 without the charset, and nginx would collect the events in a buffer.
+    out.extend_from_slice(b"Content-Type: text/event-stream; charset=utf-8\r\nX-Accel-Buffering: no\r\n\r\n");
 }
+
+/// Makes one chunk (RFC 9112, section 7.1) of the bytes from `start` on, if there are any.
+pub(super) fn make_chunk(start: usize, out: &mut Vec<u8>) {
+    let end = out.len();
+    if end > start {
+        put(out, format_args!("{:x}\r\n", end - start));
+        let size_bytes = out.len() - end;
+        out[start..].rotate_right(size_bytes);
+        out.extend_from_slice(b"\r\n");
+    }
+}
+
+pub(super) const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
 
 /// The transport has checked the origin.
 fn write_start(status: &str, origin: Option<&str>, out: &mut Vec<u8>) {
