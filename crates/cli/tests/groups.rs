@@ -151,3 +151,26 @@ fn group_gets_a_gap_for_messages_that_were_lost_with_its_progress() {
     node = NodeProcess::start_in(Command::new(PROGRAM), CLASS, node.kill());
     assert!(has_gap(&node));
 }
+
+#[test]
+fn members_and_lag_of_a_group_are_listed_at_every_node_and_in_the_metrics() {
+    let nodes = three(CLASS);
+    let listed = |node: &NodeProcess| {
+        let args = ["groups", "--name", "archive", "--admin", &node.admin().to_string(), "--json"];
+        let group = &output(multibeam(&args)).good().json()[0]["groups"][0];
+        (group["members"].as_array().map(Vec::len), group["lag"].as_u64())
+    };
+    let metric = |name| nodes.iter().map(|node| node.metric(name, "group=\"archive\"")).sum::<u64>();
+    let printed = Printed::default();
+    let members = [0, 1].map(|at| member(&nodes[at].clients().to_string(), &printed));
+    publish(&nodes[2], &["device.7.telem", "<1>"]);
+    wait_until("all nodes list two members", || nodes.iter().all(|node| listed(node) == (Some(2), Some(0))));
+    wait_until("the metric has them", || metric("multibeam_group_members") == 2);
+    wait_until("the progress is stored", || nodes.iter().any(|node| node.metric("multibeam_values", "") > 0));
+
+    drop(members);
+    wait_until("the members have left", || listed(&nodes[2]) == (Some(0), Some(0)));
+    (0..3).for_each(|_| drop(publish(&nodes[2], &["device.7.telem", "<2>"])));
+    wait_until("the lag is listed", || listed(&nodes[2]) == (Some(0), Some(3)));
+    wait_until("the metric has the lag", || metric("multibeam_group_lag") == 3);
+}

@@ -28,7 +28,7 @@ fn curl(node: &NodeProcess, path: &str, token: &str, args: &[&str]) -> Command {
 }
 
 /// Status and body.
-fn ask(node: &NodeProcess, path: &str, token: &str, args: &[&str]) -> (u16, Value) {
+pub(crate) fn ask(node: &NodeProcess, path: &str, token: &str, args: &[&str]) -> (u16, Value) {
     let answer =
         output(curl(node, path, token, &[args, &["--write-out", "%{http_code}"]].concat())).good().stdout;
     let (body, status) = answer.split_at(answer.len() - 3);
@@ -36,12 +36,12 @@ fn ask(node: &NodeProcess, path: &str, token: &str, args: &[&str]) -> (u16, Valu
 }
 
 /// Status and code.
-fn refusal(answer: (u16, Value)) -> (u16, u64) {
+pub(crate) fn refusal(answer: (u16, Value)) -> (u16, u64) {
     (answer.0, answer.1["code"].as_u64().unwrap_or(0))
 }
 
 #[track_caller]
-fn publish(node: &NodeProcess, topic_and_query: &str, token: &str, text: &str) {
+pub(crate) fn publish(node: &NodeProcess, topic_and_query: &str, token: &str, text: &str) {
     let (status, answer) = ask(node, &format!("/v1/publish/{topic_and_query}"), token, &["-d", text]);
     assert_eq!(status, 200, "{answer}");
 }
@@ -59,21 +59,21 @@ fn texts(page: &Value) -> Vec<&str> {
 }
 
 /// A stream of server-sent events.
-struct Events {
+pub(crate) struct Events {
     child: Child,
     lines: BufReader<ChildStdout>,
     last_id: String,
 }
 
 impl Events {
-    fn open(node: &NodeProcess, query: &str, token: &str, args: &[&str]) -> Self {
+    pub(crate) fn open(node: &NodeProcess, query: &str, token: &str, args: &[&str]) -> Self {
         let mut child = curl(node, &format!("/v1/subscribe?{query}"), token, args).spawn().unwrap();
         Self { lines: BufReader::new(child.stdout.take().unwrap()), child, last_id: String::new() }
     }
 
     /// The data of the next event, which has this name.
     #[track_caller]
-    fn next(&mut self, name: &str) -> Value {
+    pub(crate) fn next(&mut self, name: &str) -> Value {
         let lines = (&mut self.lines).lines().map(Result::unwrap).take_while(|line| !line.is_empty());
         let lines: Vec<String> = lines.collect();
         let field = |field: &str| lines.iter().find_map(|line| line.strip_prefix(field));
@@ -89,7 +89,7 @@ impl Drop for Events {
     }
 }
 
-fn token(key: &Path, args: &[&str]) -> String {
+pub(crate) fn token(key: &Path, args: &[&str]) -> String {
     output(multibeam(&[&["token", "--key", key.to_str().unwrap()], args].concat()))
         .good()
         .stdout
@@ -98,7 +98,7 @@ fn token(key: &Path, args: &[&str]) -> String {
 }
 
 /// A new secret, and the section that names it.
-fn secret(name: &str) -> (PathBuf, String) {
+pub(crate) fn secret(name: &str) -> (PathBuf, String) {
     let key = scratch(name).join("secret.key");
     token(&key, &["anybody"]);
     let section = format!("[auth]\nkeys = ['{}']\n", key.display());
@@ -112,7 +112,7 @@ fn messages_are_published_with_receipts_and_read_in_pages() {
     assert_eq!((status, &receipt["replicas"]), (200, &json!(1)), "{receipt}");
     let batch = json!({"messages": [
         {"topic": "alarm.fire", "base64": "/w=="},
-        {"topic": "sys.news", "text": "reserved"},
+        {"topic": "$.news", "text": "reserved"},
         {"topic": "user.*.msg", "keys": ["42", "43"], "text": "hello"},
         {"topic": "alarm..fire", "text": ""},
         {"topic": "alarm.water", "text": "cellar", "ttl_ms": 60_000},

@@ -20,6 +20,7 @@ mod growing;
 mod history;
 mod hostile;
 mod http_api;
+mod identity_provider;
 mod last_values;
 mod links;
 mod monitor;
@@ -34,6 +35,7 @@ mod processes;
 mod proxy;
 mod publish;
 mod python_client;
+mod rooms;
 #[path = "support/sdk.rs"]
 mod sdk;
 mod settings;

@@ -1,6 +1,7 @@
 //! `check-config`, reloads under load, and the audit log.
 
 use crate::command_line::{PROGRAM, Subscriber, client, fails, multibeam, output, scratch, wait_until};
+use crate::identity_provider::{Provider, new_key};
 use crate::node_process::NodeProcess;
 use crate::sdk::User;
 use multibeam_node::config::capacity::SIZED_KEYS;
@@ -53,10 +54,14 @@ fn check_config_prints_values_sources_and_warnings() {
 }
 
 /// A line of the file that changes this key.
-fn changed(key: &str, secret: &str) -> String {
+fn changed(key: &str, secret: &str, jwks_url: &str) -> String {
     let limit = LimitsFile::ALL.iter().find(|limit| key.strip_prefix("limits.") == Some(limit.key));
     let value = match key {
         "trusted_proxies" | "admin_proxies" => "['10.0.0.0/8']".to_owned(),
+        "connection_events" => "true".to_owned(),
+        "auth.authenticated" => "'subscribe news'".to_owned(),
+        "auth.jwks_url" => format!("'{jwks_url}'"),
+        "auth.jwks_ca" => format!("'{}'", secret.replace("secret.key", "tls.pem")),
         "presence" => "['load']".to_owned(),
         "auth.keys" => format!("['{secret}']"),
         "auth.anonymous" => "'publish load, subscribe load, manage admin'".to_owned(),
@@ -72,12 +77,15 @@ fn changed(key: &str, secret: &str) -> String {
 fn each_setting_that_can_change_is_changed_under_load() {
     let secret = scratch("reload").join("secret.key");
     output(multibeam(&["token", "--key", secret.to_str().unwrap(), "anybody"])).good();
+    crate::tls::issue(secret.parent().unwrap(), 3);
+    let provider = Provider::start(new_key("jwks-reload").0);
     let node = NodeProcess::start(Command::new(PROGRAM), "");
     let user = User::start(&node.clients().to_string(), "load");
     let mut reloadable: Vec<String> =
         keys().into_iter().filter(|key| key.restart.is_none()).map(|key| key.name).collect();
     // With keys, the admin server needs the right that it has for anonymous callers.
-    reloadable.sort_by_key(|key| key == "auth.keys");
+    let last = ["auth.keys", "auth.jwks_url", "auth.jwks_ca", "auth.authenticated"];
+    reloadable.sort_by_key(|key| last.iter().position(|it| it == key));
     let (stop, stopped) = mpsc::channel::<()>();
     let user = &user;
     std::thread::scope(|scope| {
@@ -91,7 +99,7 @@ fn each_setting_that_can_change_is_changed_under_load() {
         for key in &reloadable {
             let before = user.stats().messages;
             wait_until("messages flow", || user.stats().messages > before);
-            text += &changed(key, secret.to_str().unwrap());
+            text += &changed(key, secret.to_str().unwrap(), &provider.url);
             let answer: Value = serde_json::from_str(&reload(&node, &text)).unwrap();
             for change in answer["changes"].as_array().unwrap() {
                 // Sizes that are not configured follow other settings.
@@ -119,7 +127,7 @@ fn reload_ends_only_subscriptions_without_a_right_and_is_audited() {
     fails(&["reload", "--admin", &node.admin().to_string()], 1, &["shards = 0"]);
     write_config(&node, "shards = 7\n[auth]\nanonymous = 'publish a, subscribe a'");
     node.signal(Signal::HUP);
-    other.error_line("RIGHTS_REDUCED");
+    other.error_line("FORBIDDEN");
     user.publish("1");
     assert_eq!((user.message(), user.stats().connects), (b"1".to_vec(), 1));
     assert!(output(client("pub", node.clients(), &["b", "1"])).stderr.contains("FORBIDDEN"));

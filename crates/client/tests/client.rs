@@ -75,7 +75,9 @@ async fn message_is_acknowledged_when_next_event_is_requested() {
     assert_eq!(subscription.next().await, Some(subscribed_event(0, 0)));
     assert!(matches!(subscription.next().await, Some(Event::Message(_))));
     assert_eq!(subscription.cursor(), Some(after(1)));
-    assert!(timeout(SECOND, server.next()).await.is_err(), "the application still processes the message");
+    // It would be overdue after 750 ms.
+    let early = timeout(SECOND * 7 / 10, server.next()).await;
+    assert!(early.is_err(), "the application still processes the message");
     let started = Instant::now();
     assert!(timeout(2 * SECOND, subscription.next()).await.is_err());
     assert_eq!(server.next().await, Some(ClientFrame::Ack));

@@ -113,7 +113,7 @@ fn each_topic_of_a_batch_gets_its_result_although_the_client_stalls() {
     let mut node = node(ShardConfig { requests_in_flight_max: 2, ..ShardConfig::default() });
     let with_keys = CallMessage { keys: vec!["a".into(), "b".into()], ..message("alarm.*", "") };
     let plain = message("alarm.fire", "");
-    let batch = vec![plain.clone(), with_keys, message("sys.news", ""), plain.clone(), plain];
+    let batch = vec![plain.clone(), with_keys, message("$.news", ""), plain.clone(), plain];
     let expected = [Ok(1), Ok(2), Ok(3), Err(ErrorCode::TopicReserved), Ok(4), Ok(5)];
     assert_eq!(publish(&mut node, Caller::Host(1), "key", batch.clone()), expected);
     assert_eq!(publish(&mut node, Caller::Host(1), "key", batch), expected);

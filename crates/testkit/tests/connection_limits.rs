@@ -174,6 +174,18 @@ fn client_that_says_hello_takes_the_slot_of_a_young_silent_connection() {
 }
 
 #[test]
+fn client_that_was_accepted_without_a_slot_takes_one_that_has_become_free() {
+    let limits = LoopLimits { connections_max: 8, ..LoopLimits::default() };
+    let mut node = Node::new(ShardConfig::default(), limits, Caps::default());
+    let served: Vec<Peer> = (0..8).map(|at| node.client_from([198, 51, 100, at].into())).collect();
+    let mut late = node.connect();
+    node.sockets.borrow_mut().reset(served[0].socket);
+    node.run();
+    late.send(&mut node, &hello());
+    assert_eq!(late.reject(&mut node), None);
+}
+
+#[test]
 fn connections_beyond_the_descriptors_for_clients_are_rejected_with_a_reason() {
     let caps = Caps { descriptors: 16, ..Caps::default() };
     let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), caps);

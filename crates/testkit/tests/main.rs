@@ -23,6 +23,7 @@ mod out_of_reach;
 mod partitions;
 mod pings;
 mod replicas;
+mod rooms;
 mod scripts;
 mod support;
 mod tokens;

@@ -75,19 +75,40 @@ fn connect(node: &mut Node, token: &str) -> Peer {
     peer
 }
 
-fn client(node: &mut Node, claims: &Claims) -> Peer {
+pub(crate) fn client(node: &mut Node, claims: &Claims) -> Peer {
     let mut peer = connect(node, &sign(claims));
     assert_eq!(peer.bye(node), None);
     peer
 }
 
 pub(crate) fn revoke(node: &mut Node, subject: &str) {
+    revoke_for(node, subject, None);
+}
+
+/// Replaces all revocations by one for the tokens that were issued up to the start, either for one topic or for all.
+pub(crate) fn revoke_for(node: &mut Node, subject: &str, topic: Option<&str>) {
     let (mut routes, mut revoked) =
         (Routes::alone(Replica::default(), Generation(3)), Revocations::default());
-    revoked.add(&Revocation::new(subject, START_S, START_S, Duration::from_secs(60)));
+    let revocation = Revocation::new(subject, START_S, START_S, Duration::from_secs(60));
+    revoked.add(&revocation.for_topic(topic.map(Into::into)));
     routes.revoked = Arc::new(revoked);
     node.command(Command::Routes(Arc::new(routes)));
 }
+
+/// The subscriptions that the node has ended since the last frames were received, with the codes. The connection must be open.
+#[track_caller]
+pub(crate) fn ended(peer: &mut Peer, node: &mut Node) -> Vec<(u32, ErrorCode)> {
+    let received = peer.receive(node);
+    assert!(!received.iter().any(|frame| frame.starts_with("Bye")), "{received:?}");
+    let parse = |frame: &String| {
+        let mut numbers = frame.split(|it: char| !it.is_ascii_digit()).filter_map(|it| it.parse().ok());
+        let subscription: u32 = numbers.next().unwrap();
+        (subscription, ErrorCode::from_number(numbers.next().unwrap().into()).unwrap())
+    };
+    received.iter().filter(|frame| frame.starts_with("Unsubscribed")).map(parse).collect()
+}
+
+const FORBIDDEN: [(u32, ErrorCode); 1] = [(1, ErrorCode::Forbidden)];
 
 #[test]
 fn client_without_a_valid_token_is_told_why() {
@@ -96,7 +117,7 @@ fn client_without_a_valid_token_is_told_why() {
     for (token, code, part) in [
         ("", CloseCode::TokenMissing, "needs a token"),
         ("a.b", CloseCode::TokenInvalid, "three parts"),
-        (&sign(&claims(&"é.".repeat(40))), CloseCode::TokenInvalid, "one segment"),
+        (&sign(&claims(&"é.".repeat(50))), CloseCode::TokenInvalid, "128 bytes"),
         (&sign(&Claims { publish: vec!["é ".repeat(200)], ..claims("42") }), CloseCode::TokenInvalid, "é é"),
         (&expired, CloseCode::TokenExpired, "expired 7 s ago"),
     ] {
@@ -163,18 +184,17 @@ fn session_ends_with_its_token_unless_that_is_renewed() {
 
 #[test]
 fn renewal_keeps_the_subject_and_ends_subscriptions_that_it_does_not_allow() {
-    let narrow = |filter: &str| Claims { subscribe: vec![filter.to_owned()], ..claims("42") };
-    for (renewed, code) in [
-        (narrow("chat.7.*"), None),
-        (narrow("chat.8.*"), Some(CloseCode::RightsReduced)),
-        (claims("43"), Some(CloseCode::TokenInvalid)),
-    ] {
-        let mut node = node();
-        let mut peer = client(&mut node, &claims("42"));
-        peer.send(&mut node, &subscribe(1, "chat.7.a", Start::New));
-        peer.send(&mut node, &Payload::Token(&sign(&renewed)));
-        assert_eq!(peer.bye(&mut node), code.map(|code| code as u16), "{renewed:?}");
-    }
+    let narrow = |filter: &str| sign(&Claims { subscribe: vec![filter.to_owned()], ..claims("42") });
+    let mut node = node();
+    let mut peer = client(&mut node, &claims("42"));
+    peer.send(&mut node, &subscribe(1, "chat.7.a", Start::New));
+    peer.send(&mut node, &subscribe(2, "chat.7.b", Start::New));
+    peer.send(&mut node, &Payload::Token(&narrow("chat.7.*")));
+    assert_eq!(ended(&mut peer, &mut node), []);
+    peer.send(&mut node, &Payload::Token(&narrow("chat.*.b")));
+    assert_eq!(ended(&mut peer, &mut node), FORBIDDEN);
+    peer.send(&mut node, &Payload::Token(&sign(&claims("43"))));
+    assert_eq!(peer.bye(&mut node), Some(CloseCode::TokenInvalid as u16));
 }
 
 #[test]
@@ -291,12 +311,12 @@ fn member_of_a_group_needs_the_right_to_its_name() {
         assert!(peer.receive(&mut node)[0].starts_with(answer), "{filter} {group}");
     }
     peer.send(&mut node, &Payload::Token(&sign(&claims("1"))));
-    assert_eq!(peer.bye(&mut node), Some(CloseCode::RightsReduced as u16));
+    assert_eq!(ended(&mut peer, &mut node), [(3, ErrorCode::Forbidden)]);
 }
 
 /// Checks that something holds, and that it does not with the mutation.
 #[track_caller]
-fn assert_holds_unless(mutation: Mutation, holds: impl Fn() -> bool) {
+pub(crate) fn assert_holds_unless(mutation: Mutation, holds: impl Fn() -> bool) {
     assert!(holds());
     mutations::activate(Some(mutation));
     let is_unnoticed = holds();
@@ -320,8 +340,6 @@ fn node_without_current_metadata_accepts_no_token_and_asks_to_retry() {
     });
 }
 
-const REDUCED: Option<u16> = Some(CloseCode::RightsReduced as u16);
-
 #[test]
 fn client_with_a_token_loses_what_only_anonymous_rights_allowed() {
     let with_anonymous = |rights: &str| {
@@ -340,9 +358,9 @@ fn client_with_a_token_loses_what_only_anonymous_rights_allowed() {
             peer.send(&mut node, &subscribe(1, topic, start));
             other.send(&mut node, &subscribe(1, "chat.a", Start::New));
             node.set_access(with_anonymous("subscribe news.* $group.*, manage monitor"));
-            assert_eq!(peer.bye(&mut node), None, "{topic}");
+            assert_eq!(ended(&mut peer, &mut node), [], "{topic}");
             node.set_access(with_anonymous("subscribe other"));
-            [peer.bye(&mut node), other.bye(&mut node)] == [REDUCED, None]
+            ended(&mut peer, &mut node) == FORBIDDEN && ended(&mut other, &mut node).is_empty()
         });
     }
 }
@@ -354,9 +372,9 @@ fn renewal_without_the_right_to_monitor_ends_the_console() {
     let mut peer = client(&mut node, &monitor);
     peer.send(&mut node, &subscribe(1, &format!("{CONSOLE_PREFIX}1.cluster"), Start::New));
     peer.send(&mut node, &Payload::Token(&sign(&Claims { subscribe: Vec::new(), ..monitor })));
-    assert_eq!(peer.bye(&mut node), None);
+    assert_eq!(ended(&mut peer, &mut node), []);
     peer.send(&mut node, &Payload::Token(&sign(&claims("1"))));
-    assert_eq!(peer.bye(&mut node), REDUCED);
+    assert_eq!(ended(&mut peer, &mut node), FORBIDDEN);
 }
 
 #[test]
@@ -374,7 +392,7 @@ fn system_subscription_ends_when_its_class_is_no_longer_for_everybody() {
 #[test]
 fn right_to_all_topics_includes_neither_groups_nor_presence() {
     for (topic, start) in
-        [("jobs.a", Start::Group("workers")), ("$presence.a", Start::New), ("$presence.>", Start::New)]
+        [("jobs.a", Start::Group("workers")), ("$presence.a.*", Start::New), ("$presence.>", Start::New)]
     {
         assert_holds_unless(Mutation::WildcardGrantsAll, || {
             let mut node = node();

@@ -94,7 +94,9 @@ impl Plan {
 }
 
 pub(crate) fn configure(config: &mut NodeConfig) {
-    let rights = "subscribe probe.> $connections.>, publish probe.>, manage monitor";
+    // Without a token nobody may read the room. The clients of the workload get their rights to publish from here.
+    let rights =
+        "subscribe probe.> $group.* $connections.>, publish * *.* *.*.* *.*.*.* *.*.*.*.*, manage monitor";
     config.auth.policy.anonymous = rights.parse().ok();
     (config.shard.presence, config.shard.connection_events) = ([ROOM.into()].into(), true);
 }

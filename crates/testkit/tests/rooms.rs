@@ -1,0 +1,161 @@
+//! Rights to single topics on one shard: tokens of subscriptions, removals, and classes for back ends.
+
+use crate::support::{Node, Peer, publish, subscribe};
+use crate::tokens::{START_S, assert_holds_unless, claims, client, ended, node, revoke_for, sign};
+use multibeam_proto::mutations::Mutation;
+use multibeam_proto::{Class, ClassSet, Stat, built_in};
+use multibeam_token::{Claims, Manage};
+use multibeam_wire::{ErrorCode, Payload, Start, SubscriptionId, SubscriptionToken};
+use std::time::Duration;
+
+/// A token for two seconds that allows a subscription to `room.7`, and publishing there.
+fn room(subject: &str) -> Claims {
+    Claims {
+        sub: subject.to_owned(),
+        iat: Some(START_S),
+        exp: START_S + 2,
+        subscription: Some("room.7".to_owned()),
+        publish: vec!["room.7".to_owned()],
+        ..Claims::default()
+    }
+}
+
+/// Sends a request, and returns the code of its error, if it gets one.
+fn refusal(peer: &mut Peer, node: &mut Node, request: &Payload<'_>) -> Option<ErrorCode> {
+    peer.send(node, request);
+    let error = peer.receive(node).into_iter().find(|frame| frame.starts_with("Error"))?;
+    let code = error.split_once("code: ").unwrap().1.split(',').next().unwrap();
+    ErrorCode::from_number(code.parse().unwrap())
+}
+
+/// Presents a token for subscription 1.
+fn present(peer: &mut Peer, node: &mut Node, claims: &Claims) -> Option<ErrorCode> {
+    let token = SubscriptionToken { subscription: SubscriptionId(1), token: &sign(claims) };
+    refusal(peer, node, &Payload::SubscriptionToken(token))
+}
+
+/// A client of user 42 whose subscription 1 is to `room.7`, and whose subscription 2 is to `chat.42.a`.
+fn member(node: &mut Node) -> Peer {
+    let mut peer = client(node, &claims("42"));
+    assert_eq!(present(&mut peer, node, &room("42")), None);
+    for (id, topic) in [(1, "room.7"), (2, "chat.42.a")] {
+        assert_eq!(refusal(&mut peer, node, &subscribe(id, topic, Start::New)), None);
+    }
+    peer
+}
+
+/// Whether a message that another user publishes to `room.7` reaches the client.
+fn hears_the_room(peer: &mut Peer, node: &mut Node) -> bool {
+    let mut other = client(node, &Claims { publish: vec!["room.7".to_owned()], ..claims("43") });
+    assert_eq!(refusal(&mut other, node, &publish(1, "room.7", b"")), None);
+    !peer.receive(node).is_empty()
+}
+
+#[test]
+fn token_of_a_subscription_allows_only_that_subscription_and_its_publishes() {
+    let mut node = node();
+    let mut peer = member(&mut node);
+    assert!(hears_the_room(&mut peer, &mut node));
+    for (request, code) in [
+        (subscribe(3, "room.7", Start::New), Some(ErrorCode::Forbidden)),
+        (publish(1, "room.7", b""), None),
+        (publish(2, "room.8", b""), Some(ErrorCode::Forbidden)),
+        (Payload::Unsubscribe(SubscriptionId(1)), None),
+        (publish(3, "room.7", b""), Some(ErrorCode::Forbidden)),
+        (subscribe(1, "room.7", Start::New), Some(ErrorCode::Forbidden)),
+    ] {
+        assert_eq!(refusal(&mut peer, &mut node, &request), code, "{request:?}");
+    }
+}
+
+#[test]
+fn token_of_a_subscription_must_be_current_and_for_the_same_user() {
+    let mut node = node();
+    let mut peer = client(&mut node, &claims("42"));
+    for (token, code) in [
+        (room("43"), ErrorCode::TokenInvalid),
+        (Claims { exp: START_S - 20, ..room("42") }, ErrorCode::TokenExpired),
+    ] {
+        assert_eq!(present(&mut peer, &mut node, &token), Some(code));
+        let refused = refusal(&mut peer, &mut node, &subscribe(1, "room.7", Start::New));
+        assert_eq!(refused, Some(ErrorCode::Forbidden));
+    }
+}
+
+#[test]
+fn subscription_ends_with_its_token_unless_that_is_renewed() {
+    assert_holds_unless(Mutation::SubscriptionTokenKept, || {
+        let mut node = node();
+        let [mut renewing, mut other] = [0, 1].map(|_| member(&mut node));
+        node.advance(Duration::from_millis(1900));
+        assert_eq!(present(&mut renewing, &mut node, &Claims { exp: START_S + 4, ..room("42") }), None);
+        assert_eq!(ended(&mut other, &mut node), []);
+        node.advance(Duration::from_millis(200));
+        assert_eq!(ended(&mut renewing, &mut node), []);
+        ended(&mut other, &mut node) == [(1, ErrorCode::TokenExpired)]
+            && !hears_the_room(&mut other, &mut node)
+            && hears_the_room(&mut renewing, &mut node)
+    });
+}
+
+#[test]
+fn renewal_for_another_topic_ends_the_subscription() {
+    let mut node = node();
+    let mut peer = member(&mut node);
+    let token = sign(&Claims { subscription: Some("room.8".to_owned()), ..room("42") });
+    let token = SubscriptionToken { subscription: SubscriptionId(1), token: &token };
+    peer.send(&mut node, &Payload::SubscriptionToken(token));
+    assert_eq!(ended(&mut peer, &mut node), [(1, ErrorCode::Forbidden)]);
+}
+
+#[test]
+fn removed_user_stays_connected_and_needs_a_newer_token_to_return() {
+    let mut node = node();
+    let mut peer = member(&mut node);
+    revoke_for(&mut node, "42", Some("room.*"));
+    assert_eq!(ended(&mut peer, &mut node), [(1, ErrorCode::TokenRevoked)]);
+    assert!(!hears_the_room(&mut peer, &mut node));
+
+    let mut old_token = |request: &Payload<'_>| {
+        present(&mut peer, &mut node, &room("42")).or_else(|| refusal(&mut peer, &mut node, request))
+    };
+    assert_eq!(old_token(&subscribe(1, "room.7", Start::New)), Some(ErrorCode::TokenRevoked));
+    assert_eq!(old_token(&publish(1, "room.7", b"")), Some(ErrorCode::TokenRevoked));
+    assert_eq!(refusal(&mut peer, &mut node, &publish(2, "chat.42.a", b"")), None);
+
+    assert_eq!(present(&mut peer, &mut node, &Claims { iat: Some(START_S + 1), ..room("42") }), None);
+    assert_eq!(refusal(&mut peer, &mut node, &subscribe(1, "room.7", Start::New)), None);
+    assert!(hears_the_room(&mut peer, &mut node));
+}
+
+#[test]
+fn removal_also_ends_wider_filters_and_concerns_no_other_user() {
+    let mut node = node();
+    let mut peers = ["42", "43"].map(|subject| client(&mut node, &claims(subject)));
+    for peer in &mut peers {
+        for (id, topic) in [(1, "chat.7.a"), (2, "chat.*.a"), (3, "chat.8.a")] {
+            peer.send(&mut node, &subscribe(id, topic, Start::New));
+        }
+    }
+    revoke_for(&mut node, "42", Some("chat.7.>"));
+    let mut removed = ended(&mut peers[0], &mut node);
+    removed.sort_unstable_by_key(|(id, _)| *id);
+    assert_eq!(removed, [1, 2].map(|id| (id, ErrorCode::TokenRevoked)));
+    assert_eq!(ended(&mut peers[1], &mut node), []);
+}
+
+#[test]
+fn only_back_ends_publish_to_a_class_that_is_closed_to_clients() {
+    let mut node = node();
+    let closed = built_in().into_iter().map(|class| Class { clients_publish: false, ..class });
+    node.set_classes(ClassSet::new(closed.collect()).unwrap(), 4);
+    for (manage, topic, code) in [
+        (vec![], "chat.1.a", Some(ErrorCode::TopicReserved)),
+        (vec![Manage::Backend], "chat.2.a", Some(ErrorCode::Forbidden)),
+        (vec![Manage::Backend], "chat.1.a", None),
+    ] {
+        let mut peer = client(&mut node, &Claims { manage, ..claims("1") });
+        assert_eq!(refusal(&mut peer, &mut node, &publish(1, topic, b"")), code);
+    }
+    assert_eq!(node.stat(Stat::Stored), 1);
+}
