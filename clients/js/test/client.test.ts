@@ -11,7 +11,7 @@ import { read } from "./support/files.js";
 import { OPTIONS } from "./support/processes.js";
 import { scripted, settled } from "./support/scripted.js";
 
-const BUNDLE_GZIPPED_BYTES_MAX = 18_000;
+const BUNDLE_GZIPPED_BYTES_MAX = 20_500;
 
 test("bundle for browsers is small and imports nothing", (t) => {
   const bundle = read("clients/js/dist/multibeam.min.js");
@@ -116,6 +116,39 @@ test("publishes of one turn share a write, in WebSocket messages of at most 64 K
   await first.answer("ACK ack=3");
   await published;
   assert.deepEqual(first.sizes.slice(1), [65_536, 3 * 30_020 - 65_536]);
+});
+
+test("refreshToken resolves after a new token, and rejects if the function fails", OPTIONS, async (t) => {
+  const calls = [() => "one", () => "two", () => assert.fail("backend is down")];
+  const token = async () => (calls.shift() ?? (() => new Promise<string>(() => {})))();
+  const { client, socket } = scripted(t, undefined, { token });
+  const first = await socket(0);
+  await first.answer("WELCOME features=15");
+  await client.refreshToken();
+  client.subscribe("a");
+  await settled();
+  assert.deepEqual(
+    first.frames.map((frame) => frame.field("token") ?? frame.field("topic")),
+    ["one", "two", "a"],
+  );
+  await assert.rejects(client.refreshToken(), { code: "token", message: /backend is down/ });
+  const pending = assert.rejects(client.refreshToken(), { code: "closed" });
+  await client.close();
+  await pending;
+});
+
+test("call of the token function of a subscription is aborted when that ends", OPTIONS, async (t) => {
+  const { client } = scripted(t, undefined, { tokenTimeoutMs: Infinity });
+  assert.throws(() => client.subscribe("a", { token: 42 as never }), RangeError);
+  const signals: AbortSignal[] = [];
+  const token = (signal: AbortSignal) => new Promise<string>(() => signals.push(signal));
+  const aborted = async () => (await settled(), signals.map((signal) => signal.aborted));
+  const [first] = [client.subscribe("a", { token }), client.presence("b", { token })];
+  assert.deepEqual(await aborted(), [false, false]);
+  first.close();
+  assert.deepEqual(await aborted(), [true, false]);
+  await client.close();
+  assert.deepEqual(await aborted(), [true, true]);
 });
 
 test("each change of the status is an event", OPTIONS, async (t) => {

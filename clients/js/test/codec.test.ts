@@ -7,7 +7,7 @@ import { CloseCode, ErrorCode, GOAWAY_REASONS, GoAwayReason, label, Violation } 
 import { Decoder, FrameType } from "../dist/wire/framing.js";
 import * as limits from "../dist/wire/limits.js";
 import { decodePayload, GAP_REASONS } from "../dist/wire/node-frames.js";
-import { matches, topicFault } from "../dist/wire/topic.js";
+import { matches, topicFault, topicSegment } from "../dist/wire/topic.js";
 import { Encoder } from "./support/encoder.js";
 import { read } from "./support/files.js";
 import { Line } from "./support/line.js";
@@ -190,6 +190,16 @@ test("topic names are checked in bytes and by Unicode classes", () => {
   for (const invalid of ["", "a.", "a\u0085", "a\u3000", "a\ud800", "ö".repeat(128), segments(17), "a.>"]) {
     assert.ok(topicFault(invalid), invalid);
   }
+});
+
+test("topicSegment escapes what a segment can't have, byte by byte", () => {
+  assert.deepEqual(["ann@example.org", "$a$", "*>~ \t", "größe\u3000\u0085", 42].map(topicSegment), [
+    "ann@example~2Eorg",
+    "~24a$",
+    "~2A~3E~7E~20~09",
+    "größe~E3~80~80~C2~85",
+    "42",
+  ]);
 });
 
 test("filters match whole segments", () => {

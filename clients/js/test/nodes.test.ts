@@ -3,37 +3,23 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { webcrypto } from "node:crypto";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test, type TestContext } from "node:test";
 import { promisify } from "node:util";
-import {
-  type Client,
-  type ClientOptions,
-  connect,
-  ErrorCode,
-  type HistoryRange,
-  type Message,
-  type Subscription,
-} from "multibeam";
+import { type Client, type connect, ErrorCode, type HistoryRange } from "multibeam";
 import { WebSocket } from "ws";
+import { next, nextMessage, open, PATIENT, subscribed } from "./support/clients.js";
 import { pathOf, read } from "./support/files.js";
-import { BINARY, cluster, OPTIONS, serve } from "./support/processes.js";
+import { balancer } from "./support/network.js";
+import { BINARY, cluster, configuredCluster, OPTIONS, serve } from "./support/processes.js";
 import { type Claims, Issuer, revoke, serveWithKeys } from "./support/tokens.js";
 
 const run = promisify(execFile);
 
-/** A slow machine must not end a publish. */
-const PATIENT = { publishDeadlineMs: Infinity };
-
 /** With this window a subscriber is far behind at a fault, so that the next node has to replay. */
 const LAGGING = { ...PATIENT, windowBytes: 1024 };
-
-function open(t: TestContext, urls: string, options?: ClientOptions): Client {
-  const client = connect(urls, { ...PATIENT, ...options });
-  t.after(() => client.close());
-  return client;
-}
 
 /** A WebSocket class that trusts `ca`. After `cut`, the next message of the node is lost with its connection. */
 function webSocketClass(ca: Buffer) {
@@ -54,22 +40,6 @@ function webSocketClass(ca: Buffer) {
     }
   }
   return { WebSocket: Breakable, cut: () => (isCutDue = true) };
-}
-
-async function next(subscription: Subscription) {
-  return (await subscription[Symbol.asyncIterator]().next()).value;
-}
-
-async function nextMessage(subscription: Subscription): Promise<Message> {
-  const event = await next(subscription);
-  assert.equal(event?.type, "message");
-  return event as Message;
-}
-
-async function subscribed(...args: [Client, ...Parameters<Client["subscribe"]>]): Promise<Subscription> {
-  const subscription = args[0].subscribe(args[1], args[2]);
-  assert.equal((await next(subscription))?.type, "subscribed");
-  return subscription;
 }
 
 /**
@@ -272,6 +242,53 @@ test("client loses and repeats nothing when its node is killed", OPTIONS, async 
   const client = open(t, node!.clients, LAGGING);
   await checkNothingIsLostOrRepeated(t, client, () => process.kill(node!.pid, "SIGKILL"));
   assert.notEqual(client.status.server, node!.clients);
+});
+
+test("client of a load balancer keeps to its URL when its node drains", OPTIONS, async (t) => {
+  const nodes = await configuredCluster(t);
+  const front = await balancer(t, nodes);
+  const dialled = new Set<string>();
+  class Watched extends WebSocket {
+    constructor(url: string, protocol: string) {
+      super(url, protocol);
+      dialled.add(url);
+    }
+  }
+  const url = `ws://${front.address}/push?app=chat`;
+  const client = open(t, url, { WebSocket: Watched });
+  const chat = await subscribed(client, "chat.1");
+
+  // The next connection reaches the draining node again, which rejects it.
+  front.sendNextTo(nodes[0]!);
+  process.kill(nodes[0]!.pid, "SIGTERM");
+  await nodes[0]!.exited;
+  await client.publish("chat.1", "after the drain");
+  assert.equal((await nextMessage(chat)).text(), "after the drain");
+  assert.ok(front.targets.length >= 3 && front.targets[1] === nodes[0]);
+
+  const { connects } = client.stats;
+  client.reconnect();
+  await client.publish("chat.1", "after the reconnect");
+  assert.equal((await nextMessage(chat)).text(), "after the reconnect");
+  assert.ok(client.stats.connects > connects);
+  assert.deepEqual([...dialled], [url]);
+});
+
+test("slow handler keeps its connection beyond the time for acknowledgements", OPTIONS, async (t) => {
+  const node = await serve(t, "--set", "limits.ack_timeout_ms=3000");
+  const [client, control] = [open(t, node.clients), open(t, node.clients)];
+  const [slow, other] = [await subscribed(client, "jobs.slow"), await subscribed(client, "jobs.other")];
+  await subscribed(control, "jobs.slow", { group: "control" });
+  await client.publish("jobs.slow", "first");
+  await nextMessage(slow);
+  // A member of a group loses its connection for the same delay. The second time, the limit has certainly passed.
+  while (control.stats.connects < 3) await once(control, "status");
+  await Promise.all([client.publish("jobs.other", "other"), client.publish("jobs.slow", "second")]);
+  assert.deepEqual(
+    [(await nextMessage(other)).text(), (await nextMessage(slow)).text()],
+    ["other", "second"],
+  );
+  assert.equal(client.stats.connects, 1);
 });
 
 test("node with keys", OPTIONS, async (t) => {

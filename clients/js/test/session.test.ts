@@ -34,3 +34,49 @@ test("subscription ends if a message stays unacknowledged while too many events 
     ...["next s backlog", "acked s 1:0"],
   ]);
 });
+
+test("pause of a redirect grows only after all servers were tried", () => {
+  run(new Runner("script", () => 1 - Number.EPSILON, 2000), [
+    ...["connect a node:1", "wait 10000", "a < GOAWAY reason=2 try=b:9"],
+    ...["dial b b:9", "drop b", "wait 100", "dial c node:1", "drop c", "wait 300"],
+    ...["dial d b:9", "drop d", "wait 100", "dial e node:1", "drop e", "wait 900"],
+    "dial f b:9",
+  ]);
+});
+
+test("probe replaces a connection that does not answer within a second", () => {
+  run(new Runner("script answer_pings=no", () => 0), [
+    ...["connect a node:1", "wait 10000"],
+    ...["probe", "a > PING", "wait 999", "a < HEARTBEAT", "wait 60000"],
+    ...["probe", "a > PING", "wait 1100", "connect b node:1", "a > BYE code=0", "closed a"],
+  ]);
+});
+
+test("probe shortens the wait for an earlier PING, and the pause of the search for another node", () => {
+  run(new Runner("script answer_pings=no", () => 1 - Number.EPSILON, 2000), [
+    ...["connect a node:1 heartbeat_ms=20000", "wait 15000", "a > PING"],
+    ...["probe", "wait 1100", "dial b node:1", "drop b"],
+    ...["probe", "dial c node:1", "probe", "wait 1000", "closed c"],
+  ]);
+});
+
+test("probe ends the pauses before a connection and a token, but not a retry-after time", () => {
+  run(new Runner("script token_function=yes", () => 1 - Number.EPSILON, 2000), [
+    ...["fetch", "token error=offline", "probe", "fetch", "token value=one"],
+    ...["dial a node:1", "drop a", "probe", "dial b node:1"],
+    // An attempt that began on the previous network is given up early.
+    ...["probe", "wait 1000", "closed b", "wait 300", "dial c node:1", "open c", "c > HELLO"],
+    ...["c < REJECT code=400 retry_after_ms=5000", "closed c"],
+    ...["probe", "reconnect", "wait 5000", "dial d node:1"],
+  ]);
+});
+
+test("reconnect dials the same server at once and resumes", () => {
+  run(new Runner("script server=node:1 server=node:2", () => 0), [
+    ...["connect a node:1", "subscribe s", "a > SUBSCRIBE"],
+    "a < SUBSCRIBED ack=1 subscription=1 channel=5 from=1:4",
+    ...["reconnect", "a > BYE code=0", "closed a", "dial b node:1"],
+    ...["reconnect", "closed b", "status failures=0", "connect c node:1", "c > SUBSCRIBE start=after 1:4"],
+    ...["close", "c > BYE", "closed c", "reconnect", "probe", "wait 1000"],
+  ]);
+});

@@ -13,7 +13,7 @@ import { launch } from "../support/chromium.js";
 import { read } from "../support/files.js";
 import { network } from "../support/network.js";
 import { cluster, type Node, OPTIONS, serve, temporaryFile } from "../support/processes.js";
-import { Issuer, revoke, serveWithKeys } from "../support/tokens.js";
+import { Issuer, keyOptions, removeFromTopic, revoke, serveWithKeys } from "../support/tokens.js";
 
 const TOPIC = "user.42.msg";
 const OFFLINE_MS = 30_000;
@@ -249,6 +249,77 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
     await page.locator("#events").getByText("third floor").waitFor();
   },
 
+  async "client checks its connection when the page is back online or visible"(t, browser) {
+    // Without the check, the client would notice the silence only after this interval.
+    const node = await serve(t, "--set", "limits.heartbeat_interval_ms=600000");
+    const { proxy, silence } = await network(t);
+    const page = await follow(await openPage(t, browser, node, { proxy }), TOPIC);
+    const publisher = open(t, node);
+    const changes = [
+      async () => {
+        await page.context().setOffline(true);
+        await page.context().setOffline(false);
+      },
+      // A headless page is always visible.
+      () => page.evaluate(() => document.dispatchEvent(new Event("visibilitychange"))),
+    ];
+    for (const [index, change] of changes.entries()) {
+      silence();
+      await publishNumbers(publisher, index, index + 1);
+      await change();
+      await expectNumbers(page, index + 1);
+    }
+  },
+
+  async "page follows presence, and keeps its other topics when it is removed from one"(t, browser) {
+    const issuer = new Issuer();
+    const node = await serve(t, ...keyOptions(t, issuer), "--set", "presence=chat.*");
+    const backend = issuer.token({ sub: "backend", publish: [TOPIC], manage: ["revoke"] });
+    const subscribe = ["alarm.*", "chat.*", "$presence.chat.*", TOPIC];
+    const page = await newPage(t, browser);
+    await page.goto(`http://${node.admin}/`);
+    await page
+      .locator("#token-reasons")
+      .getByText(/code 600/)
+      .waitFor();
+    const token = issuer.token({ subscribe, manage: ["monitor"], info: { name: "Ann" } });
+    await page.getByLabel("Token", { exact: true }).fill(token);
+    await page.keyboard.press("Enter");
+    for (const filter of ["$presence.chat.7.*", "chat.7", TOPIC]) await follow(page, filter);
+    await page.locator("#events .body", { hasText: '"name":"Ann"' }).waitFor();
+
+    await page.getByLabel("Stop following chat.7").click();
+    await page.locator("#events").getByText("(the last value was deleted)").waitFor();
+
+    await follow(page, "chat.7");
+    await page.locator("#events .body", { hasText: '"name":"Ann"' }).nth(1).waitFor();
+    await removeFromTopic(node, backend, "42", "chat.7");
+    await page.locator("#follow-result").getByText("TOKEN_REVOKED").waitFor();
+    await page.locator("#followed li", { hasText: "chat.7" }).first().waitFor({ state: "detached" });
+    await page.getByRole("button", { name: "Clear" }).click();
+    await publishNumbers(open(t, node, backend), 0, 3);
+    await expectNumbers(page, 3);
+  },
+
+  async "bundle lists the users of a room with a token for that room"(t, browser) {
+    const issuer = new Issuer();
+    const node = await serve(t, ...keyOptions(t, issuer), "--set", "presence=chat.*");
+    const port = await serveHtml(t, roomPage(node));
+    const enter = async (sub: string) => {
+      const page = await newPage(t, browser);
+      const room = { subscription: "chat.7", subscribe: ["$presence.chat.7"] };
+      await page.exposeFunction("fetchToken", (isForRoom: boolean) =>
+        issuer.token({ sub, info: { name: sub.toUpperCase() }, ...(isForRoom && room) }),
+      );
+      await page.goto(`http://localhost:${port}/`);
+      return page;
+    };
+    const [ann, bob] = [await enter("ann"), await enter("bob")];
+    for (const page of [ann, bob]) await page.getByText("ann: ANN, bob: BOB", { exact: true }).waitFor();
+    await bob.goto("about:blank");
+    await ann.getByText("ann: ANN", { exact: true }).waitFor();
+  },
+
   async "example of the README prints its message"(t, browser) {
     const node = await serve(t);
     const example = /```html\n([^]*?)```/.exec(read("README.md"))![1]!;
@@ -306,7 +377,8 @@ async function follow(page: Page, filter: string): Promise<Page> {
 }
 
 function followed(page: Page, filter: string): Promise<void> {
-  return page.locator("#followed li", { hasText: filter }).getByText("0 messages").waitFor();
+  const has = page.getByText(filter, { exact: true });
+  return page.locator("#followed li", { has }).getByText("0 messages").waitFor();
 }
 
 function open(t: TestContext, node: Node, token?: string): Client {
@@ -361,6 +433,22 @@ function tokenPage({ admin, clients }: Node): string {
           if (event.type === "subscribed") state.append(event.type);
           else events.prepend(Object.assign(document.createElement("li"), row));
         }
+      }
+    </script>`;
+}
+
+/** A page that enters a room with tokens from `fetchToken`, and lists who is there. */
+function roomPage({ admin, clients }: Node): string {
+  return `<p id="users"></p>
+    <script type="module">
+      import { connect } from "http://${admin}/multibeam.min.js";
+      const client = connect("ws://${clients}", { token: () => fetchToken(false) });
+      await client.refreshToken();
+      const token = () => fetchToken(true);
+      client.subscribe("chat.7", { token });
+      const presence = client.presence("chat.7", { token });
+      for await (const _ of presence) {
+        users.textContent = presence.members.map(({ sub, info }) => sub + ": " + info.name).sort().join(", ");
       }
     </script>`;
 }

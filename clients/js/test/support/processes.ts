@@ -9,6 +9,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import type { TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { pathOf } from "./files.js";
 
 export const BINARY = process.env.MULTIBEAM ?? pathOf("target/debug/multibeam");
@@ -23,6 +24,8 @@ export interface Node {
 
 export interface SingleNode extends Node {
   dataDir: string;
+  pid: number;
+  exited: Promise<unknown>;
   /** Resolves with the first line of the log, past or future, that contains `text`. */
   logged(text: string): Promise<string>;
 }
@@ -44,6 +47,25 @@ export async function cluster(t: TestContext): Promise<(Node & { pid: number })[
   );
   const rows = [...output.matchAll(/^node-\d +(\S+) +\S+ +(\S+) +(\d+)$/gm)];
   return rows.map(([, clients, admin, pid]) => ({ clients: clients!, admin: admin!, pid: Number(pid) }));
+}
+
+/**
+ * Starts a cluster of three nodes with these options, until the end of the test. Unlike those of `cluster`, they
+ * do not name each other to clients.
+ */
+export async function configuredCluster(t: TestContext, ...options: string[]): Promise<SingleNode[]> {
+  const base = await freeBasePort();
+  const links = [1, 11, 21].map((port) => `127.0.0.1:${base + port}`);
+  // With these times a busy machine does not make a node fail.
+  const common = ["lease_ms=2000", "silent_after_ms=1750", `initial_voters=${JSON.stringify(links)}`];
+  const settings = (link: string) =>
+    [...common, `listen=${link}`].flatMap((it) => ["--set", `cluster.${it}`]);
+  const nodes = await Promise.all(links.map((link) => serve(t, ...settings(link), ...options)));
+  const request = { method: "POST", headers: { "content-type": "application/json" }, body: "{}" };
+  while ((await fetch(`http://${nodes[0]!.admin}/cluster/bootstrap`, request)).status !== 200)
+    await sleep(100);
+  for (const { admin } of nodes) while (!(await fetch(`http://${admin}/readyz`)).ok) await sleep(100);
+  return nodes;
 }
 
 /** The path of a file that lasts until the end of the test. */
@@ -69,7 +91,8 @@ async function start(t: TestContext, args: string[], ready: RegExp) {
   };
   const exited = new Promise((resolve) => child.on("close", resolve));
   t.after(async () => {
-    child.kill();
+    // A node of a cluster would drain first, but `dev` has to stop its own nodes.
+    child.kill(args[0] === "dev" ? "SIGTERM" : "SIGKILL");
     await exited;
     rmSync(dataDir, { recursive: true });
   });
@@ -81,7 +104,7 @@ async function start(t: TestContext, args: string[], ready: RegExp) {
     output += `${line}\n`;
     if (!ready.test(line)) continue;
     child.stdout.resume();
-    return { output, dataDir, logged };
+    return { output, dataDir, logged, exited, pid: child.pid! };
   }
   throw new Error(`multibeam ${args[0]} exited before it was ready:\n${output}`);
 }

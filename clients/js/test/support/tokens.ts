@@ -13,6 +13,8 @@ export interface Claims {
   subscribe?: string[];
   topics?: string[];
   manage?: string[];
+  subscription?: string;
+  info?: unknown;
 }
 
 const KEY_PAIRS = {
@@ -66,11 +68,25 @@ export function serveWithKeys(t: TestContext, files: Record<string, string>, mor
   );
 }
 
+/** The options of a node that accepts the tokens of this issuer. */
+export function keyOptions(t: TestContext, issuer: Issuer): string[] {
+  return ["--token-key", temporaryFile(t, "issuer.pem", issuer.keyFile)];
+}
+
 /** Revokes the tokens that `sub` has got so far, by the clock of the issuer. `token` needs the right for that. */
-export async function revoke(node: Node, token: string, sub: string): Promise<void> {
+export function revoke(node: Node, token: string, sub: string): Promise<void> {
+  return post(node, token, "/v1/disconnect", { sub });
+}
+
+/** The same for the rights to one topic or filter. */
+export function removeFromTopic(node: Node, token: string, sub: string, topic: string): Promise<void> {
+  return post(node, token, "/v1/unsubscribe", { sub, topic });
+}
+
+async function post(node: Node, token: string, path: string, fields: object): Promise<void> {
   const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
-  const body = JSON.stringify({ sub, issued_up_to: Math.floor(Date.now() / 1000) });
+  const body = JSON.stringify({ ...fields, issued_up_to: Math.floor(Date.now() / 1000) });
   const request = { method: "POST", headers, body };
-  const response = await fetch(`http://${node.admin}/v1/disconnect`, request);
+  const response = await fetch(`http://${node.admin}${path}`, request);
   assert.ok(response.ok, await response.text());
 }

@@ -156,7 +156,10 @@ function row({ event, filter, time }) {
 
 /** Position and text of a row. */
 function describe(event) {
-  if (event.type === "message") return [String(event.position), bodyText(event.body)];
+  if (event.type === "message") {
+    const isDeletion = event.lastValue && event.body.length === 0;
+    return [String(event.position), isDeletion ? "(the last value was deleted)" : bodyText(event.body)];
+  }
   if (event.type === "unreachable") {
     const partitions = counted(event.partitions.length, "partition");
     return ["", `The node can't reach ${partitions}; their messages are delayed.`];
