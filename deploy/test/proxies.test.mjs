@@ -34,6 +34,7 @@ for (const proxy of ["nginx", "haproxy"]) {
     before(async () => {
       site = new Site(join(ROOT, "target/scan/proxies", proxy));
       application = createServer((_, response) => response.end("application")).listen(8000, site.applicationAddress);
+      application.unref();
       await site.start(proxy, join(ROOT, "deploy/test/node.toml"));
       token = site.token("ann", "--publish", "news.*", "--subscribe", "news.*", "--manage", "admin");
       const { body } = await site.request("/push/multibeam.min.js");

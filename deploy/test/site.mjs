@@ -71,7 +71,10 @@ export class Site {
     const pem = execFileSync("openssl", [...request, ...names, "-keyout", "-"], { stdio: "pipe" });
     writeFileSync(this.certificateFile, pem);
     // A test that crashes must not leave servers running.
-    process.on("exit", () => this.#processes.forEach((child) => child.kill()));
+    process.on("exit", () => {
+      this.nodes.forEach((node) => node.process?.kill("SIGKILL"));
+      this.#processes.forEach((child) => child.kill());
+    });
     for (const signal of ["SIGINT", "SIGTERM"]) process.once(signal, () => process.exit(1));
   }
 
@@ -122,12 +125,15 @@ export class Site {
     const log = openSync(join(this.folder, `${name}.log`), "a");
     const child = spawn(program, args, { stdio: ["ignore", log, log], ...options });
     closeSync(log);
+    // Node.js 18 skips the hook `after` if `before` fails, and the test must end all the same.
+    child.unref();
     this.#processes.add(child);
     child.on("exit", () => this.#processes.delete(child));
     return child;
   }
 
   async end(child, signal = "SIGTERM") {
+    child?.ref();
     if (this.#processes.has(child) && child.kill(signal)) await once(child, "exit");
   }
 
