@@ -1,6 +1,6 @@
 //! What a chat needs, on real nodes with the Rust SDK: tokens of subscriptions, removal, presence and connection events.
 
-use crate::command_line::{PROGRAM, Subscriber, client, output, wait_until};
+use crate::command_line::{PROGRAM, client, output, wait_until};
 use crate::http_api::{Events, ask, publish, refusal, secret, token};
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
@@ -126,7 +126,7 @@ async fn slow_handler_keeps_its_connection() {
     ["1", "2"].iter().for_each(|text| publish(&node, "slow", "", text));
     assert_eq!(text(&mut slow).await, "1");
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!((text(&mut slow).await.as_str(), node.metric("multibeam_accepted_total", "")), ("2", 1));
+    assert_eq!((text(&mut slow).await.as_str(), client.stats().connects), ("2", 1));
 }
 
 async fn next_change(presence: &mut Presence) -> String {
@@ -149,7 +149,7 @@ async fn tab(node: &NodeProcess, key: &Path, name: &str) -> (Client, Subscriptio
 #[tokio::test(flavor = "multi_thread")]
 async fn presence_lists_each_user_once_until_the_last_tab_is_closed() {
     let (key, auth) = secret("presence");
-    let nodes = three("presence = ['room.*']", &auth);
+    let mut nodes = three("presence = ['room.*']", &auth);
     let watcher =
         connect(&nodes[0], TokenSource::fixed(token(&key, &["w", "--subscribe", "$presence.room.7"])));
     let mut presence = watcher.presence("room.7").unwrap();
@@ -166,6 +166,11 @@ async fn presence_lists_each_user_once_until_the_last_tab_is_closed() {
     bob.0.close().await;
     assert_eq!(next_change(&mut presence).await, "-Bob");
     assert_eq!(presence.members().count(), 1);
+
+    // Ann moves to another node without leaving.
+    assert!(nodes.pop().unwrap().stop().0.success());
+    let _cy = tab(&nodes[0], &key, "Cy").await;
+    assert_eq!(next_change(&mut presence).await, "+Cy");
     drop(second.1);
     assert_eq!(next_change(&mut presence).await, "-Ann");
 }
@@ -174,18 +179,18 @@ async fn presence_lists_each_user_once_until_the_last_tab_is_closed() {
 fn group_reads_connects_and_disconnects_with_subject_address_and_reason() {
     let (key, auth) = secret("connection-events");
     let node = NodeProcess::start(Command::new(PROGRAM), &format!("connection_events = true\n{auth}"));
-    let user = token(&key, &["42", "--publish", "a", "--subscribe", ">"]);
-    output(client("pub", node.clients(), &["a", "x", "--token", &user])).good();
-    let refused = output(client(
-        "sub",
-        node.clients(),
-        &["$connections.>", "--token", &token(&key, &["43", "--subscribe", ">"])],
-    ));
+    let run = |command, args: &[&str], claims: &[&str]| {
+        let mut command = client(command, node.clients(), args);
+        command.env("MULTIBEAM_TOKEN", token(&key, claims));
+        output(command)
+    };
+    run("pub", &["a", "x"], &["42", "--publish", "a"]).good();
+    let refused = run("sub", &["$connections.>"], &["43", "--subscribe", ">"]);
     assert!(refused.stderr.contains("FORBIDDEN"), "{refused:?}");
 
-    let backend = token(&key, &["backend", "--subscribe", "$connections.>", "--subscribe", "$group.audit"]);
-    let args = ["--group", "audit", "--json", "--count", "2", "--token", &backend];
-    let events = Subscriber::start(node.clients(), &["$connections.user.42"], &args).end().good().bodies();
+    let backend = ["backend", "--subscribe", "$connections.>", "--subscribe", "$group.audit"];
+    let args = ["$connections.user.42", "--group", "audit", "--json", "--count", "2"];
+    let events = run("sub", &args, &backend).good().bodies();
     let events: Vec<Value> = events.iter().map(|event| serde_json::from_str(event).unwrap()).collect();
     let fields = |at: usize| json!(["event", "sub", "address", "reason"].map(|key| &events[at][key]));
     assert_eq!(fields(0), json!(["connect", "42", "127.0.0.1", null]));

@@ -46,7 +46,9 @@ fn member(node: &mut Node) -> Peer {
 
 /// Whether a message that another user publishes to `room.7` reaches the client.
 fn hears_the_room(peer: &mut Peer, node: &mut Node) -> bool {
-    let mut other = client(node, &Claims { publish: vec!["room.7".to_owned()], ..claims("43") });
+    // All clients here have the same producer id, so the same user's publish would count as a retry.
+    let subject = format!("other-{}", node.stat(Stat::Stored));
+    let mut other = client(node, &Claims { publish: vec!["room.7".to_owned()], ..claims(&subject) });
     assert_eq!(refusal(&mut other, node, &publish(1, "room.7", b"")), None);
     !peer.receive(node).is_empty()
 }

@@ -83,7 +83,7 @@ impl ServicesState {
         }
         if routes.epoch != turn.routes().epoch {
             self.presence.handle_routes(turn.routes(), routes);
-            self.presence_cleaner.hasten(now);
+            self.presence_cleaner.handle_routes(turn.routes(), routes, now);
         }
     }
 
