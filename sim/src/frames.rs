@@ -18,6 +18,7 @@ pub mod kind {
     pub const AUTHORIZED: u8 = 17;
     pub const PING: u8 = 18;
     pub const PARTS: u8 = 21;
+    pub const UNSUBSCRIBED: u8 = 24;
 }
 
 const MAGIC: [u8; 2] = [0x4d, 0x42];
@@ -121,7 +122,7 @@ impl FrameReader {
 fn next(bytes: &[u8], last: &Frame) -> Option<Result<(Frame, usize), ()>> {
     let (mut frame, start, len) =
         if *bytes.first()? == MAGIC[0] { fixed(bytes)? } else { compact(bytes, last)? };
-    if frame.kind > kind::PARTS {
+    if frame.kind > kind::UNSUBSCRIBED {
         return Some(Err(()));
     }
     let end = start + usize::try_from(len).ok().filter(|len| *len <= usize::from(u16::MAX))?;

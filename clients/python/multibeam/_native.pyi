@@ -67,5 +67,5 @@ class Client:
     def status_after(self, version: int) -> Operation: ...
     def close(self) -> Operation: ...
 
-def topic_segment(text: str) -> str:
+def topic_segment(text: str | int) -> str:
     """Turns any text, such as an e-mail address, into the segment of a topic name that `${sub}` stands for."""

@@ -29,8 +29,8 @@ mod _native {
     };
 
     #[pyo3::pyfunction]
-    fn topic_segment(text: &str) -> String {
-        multibeam_client::topic_segment(text)
+    fn topic_segment(text: &Bound<'_, PyAny>) -> PyResult<String> {
+        Ok(multibeam_client::topic_segment(&text.str()?.to_cow()?))
     }
 }
 

@@ -85,7 +85,9 @@ fn describe(answer: &Value, lists_members: bool) -> String {
             [client, sub, address, node, member["partitions"].to_string(), topic.clone()]
         }));
     }
-    let mut out = if groups.len() > 1 { table(&groups) } else { "there are no consumer groups\n".to_owned() };
+    let none =
+        if lists_members { "no consumer group has this name\n" } else { "there are no consumer groups\n" };
+    let mut out = if groups.len() > 1 { table(&groups) } else { none.to_owned() };
     if lists_members && members.len() > 1 {
         out += &format!("\n{}", table(&members));
     }

@@ -85,6 +85,14 @@ fn warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
             "tokens may cross the network unencrypted; set tls.certificate and tls.key, and keep tls.required",
         ),
         (
+            auth.jwks.is_some() && (auth.policy.issuer.is_none() || auth.policy.audience.is_none()),
+            "tokens that the identity provider has issued for other applications may be accepted; set auth.issuer and auth.audience",
+        ),
+        (
+            auth.jwks.as_ref().is_some_and(|jwks| jwks.url.starts_with("http://")),
+            "anybody on the network path to auth.jwks_url can replace its keys and then sign tokens; use https://",
+        ),
+        (
             cluster.initial_voters.len() == 2,
             "a cluster with two voters stops when either of them fails; name three in cluster.initial_voters",
         ),

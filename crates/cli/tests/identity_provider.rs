@@ -46,12 +46,12 @@ impl Provider {
     }
 }
 
-/// A key set with one new key, and a token without rights that is signed with it.
+/// A key set with one new key, and a token that is signed with it and claims all topics.
 pub(crate) fn new_key(kid: &str) -> (Value, String) {
     let (pair, file) = (KeyPair::generate_for(&PKCS_ED25519).unwrap(), scratch(kid).join("key.pem"));
     std::fs::write(&file, pair.serialize_pem()).unwrap();
     let key = json!({"kty": "OKP", "crv": "Ed25519", "kid": kid, "x": URL_SAFE_NO_PAD.encode(pair.public_key_raw())});
-    (json!({ "keys": [key] }), token(&file, &["ann@example.org", "--kid", kid]))
+    (json!({ "keys": [key] }), token(&file, &["ann@example.org", "--kid", kid, "--subscribe", ">"]))
 }
 
 fn read_inbox(node: &NodeProcess, token: &str) -> u16 {
@@ -78,6 +78,16 @@ fn keys_follow_the_provider_and_survive_its_outage_and_a_restart() {
     assert_eq!(read_inbox(&node, &new), 200);
     let node = NodeProcess::start_in(Command::new(PROGRAM), &provider.settings(), node.kill());
     wait_until("the cached key is accepted", || read_inbox(&node, &new) == 200);
+}
+
+#[test]
+fn rights_in_the_tokens_of_the_provider_count_only_if_the_settings_say_so() {
+    let (keys, token) = new_key("jwks-rights");
+    let provider = Provider::start(keys);
+    for (setting, status) in [("", 403), ("jwks_grants_rights = true", 200)] {
+        let node = NodeProcess::start(Command::new(PROGRAM), &(provider.settings() + setting));
+        assert_eq!(ask(&node, "/v1/history?topic=news", &token, &[]).0, status);
+    }
 }
 
 #[test]

@@ -58,7 +58,7 @@ fn changed(key: &str, secret: &str, jwks_url: &str) -> String {
     let limit = LimitsFile::ALL.iter().find(|limit| key.strip_prefix("limits.") == Some(limit.key));
     let value = match key {
         "trusted_proxies" | "admin_proxies" => "['10.0.0.0/8']".to_owned(),
-        "connection_events" => "true".to_owned(),
+        "connection_events" | "auth.jwks_grants_rights" => "true".to_owned(),
         "auth.authenticated" => "'subscribe news'".to_owned(),
         "auth.jwks_url" => format!("'{jwks_url}'"),
         "auth.jwks_ca" => format!("'{}'", secret.replace("secret.key", "tls.pem")),

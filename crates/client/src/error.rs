@@ -71,6 +71,7 @@ impl RefusalError {
                 | ErrorCode::TokenInvalid
                 | ErrorCode::TokenExpired
                 | ErrorCode::TokenRevoked
+                | ErrorCode::PresenceUnavailable
                 | ErrorCode::Forbidden,
             )
             | None => false,

@@ -222,6 +222,7 @@ pub const fn status_of_refusal(code: ErrorCode) -> u16 {
         | ErrorCode::KeysInvalid
         | ErrorCode::HeadersInvalid
         | ErrorCode::GroupInvalid
+        | ErrorCode::PresenceUnavailable
         | ErrorCode::CursorMismatch
         | ErrorCode::SubscriptionsMax
         | ErrorCode::SubscriptionTaken

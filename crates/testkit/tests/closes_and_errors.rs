@@ -319,7 +319,12 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     // The first needs another node, see `refusal_of_the_upstream_reaches_the_readers`. The others are tested with the ledger.
     seen.extend([ErrorCode::TopicsMax, ErrorCode::UsersBytesMax, ErrorCode::TokenLimit]);
     // See the tests of rooms.
-    seen.extend([ErrorCode::TokenInvalid, ErrorCode::TokenExpired, ErrorCode::TokenRevoked]);
+    seen.extend([
+        ErrorCode::TokenInvalid,
+        ErrorCode::TokenExpired,
+        ErrorCode::TokenRevoked,
+        ErrorCode::PresenceUnavailable,
+    ]);
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), ErrorCode::ALL);
 }
 

@@ -259,6 +259,20 @@ fn stream_is_chunked_unless_the_client_speaks_http_1_0_and_may_be_asked_for_with
 }
 
 #[test]
+fn incomplete_request_gets_no_status_that_would_stop_an_event_source() {
+    for is_stopping in [false, true] {
+        let mut node = node();
+        let mut stream = Stream::ask(&mut node, "GET /v1/subscribe?topic=a HTTP/1.1\r\nHo");
+        if is_stopping {
+            node.stop();
+        } else {
+            node.advance(ShardConfig::default().hello_timeout + Duration::from_millis(100));
+        }
+        assert!(stream.read(&mut node).is_empty() && stream.head.is_empty() && stream.peer.ended(&node));
+    }
+}
+
+#[test]
 fn surge_ends_a_stream_so_that_it_is_retried() {
     detects(Mutation::TemporaryStatusSent, || {
         let mut node = node_with(ShardConfig { admissions_per_second: 1, ..ShardConfig::default() });

@@ -2,8 +2,10 @@
 
 use crate::support::{Node, Peer, publish, subscribe};
 use crate::tokens::{START_S, assert_holds_unless, claims, client, ended, node, revoke_for, sign};
+use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{Class, ClassSet, Stat, built_in};
+use multibeam_proto::{Class, ClassSet, ShardConfig, Stat, built_in};
+use multibeam_testkit::sockets::Caps;
 use multibeam_token::{Claims, Manage};
 use multibeam_wire::{ErrorCode, Payload, Start, SubscriptionId, SubscriptionToken};
 use std::time::Duration;
@@ -118,11 +120,12 @@ fn removed_user_stays_connected_and_needs_a_newer_token_to_return() {
     assert_eq!(ended(&mut peer, &mut node), [(1, ErrorCode::TokenRevoked)]);
     assert!(!hears_the_room(&mut peer, &mut node));
 
-    let mut old_token = |request: &Payload<'_>| {
-        present(&mut peer, &mut node, &room("42")).or_else(|| refusal(&mut peer, &mut node, request))
-    };
-    assert_eq!(old_token(&subscribe(1, "room.7", Start::New)), Some(ErrorCode::TokenRevoked));
-    assert_eq!(old_token(&publish(1, "room.7", b"")), Some(ErrorCode::TokenRevoked));
+    // The old token would also allow a topic outside of the room.
+    let old = Claims { publish: vec!["typing.7".to_owned()], ..room("42") };
+    assert_eq!(present(&mut peer, &mut node, &old), Some(ErrorCode::TokenRevoked));
+    for request in [subscribe(1, "room.7", Start::New), publish(1, "typing.7", b"")] {
+        assert_eq!(refusal(&mut peer, &mut node, &request), Some(ErrorCode::Forbidden));
+    }
     assert_eq!(refusal(&mut peer, &mut node, &publish(2, "chat.42.a", b"")), None);
 
     assert_eq!(present(&mut peer, &mut node, &Claims { iat: Some(START_S + 1), ..room("42") }), None);
@@ -144,6 +147,47 @@ fn removal_also_ends_wider_filters_and_concerns_no_other_user() {
     removed.sort_unstable_by_key(|(id, _)| *id);
     assert_eq!(removed, [1, 2].map(|id| (id, ErrorCode::TokenRevoked)));
     assert_eq!(ended(&mut peers[1], &mut node), []);
+}
+
+#[test]
+fn removal_from_a_part_of_a_room_leaves_the_rest_of_its_token() {
+    let mut node = node();
+    let mut peer = client(&mut node, &claims("42"));
+    let all = "room.*".to_owned();
+    revoke_for(&mut node, "42", Some("room.7"));
+    let token = Claims { subscription: Some(all.clone()), publish: vec![all], ..room("42") };
+    assert_eq!(present(&mut peer, &mut node, &token), None);
+    for (request, code) in [
+        (subscribe(1, "room.7", Start::New), Some(ErrorCode::TokenRevoked)),
+        (publish(1, "room.7", b""), Some(ErrorCode::TokenRevoked)),
+        (publish(2, "room.8", b""), None),
+    ] {
+        assert_eq!(refusal(&mut peer, &mut node, &request), code, "{request:?}");
+    }
+}
+
+#[test]
+fn filters_that_a_publish_is_compared_with_are_limited() {
+    let mut node = node();
+    let mut peer = client(&mut node, &claims("42"));
+    let token = sign(&Claims { publish: vec!["x".repeat(200); 10], ..room("42") });
+    let refused = (0..100).position(|id| {
+        let token = SubscriptionToken { subscription: SubscriptionId(id), token: &token };
+        refusal(&mut peer, &mut node, &Payload::SubscriptionToken(token)) == Some(ErrorCode::SubscriptionsMax)
+    });
+    assert_eq!(refused, Some(32));
+}
+
+#[test]
+fn presence_of_a_topic_without_a_list_is_refused() {
+    let config = ShardConfig { presence: ["room.*".into()].into(), ..ShardConfig::default() };
+    let mut node = Node::new(config, LoopLimits::default(), Caps::default());
+    let (mut peer, refused) = (node.client(), Some(ErrorCode::PresenceUnavailable));
+    for (filter, code) in
+        [("$presence.news.*", refused), ("$presence.room.7", refused), ("$presence.room.7.*", None)]
+    {
+        assert_eq!(refusal(&mut peer, &mut node, &subscribe(1, filter, Start::New)), code, "{filter}");
+    }
 }
 
 #[test]

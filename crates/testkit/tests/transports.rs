@@ -196,7 +196,6 @@ fn refused_client_learns_the_reason() {
             ["400", "107 BAD_UPGRADE: the request must offer"],
         ),
         (Settings::default(), "GET / HTTP/1.1\r\n\r\n", ["400", "107 BAD_UPGRADE: this is the client port"]),
-        (Settings::default(), "GET / HTTP/1.1\r\n", ["408", "301 HELLO_TIMEOUT"]),
         (only_tls(), REQUEST, ["403", "204 TLS_REQUIRED"]),
     ] {
         let mut node = node_with(settings);

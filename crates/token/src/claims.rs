@@ -46,6 +46,15 @@ pub struct Claims {
     pub info: Option<Value>,
 }
 
+impl Claims {
+    /// Reads only the registered claims of RFC 7519.
+    pub(crate) fn parse_registered(json: &[u8]) -> serde_json::Result<Self> {
+        let mut claims: serde_json::Map<String, Value> = serde_json::from_slice(json)?;
+        claims.retain(|name, _| ["sub", "exp", "iat", "nbf", "iss", "aud"].contains(&name.as_str()));
+        serde_json::from_value(claims.into())
+    }
+}
+
 /// Limits of one user on each shard of a node. The rate replaces the node's setting. An unknown name makes the token
 /// invalid, so that a misspelled limit is noticed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,8 +94,9 @@ impl Audience {
 
 /// RFC 7519 asks for a string, but many back ends put the number of a database row there.
 fn subject<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    subject_of(Value::deserialize(deserializer)?)
-        .ok_or_else(|| serde::de::Error::custom("sub must be a string or a whole number"))
+    subject_of(Value::deserialize(deserializer)?).ok_or_else(|| {
+        serde::de::Error::custom("sub must be a string, or a whole number that fits into 64 bits")
+    })
 }
 
 /// The subject that a JSON value stands for: a string, or a whole number in decimal digits.

@@ -47,6 +47,8 @@ pub struct Key {
     pub(crate) name: String,
     pub(crate) algorithm: Algorithm,
     pub(crate) id: KeyId,
+    /// Its tokens only say who the user is; see [`Key::for_identity_only`].
+    pub(crate) is_identity_only: bool,
     /// The secret, the point, or the modulus of RSA.
     bytes: Vec<u8>,
     /// The public exponent, for RSA only.
@@ -140,7 +142,7 @@ impl Key {
             Algorithm::Hs256 => bytes.len() >= SECRET_BYTES_MIN,
         };
         let id = KeyId(crate::fingerprint(&bytes));
-        fits.then(|| Self { name: name.to_owned(), algorithm, id, bytes, exponent })
+        fits.then(|| Self { name: name.to_owned(), algorithm, id, is_identity_only: false, bytes, exponent })
     }
 
     /// Reads a SubjectPublicKeyInfo (RFC 5280, section 4.1).
@@ -185,6 +187,14 @@ impl Key {
     #[must_use]
     pub fn is_secret(&self) -> bool {
         self.algorithm == Algorithm::Hs256
+    }
+
+    /// Makes a node ignore all but the registered claims of RFC 7519 in the tokens of this key. An identity provider may use the other
+    /// names for its own purposes, and may let users choose their values.
+    #[must_use]
+    pub fn for_identity_only(self) -> Self {
+        // It counts as another key, so that tokens which it has verified with their rights do not stay valid.
+        Self { is_identity_only: true, id: KeyId(!self.id.0), ..self }
     }
 
     pub(crate) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {

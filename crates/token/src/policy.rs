@@ -54,6 +54,7 @@ pub struct Authorization {
     pub subject: SmolStr,
     /// The rights of the token, including the right to subscribe to `topics`.
     pub rights: Rights,
+    /// The claim `topics`, or for the token of a subscription the claim `subscription`.
     pub topics: Filters,
     pub limits: Limits,
     /// The claim `info` as compact JSON.
@@ -83,6 +84,8 @@ pub enum TokenError {
         "the token of {subject:?} was revoked, like all of its tokens with an iat up to {issued_up_to_s}"
     )]
     Revoked { subject: SmolStr, issued_up_to_s: u64 },
+    #[error("{subject:?} was removed from {topic:?} after its token was issued")]
+    Removed { subject: SmolStr, topic: SmolStr },
     #[error("the key that signed the token of {0:?} was removed")]
     KeyRemoved(SmolStr),
     #[error("the node requires another issuer or audience now; connect again")]
@@ -101,7 +104,7 @@ impl TokenError {
             Self::Missing => CloseCode::TokenMissing,
             Self::Invalid(_) | Self::UnknownKey(_) => CloseCode::TokenInvalid,
             Self::Expired { .. } => CloseCode::TokenExpired,
-            Self::Revoked { .. } | Self::KeyRemoved(_) => CloseCode::TokenRevoked,
+            Self::Revoked { .. } | Self::Removed { .. } | Self::KeyRemoved(_) => CloseCode::TokenRevoked,
             Self::PartiesChanged => CloseCode::RightsReduced,
             Self::NotReady => CloseCode::NotReady,
         }
@@ -115,7 +118,9 @@ impl TokenError {
                 ErrorCode::TokenInvalid
             }
             Self::Expired { .. } => ErrorCode::TokenExpired,
-            Self::Revoked { .. } | Self::KeyRemoved(_) | Self::PartiesChanged => ErrorCode::TokenRevoked,
+            Self::Revoked { .. } | Self::Removed { .. } | Self::KeyRemoved(_) | Self::PartiesChanged => {
+                ErrorCode::TokenRevoked
+            }
         }
     }
 }
@@ -202,11 +207,26 @@ impl Policy {
         revoked: &Revocations,
         wall_ms: u64,
     ) -> Result<Authorization, TokenError> {
-        let (authorization, _) = self.verify_claims(token, revoked, wall_ms)?;
+        let (mut authorization, claims) = self.verify_claims(token, revoked, wall_ms)?;
         if Some(authorization.subject.as_str()) != subject {
             return Err(invalid("the token of a subscription needs the same sub as that of its connection"));
         }
+        authorization.topics =
+            Filters::new(claims.subscription.as_deref().into_iter(), Some(&claims.sub)).map_err(invalid)?;
+        Self::check_removal(&authorization, revoked)?;
         Ok(authorization)
+    }
+
+    /// Checks the token of a subscription. A removal from all that it is for revokes it, with its rights to other topics.
+    ///
+    /// # Errors
+    /// [`TokenError::Removed`].
+    pub fn check_removal(token: &Authorization, revoked: &Revocations) -> Result<(), TokenError> {
+        let is_removed = |topic: &&str| revoked.has_removed_all(token.subject_id, token.issued_s(), topic);
+        let removed = token.topics.iter().find(is_removed);
+        removed.map_or(Ok(()), |topic| {
+            Err(TokenError::Removed { subject: token.subject.clone(), topic: topic.into() })
+        })
     }
 
     fn verify_claims(
@@ -221,8 +241,12 @@ impl Policy {
             (None, Some(kid)) => TokenError::UnknownKey(kid.clone()),
             (None, None) => invalid("this node has no key for its algorithm"),
         })?;
-        let claims: Claims = serde_json::from_slice(&token.claims)
-            .map_err(|error| invalid(format_args!("claims: {error}")))?;
+        let parse = if key.is_identity_only {
+            Claims::parse_registered
+        } else {
+            |json: &[u8]| serde_json::from_slice(json)
+        };
+        let claims = parse(&token.claims).map_err(|error| invalid(format_args!("claims: {error}")))?;
         self.check_recipient(&claims)?;
         let authorization =
             authorization(&claims, key.id, self.parties(), self.lifetime_s(&claims, wall_ms)?)?;

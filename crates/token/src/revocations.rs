@@ -4,7 +4,7 @@
 //! A revocation is forgotten when its tokens have expired. A longer `lifetime_max` or a clock that is set back would make them valid
 //! again, so the time of the newest forgotten revocation stays, and applies to all subjects.
 
-use crate::rights::overlap;
+use crate::rights::{covers, overlap};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -104,6 +104,12 @@ impl Revocations {
     pub(crate) fn has_removed(&self, subject_id: u64, issued_s: u64, text: &str) -> bool {
         let mut removals = self.removals.get(&subject_id).into_iter().flatten();
         removals.any(|(topic, at_s)| issued_s <= *at_s && overlap(topic, text))
+    }
+
+    /// Whether such a token has lost all topics that `text` matches, by one removal.
+    pub(crate) fn has_removed_all(&self, subject_id: u64, issued_s: u64, text: &str) -> bool {
+        let mut removals = self.removals.get(&subject_id).into_iter().flatten();
+        removals.any(|(topic, at_s)| issued_s <= *at_s && covers(topic, text, str::eq))
     }
 
     /// Whether all tokens of this revocation are revoked already.

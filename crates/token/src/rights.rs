@@ -209,7 +209,7 @@ impl Filters {
 }
 
 /// `is_same` compares two segments.
-fn covers(allowed: &str, wanted: &str, is_same: impl Fn(&str, &str) -> bool) -> bool {
+pub(crate) fn covers(allowed: &str, wanted: &str, is_same: impl Fn(&str, &str) -> bool) -> bool {
     let mut wanted = wanted.split('.');
     for segment in allowed.split('.') {
         match (segment, wanted.next()) {

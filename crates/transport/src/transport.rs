@@ -300,6 +300,10 @@ impl Transport {
     pub fn close(&mut self, code: CloseCode, out: &mut Output<'_>) {
         out.scratch.clear();
         match std::mem::replace(&mut self.framing, Framing::Closed) {
+            // An incomplete request may be that of an `EventSource`, which retries after a lost connection, but not after a status.
+            Framing::Upgrading
+                if code == CloseCode::HelloTimeout
+                    || matches!(code.class(), CloseClass::Overloaded | CloseClass::Node) => {}
             Framing::Upgrading => websocket::refuse(code, code.sentence(), out.scratch),
             Framing::WebSocket(_) => {
                 let status = match code.class() {

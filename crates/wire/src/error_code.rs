@@ -69,11 +69,11 @@ error_codes! {
     NumberReused = 15 "NUMBER_REUSED",
     /// A later number was stored first, so this message was not and will not be stored; it needs a new number.
     NumberPassed = 16 "NUMBER_PASSED",
-    /// Only back ends may publish to this class, and only nodes to topics that begin with '$'. Filters must not begin with '$.', and one for presence is '$presence.TOPIC.*'.
+    /// Only back ends may publish to this class, and only nodes to topics that begin with '$'. Filters must not begin with '$.'.
     TopicReserved = 17 "TOPIC_RESERVED",
     /// No node can store messages of this partition now; try again later.
     Offline = 18 "OFFLINE",
-    /// The rights of the client do not include this topic or filter.
+    /// The rights of the client do not include this topic or filter, or the '$group.NAME' of its group.
     Forbidden = 19 "FORBIDDEN",
     /// The name of a group is one segment of a topic name.
     GroupInvalid = 20 "GROUP_INVALID",
@@ -97,4 +97,6 @@ error_codes! {
     TokenExpired = 29 "TOKEN_EXPIRED",
     /// The user was removed from this topic after the token was issued, or the token of the subscription was revoked.
     TokenRevoked = 30 "TOKEN_REVOKED",
+    /// Presence is read with the filter '$presence.TOPIC.*', and only for topics that match the setting presence of the node.
+    PresenceUnavailable = 31 "PRESENCE_UNAVAILABLE",
 }

@@ -25,6 +25,8 @@ pub struct Auth {
     pub key_files: Vec<PathBuf>,
     /// The keys of an identity provider.
     pub jwks: Option<Jwks>,
+    /// The tokens of that provider may have claims with rights, like those of the other keys.
+    pub jwks_grants_rights: bool,
     /// Programs that embed a node may set keys here. The keys of the files are added to them.
     pub policy: Policy,
 }
@@ -61,13 +63,17 @@ impl Auth {
                 .map_err(|error| format!("{}, one of the keys in [auth]: {error}", path.display()));
             policy.keys.extend(keys?);
         }
-        policy.keys.extend(self.jwks.as_ref().map(Jwks::keys).transpose()?.unwrap_or_default());
         if policy.keys.len() > KEYS_MAX {
             return Err(format!(
                 "[auth] has {} keys, and the limit is {KEYS_MAX}; remove old ones",
                 policy.keys.len()
             ));
         }
+        // These have a limit of their own, so that the provider can't make the settings invalid.
+        let of_provider = self.jwks.as_ref().map(Jwks::keys).transpose()?.into_iter().flatten();
+        policy.keys.extend(
+            of_provider.map(|key| if self.jwks_grants_rights { key } else { key.for_identity_only() }),
+        );
         Ok(Arc::new(policy))
     }
 }
@@ -103,6 +109,7 @@ pub(super) struct AuthFile {
     authenticated: Rights,
     jwks_url: Option<String>,
     jwks_ca: Option<PathBuf>,
+    jwks_grants_rights: bool,
     issuer: Option<String>,
     audience: Option<String>,
     lifetime_max_ms: Option<u64>,
@@ -139,6 +146,7 @@ impl AuthFile {
             return Err(source.invalid("auth.jwks_url", detail.to_owned()));
         }
         config.auth.jwks = self.jwks_url.map(|url| Jwks::new(url, self.jwks_ca, &config.data_dir));
+        config.auth.jwks_grants_rights = self.jwks_grants_rights;
         let policy = &mut config.auth.policy;
         policy.authenticated = self.authenticated;
         (policy.anonymous, policy.issuer, policy.audience) = (self.anonymous, self.issuer, self.audience);

@@ -90,6 +90,7 @@ pub fn keys() -> Vec<Key> {
         key("auth.jwks_ca", Text, None, |it| {
             json!(it.auth.jwks.as_ref().and_then(|jwks| jwks.ca.as_deref()).map(path))
         }),
+        key("auth.jwks_grants_rights", Toml, None, |it| json!(it.auth.jwks_grants_rights)),
         key("auth.authenticated", Text, None, |it| {
             json!(Some(rights(&it.auth.policy.authenticated)).filter(|it| !it.is_empty()))
         }),

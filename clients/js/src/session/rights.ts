@@ -151,8 +151,8 @@ export class Rights {
       own.credentials.isUsable = false;
       own.credentials.refreshBy(nowMs + own.backoff.nextMs());
     } else if (!own && isFirstRefusal && this.#ofConnection.isRenewable) {
-      // All subscriptions that are refused together share one call.
-      if (this.#awaitingRenewal.size === 0) this.#ofConnection.refresh();
+      // Subscriptions share a call, unless it has begun already: the user may have got the right since.
+      this.#ofConnection.refresh();
       this.#awaitingRenewal.set(stream, reason);
     } else {
       this.#fail(stream, reason);

@@ -30,6 +30,7 @@ export const ErrorCode = {
   TOKEN_INVALID: 28,
   TOKEN_EXPIRED: 29,
   TOKEN_REVOKED: 30,
+  PRESENCE_UNAVAILABLE: 31,
 } as const;
 
 /** Whether an error code says that the token lacks a right, which a newer token may have. */

@@ -171,8 +171,8 @@ impl SessionState {
                 token.credentials.refresh_by(now_ms + token.backoff.next_ms(&mut self.random), true);
             }
             None if is_first_refusal && self.credentials.is_renewable() => {
-                // All subscriptions that are refused together share one call.
-                if self.rights.awaiting_renewal.is_empty() {
+                // Subscriptions share a call, unless it has begun already: the user may have got the right since.
+                if self.rights.awaiting_renewal.is_empty() || self.credentials.is_fetching() {
                     self.credentials.refresh(&mut self.notices);
                 }
                 self.rights.awaiting_renewal.push((id, error));

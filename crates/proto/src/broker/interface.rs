@@ -32,6 +32,7 @@ use crate::broker::base::{Turn, work};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Admitted, Client, CloseDetail, Credentials, Exceeded, Stall};
 use crate::broker::services::Services;
+use crate::broker::services::is_without_presence;
 use crate::broker::subscription::delivery::Outgoing;
 use crate::broker::trace::history::Event;
 use crate::broker::trace::latency::Tracing;
@@ -39,8 +40,8 @@ use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_token::TokenError;
 use multibeam_wire::{
-    CloseCode, Cursor, ErrorCode, Outcome, PRESENCE_PREFIX, ProducerId, Start, Subscribe, SubscriptionId,
-    SystemStart, TopicFilter,
+    CloseCode, Cursor, ErrorCode, Outcome, ProducerId, Start, Subscribe, SubscriptionId, SystemStart,
+    TopicFilter,
 };
 use std::collections::BTreeSet;
 
@@ -170,8 +171,14 @@ impl<'a> Broker<'a> {
         self.0.turn.work += work::of_subscribers(self.0.clients[id.slot].cursors.end() as usize);
         let result = if subscription == SubscriptionId::SYSTEM || self.has_subscription(id, subscription) {
             Err(ErrorCode::SubscriptionTaken)
-        } else if is_reserved(topic) && !id.is_internal() {
+        } else if topic.starts_with("$.") && TopicFilter::has_wildcard(topic) && !id.is_internal() {
+            // It would match the records of groups, and the secret topic of the console.
             Err(ErrorCode::TopicReserved)
+        } else if is_without_presence(&self.0.turn.config.presence, topic) {
+            self.0
+                .clients()
+                .check_subscribe((id, subscription), topic)
+                .and(Err(ErrorCode::PresenceUnavailable))
         } else if let Start::Group(name) = start {
             self.0.join_group((id, subscription, request), name, topic)
         } else {
@@ -334,15 +341,5 @@ impl<'a> Broker<'a> {
     fn stall(&mut self, id: ConnectionId, stall: Stall) -> Halted {
         self.0.clients().stall(id, stall);
         Halted
-    }
-}
-
-/// Whether clients may not subscribe to a topic or filter, whatever their rights are.
-fn is_reserved(text: &str) -> bool {
-    match text.strip_prefix(PRESENCE_PREFIX) {
-        // Any other form would get no messages, or those of more topics than its right names.
-        Some(rest) => rest != ">" && !rest.ends_with(".*"),
-        // It would match the records of groups, and the secret topic of the console.
-        None => text.starts_with("$.") && TopicFilter::has_wildcard(text),
     }
 }

@@ -100,7 +100,7 @@ impl Queries<'_> {
                 )),
                 Query::Groups { name } => Some(QueryResult::Groups(self.shard.list_groups(name.as_deref()))),
                 Query::Enforced { epoch } => Some(QueryResult::Enforced(
-                    self.shard.turn.routes().epoch >= *epoch && self.shard.clients.are_rights_checked(),
+                    self.shard.turn.routes().epoch >= *epoch && self.shard.clients.are_rights_checked(*epoch),
                 )),
                 Query::Load => {
                     let bytes_sent = self

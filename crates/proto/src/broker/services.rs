@@ -10,6 +10,7 @@ mod probe;
 pub(crate) mod topics;
 
 pub use groups::progress_topics;
+pub(crate) use presence::is_without_presence;
 pub use probe::PROBE_MAX;
 
 use crate::broker::base::Turn;

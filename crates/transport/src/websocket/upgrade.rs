@@ -103,15 +103,7 @@ impl<'a> Upgrade<'a> {
 
 /// Appends a response that refuses a request. Its body has the close code and `detail`.
 pub fn refuse(code: CloseCode, detail: &str, out: &mut Vec<u8>) {
-    let status = match code.class() {
-        _ if code == CloseCode::HelloTimeout => "408 Request Timeout",
-        CloseClass::Normal | CloseClass::Malformed | CloseClass::Misbehaved => "400 Bad Request",
-        CloseClass::Incompatible => "403 Forbidden",
-        // A fixed value. Only a client that gets as far as HELLO is assigned its own retry-after time.
-        CloseClass::Overloaded => "503 Service Unavailable\r\nRetry-After: 5",
-        CloseClass::Node => "503 Service Unavailable",
-        CloseClass::Token => "401 Unauthorized",
-    };
+    let status = if code.class() == CloseClass::Incompatible { "403 Forbidden" } else { "400 Bad Request" };
     let body = format!("{} {}: {detail}\n", code as u16, code.label());
     let response = format!(
         "HTTP/1.1 {status}\r\nConnection: close\r\nSec-WebSocket-Version: 13\r\n\

@@ -41,10 +41,11 @@ pub(super) async fn presence(
     let listed = listed.ok_or_else(|| Problem::malformed(format!("limit must be 0 to {LISTED_MAX}")))?;
     let stream = format!("{PRESENCE_PREFIX}{topic}");
     let (token, revoked) = (caller.authorization(), Arc::clone(&admin.control.routes().revoked));
-    if !caller.policy.allows(token, |rights| rights.may(Manage::Monitor))
-        && caller.policy.check(token, Action::Subscribe, &stream, &revoked).is_err()
-    {
-        return Err(caller.forbidden(&admin, "subscribe", &stream));
+    match caller.policy.check(token, Action::Subscribe, &stream, &revoked) {
+        _ if caller.policy.allows(token, |rights| rights.may(Manage::Monitor)) => {}
+        Ok(()) => {}
+        Err(ErrorCode::Forbidden) => return Err(caller.forbidden(&admin, "subscribe", &stream)),
+        Err(code) => return Err(Problem::refused(code, code.sentence())),
     }
     let mut charge = caller.charge(0)?;
     let _costly = charge.begin_costly().await?;

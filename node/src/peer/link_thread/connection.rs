@@ -29,9 +29,12 @@ const BUSY_INTERVALS: u32 = 10;
 /// be well below `exclude_after_ms`: a keep-alive is what tells the dialler that the other side has closed a quiet connection.
 const QUIET_HEARTBEATS: u32 = 15;
 
-/// A node waits one more interval before a keep-alive for each so many connections. So it sends about this many in an interval at most,
-/// however large the cluster is. A peer that dies is noticed by the controller, whose heartbeats keep their interval.
+/// The pace grows by one for so many connections, so that the keep-alives of a node grow more slowly than the cluster. A peer that dies
+/// is noticed by the controller, whose heartbeats keep their interval.
 const CONNECTIONS_PER_PACE: usize = 8;
+
+/// With the default times, a silent peer is still noticed before the connection becomes quiet.
+const PACE_MAX: usize = 6;
 
 pub(super) struct Connection<T: LinkThread> {
     thread: T,
@@ -133,7 +136,7 @@ impl<T: LinkThread> Connection<T> {
     fn begin_interval(&mut self) -> Result<(), LinkEnd> {
         let setup = &self.shared.setup;
         let mut to_send = self.port.to_send.borrow_mut();
-        let pace = self.shared.connections.get().div_ceil(CONNECTIONS_PER_PACE).max(1) as u8;
+        let pace = self.shared.connections.get().div_ceil(CONNECTIONS_PER_PACE).clamp(1, PACE_MAX) as u8;
         let is_due = self.idle_intervals >= if self.busy_intervals > 0 { pace } else { 1 };
         // The peer has to know a new pace before it applies.
         if (is_due || pace != self.pace) && to_send.is_empty() {

@@ -106,9 +106,9 @@ stats! {
     /// Tokens accepted, at the start of a session or to renew it.
     Tokens "tokens" Count,
     /// Tokens refused because the node does not have the key that they name.
-    UnknownKeys "unknown_keys" Rare,
+    UnknownKeys "unknown_keys" Count,
     /// Connection events that were dropped because too many waited to be stored.
-    ConnectionEventsLost "connection_events_lost" Rare,
+    ConnectionEventsLost "connection_events_lost" Count,
     /// Requests refused because the client has no permission for the topic.
     Forbidden "forbidden" Count,
     /// Publishes refused because their user has exceeded its publish rate.

@@ -4,7 +4,7 @@
 //! It does the same when the policy changes, since that gives rights too.
 
 use super::ledger::token_bytes;
-use super::subscription_tokens::{INDEX_BYTES, TOKENS_PER_CLIENT_MAX};
+use super::subscription_tokens::{INDEX_BYTES, PUBLISH_FILTERS_BYTES_MAX, TOKENS_PER_CLIENT_MAX};
 use super::{Clients, ClientsState, CloseDetail, Exceeded, Phase};
 use crate::broker::base::config::Access;
 use crate::broker::base::stats::Stat;
@@ -37,6 +37,9 @@ pub(super) struct AccessChecks {
     is_due: bool,
     /// The present check has not looked at the slots below this.
     unchecked: ClientSlot,
+    /// The epoch of the metadata when the present check began, and the same for the last one that is complete.
+    began_in: u64,
+    checked_in: u64,
     /// At most two for each client: its first missing right, and its close.
     denials: VecDeque<Denial>,
 }
@@ -78,9 +81,9 @@ impl ClientsState {
         self.checks.is_due = !mutations::on(Mutation::RevokedSessionsKept);
     }
 
-    /// Whether all clients have been checked against the present revocations.
-    pub(crate) const fn are_rights_checked(&self) -> bool {
-        !self.checks.has_backlog()
+    /// Whether all clients have been checked against the revocations of an epoch that the shard has.
+    pub(crate) const fn are_rights_checked(&self, epoch: u64) -> bool {
+        !self.checks.has_backlog() || self.checks.checked_in >= epoch
     }
 
     /// Removes the token of a subscription. Returns false if it has none.
@@ -109,8 +112,9 @@ impl ClientsState {
     }
 
     /// Begins the check if one is due. A check in progress is completed first, so that frequent revocations reach all slots.
-    pub(crate) fn begin_revocation_check(&mut self) {
+    pub(crate) fn begin_revocation_check(&mut self, epoch: u64) {
         if self.checks.unchecked == 0 && std::mem::take(&mut self.checks.is_due) {
+            self.checks.checked_in = std::mem::replace(&mut self.checks.began_in, epoch);
             self.checks.unchecked = self.slots();
         }
     }
@@ -225,9 +229,12 @@ impl Clients<'_> {
             Err(error) => return Ok(Err(self.report_once(id, error.error_code(), || error.to_string()))),
         };
         let tokens = &self.state.subscription_tokens;
-        let others = tokens.of_client(id.slot).filter(|(other, _)| *other != subscription).count();
+        let (mut others, mut filters_bytes) = (0, token.rights.publish.bytes());
+        for (_, other) in tokens.of_client(id.slot).filter(|(other, _)| *other != subscription) {
+            (others, filters_bytes) = (others + 1, filters_bytes + other.rights.publish.bytes());
+        }
         self.turn.work += work::of_subscribers(others);
-        if others >= TOKENS_PER_CLIENT_MAX {
+        if others >= TOKENS_PER_CLIENT_MAX || filters_bytes > PUBLISH_FILTERS_BYTES_MAX {
             return Ok(Err(ErrorCode::SubscriptionsMax));
         }
         // A renewal needs no free memory unless the new token is larger.
@@ -251,7 +258,12 @@ impl Clients<'_> {
         let tokens =
             self.state.subscription_tokens.of_client(id.slot).inspect(|_| self.turn.work += work::MATCH);
         tokens
-            .filter(|(_, token)| policy.check_revocation(token, revoked).is_err())
+            .filter(|(_, token)| {
+                policy
+                    .check_revocation(token, revoked)
+                    .and_then(|()| Policy::check_removal(token, revoked))
+                    .is_err()
+            })
             .map(|(id, _)| id)
             .collect()
     }
@@ -273,6 +285,11 @@ impl Clients<'_> {
         let text = if is_wildcard_enough { ">" } else { text };
         check(self.turn, own, Action::Subscribe, text).or_else(|code| {
             let token = self.state.subscription_tokens.get(id.slot, subscription).ok_or(code)?;
+            // Many tokens may expire at once, and removing them takes several turns.
+            let is_expired = token.check_expiry(self.turn.config.access.wall_ms(self.turn.now)).is_err();
+            if is_expired && !mutations::on(Mutation::SubscriptionTokenKept) {
+                return Err(ErrorCode::TokenExpired);
+            }
             check(self.turn, Some(token), Action::Subscribe, text)
         })
     }
@@ -291,19 +308,18 @@ impl Clients<'_> {
         &mut self,
         id: ConnectionId,
         topic: &str,
-        mut code: ErrorCode,
+        code: ErrorCode,
     ) -> Result<(), ErrorCode> {
         let wall_ms = self.turn.config.access.wall_ms(self.turn.now);
-        for (_, token) in self.state.subscription_tokens.of_client(id.slot) {
-            self.turn.work += work::MATCH;
-            match token.check_expiry(wall_ms).map(|()| check(self.turn, Some(token), Action::Publish, topic))
-            {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(ErrorCode::TokenRevoked)) => code = ErrorCode::TokenRevoked,
-                Ok(Err(_)) | Err(_) => {}
-            }
-        }
-        self.forbid(id, Action::Publish, topic, code)
+        let tokens = self.state.subscription_tokens.of_client(id.slot).map(|(_, token)| token);
+        let tokens = tokens
+            .inspect(|token| self.turn.work += work::MATCH + work::of_parsed(token.rights.publish.bytes()));
+        let with_right =
+            tokens.filter(|token| token.check_expiry(wall_ms).is_ok() && token.rights.publish.allow(topic));
+        // A removal that covers the newest token covers the others too.
+        let newest = with_right.max_by_key(|token| token.issued_s());
+        let result = newest.map_or(Err(code), |token| check(self.turn, Some(token), Action::Publish, topic));
+        result.or_else(|code| self.forbid(id, Action::Publish, topic, code))
     }
 
     /// Fails like [`Policy::check`].

@@ -11,6 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maximum number of these tokens per client. A publish may be compared with all of them.
 pub(super) const TOKENS_PER_CLIENT_MAX: usize = 1024;
 
+/// Maximum size of the claims `publish` of all these tokens of a client, for the same reason.
+pub(super) const PUBLISH_FILTERS_BYTES_MAX: usize = 64 << 10;
+
 /// Memory of the index entries of a token.
 pub(super) const INDEX_BYTES: usize = 96;
 

@@ -11,7 +11,7 @@ impl Broker<'_> {
     /// Continues to end the subscriptions whose tokens have expired, and to check all clients after a revocation or a change of the
     /// policy. This takes at most half of the output of a turn.
     pub(crate) fn check_revocations(&mut self) {
-        self.0.clients.begin_revocation_check();
+        self.0.clients.begin_revocation_check(self.0.turn.routes().epoch);
         let (work_max, mut outputs) = (self.0.turn.end_of_share(), self.0.turn.output_capacity.div_ceil(2));
         while self.0.turn.work < work_max && outputs > 0 {
             if let Some((id, subscription)) = self.0.clients.expired_token(self.0.turn) {

@@ -72,7 +72,7 @@ impl ConnectionEvents {
             Some(subject) => format_smolstr!("$connections.user.{}", topic_segment(subject)),
             None => format_smolstr!("$connections.anonymous.{}", topic_segment(&info.address.to_string())),
         };
-        // No subject is escaped as two tildes.
+        // `~~` cannot result from escaping, so it collides with no subject.
         let topic = if TopicName::check(&topic).is_ok() {
             topic
         } else {

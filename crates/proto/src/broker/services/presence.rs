@@ -101,7 +101,11 @@ impl Presence {
     ) -> (usize, usize) {
         let known = self.subscriptions.remove(&(connection.slot, id));
         let mut charged = 0;
-        if is_subscribed && connection.has_socket() && has_presence(&turn.config.presence, log) {
+        if is_subscribed
+            && connection.has_socket()
+            && !log.filter
+            && has_presence(&turn.config.presence, &log.text)
+        {
             let (user, body) = describe(client);
             let key = Key { payer: client.user_id(), user, topic: log.text.clone() };
             turn.work += work::FRAME;
@@ -254,12 +258,19 @@ fn own_membership(routes: &Routes) -> Option<u64> {
     routes.joined.get(&routes.own.node).copied().filter(|_| routes.is_member(routes.own))
 }
 
-fn has_presence(filters: &[SmolStr], log: &TopicLog) -> bool {
-    filters.iter().any(|filter| TopicFilter::matches(filter, &log.text))
-        && !log.filter
-        && !log.text.starts_with('$')
-        && log.text.len() <= TEXT_BYTES_MAX
-        && log.text.split('.').count() <= TEXT_SEGMENTS_MAX
+fn has_presence(filters: &[SmolStr], topic: &str) -> bool {
+    filters.iter().any(|filter| TopicFilter::matches(filter, topic))
+        && !topic.starts_with('$')
+        && topic.len() <= TEXT_BYTES_MAX
+        && topic.split('.').count() <= TEXT_SEGMENTS_MAX
+}
+
+/// Whether a subscription is below `$presence`, and would never get a value. `filters` is the setting `presence`.
+pub(crate) fn is_without_presence(filters: &[SmolStr], text: &str) -> bool {
+    let Some(rest) = text.strip_prefix(PRESENCE_PREFIX).filter(|rest| *rest != ">") else { return false };
+    // Any other form would get no messages, or those of more topics than its right names.
+    rest.strip_suffix(".*")
+        .is_none_or(|topic| !TopicFilter::has_wildcard(topic) && !has_presence(filters, topic))
 }
 
 /// The number and the value of the user of a client. Without a token, each client is a user of its own.

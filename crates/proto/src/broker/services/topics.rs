@@ -213,8 +213,11 @@ impl ServiceTopics {
         }
     }
 
-    /// There is no capacity for a last value. It is not repeated.
+    /// There is no capacity for a last value. It is not repeated, but a newer one is tried, which may be its deletion.
     pub(crate) fn handle_full(&mut self, topic: SmolStr) {
+        if self.values[&topic].is_newer {
+            return self.queued.push_back(Task::Publish(topic));
+        }
         self.values.remove(&topic);
         self.refused.insert(topic);
     }

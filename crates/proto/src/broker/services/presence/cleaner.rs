@@ -1,6 +1,6 @@
 //! [`Cleaner`]: deletes the presence values of nodes that have left the cluster, in the partitions that this shard leads.
 //!
-//! It scans the values after each change of the cluster metadata. A publish of such a node may still be on its way, so the scan is
+//! It scans the values after each change of the members or the leaders. A publish of such a node may still be on its way, so the scan is
 //! repeated after growing pauses. The values of a node stay for [`LEAVE_DELAY`], so that users who move to another node do not leave.
 
 use super::LEAVE_DELAY;
@@ -38,6 +38,10 @@ impl Cleaner {
 
     /// The routes are about to change from `before` to `after`, and with them perhaps the members or the leaders of partitions.
     pub(in crate::broker::services) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
+        if before.joined == after.joined && after.iter().all(|(id, _)| before.leader(id) == after.leader(id))
+        {
+            return;
+        }
         let left = before.joined.iter().filter(|(node, joined)| after.joined.get(node) != Some(joined));
         self.spared.extend(left.map(|(node, _)| (*node, now + LEAVE_DELAY)));
         (self.due_at, self.pause) = (Some(now), PAUSE_MIN);
