@@ -94,6 +94,7 @@ pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(
             })
         });
     }
+    super::heap::use_huge_pages();
     let pause = Arc::<InputPause>::default();
     let (idle, own) = (Arc::clone(&pause), Arc::clone(&pause));
     let runtime = tokio::runtime::Builder::new_current_thread()
