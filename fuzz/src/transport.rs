@@ -75,6 +75,8 @@ pub fn websocket(bytes: &[u8]) {
     }
     let mut client = Client::new(None, true);
     match client.receive(&whole.2, &mut Vec::new()) {
+        // A request that is incomplete at the shutdown gets no response.
+        Ok(()) if first & 1 == 1 && whole.2.is_empty() => {}
         Ok(()) => assert!(client.close_status.is_some(), "no close frame"),
         Err(response) => assert!(first & 1 == 1 && response.starts_with("HTTP/1.1 "), "{response}"),
     }
@@ -98,6 +100,8 @@ fn answer_event_request(request: &[u8]) {
     let (head, body) = response.split_once("\r\n\r\n").expect("the response has a head");
     assert!(head.starts_with("HTTP/1.1 ") && shard.bye_sent(id), "{response}");
     if head.starts_with("HTTP/1.1 200 ") {
+        let body =
+            if head.contains("Transfer-Encoding: chunked") { join_chunks(body) } else { body.to_owned() };
         let is_field = |line: &str| {
             ["retry: ", "event: ", "data: {", "id: "].iter().any(|field| line.starts_with(field))
         };
@@ -106,6 +110,19 @@ fn answer_event_request(request: &[u8]) {
         assert!(head.ends_with(&format!("Content-Length: {}", body.len())), "{response}");
     }
     shard.check();
+}
+
+/// The content of a complete body in chunks.
+fn join_chunks(mut body: &str) -> String {
+    let mut content = String::new();
+    while body != "0\r\n\r\n" {
+        let (size, rest) = body.split_once("\r\n").expect("a chunk begins with its size");
+        let (chunk, rest) = rest.split_at(usize::from_str_radix(size, 16).expect("the size is hexadecimal"));
+        assert!(!chunk.is_empty(), "the body continues after its last chunk");
+        content += chunk;
+        body = rest.strip_prefix("\r\n").expect("a chunk ends with a line break");
+    }
+    content
 }
 
 /// A script for a TLS client, the node, and an attacker between them. The first byte chooses WebSocket, early data and

@@ -79,7 +79,7 @@ mod tests {
         for partial in [&b""[..], b"G", b"GET", b"\x16"] {
             assert_eq!(sniff(partial), None, "{partial:?}");
         }
-        for frames in [&b"M"[..], b"MB\x01", b"GEX", b"POST /", b"\x16\x04"] {
+        for frames in [&b"M"[..], b"MB\x01", b"GEX", b"PUT /", b"\x16\x04"] {
             assert_eq!(sniff(frames), Some(Kind::Frames), "{frames:?}");
         }
         assert_eq!((sniff(b"GET "), sniff(b"\x16\x03\x01")), (Some(Kind::Http), Some(Kind::Tls)));

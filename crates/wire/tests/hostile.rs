@@ -152,7 +152,7 @@ fn errors_in_fixed_headers_are_reported_early() {
         (&b"G"[..], Malformed::Magic.into()),
         (b"MX", Malformed::Magic.into()),
         (b"MB\x02", Incompatible::Version(2).into()),
-        (b"MB\x01\x16", Malformed::UnknownType(22).into()),
+        (b"MB\x01\x19", Malformed::UnknownType(25).into()),
         (b"MB\x01\x40", Malformed::UnknownType(64).into()),
         (b"MB\x01\x05\0\0\0\0\0\0\0\0\0\0\0\0", Misbehaved::WrongDirection("WELCOME").into()),
         (b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\xff\xff", too_long.into()),

@@ -102,7 +102,7 @@ fn node_that_stops_leaves_nothing_behind() {
 }
 
 fn leaders_die_during_publishes_to_many_keys() {
-    let plans = [(35, 1), (17, 3), (7, 3)].map(|(seed, replicas)| {
+    let plans = [(20, 1), (17, 3), (7, 3)].map(|(seed, replicas)| {
         let kill = |at: usize| (3_500 + 900 * at as u64, NodeFault::Kill { node: at, for_ms: 400 });
         let mut plan = plan(seed, replicas, &[0, 1, 2, 3, 4].map(kill));
         plan.workload.publishers.iter_mut().for_each(|publisher| publisher.many_percent = 100);

@@ -228,7 +228,9 @@ impl Run {
             std::future::ready(match account.access {
                 Access::Granted => {
                     account.expires_ms = claims.exp * 1000;
-                    Ok(sign(&Claims { subscription: Some(ROOM.to_owned()), info: None, ..claims }))
+                    // A removal revokes the narrow token as a whole, and only takes the room from the wide one.
+                    let subscription = Some(if user.is_multiple_of(2) { "room.>" } else { ROOM }.to_owned());
+                    Ok(sign(&Claims { subscription, info: None, ..claims }))
                 }
                 Access::Denied => Ok(String::new()),
                 Access::Failing => Err("the back end is down"),

@@ -61,6 +61,11 @@ impl ServicesState {
         &mut self.topics
     }
 
+    /// Memory of the connection events that wait to be stored.
+    pub(crate) fn waiting_bytes(&self) -> usize {
+        self.connection_events.waiting_bytes()
+    }
+
     pub(crate) fn next_tick(&self) -> Option<Time> {
         [
             self.topics.next_retry(),

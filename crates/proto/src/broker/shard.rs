@@ -443,7 +443,9 @@ impl Shard {
         let stored = self.logs.message_bytes() + self.logs.values.bytes() + self.partitions.dedup_bytes();
         Memory {
             charged: self.clients.ledger.bytes() + self.logs.topic_bytes() + stored,
-            in_transit: self.partitions.publish_bytes() + self.subscriptions.page_bytes(),
+            in_transit: self.partitions.publish_bytes()
+                + self.subscriptions.page_bytes()
+                + self.services.waiting_bytes(),
             budget: config.users_bytes_max
                 + 2 * config.topics_bytes_max
                 + config.messages_bytes_max

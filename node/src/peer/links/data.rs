@@ -1,10 +1,11 @@
 //! Data connections, which run on the link thread.
 
 use super::connection::{Ended, Established};
-use super::{ControlPlane, Stream};
+use super::{ControlPlane, Links, Stream};
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::Platform;
 use multibeam_proto::Replica;
+use multibeam_wire::link::Epoch;
 
 /// Hands a connection over to the link thread, and waits until it has ended.
 pub(super) async fn run<C: ControlPlane>(
@@ -13,6 +14,12 @@ pub(super) async fn run<C: ControlPlane>(
     established: Established,
 ) -> Ended {
     let Established { peer, dialled, address, input, .. } = established;
+    // A node that was removed from the cluster may have missed a revocation. It must apply that before it gets newer messages.
+    let Links { platform, settings, .. } = control.links();
+    let patience = settings.times.silent_after;
+    if platform.timeout(patience, await_metadata(control, peer.epoch)).await.is_none() {
+        return Ended::ByThisNode;
+    }
     let key = (peer.disk, dialled);
     control.links().table.borrow_mut().data.push(key);
     let replica = Replica { node: peer.node, incarnation: peer.incarnation };
@@ -25,4 +32,14 @@ pub(super) async fn run<C: ControlPlane>(
     }
     links.other_targets(peer.disk, &address).for_each(|target| target.changed.notify_one());
     Ended::Data(end)
+}
+
+async fn await_metadata<C: ControlPlane>(control: &C, epoch: Epoch) {
+    loop {
+        let progress = control.progress().notified();
+        if control.agent().borrow().metadata().epoch() >= epoch.0 {
+            return;
+        }
+        progress.await;
+    }
 }

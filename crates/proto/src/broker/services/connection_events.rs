@@ -49,6 +49,10 @@ impl ConnectionEvents {
         (!self.queue.is_empty()).then(Time::default)
     }
 
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.bytes.total()
+    }
+
     /// A client has been admitted, or its connection has ended.
     pub(super) fn handle_client(
         &mut self,
