@@ -20,6 +20,8 @@ mod websocket;
 
 #[pyo3::pymodule]
 mod _native {
+    use pyo3::prelude::*;
+
     #[pymodule_export]
     use crate::{
         client::Client,
