@@ -47,10 +47,10 @@ def expressions():
     for panel in json.loads(Path("deploy/monitoring/dashboard.json").read_text())["panels"]:
         for target in panel.get("targets", []):
             yield panel["title"], target["expr"].replace("$instance", ".*").replace("$__rate_interval", "1m")
-    runbook = Path("docs/RUNBOOK.md").read_text()
+    runbook = Path("docs/operations/runbook.md").read_text()
     alerts = re.findall(r"alert: (\w+)\n +expr: (.*) (?:>|<|==) [\w.]+\n", ALERTS.read_text())
     if [name for name, _ in alerts] != re.findall(r"^## (\w+)$", runbook, re.MULTILINE):
-        sys.exit("docs/RUNBOOK.md needs one section for each alert, in their order")
+        sys.exit("docs/operations/runbook.md needs one section for each alert, in their order")
     yield from alerts
 
 

@@ -2,10 +2,10 @@
 //!
 //! | cited as | must be |
 //! | --- | --- |
-//! | `R1`, `R-flow` | a heading, table row or list item of `docs/CLUSTER.md` or `docs/ARCHITECTURE.md` |
-//! | `P1`; from `P50` on it is a percentile | the same in `docs/GUARANTEES.md` |
-//! | `decision 11`, `decisions/0011` | a file in `docs/decisions` |
-//! | `lease.rs`, `cluster/lease.rs`, `docs/CLUSTER.md`, `deploy/multibeam.toml` | the end of a file's path |
+//! | `R1`, `R-flow` | a heading, table row or list item of `docs/internals/cluster.md` or `docs/internals/architecture.md` |
+//! | `P1`; from `P50` on it is a percentile | the same in `docs/reference/guarantees.md` |
+//! | `decision 11`, `decisions/0011` | a file in `docs/internals/decisions` |
+//! | `lease.rs`, `cluster/lease.rs`, `docs/internals/cluster.md`, `deploy/multibeam.toml` | the end of a file's path |
 //!
 //! A path may be cut short at its front. When a file moves or gets another name, the test finds all that cite it.
 
@@ -37,9 +37,9 @@ impl Known {
                 .map(str::to_owned)
                 .collect()
         };
-        let names = [("CLUSTER.md", 'R'), ("ARCHITECTURE.md", 'R'), ("GUARANTEES.md", 'P')];
+        let names = [("internals/cluster.md", 'R'), ("internals/architecture.md", 'R'), ("reference/guarantees.md", 'P')];
         let names = names.into_iter().flat_map(|(document, kind)| defined_in(document, kind)).collect();
-        let decisions = files.iter().filter_map(|file| file.strip_prefix("/docs/decisions/"));
+        let decisions = files.iter().filter_map(|file| file.strip_prefix("/docs/internals/decisions/"));
         let decisions = decisions.filter_map(leading_number).collect();
         Self { names, decisions, files }
     }
@@ -146,10 +146,10 @@ fn dead_citations_are_found() {
     let known = Known {
         names: definitions.into_iter().filter_map(defined).map(str::to_owned).collect(),
         decisions: [11].into(),
-        files: ["/crates/proto/src/time.rs", "/docs/CLUSTER.md"].map(str::to_owned).into(),
+        files: ["/crates/proto/src/time.rs", "/docs/internals/cluster.md"].map(str::to_owned).into(),
     };
     for alive in [
-        "/// R1, R-flow, (P1), P99; decision 11, docs/decisions/0011; `time.rs`, proto/src/time.rs, docs/CLUSTER.md.",
+        "/// R1, R-flow, (P1), P99; decision 11, docs/internals/decisions/0011; `time.rs`, proto/src/time.rs, docs/internals/cluster.md.",
         "open(\"https://example.org/a.rs\", \"b/c.rs\"); // https://example.org/a.rs, DIR/a.toml, one.toml, *.rs",
     ] {
         assert_eq!(known.dead(alive, true), Vec::<String>::new());

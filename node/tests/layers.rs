@@ -1,4 +1,4 @@
-//! Checks the layers of `docs/ARCHITECTURE.md`: dependencies of the packages, and words that a layer must not
+//! Checks the layers of `docs/internals/architecture.md`: dependencies of the packages, and words that a layer must not
 //! use.
 
 use std::collections::BTreeSet;

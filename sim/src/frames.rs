@@ -193,7 +193,7 @@ mod tests {
         seen
     }
 
-    /// Compact example of docs/PROTOCOL.md.
+    /// Compact example of docs/reference/protocol.md.
     #[test]
     fn fixed_and_compact_headers_decode_from_any_chunks() {
         let bytes = hex(

@@ -1,4 +1,4 @@
-// The codec against the examples and tables of docs/PROTOCOL.md, and the golden frames of crates/wire.
+// The codec against the examples and tables of docs/reference/protocol.md, and the golden frames of crates/wire.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -13,7 +13,7 @@ import { read } from "./support/files.js";
 import { Line } from "./support/line.js";
 import { decodeClientFrame, describe, parseNodeFrame } from "./support/node-end.js";
 
-const protocol = read("docs/PROTOCOL.md");
+const protocol = read("docs/reference/protocol.md");
 
 /** One direction of a connection, described as in the goldens: `to-client compact after 6 7 8`. */
 class Direction {

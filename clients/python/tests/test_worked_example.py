@@ -1,4 +1,4 @@
-"""Tokens in docs/client.py. `crates/cli/tests/python_client.rs` tests the rest of it."""
+"""Tokens in docs/reference/client.py. `crates/cli/tests/python_client.rs` tests the rest of it."""
 
 import asyncio
 import sys
@@ -7,7 +7,7 @@ from pathlib import Path
 from multibeam import Client, HttpApi, sign_token
 from nodes import SECRET, Node
 
-EXAMPLE = Path(__file__).parents[3] / "docs/client.py"
+EXAMPLE = Path(__file__).parents[3] / "docs/reference/client.py"
 
 
 async def test_worked_example_renews_its_token_and_reports_a_removal(node: Node, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-//! Runs `docs/client.py`, the worked example for the protocol, against a node.
+//! Runs `docs/reference/client.py`, the worked example for the protocol, against a node.
 
 use crate::command_line::{Ended, PROGRAM, client, output, output_of, publish, wait_until};
 use crate::node_process::NodeProcess;
@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/client.py");
+const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/client.py");
 
 /// A node that soon closes clients without heartbeats or acknowledgements.
 const CONFIG: &str = "

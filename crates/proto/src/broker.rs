@@ -1,7 +1,7 @@
 //! Data plane of a node: clients, topic logs and partitions.
 //!
 //! The state of a shard is divided among *owners*. Each has a module here, and only imports the modules that are listed before its own.
-//! `docs/ARCHITECTURE.md` follows a publish and a failover through them.
+//! `docs/internals/architecture.md` follows a publish and a failover through them.
 //!
 //! | module | owns |
 //! | --- | --- |

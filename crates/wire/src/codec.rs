@@ -13,7 +13,7 @@ pub(crate) struct Unreadable;
 /// Longest varint: 64 bits in groups of seven.
 pub(crate) const VARINT_BYTES_MAX: usize = 10;
 
-/// Reads a payload front to back. Its methods take the name of the field, as in docs/PROTOCOL.md.
+/// Reads a payload front to back. Its methods take the name of the field, as in docs/reference/protocol.md.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],

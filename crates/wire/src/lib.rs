@@ -12,7 +12,7 @@
 //!  └────────┴─────┴─────┴──────────┴──────────┴────────┴────────┴─────────────
 //! ```
 //!
-//! `docs/PROTOCOL.md` describes the protocol for authors of clients.
+//! `docs/reference/protocol.md` describes the protocol for authors of clients.
 
 #![forbid(unsafe_code)]
 

@@ -33,7 +33,7 @@ pub enum Malformed {
     ProxyHeader,
 }
 
-/// A payload with a field that breaks a rule of `docs/PROTOCOL.md`.
+/// A payload with a field that breaks a rule of `docs/reference/protocol.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct InvalidPayload {
     /// Name of the frame type.
@@ -89,7 +89,7 @@ pub enum Incompatible {
     WindowUnit(u64),
 }
 
-/// Valid frames that break a rule of `docs/PROTOCOL.md`.
+/// Valid frames that break a rule of `docs/reference/protocol.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Misbehaved {
     #[error("{0} is not allowed in this direction")]

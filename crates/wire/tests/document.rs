@@ -1,4 +1,4 @@
-//! Compares the tables of `docs/PROTOCOL.md` and `docs/LINKS.md` with the code, and decodes their examples.
+//! Compares the tables of `docs/reference/protocol.md` and `docs/internals/links.md` with the code, and decodes their examples.
 
 use crate::drawn;
 use crate::notation::{Reader, hex, parse_hex};
@@ -9,8 +9,8 @@ use multibeam_wire::{
 };
 use std::collections::BTreeSet;
 
-const PROTOCOL: &str = "PROTOCOL.md";
-const LINKS: &str = "LINKS.md";
+const PROTOCOL: &str = "reference/protocol.md";
+const LINKS: &str = "internals/links.md";
 
 pub(crate) fn document(name: &str) -> String {
     std::fs::read_to_string(format!("{}/../../docs/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
@@ -163,7 +163,7 @@ fn numbers_in_the_text_match() {
         format!("uses {HEADER_BYTES} bytes of the receiver's window"),
         format!("up to {},{:03} bytes of them", early / 1000, early % 1000),
     ] {
-        assert!(document.contains(&text), "{text:?} is missing in PROTOCOL.md");
+        assert!(document.contains(&text), "{text:?} is missing in reference/protocol.md");
     }
 }
 

@@ -218,7 +218,7 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
     use Direction::{ToClient, ToNode};
     let hello = |rest: &[u8]| [&[0, 10][..], &[0; 16], rest].concat();
     let delivery = |flags, rest: &[u8]| [&[1, flags, 1, 5, 1, 9][..], rest].concat();
-    let protocol = document("PROTOCOL.md").replace([',', ':'], " ");
+    let protocol = document("reference/protocol.md").replace([',', ':'], " ");
     for (what, frame_type, direction, payload) in [
         ("field number at byte 1: the payload ends within it", FrameType::Data, ToNode, &b"\x00"[..]),
         ("field flags at byte 0: unknown value 32", FrameType::Data, ToNode, b"\x21\x01\x01a"),
@@ -606,7 +606,7 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
         assert_eq!((rejection.to_string(), rejection.close_code()), (what, CloseCode::BadPayload));
         let Rejection::Malformed(Malformed::Payload(invalid)) = rejection else { panic!("{rejection}") };
         let is_documented = invalid.field == "end" || protocol.contains(&format!(" {} ", invalid.field));
-        assert!(is_documented, "PROTOCOL.md has no field {:?}", invalid.field);
+        assert!(is_documented, "reference/protocol.md has no field {:?}", invalid.field);
         if frame_type.has_compact_form() {
             let compact = [&reference::compact_header(&header, &ZEROS)[..], payload].concat();
             assert_eq!(decoder(direction, true).step(&compact), Err(rejection));

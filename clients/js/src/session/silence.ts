@@ -4,7 +4,7 @@
 //     ▲───────────────────────┴─── any received byte ──┴────────────────────────────────┘
 //
 // A pause alone never makes a node silent: it may have no messages, the window may be full, or the page may have
-// been frozen. The rules are those of "Silent nodes" in docs/PROTOCOL.md.
+// been frozen. The rules are those of "Silent nodes" in docs/reference/protocol.md.
 
 import type { Context } from "./context.js";
 

@@ -1,4 +1,4 @@
-// Limits of the protocol, from docs/PROTOCOL.md. Lengths of strings are in bytes of UTF-8.
+// Limits of the protocol, from docs/reference/protocol.md. Lengths of strings are in bytes of UTF-8.
 
 export const PAYLOAD_BYTES_MAX = 65_535;
 export const BODY_BYTES_MAX = 65_024;

@@ -1,4 +1,4 @@
-// The half of the codec that only a node needs, and the notation of docs/PROTOCOL.md for both halves.
+// The half of the codec that only a node needs, and the notation of docs/reference/protocol.md for both halves.
 
 import assert from "node:assert/strict";
 import { encodeFields, type Field, Reader } from "../../dist/wire/bytes.js";

@@ -1,4 +1,4 @@
-//! [`Native`]: Multibeam's own wire protocol, as one user of the [`Broker`] interface. `docs/PROTOCOL.md` describes it.
+//! [`Native`]: Multibeam's own wire protocol, as one user of the [`Broker`] interface. `docs/reference/protocol.md` describes it.
 //!
 //! | module | what it does |
 //! | --- | --- |

@@ -1,4 +1,4 @@
-//! Decodes frames written in hexadecimal digits, for the goldens and docs/PROTOCOL.md.
+//! Decodes frames written in hexadecimal digits, for the goldens and docs/reference/protocol.md.
 //!
 //! A stream is `to-node`, `to-client`, `link to-acceptor` or `link to-dialler`, followed by the state of the
 //! connection: `compact` (compact headers negotiated), `early` (before the end of the handshake), `after SEQ

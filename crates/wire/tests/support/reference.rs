@@ -1,4 +1,4 @@
-//! Reference implementation of the compact header, written from docs/PROTOCOL.md only.
+//! Reference implementation of the compact header, written from docs/reference/protocol.md only.
 
 use multibeam_wire::Header;
 

@@ -1,4 +1,4 @@
-//! Describes a frame in one line of text, for docs/PROTOCOL.md and the goldens:
+//! Describes a frame in one line of text, for docs/reference/protocol.md and the goldens:
 //! `TYPE seq N ack N window N name=value …`, with the payload fields in order.
 
 use multibeam_wire::link::{Identity, LinkFrame, LinkPayload, LinkPurpose, Part};

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A pause alone never makes a node silent: it may have no messages, the window may be full, or this process may have
-//! stood still. The rules are those of "Silent nodes" in `docs/PROTOCOL.md`.
+//! stood still. The rules are those of "Silent nodes" in `docs/reference/protocol.md`.
 
 use multibeam_random::Random;
 

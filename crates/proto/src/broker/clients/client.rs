@@ -71,7 +71,7 @@ pub(crate) enum CloseDetail {
     },
 }
 
-/// Its size determines the memory per connection, see `docs/CAPACITY.md`.
+/// Its size determines the memory per connection, see `docs/operations/sizing.md`.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) requests: Requests,

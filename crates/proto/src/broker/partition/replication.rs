@@ -15,7 +15,7 @@
 //!
 //! The home shard reports what happens (`update`, `connected`, `disconnected`, `handle`, `append`) and then drains
 //! [`Replication::poll_commit`], and [`Replication::poll_message`] for each connected node while there is space for
-//! its messages. The rules, and the history that breaks each one if it is missing, are in `docs/REPLICATION.md`.
+//! its messages. The rules, and the history that breaks each one if it is missing, are in `docs/internals/replication.md`.
 
 mod hand_over;
 mod leader;

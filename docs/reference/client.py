@@ -1,4 +1,4 @@
-"""A Multibeam client: the worked example for PROTOCOL.md, with fixed headers and tokens as its only feature.
+"""A Multibeam client: the worked example for reference/protocol.md, with fixed headers and tokens as its only feature.
 
     python3 client.py alarm.fire 'chat.>'              prints the messages of topics and filters
     tail -f web.log | python3 client.py --publish log  publishes each line"""
