@@ -63,92 +63,103 @@ macro_rules! close_codes {
                 unreachable!()
             }
         }
+
+        // Each sentence must fit the detail field of a frame.
+        $(const _: () = assert!(CloseCode::$name.sentence().len() <= crate::limits::DETAIL_BYTES_MAX);)*
     };
 }
 
 close_codes! {
-    /// The other side is done.
+    /// The connection was closed normally.
     Normal = 0 "NORMAL" Normal,
-    /// The first two bytes of a frame are not "MB".
+    /// A frame does not begin with the bytes "MB". Connect with an SDK, and check that this is the client port.
     BadMagic = 100 "BAD_MAGIC" Malformed,
     /// The frame type is unknown.
     UnknownType = 101 "UNKNOWN_TYPE" Malformed,
-    /// The payload does not fit its frame type.
+    /// The payload of a frame is not valid for its frame type.
     BadPayload = 102 "BAD_PAYLOAD" Malformed,
-    /// The frame is longer than is allowed at this point.
+    /// A frame exceeds the size limit for its type, or the smaller limit that applies during the handshake.
     FrameTooLong = 103 "FRAME_TOO_LONG" Malformed,
-    /// A compact header says what is implied, or has a reserved bit.
+    /// A compact header sets a reserved bit, or contains a field that must be omitted.
     BadCompactHeader = 104 "BAD_COMPACT_HEADER" Malformed,
-    /// The connection comes from a load balancer and does not begin with a valid PROXY header.
+    /// The connection comes from a load balancer but does not begin with a valid PROXY header. Enable the PROXY
+    /// protocol on the load balancer.
     BadProxyHeader = 105 "BAD_PROXY_HEADER" Malformed,
-    /// The TLS handshake failed, or a record is invalid.
+    /// The TLS handshake failed, or a TLS record is invalid. Check that the client trusts the node's certificate.
     BadTls = 106 "BAD_TLS" Malformed,
-    /// The HTTP request asks neither for WebSocket with the subprotocol mb.v1 nor for a valid event stream.
+    /// The HTTP request is neither a WebSocket upgrade with the subprotocol mb.v1 nor a valid request for server-sent
+    /// events.
     BadUpgrade = 107 "BAD_UPGRADE" Malformed,
-    /// A WebSocket frame is invalid or not binary.
+    /// A WebSocket frame is invalid, or is a text frame. Send binary frames.
     BadWebSocket = 108 "BAD_WEBSOCKET" Malformed,
-    /// The protocol version is not spoken here.
+    /// The protocol version is not supported. Use matching versions of the SDK and the server.
     BadVersion = 200 "BAD_VERSION" Incompatible,
-    /// The window unit is outside 16 B to 32 KiB.
+    /// The unit of the flow-control window must be between 16 B and 32 KiB.
     BadWindowUnit = 201 "BAD_WINDOW_UNIT" Incompatible,
-    /// The link's other end belongs to another cluster.
+    /// The other node belongs to a different cluster. Check the addresses and the data directories of both nodes.
     WrongCluster = 202 "WRONG_CLUSTER" Incompatible,
-    /// The link's other end lacks a feature that this cluster uses.
+    /// The other node lacks a feature that this cluster uses. Upgrade that node.
     FeatureMissing = 203 "FEATURE_MISSING" Incompatible,
-    /// The node accepts only connections with TLS.
+    /// The node accepts only TLS connections. Connect with TLS.
     TlsRequired = 204 "TLS_REQUIRED" Incompatible,
-    /// The node has no certificate for TLS.
+    /// The node has no TLS certificate. Connect without TLS, or configure a certificate on the node.
     TlsUnavailable = 205 "TLS_UNAVAILABLE" Incompatible,
-    /// Web pages of this origin may not connect.
+    /// Web pages of this origin may not connect. An operator can add the origin to the setting websocket.origins.
     OriginRefused = 206 "ORIGIN_REFUSED" Incompatible,
-    /// A frame came before HELLO.
+    /// The first frame must be HELLO.
     HelloExpected = 300 "HELLO_EXPECTED" Misbehaved,
-    /// HELLO did not come in time.
+    /// The client did not send HELLO within hello_timeout_ms.
     HelloTimeout = 301 "HELLO_TIMEOUT" Misbehaved,
-    /// HELLO came twice.
+    /// The client sent HELLO twice.
     HelloTwice = 302 "HELLO_TWICE" Misbehaved,
-    /// A sequence number was skipped or repeated.
+    /// The sequence number of a frame was skipped or repeated.
     SeqBroken = 303 "SEQ_BROKEN" Misbehaved,
-    /// An acknowledgement went backwards or covers what was never sent.
+    /// An acknowledgement is lower than the previous one, or covers frames that were never sent.
     AckInvalid = 304 "ACK_INVALID" Misbehaved,
-    /// More payload bytes were sent than the window allowed.
+    /// More bytes were sent than the flow-control window allows.
     WindowExceeded = 305 "WINDOW_EXCEEDED" Misbehaved,
-    /// Three heartbeats were missed.
+    /// Nothing was received for three heartbeat intervals, so the connection is considered dead.
     HeartbeatTimeout = 306 "HEARTBEAT_TIMEOUT" Misbehaved,
-    /// Delivered messages were not acknowledged in time.
+    /// The client did not acknowledge its messages within ack_timeout_ms. Process them faster, or raise that setting.
     AckTimeout = 307 "ACK_TIMEOUT" Misbehaved,
-    /// A frame came that only a node sends.
+    /// A frame was sent in the wrong direction, such as a frame from a client that only nodes may send.
     WrongDirection = 308 "WRONG_DIRECTION" Misbehaved,
-    /// A later incarnation of the link's other end is known.
+    /// The cluster knows a newer process with the name of the other node. If two nodes have the same name, stop one of
+    /// them.
     StaleIncarnation = 309 "STALE_INCARNATION" Misbehaved,
-    /// The client was slower than a topic whose class disconnects those who fall behind.
+    /// The client fell too far behind on a topic whose class disconnects slow subscribers. Read faster, or change the
+    /// class.
     TooSlow = 310 "TOO_SLOW" Misbehaved,
-    /// The node holds as many connections as it may.
+    /// The node has reached its connection limit. Retry later or use another node; an operator can raise
+    /// connections_per_shard_max.
     ConnectionsMax = 400 "CONNECTIONS_MAX" Overloaded,
-    /// Too many new connections of this address wait for their handshakes.
+    /// Too many connections from this IP address have not finished their handshake. Retry later.
     HandshakesMax = 402 "HANDSHAKES_MAX" Overloaded,
-    /// More clients connect than the node admits in a second.
+    /// Clients are connecting faster than admissions_per_second allows. Retry later.
     Surge = 403 "SURGE" Overloaded,
-    /// The memory for users (users_bytes_max) is full, or what is left is kept for users that have less; use fewer connections, subscriptions or groups.
+    /// The node's memory for clients (users_bytes_max) is nearly full, so the users that use most are refused. Use
+    /// fewer connections, subscriptions or groups.
     UsersBytesMax = 404 "USERS_BYTES_MAX" Overloaded,
-    /// The user has reached limits.connections or limits.bytes of its token.
+    /// The user has reached limits.connections or limits.bytes in its token. Close other connections, or issue a token
+    /// with higher limits.
     TokenLimit = 405 "TOKEN_LIMIT" Overloaded,
     /// The node is shutting down.
     Shutdown = 500 "SHUTDOWN" Node,
-    /// Subscribed topics have moved to other partitions; resume the subscriptions.
+    /// The topic classes changed, and subscribed topics moved to other partitions. Reconnect and subscribe again.
     TopicsMoved = 501 "TOPICS_MOVED" Node,
-    /// The rights of the client no longer allow all its subscriptions; resume the others.
+    /// The client lost the right to one of its subscriptions. Reconnect and resume the others.
     RightsReduced = 502 "RIGHTS_REDUCED" Node,
-    /// The node cannot reach all members of its cluster; connect to another one.
+    /// The node cannot reach all other nodes of its cluster. Connect to another node.
     Excluded = 503 "EXCLUDED" Node,
-    /// The node cannot tell which tokens are revoked; retry with the same token.
+    /// The node is starting or cut off from its cluster, so it cannot check whether tokens are revoked. Retry with the
+    /// same token.
     NotReady = 504 "NOT_READY" Node,
-    /// The node accepts only clients with a token.
+    /// The node accepts only clients with a token. Connect with a token.
     TokenMissing = 600 "TOKEN_MISSING" Token,
-    /// The token is malformed, or not signed by a key of the node.
+    /// The token is malformed, or is not signed by a key that the node trusts.
     TokenInvalid = 601 "TOKEN_INVALID" Token,
     /// The token has expired.
     TokenExpired = 602 "TOKEN_EXPIRED" Token,
-    /// The token or its key was revoked.
+    /// The token or its signing key was revoked. Connect with a new token.
     TokenRevoked = 603 "TOKEN_REVOKED" Token,
 }

@@ -37,66 +37,89 @@ macro_rules! error_codes {
                 match self { $(Self::$name => concat!($($doc),*).trim_ascii(),)* }
             }
         }
+
+        // Each sentence must fit the detail field of a frame.
+        $(const _: () = assert!(ErrorCode::$name.sentence().len() <= crate::limits::DETAIL_BYTES_MAX);)*
     };
 }
 
 error_codes! {
-    /// The topic name is malformed.
+    /// The topic name is invalid. A name consists of segments separated by dots, such as 'chat.lobby', without spaces
+    /// or wildcards.
     TopicInvalid = 1 "TOPIC_INVALID",
-    /// The body is longer than a message may be.
+    /// The message body exceeds the size limit. Send a smaller message, or a link to the data.
     BodyTooLong = 2 "BODY_TOO_LONG",
-    /// The node can't tell any more whether this number was stored; it was not stored again.
+    /// The node no longer knows whether an earlier attempt of this publish was stored, so it did not store this one.
+    /// Publish it as a new message if a duplicate is acceptable.
     DedupExpired = 3 "DEDUP_EXPIRED",
-    /// The node with this topic keeps as many topics for other nodes as topics_bytes_max allows, and refuses large users first.
+    /// The node that stores this topic has no memory left to serve more topics to other nodes. Subscribe to fewer
+    /// topics, or raise topics_bytes_max.
     TopicsMax = 4 "TOPICS_MAX",
-    /// The session has 4096 subscriptions, or filters with too many partitions; use another connection.
+    /// The connection already has 4096 subscriptions, or its filters cover too many partitions. Use another connection.
     SubscriptionsMax = 5 "SUBSCRIPTIONS_MAX",
-    /// The session already has a subscription of this number.
+    /// The connection already has a subscription with this id.
     SubscriptionTaken = 6 "SUBSCRIPTION_TAKEN",
-    /// The session has no subscription of this number.
+    /// The connection has no subscription with this id.
     SubscriptionUnknown = 7 "SUBSCRIPTION_UNKNOWN",
-    /// The cursor lies ahead of everything this node has ever stored for the topic.
+    /// The cursor is past the newest message of the topic; it may come from another cluster. Subscribe without the
+    /// cursor.
     CursorAhead = 8 "CURSOR_AHEAD",
-    /// The publish did not end within its deadline.
+    /// The request did not complete within its deadline. Retry it.
     Deadline = 9 "DEADLINE",
-    /// The filter is malformed.
+    /// The filter is invalid. The wildcard '*' must be a whole segment, and '>' must be the last segment, as in
+    /// 'chat.*' or 'chat.>'.
     FilterInvalid = 10 "FILTER_INVALID",
-    /// A publish to many keys needs a topic in which one segment is '*', and keys that fit there.
+    /// A publish to many keys needs a topic with exactly one '*' segment, such as 'user.*'. Each key must be a valid
+    /// segment of a topic name.
     KeysInvalid = 13 "KEYS_INVALID",
-    /// A cursor with one position belongs to a topic, one with a position a partition to a filter.
+    /// The cursor of a topic was used for a filter, or the reverse. Use a cursor from a subscription to the same topic
+    /// or filter.
     CursorMismatch = 14 "CURSOR_MISMATCH",
-    /// The producer used this number for another message; this one was not stored.
+    /// The producer already used this sequence number for a different message, so this message was not stored.
     NumberReused = 15 "NUMBER_REUSED",
-    /// A later number was stored first, so this message was not and will not be stored; it needs a new number.
+    /// The message was not stored, because a later sequence number of its producer was stored first. Publish it again
+    /// with a new sequence number.
     NumberPassed = 16 "NUMBER_PASSED",
-    /// Only back ends may publish to this class, and only nodes to topics that begin with '$'. Filters must not begin with '$.'.
+    /// The topic is reserved. Only back ends may publish to its class, or its name begins with '$' and only nodes may
+    /// publish to it. Filters must not begin with '$.'.
     TopicReserved = 17 "TOPIC_RESERVED",
-    /// No node can store messages of this partition now; try again later.
+    /// The partition of this topic is offline, because it has no leader or too few replicas. Retry later; 'multibeam
+    /// cluster status' shows the cause.
     Offline = 18 "OFFLINE",
-    /// The rights of the client do not include this topic or filter, or the '$group.NAME' of its group.
+    /// The client has no right to this topic or filter. Check the rights in its token. Joining a group also needs the
+    /// right to subscribe to '$group.NAME'.
     Forbidden = 19 "FORBIDDEN",
-    /// The name of a group is one segment of a topic name.
+    /// The group name is invalid. It must be a single segment of a topic name, without dots, spaces or wildcards.
     GroupInvalid = 20 "GROUP_INVALID",
-    /// The session has 16 groups, the group 256 members on this shard, or the user its share of the groups of this shard.
+    /// A limit on consumer groups was reached: 16 groups per connection, 256 members of a group per shard, or the
+    /// user's share of the memory for groups.
     GroupsMax = 21 "GROUPS_MAX",
-    /// The cluster has no groups before all its nodes are updated, or without a class for the topics that begin with '$.'.
+    /// Consumer groups are unavailable. They need a topic class that matches the topics that begin with '$.', and all
+    /// nodes must be upgraded.
     GroupsUnavailable = 22 "GROUPS_UNAVAILABLE",
-    /// A message has at most 32 headers, with different names of 1 to 64 printable ASCII characters that do not begin with '$'.
+    /// The headers are invalid. A message may have up to 32 headers. Their names must be unique, have 1 to 64 printable
+    /// ASCII characters, and not begin with '$'.
     HeadersInvalid = 23 "HEADERS_INVALID",
-    /// The node has no capacity for more last values of this user; delete some, or raise values_bytes_max or the partitions of the class.
+    /// The node has no memory left for this user's last values. Delete some, raise values_bytes_max, or give the class
+    /// more partitions.
     ValuesFull = 24 "VALUES_FULL",
-    /// The memory for users (users_bytes_max) is full, or what is left is kept for users that have less; end some subscriptions or connections.
+    /// The node's memory for clients (users_bytes_max) is nearly full, so the users that use most are refused. Close
+    /// some subscriptions or connections.
     UsersBytesMax = 25 "USERS_BYTES_MAX",
-    /// The user has reached limits.bytes of its token; end some subscriptions or connections.
+    /// The user has reached the memory limit in its token (limits.bytes). Close some subscriptions or connections.
     TokenLimit = 26 "TOKEN_LIMIT",
-    /// The user publishes more messages per second than publishes_per_second allows, in its token or on the node; slow down.
+    /// The user is publishing faster than publishes_per_second allows, which is set in its token or on the node. Slow
+    /// down.
     PublishRate = 27 "PUBLISH_RATE",
-    /// The token of the subscription is invalid, or is for another subject than that of the connection; the log of the node says why.
+    /// The subscription token is invalid, or its subject differs from that of the connection. The node's log has the
+    /// details.
     TokenInvalid = 28 "TOKEN_INVALID",
-    /// The token of the subscription has expired.
+    /// The subscription token has expired. Subscribe with a new token.
     TokenExpired = 29 "TOKEN_EXPIRED",
-    /// The user was removed from this topic after the token was issued, or the token of the subscription was revoked.
+    /// The subscription token was revoked, or the user was removed from this topic after the token was issued. A new
+    /// token is needed.
     TokenRevoked = 30 "TOKEN_REVOKED",
-    /// Presence is read with the filter '$presence.TOPIC.*', and only for topics that match the setting presence of the node.
+    /// Presence is not enabled for this topic, or the filter is not of the form '$presence.TOPIC.*'. Add the topic to
+    /// the node's setting presence.
     PresenceUnavailable = 31 "PRESENCE_UNAVAILABLE",
 }

@@ -208,9 +208,9 @@ impl fmt::Debug for TopicFilter {
 /// Why a template and a key do not form a topic name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
-    #[error("template must have exactly one segment '*'")]
+    #[error("the topic must have exactly one '*' segment, which each key replaces")]
     Wildcard,
-    #[error("key must be one segment of a topic name, of at most {KEY_BYTES_MAX} bytes")]
+    #[error("a key must be a single segment of a topic name, of at most {KEY_BYTES_MAX} bytes")]
     Key,
     #[error("{0}")]
     Name(TopicError),

@@ -14,11 +14,9 @@ pub struct Headers<'a>(&'a [u8]);
 pub enum HeadersError {
     #[error("the headers take {0} bytes; the limit is {HEADERS_BYTES_MAX}")]
     TooLong(usize),
-    #[error("a message has at most {HEADERS_MAX} headers")]
+    #[error("a message may have at most {HEADERS_MAX} headers")]
     TooMany,
-    #[error(
-        "the name of a header has 1 to {HEADER_NAME_BYTES_MAX} printable ASCII characters, and no spaces"
-    )]
+    #[error("a header name must have 1 to {HEADER_NAME_BYTES_MAX} printable ASCII characters, and no spaces")]
     NameInvalid,
     #[error("header names that begin with $ are reserved for the server")]
     NameReserved,
