@@ -15,7 +15,8 @@ pub enum ConsensusError {
     #[error("{0}")]
     Stopped(String),
     /// Nothing was changed.
-    #[error("the first voters must be 1 to {VOTERS_MAX} disks, including {:016x} of this node", .0.0)]
+    #[error("a cluster must start with 1 to {VOTERS_MAX} voters, including this node (disk id {:016x}); check \
+         cluster.initial_voters", .0.0)]
     BadVoters(DiskId),
     /// Nothing was changed.
     #[error(
@@ -28,10 +29,10 @@ pub enum ConsensusError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Not committed.
-    #[error("this node is not the leader of the consensus; {}", leader(.0))]
+    #[error("this node is not the Raft leader; {}", leader(.0))]
     NotLeader(Option<DiskId>),
     /// It may be committed, now or later, or never. Proposing the same again is safe.
-    #[error("no majority of the voters answered in time; the change may still be committed")]
+    #[error("a majority of the voters did not answer in time; the change may still take effect")]
     Unknown,
     /// Not committed. The size in bytes.
     #[error("batch of {0} bytes exceeds the limit of {BATCH_BYTES_MAX}; propose it in parts")]
@@ -44,10 +45,10 @@ pub enum ProposeError {
     #[error("another change of voters is in progress")]
     ChangeUnderWay,
     /// Not committed.
-    #[error("disk {:016x} is neither learner nor voter; add it as a learner first", .0.0)]
+    #[error("the node with disk id {:016x} is neither learner nor voter; add it as a learner first", .0.0)]
     NotLearner(DiskId),
     /// Not committed: as a voter, this node would delay every later decision.
-    #[error("disk {:016x} lacks recent log entries or does not answer, so it can't become a voter", .0.0)]
+    #[error("the node with disk id {:016x} is lagging or not responding, so it can't become a voter", .0.0)]
     NotCaughtUp(DiskId),
     /// Not committed.
     #[error("the limit of {NODES_MAX} voters and learners is reached; remove some first")]
@@ -56,25 +57,25 @@ pub enum ProposeError {
     #[error("there must be 1 to {VOTERS_MAX} voters")]
     BadVoters,
     /// As [`Self::Unknown`], and the consensus has stopped.
-    #[error("the consensus of this node has stopped")]
+    #[error("Raft has stopped on this node; see its log, and restart it")]
     Stopped,
 }
 
 fn leader(leader: &Option<DiskId>) -> String {
-    leader.map_or("the leader is unknown".into(), |disk| format!("the leader is disk {:016x}", disk.0))
+    leader.map_or("the leader is unknown".into(), |disk| format!("the leader has disk id {:016x}", disk.0))
 }
 
 /// Why an RPC has no response. The sender gets [`Unreachable`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
     /// The sender is of a later build.
-    #[error("unknown RPC kind {0}; the sender is of a later build")]
+    #[error("unknown RPC kind {0}; the sender runs a newer version, so upgrade this node")]
     UnknownKind(u16),
     /// No correct node sends it. Nothing was changed.
     #[error("malformed RPC of kind {0}")]
     Malformed(u16),
     /// See [`crate::Consensus::failed`].
-    #[error("the consensus of this node has stopped")]
+    #[error("Raft has stopped on this node; see its log, and restart it")]
     Stopped,
 }
 

@@ -55,16 +55,19 @@ const PROPERTIES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts
 /// Why the store can't be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    #[error("can't open the consensus store: {0}; check the data directory and the disk")]
+    #[error("can't open the Raft store: {0}; check the data directory and the disk")]
     Open(String),
-    #[error("the consensus store has format {0}, but this build reads format {FORMAT}; start a later build")]
+    #[error(
+        "the Raft store has format {0}, but this build reads format {FORMAT}; use the build that wrote it"
+    )]
     Format(u8),
     /// The file is not as it was written.
-    #[error("the consensus store is damaged: {0}; start the node with an empty data directory")]
+    #[error("the Raft store is damaged: {0}; start the node with an empty data directory")]
     Damaged(String),
     /// openraft asked for a range of entries that ends before it begins.
     #[error(
-        "entries {0} to {1} of the consensus log can't exist; a node with the log of another cluster has sent some: start that node with an empty data directory"
+        "entries {0} to {1} of the Raft log are inconsistent, because a node sent entries from another \
+         cluster; start that node with an empty data directory"
     )]
     OtherLog(u64, u64),
     /// Entries or a snapshot of a later build.
@@ -72,7 +75,7 @@ pub enum StoreError {
     Later(Undecodable),
     /// The change may or may not be on the disk.
     #[error(
-        "consensus store: {doing} failed: {why}; check whether the disk is full or broken, and restart the node"
+        "Raft store: {doing} failed: {why}; check whether the disk is full or broken, and restart the node"
     )]
     Failed {
         /// The operation.

@@ -58,30 +58,31 @@ pub struct Key {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     #[error(
-        "not a public key in PEM form (-----BEGIN PUBLIC KEY-----); 'openssl pkey -pubout' makes one from a private key"
+        "not a public key in PEM form (-----BEGIN PUBLIC KEY-----); extract one from a private key with \
+         'openssl pkey -pubout'"
     )]
     NotPublic,
     #[error(
         "not a private key in PKCS #8 form (-----BEGIN PRIVATE KEY-----); 'openssl pkey' converts other forms"
     )]
     NotPrivate,
-    #[error("the key is neither Ed25519, nor P-256, nor RSA with 2048 to 4096 bits")]
+    #[error("the key type is not supported; use Ed25519, P-256, or RSA with 2048 to 4096 bits")]
     Unsupported,
     #[error("not a JSON Web Key Set: {0}")]
     Set(String),
     #[error("the key set has no key for EdDSA, ES256, RS256 or HS256")]
     EmptySet,
     #[error(
-        "a secret for HS256 is one line of at least {SECRET_BYTES_MIN} letters, digits or punctuation; \
-         'openssl rand -hex 32' makes one"
+        "an HS256 secret must be one line of at least {SECRET_BYTES_MIN} letters, digits or punctuation; \
+         create one with 'openssl rand -hex 32'"
     )]
     Secret,
     #[error(
-        "this is a public key or another part of a key pair, not a secret for HS256: anybody who knows it could sign tokens; \
-         use the PEM form of the public key (-----BEGIN PUBLIC KEY-----), or a JSON Web Key Set"
+        "this file is part of a key pair and cannot be an HS256 secret, because anyone who knows it could \
+         sign tokens; use the public key in PEM form (-----BEGIN PUBLIC KEY-----), or a JSON Web Key Set"
     )]
     NotSecret,
-    #[error("the key set has a private key (the member \"d\"); a node needs only the public one")]
+    #[error("the key set contains a private key (the field \"d\"); give the node only the public key")]
     PrivateInSet,
 }
 

@@ -72,7 +72,7 @@ pub struct Authorization {
 /// Why a client is not accepted. The text is for the client and for the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    #[error("this node needs a token; 'multibeam token' makes one")]
+    #[error("this node needs a token; create one with 'multibeam token'")]
     Missing,
     #[error("the token is invalid: {0}")]
     Invalid(String),
@@ -80,19 +80,18 @@ pub enum TokenError {
     UnknownKey(String),
     #[error("the token of {subject:?} expired {ago_s} s ago")]
     Expired { subject: SmolStr, ago_s: u64 },
-    #[error(
-        "the token of {subject:?} was revoked, like all of its tokens with an iat up to {issued_up_to_s}"
-    )]
+    #[error("the token of {subject:?} was revoked; get a new token, issued (iat) after {issued_up_to_s}")]
     Revoked { subject: SmolStr, issued_up_to_s: u64 },
     #[error("{subject:?} was removed from {topic:?} after its token was issued")]
     Removed { subject: SmolStr, topic: SmolStr },
     #[error("the key that signed the token of {0:?} was removed")]
     KeyRemoved(SmolStr),
-    #[error("the node requires another issuer or audience now; connect again")]
+    #[error("the node now requires a different issuer or audience; reconnect with a new token")]
     PartiesChanged,
     /// The token itself may be good.
     #[error(
-        "this node is starting or cut off from its cluster, and can't tell which tokens are revoked; retry, or use another node"
+        "this node is starting or cut off from its cluster, so it can't check whether tokens are revoked; \
+         retry, or use another node"
     )]
     NotReady,
 }
@@ -154,15 +153,16 @@ impl<'a> Token<'a> {
     /// [`TokenError::Invalid`].
     pub fn parse(text: &'a str) -> Result<Self, TokenError> {
         if text.len() > TOKEN_BYTES_MAX {
-            return Err(invalid(format_args!("it has more than {TOKEN_BYTES_MAX} bytes")));
+            return Err(invalid(format_args!("it is longer than {TOKEN_BYTES_MAX} bytes")));
         }
-        let malformed = || invalid("a JWT has three parts in base64url, separated by dots");
+        let malformed = || invalid("it is not a JWT, which has three parts in base64url, separated by dots");
         let decode = |part| URL_SAFE_NO_PAD.decode(part).map_err(|_| malformed());
         let (signed, signature) = text.rsplit_once('.').ok_or_else(malformed)?;
         let (header, claims) = signed.split_once('.').ok_or_else(malformed)?;
         let header = serde_json::from_slice::<Header>(&decode(header)?).ok().filter(|it| it.crit.is_none());
-        let header = header
-            .ok_or_else(|| invalid("its header needs alg EdDSA, ES256, RS256 or HS256, and no crit"))?;
+        let header = header.ok_or_else(|| {
+            invalid("its header must have alg EdDSA, ES256, RS256 or HS256, and must not have crit")
+        })?;
         Ok(Self { header, signed, claims: decode(claims)?, signature: decode(signature)? })
     }
 }
@@ -190,7 +190,7 @@ impl Policy {
         // Otherwise a user could escape the limits in the token of its connection.
         if claims.subscription.is_some() {
             return Err(invalid(
-                "it has the claim subscription, so it is only for a subscription and not for a connection",
+                "it is a subscription token (it has the claim subscription) and cannot be used to connect",
             ));
         }
         Ok(authorization)
@@ -209,7 +209,9 @@ impl Policy {
     ) -> Result<Authorization, TokenError> {
         let (mut authorization, claims) = self.verify_claims(token, revoked, wall_ms)?;
         if Some(authorization.subject.as_str()) != subject {
-            return Err(invalid("the token of a subscription needs the same sub as that of its connection"));
+            return Err(invalid(
+                "a subscription token must have the same sub as the token of the connection",
+            ));
         }
         authorization.topics =
             Filters::new(claims.subscription.as_deref().into_iter(), Some(&claims.sub)).map_err(invalid)?;
@@ -263,7 +265,9 @@ impl Policy {
             (None, None) => Ok(()),
             (Some(own), Some(named)) if named.contains(own) => Ok(()),
             (Some(own), _) => Err(invalid(format_args!("aud must contain {own:?}"))),
-            (None, Some(_)) => Err(invalid("it has aud, and this node has no audience in [auth]")),
+            (None, Some(_)) => Err(invalid(
+                "it has an aud claim, but auth.audience is not set on this node; set it, or remove the claim",
+            )),
         }
     }
 
@@ -285,17 +289,21 @@ impl Policy {
     /// Checks when a token was issued, and returns the seconds from then to its end.
     fn lifetime_s(&self, claims: &Claims, wall_ms: u64) -> Result<u32, TokenError> {
         // Without it, nothing tells whether the token was issued before or after a revocation.
-        let issued_s = claims.iat.ok_or_else(|| invalid("it has no iat, the time at which it was issued"))?;
+        let issued_s = claims
+            .iat
+            .ok_or_else(|| invalid("it has no iat claim; add the time at which the token was issued"))?;
         if issued_s.max(claims.nbf.unwrap_or(0)) > self.issued_up_to_s(wall_ms) {
             return Err(invalid(format_args!(
-                "iat or nbf is more than {} ms in the future, the clock_skew_max_ms in [auth]; are the clocks right?",
+                "its iat or nbf is more than {} ms in the future (auth.clock_skew_max_ms); check the \
+                 clocks of the node and the issuer",
                 self.clock_skew_max.as_millis()
             )));
         }
         let (lifetime_s, lifetime_max_s) = (claims.exp.saturating_sub(issued_s), self.lifetime_max.as_secs());
         u32::try_from(lifetime_s).ok().filter(|_| lifetime_s <= lifetime_max_s).ok_or_else(|| {
             invalid(format_args!(
-                "it is valid for longer than {lifetime_max_s} s, the lifetime_max_ms in [auth]"
+                "it is valid for longer than {lifetime_max_s} s; set an earlier exp, or raise \
+                 auth.lifetime_max_ms"
             ))
         })
     }
@@ -317,7 +325,10 @@ impl Policy {
         } else if !self.keys.iter().any(|key| key.id == authorization.key) {
             Err(TokenError::KeyRemoved(subject.clone()))
         } else if lifetime_s > self.lifetime_max.as_secs() {
-            Err(invalid("it is valid for longer than the new lifetime_max_ms in [auth]"))
+            Err(invalid(
+                "it is valid for longer than auth.lifetime_max_ms now allows; get a token with an earlier \
+                 exp",
+            ))
         } else if authorization.parties == self.parties() {
             Ok(())
         } else {
@@ -378,7 +389,8 @@ fn authorization(
         || topics.iter().any(|topic| topic.len() > TOKEN_TOPIC_BYTES_MAX)
     {
         return Err(invalid(format_args!(
-            "topics may have {TOKEN_TOPICS_MAX} entries of up to {TOKEN_TOPIC_BYTES_MAX} bytes"
+            "the claim topics may have at most {TOKEN_TOPICS_MAX} entries of up to {TOKEN_TOPIC_BYTES_MAX} \
+             bytes"
         )));
     }
     let mut rights = claims.manage.iter().copied().fold(Rights::default(), Rights::with);
@@ -386,7 +398,7 @@ fn authorization(
     rights.subscribe = filters(&[&claims.subscribe, &claims.topics, claims.subscription.as_slice()])?;
     let info = claims.info.as_ref().map(|info| info.to_string().into_boxed_str());
     if info.as_ref().is_some_and(|info| info.len() > INFO_BYTES_MAX) {
-        return Err(invalid(format_args!("info may have {INFO_BYTES_MAX} bytes as JSON")));
+        return Err(invalid(format_args!("the claim info may have at most {INFO_BYTES_MAX} bytes as JSON")));
     }
     Ok(Authorization {
         subject: SmolStr::new(&claims.sub),

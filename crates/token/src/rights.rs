@@ -61,7 +61,8 @@ pub enum RightsError {
     #[error("a right has more than {FILTERS_MAX} filters; use wildcards")]
     TooMany,
     #[error(
-        "{SUBJECT} stands for the subject of a token, and anonymous clients have none; use it in authenticated"
+        "{SUBJECT} stands for the subject of a token, so it cannot be used for anonymous clients; use it \
+         in auth.authenticated"
     )]
     Subject,
     #[error(

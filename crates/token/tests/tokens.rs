@@ -158,7 +158,7 @@ fn wrong_headers_and_claims_are_refused_with_the_reason() {
         (json!({"nbf": NOW_S + 11}), "future"),
         (json!({"iat": NOW_S + 11}), "clock_skew_max_ms"),
         (json!({"sub": ""}), "sub must"),
-        (json!({"aud": "another service"}), "no audience"),
+        (json!({"aud": "another service"}), "auth.audience is not set"),
         (json!({"publish": ["a..b"]}), "\"a..b\" is not a filter"),
         (json!({"topics": vec!["a"; 17]}), "16 entries"),
         (json!({"topics": ["a".repeat(129)]}), "128 bytes"),

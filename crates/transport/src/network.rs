@@ -46,7 +46,10 @@ fn mapped(address: IpAddr) -> u128 {
 pub enum NetworkError {
     #[error("{0:?} is not a network; expected an IP address, or a network such as 10.0.0.0/8")]
     Malformed(String),
-    #[error("{0:?} is an address within a network; expected the first address, or one without '/'")]
+    #[error(
+        "{0:?} has host bits set; write the first address of the network, such as 10.0.0.0/8, or a single \
+         address without '/'"
+    )]
     NotFirst(String),
 }
 

@@ -174,7 +174,10 @@ impl Transport {
                     Some(Kind::Tls) if self.tls.is_none() => {
                         answers.extend_from_slice(&NO_TLS);
                         self.framing = Framing::Closed;
-                        return Err(End::new(CloseCode::TlsUnavailable, "the node has no section [tls]"));
+                        return Err(End::new(
+                            CloseCode::TlsUnavailable,
+                            "TLS is not configured on this node; connect without TLS, or add a [tls] section",
+                        ));
                     }
                     Some(Kind::Frames | Kind::Tls) => self.framing = Framing::Frames,
                 },
@@ -257,7 +260,9 @@ impl Transport {
                 return Ok(());
             }
             Opcode::Ping => (status::POLICY_VIOLATION, "the client sends pings faster than it reads pongs"),
-            Opcode::Text => (status::UNSUPPORTED_DATA, "a message is text; send binary messages"),
+            Opcode::Text => {
+                (status::UNSUPPORTED_DATA, "text messages are not supported; send binary messages")
+            }
         };
         Err(self.violated(Violation { status, detail }))
     }

@@ -45,11 +45,14 @@ pub(super) fn reason(store: &Store, fatal: &Fatal<u64>) -> String {
     match (store.fault(), fatal) {
         (Some(fault), _) => fault.to_string(),
         (None, Fatal::StorageError(error)) => {
-            format!("the consensus can't access its store ({error}); restart the node")
+            format!(
+                "Raft can't access its store in the data directory ({error}); check the disk, and restart \
+                 the node"
+            )
         }
         (None, Fatal::Panicked) => {
-            "the consensus has panicked; restart the node, and report the panic from its log".into()
+            "the Raft task has panicked; restart the node, and report the panic from its log as a bug".into()
         }
-        (None, Fatal::Stopped) => "the consensus has stopped for an unknown reason; restart the node".into(),
+        (None, Fatal::Stopped) => "the Raft task has stopped for an unknown reason; restart the node".into(),
     }
 }

@@ -74,7 +74,7 @@ impl Log {
             }
             Ok(())
         };
-        let cut = move |store: &Store| store.write("cutting the log", Durability::Immediate, cut);
+        let cut = move |store: &Store| store.write("truncating the log", Durability::Immediate, cut);
         self.0.in_background(cut).await.map_err(writing(ErrorSubject::Logs))?;
         self.bounds().map(drop).map_err(reading(ErrorSubject::Logs))
     }

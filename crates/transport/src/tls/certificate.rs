@@ -17,14 +17,18 @@ pub struct Certificate {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    #[error("the certificate is not X.509 in PEM form (-----BEGIN CERTIFICATE-----); is it another file?")]
+    #[error(
+        "the certificate is not X.509 in PEM form (-----BEGIN CERTIFICATE-----); check the path of the file"
+    )]
     Certificate,
     #[error(
-        "the key is not an RSA, ECDSA or Ed25519 key in PEM form without a password; is it another file?"
+        "the key is not an RSA, ECDSA or Ed25519 key in PEM form without a password; check the path of the \
+         file"
     )]
     Key,
     #[error(
-        "the key does not belong to the first certificate; use a pair, with intermediate certificates last"
+        "the key does not belong to the first certificate in the file; check the key, and put intermediate \
+         certificates after the node's own"
     )]
     Pair,
 }

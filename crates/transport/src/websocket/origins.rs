@@ -19,7 +19,7 @@ pub enum OriginError {
         "{0:?} is not an origin; expected \"*\", or scheme and host without a path, such as https://app.example.org"
     )]
     Malformed(String),
-    #[error("{0} origins; the limit is {ORIGINS_MAX}")]
+    #[error("{0} origins are listed; the limit is {ORIGINS_MAX}")]
     TooMany(usize),
 }
 
@@ -53,7 +53,7 @@ impl Origins {
     #[must_use]
     pub fn refusal(origin: &[u8]) -> String {
         let origin = origin[..origin.len().min(SHOWN_MAX)].escape_ascii();
-        format!("pages of {origin} may not connect; an operator can add it to origins in [websocket]")
+        format!("pages of {origin} may not connect; an operator can add this origin to websocket.origins")
     }
 
     #[must_use]

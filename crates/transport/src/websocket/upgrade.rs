@@ -29,7 +29,7 @@ pub struct Upgrade<'a> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpgradeError {
-    #[error("the request is not valid HTTP/1.1 with a header Host and at most {HEADERS_MAX} headers")]
+    #[error("the request must be valid HTTP/1.1, with a Host header and at most {HEADERS_MAX} headers")]
     Malformed,
     #[error("the request is longer than {REQUEST_BYTES_MAX} bytes")]
     TooLong,
