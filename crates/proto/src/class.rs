@@ -138,9 +138,9 @@ impl Class {
 /// Why a list of classes is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClassError {
-    #[error("more than {CLASSES_MAX} topic classes")]
+    #[error("there are more than {CLASSES_MAX} topic classes; remove or merge some")]
     TooMany,
-    #[error("the classes have {0} partitions together; the maximum is {ALL_PARTITIONS_MAX}")]
+    #[error("the classes have {0} partitions in total; the maximum is {ALL_PARTITIONS_MAX}")]
     TooManyPartitions(usize),
     #[error("duplicate class pattern {0}")]
     Twice(String),
@@ -152,12 +152,13 @@ pub enum ClassError {
         range: String,
     },
     #[error(
-        "class {0}: on_connect needs a class with one partition whose pattern does not begin with $, and only one class can have it"
+        "class {0}: only one class may have on_connect; it must have a single partition, and its pattern \
+         must not begin with $"
     )]
     OnConnect(String),
     #[error("no class matches all topics; the last pattern must be >")]
     NotEverything,
-    #[error("all {} ids of classes were used; create a new cluster", u16::MAX)]
+    #[error("all {} class ids have been used, so no class can be added; create a new cluster", u16::MAX)]
     IdsUsedUp,
 }
 

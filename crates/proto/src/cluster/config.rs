@@ -80,7 +80,7 @@ pub enum ClusterConfigError {
     #[error("election_max_ms = {max_ms} is too short: it must exceed election_min_ms = {min_ms}")]
     ElectionRange { min_ms: u128, max_ms: u128 },
     /// An even number tolerates no more failures than one fewer.
-    #[error("voters = {0} is not possible: choose 1, 3, 5 or {VOTERS_MAX}")]
+    #[error("voters = {0} is invalid: choose 1, 3, 5 or {VOTERS_MAX}")]
     Voters(usize),
 }
 

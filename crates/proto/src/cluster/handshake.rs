@@ -29,27 +29,31 @@ pub enum RefusedPeer {
     SelfConnection,
     /// This node has no cluster, and its configuration does not name the peer's address.
     #[error(
-        "a node without a cluster joins only addresses that its initial_voters or join name; add the other node"
+        "a new node accepts only peers that are listed in its cluster.initial_voters or cluster.join; add \
+         the other node's address there"
     )]
     NotConfigured,
-    #[error("both nodes have the node id {:016x}, with different disks; give each node its own name", .0.0)]
+    #[error("two nodes have the same name (node id {:016x}); give each node its own name", .0.0)]
     DuplicateNodeId(NodeId),
     #[error(
-        "both nodes have the same disk id: a data directory was copied; start one of them with an empty one"
+        "two nodes have the same disk id, because a data directory was copied; start one of them with an \
+         empty data directory"
     )]
     DuplicateDiskId,
     #[error(
-        "the cluster knows a later incarnation of node {:016x}; if two processes have that name, stop one of them",
+        "the cluster knows a newer process of node {:016x}; if two processes have the same name, stop one \
+         of them",
         .0.0
     )]
     StaleIncarnation(NodeId),
     #[error(
-        "the cluster was recovered from a lost quorum, and one of the nodes still has the former cluster id; its log \
-         says whether it joins by itself or needs an empty data directory"
+        "the cluster was recovered after losing its quorum, and one node still has the old cluster id; \
+         that node's log says whether it rejoins by itself or needs an empty data directory"
     )]
     Recovered,
     #[error(
-        "the disk of node {:016x} has gone back to an earlier state; that node empties it and joins again",
+        "the data directory of node {:016x} was rolled back to an earlier state; that node clears it and \
+         rejoins by itself",
         .0.0
     )]
     RolledBack(NodeId),

@@ -14,21 +14,21 @@ const SILENT_MIN: Duration = Duration::from_secs(4);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotRecoverable {
     #[error(
-        "this node has no cluster metadata to recover from: use a node that has, or 'multibeam cluster restore' with a backup"
+        "this node has no cluster metadata to recover from; run the command on a node that has it, or use \
+         'multibeam cluster restore' with a backup"
     )]
     NoMetadata,
     #[error(
-        "the quorum is not lost: this node reaches a majority of the voters, or heard a missing node a moment ago; see \
-         'multibeam cluster status', and use 'multibeam cluster remove' for single nodes"
+        "the quorum is not lost: this node reaches a majority of the voters, or a missing node responded a \
+         moment ago; check 'multibeam cluster status', and use 'multibeam cluster remove' to remove single \
+         nodes"
     )]
     QuorumReachable,
-    #[error(
-        "the node at {0} has survived too, and only one node may recover the cluster: run the command there"
-    )]
+    #[error("the node at {0} has also survived, and recovery must run on that node; run the command there")]
     BetterSurvivor(String),
     #[error(
-        "the clock of this node is {0} s ahead of the clocks of the voters, and would become the time of the cluster: \
-         correct it, or add --trust-clock if it is right"
+        "this node's clock is {0} s ahead of the voters' clocks, and recovery would make it the cluster's \
+         time; correct the clock, or add --trust-clock if it is right"
     )]
     ClockAhead(u64),
 }

@@ -186,7 +186,7 @@ impl Clients<'_> {
             client.authorization.as_deref_mut().filter(|present| present.subject == renewed.subject)
         else {
             return Err(TokenError::Invalid(
-                "it can only replace a token with the same sub; reconnect with it in HELLO".to_owned(),
+                "its sub differs from that of the current token; reconnect to change the user".to_owned(),
             ));
         };
         // An older token may be covered by a removal from a topic.

@@ -132,34 +132,36 @@ pub struct Outcome {
 /// Why an operation was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum Refusal {
-    #[error("the metadata is already at epoch {0}")]
+    #[error("the cluster metadata changed in the meantime (now epoch {0}); retry")]
     OtherEpoch(u64),
-    #[error("incarnation {} of node {:016x} is known already", .1.0, .0.0)]
+    #[error("the cluster already knows incarnation {} of node {:016x}, or a newer one", .1.0, .0.0)]
     StaleIncarnation(NodeId, Incarnation),
-    #[error("node {:016x} is not a member in that incarnation", .0.0)]
+    #[error("node {:016x} is not a member, or has restarted in the meantime", .0.0)]
     NoSuchMember(NodeId),
-    #[error("node {:016x} is not a former member in that incarnation", .0.0)]
+    #[error("node {:016x} is not a former member, or has restarted in the meantime", .0.0)]
     NotFormerMember(NodeId),
-    #[error("the disk belongs to node {:016x}", .0.0)]
+    #[error("the data directory belongs to node {:016x}; use that node's name, or an empty data directory", .0.0)]
     DiskTaken(NodeId),
-    #[error("the cluster already has {MEMBERS_MAX} members")]
+    #[error("the cluster already has the maximum of {MEMBERS_MAX} members")]
     TooManyMembers,
-    #[error("address, zone or weight is out of range")]
+    #[error(
+        "the node's address or zone is too long, or its weight is out of range; check its [cluster] settings"
+    )]
     BadMember,
-    #[error("the topic classes are invalid; 'multibeam classes apply' says why")]
+    #[error("the topic classes are invalid; run 'multibeam classes apply' to see why")]
     BadClasses,
-    #[error("the partition already has a record")]
+    #[error("the partition already exists")]
     AlreadyCreated,
-    #[error("the partition has no record")]
+    #[error("the partition does not exist")]
     NoSuchPartition,
     /// R1.
-    #[error("the record is already at partition_epoch {0}")]
+    #[error("the partition changed in the meantime (now partition_epoch {0})")]
     StaleEpoch(u64),
     /// The replica names another incarnation than the node has now (R1), or is listed twice.
     #[error("the replica on node {:016x} is out of date", .0.0)]
     NotCurrent(NodeId),
     /// R3.
-    #[error("the in-sync set would be empty")]
+    #[error("the partition would have no in-sync replica")]
     EmptyInSync,
     #[error("node {:016x} cannot lead: it was not in sync", .0.0)]
     NotInSync(NodeId),
@@ -177,19 +179,22 @@ pub enum Refusal {
     #[error("the build of node {:016x} is too old for feature level {level}; upgrade it", .0.0, level = .1)]
     TooOld(NodeId, u16),
     /// The process has replicas that count as dead.
-    #[error("node {:016x} has signed off or was declared lost; restart it, so that it joins without its messages", .0.0)]
+    #[error("node {:016x} has shut down or was declared lost; restart it, and it rejoins without its stored \
+         messages", .0.0)]
     DeclaredLost(NodeId),
     /// The earlier process may still run, and is not fenced.
-    #[error("node {:016x} is a member with another disk; that one has to be removed first", .0.0)]
+    #[error("node {:016x} is already a member with a different data directory; that member must be removed first", .0.0)]
     OtherDisk(NodeId),
-    #[error("node {:016x} cannot leave for good, because all other members are leaving", .0.0)]
+    #[error("node {:016x} cannot leave the cluster, because all other members are leaving too", .0.0)]
     LastMember(NodeId),
     #[error(
-        "{REVOCATIONS_MAX} subjects are revoked already; remove the key of the tokens instead, or use tokens with a shorter lifetime"
+        "the limit of {REVOCATIONS_MAX} revoked users is reached; remove the key that signed the tokens \
+         instead, or use tokens with a shorter lifetime"
     )]
     RevocationsFull,
     #[error(
-        "the cluster remembers too many removals from topics, in all or for this subject; revoke all tokens of the subject instead (/v1/disconnect), or lower lifetime_max_ms"
+        "too many removals from topics are stored, in total or for this user; revoke all of the user's \
+         tokens instead (/v1/disconnect), or lower auth.lifetime_max_ms"
     )]
     RemovalsFull,
 }
