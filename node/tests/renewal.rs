@@ -96,7 +96,7 @@ async fn unusable_files_are_reported_and_the_last_ones_stay() {
         (key, &*peer.key, "must be a pair"),
         (certificate, &peer.certificate[..200], "damaged"),
         (ca, "", "holds no certificate"),
-        (ca, &other.ca, "is not of the CA"),
+        (ca, &other.ca, "was not issued by the CA"),
     ] {
         let before = fs::read(path).unwrap();
         fs::write(path, content).unwrap();

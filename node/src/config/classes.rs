@@ -97,8 +97,8 @@ fn patterns(tables: &[ClassTable], source: Source<'_>) -> Result<Vec<Pattern>, C
             // The catch-all always has the lowest precedence.
             if !other.is_everything() && other.covers(pattern.as_filter()) {
                 return Err(wrong(format!(
-                    "the class {pattern} would have no topics, because {other} in line {line} matches all of \
-                     them; put {pattern} before it"
+                    "the class {pattern} would have no topics, because the earlier class {other} in line \
+                     {line} matches all of them; put {pattern} before it"
                 )));
             }
         }
@@ -200,71 +200,82 @@ pub fn class_settings() -> Vec<KeyHelp> {
     let range = |max: u64| format!("1 to {max}");
     let (low, high) = (RETAIN_SECONDS.start(), RETAIN_SECONDS.end());
     vec![
-        setting("pattern", "required", "a pattern".to_owned(), "Topics of the class."),
+        setting(
+            "pattern",
+            "required",
+            "a pattern".to_owned(),
+            "The pattern of the topics that belong to this class. A topic belongs to the first class that \
+             matches it.",
+        ),
         setting(
             "partitions",
             &everything.partitions.to_string(),
             range(PARTITIONS_MAX.into()),
-            "Ordered logs over which topics are spread by key. Changing the number moves topics to other \
-             logs, without their messages.",
+            "Number of partitions, the ordered logs across which the topics of the class are spread by \
+             key. Changing it moves topics to other partitions, and their stored messages are lost.",
         ),
         setting(
             "overflow",
             overflow_word(everything.overflow),
             "`gap`, `conflate`, `disconnect`".to_owned(),
-            "What happens to a subscriber that is too slow: it gets a notice of the gap, only the newest \
-             message with a flag, or its connection is closed.",
+            "What happens to a subscriber that falls too far behind. With `gap`, it is told which messages \
+             it missed. With `conflate`, it gets only the newest message, and with `disconnect`, its \
+             connection is closed.",
         ),
         setting(
             "retain_messages",
             &everything.retain.messages.to_string(),
             range(RETAIN_MESSAGES_MAX.into()),
-            "Messages kept per topic.",
+            "Maximum number of messages that are retained per topic. The oldest are evicted first.",
         ),
         setting(
             "retain_bytes",
             &everything.retain.bytes.to_string(),
             range(RETAIN_BYTES_MAX.into()),
-            "Bytes kept per topic.",
+            "Maximum size in bytes of the messages that are retained per topic. The oldest are evicted \
+             first.",
         ),
         setting(
             "retain_seconds",
             "no limit",
             format!("{low} to {high}"),
-            "Greatest age of messages. A `[[class]]` table without this key keeps messages of any age, even \
-             if the built-in class of the same pattern has a limit.",
+            "Maximum age of retained messages, in seconds. A `[[class]]` table without this key keeps \
+             messages of any age, even if the built-in class with the same pattern has a limit.",
         ),
         setting(
             "on_connect",
             "false",
             "`true`, `false`".to_owned(),
-            "Whether clients that ask for system messages get those of this class. Possible for one class, with \
-             one partition.",
+            "Whether this class carries the system messages that a client can ask for when it connects. \
+             Only one class may set this, and it must have a single partition.",
         ),
         setting(
             "clients_publish",
             "true",
             "`true`, `false`".to_owned(),
-            "Whether clients may publish to the class; otherwise only back ends and the admin server may.",
+            "Whether clients may publish to the topics of this class. If `false`, only back ends and the \
+             admin server may.",
         ),
         setting(
             "hide_sender",
             "false",
             "`true`, `false`".to_owned(),
-            "Whether messages are stored and delivered without their sender, which is the subject of the \
-             publisher's token.",
+            "Whether the sender is removed from messages before they are stored and delivered. The sender \
+             is the subject of the publisher's token.",
         ),
         setting(
             "replicas",
             &everything.replicas.to_string(),
             range(REPLICAS_MAX.into()),
-            "Nodes that hold the messages of a partition, including its leader. Clients can use every node.",
+            "Number of nodes that store each partition, including its leader. Clients can connect to any \
+             node, whether or not it stores the partition.",
         ),
         setting(
             "min_in_sync",
             &everything.min_in_sync.to_string(),
             "1 to `replicas`".to_owned(),
-            "A cluster of at least three nodes acknowledges a publish only once this many nodes have it.",
+            "Number of replicas that must have a message before its publish is acknowledged. It applies to \
+             clusters of at least three nodes.",
         ),
     ]
 }

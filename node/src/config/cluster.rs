@@ -133,7 +133,11 @@ impl ClusterSettings {
             return if alone && self.advertise.is_none() && self.name.is_none() {
                 Ok(())
             } else {
-                wrong("the section [cluster] has no listen: set it to the address for links".into())
+                wrong(
+                    "the section [cluster] has no listen: set it to the address on which this node accepts \
+                     connections from other nodes"
+                        .into(),
+                )
             };
         };
         let voters = self.initial_voters.len();
@@ -149,7 +153,8 @@ impl ClusterSettings {
         }
         if self.advertise.is_none() && (listen.ip().is_unspecified() || listen.port() == 0) {
             return wrong(format!(
-                "other nodes can't dial {listen}: set advertise in [cluster] to a host and port that they can reach"
+                "other nodes can't connect to {listen}: set advertise in [cluster] to a host and port that \
+                 they can reach"
             ));
         }
         if !(1..=WEIGHT_MAX).contains(&self.weight) {
@@ -161,7 +166,9 @@ impl ClusterSettings {
             let far = dialled.into_iter().find(|address| !is_loopback(address));
             if let Some(far) = far.cloned().or_else(|| (!listens).then(|| listen.to_string())) {
                 return wrong(format!(
-                    "links to {far} leave this machine and need TLS: set [cluster.tls] ca, certificate and key ('multibeam cluster init-ca' creates some for a trial)"
+                    "{far} is not a loopback address, so connections between nodes need TLS: set ca, \
+                     certificate and key in [cluster.tls] ('multibeam cluster init-ca' creates \
+                     certificates for a trial)"
                 ));
             }
         }
@@ -236,63 +243,78 @@ macro_rules! cluster_settings {
 
 cluster_settings! {
     words {
-        /// Address for links of other nodes. Without it the node is a cluster of its own.
+        /// Address on which this node accepts connections from other nodes. Without it, the node runs on its own.
         listen: Address, "none", "IP:PORT";
-        /// Address at which other nodes reach `listen`.
+        /// Address that other nodes use to reach this node. Set it if they cannot connect to `listen`, for example
+        /// because that is `0.0.0.0`.
         advertise: String, "`listen`", "HOST:PORT";
-        /// Whether clients are told the addresses of the other nodes, and connect to those directly. Leave it off behind a
-        /// load balancer.
+        /// Whether clients are told the addresses of the other nodes, so that they can connect to them directly. Leave
+        /// it off behind a load balancer.
         announce_nodes: bool, "`false`", "`true`, `false`";
-        /// Address at which clients reach this node directly. Required with `announce_nodes` if the node listens for
-        /// clients on all addresses.
-        advertise_clients: String, "where it listens for clients", "HOST:PORT";
-        /// Name of the node, which determines its id. A change needs an empty data directory; a node that had
-        /// no name keeps its id.
-        name: String, "`advertise`, when the data directory is new", "a text";
+        /// Address that clients use to reach this node directly. It is required if `announce_nodes` is on and the node
+        /// listens for clients on all interfaces.
+        advertise_clients: String, "the address for clients", "HOST:PORT";
+        /// Name of the node, from which its id is derived. To rename a node, start it with an empty data directory. A
+        /// node that had no name can be given one, and keeps its id.
+        name: String, "`advertise`, when the data directory is new", "a string";
         /// The group of nodes that may fail together with this one, such as an availability zone or a rack. Replicas
         /// and voters are spread over the zones.
-        zone: String, "none", "a text of at most 63 bytes";
-        /// Link addresses of the first voters, the same list on all of them. An odd number, at most 7;
-        /// together with `join` at most 32.
+        zone: String, "none", "a string of at most 63 bytes";
+        /// Cluster addresses of the nodes that form the cluster and become its first voters. Use the same list on all
+        /// of them, with an odd number of addresses, at most 7. Together with `join`, at most 32 addresses are allowed.
         initial_voters: Vec<String>, "none", "a list of HOST:PORT";
-        /// Link addresses of members, for a node that joins later.
+        /// Cluster addresses of existing members. Set it on a node that joins a running cluster.
         join: Vec<String>, "none", "a list of HOST:PORT";
-        /// Certificates for links, see below. Without them all addresses must be on this machine.
-        tls: LinkTlsFiles, "plain links", "`ca`, `certificate`, `key`";
+        /// The CA, certificate and key that secure the connections between nodes. They are required unless all cluster
+        /// addresses are loopback addresses.
+        tls: LinkTlsFiles, "no TLS", "`ca`, `certificate`, `key`";
     }
     numbers {
-        /// Share of the partitions relative to other nodes.
+        /// This node's share of the partitions, relative to the other nodes. A node with weight 2 gets about twice as
+        /// many as a node with weight 1.
         weight: 1 to 8 => weight;
-        /// Number of voters, which must be odd. Members take free votes.
+        /// Number of nodes that vote on changes to the cluster, which must be odd. The cluster works while a majority
+        /// of them is running. If there are too few voters, other members are promoted automatically.
         voters: 1 to 7 => times.voters;
-        /// Interval of the heartbeats between voters and members.
+        /// Interval in milliseconds between the heartbeats that voters and members exchange.
         heartbeat_ms: 10 to 10_000 => times.heartbeat;
-        /// Duration of a lease; at least three heartbeats.
+        /// Duration in milliseconds of the lease that a node needs in order to lead partitions. Each heartbeat renews
+        /// it, and it must be at least three times `heartbeat_ms`. A longer lease tolerates a slower network, but
+        /// failover takes longer.
         lease_ms: 30 to 60_000 => times.lease;
-        /// A member without heartbeats for this long is removed from the metadata; at least three heartbeats.
+        /// Time in milliseconds without a heartbeat after which a node is considered failed, and other nodes take over
+        /// its partitions. It must be at least three times `heartbeat_ms`.
         silent_after_ms: 30 to 60_000 => times.silent_after;
-        /// A node without a lease for this long is isolated and not ready.
+        /// Time in milliseconds without a lease after which a node considers itself cut off from the cluster. It then
+        /// redirects its clients to other nodes.
         isolated_after_ms: 100 to 600_000 => times.isolated_after;
-        /// A voter that is silent for this long loses its vote to another member, if one can take it.
+        /// Time in milliseconds after which a voter that does not respond is replaced by another member, if there is
+        /// one.
         voter_patience_ms: 1_000 to 604_800_000 => times.voter_patience;
-        /// A partition whose replicas are all on nodes that left starts anew without its messages after this
-        /// long, and subscribers get a GAP; 0: never.
+        /// Time in milliseconds that a partition stays offline when all nodes with its replicas are gone. It then
+        /// starts again without its messages, and subscribers get a gap. With 0, it waits until a replica returns or an
+        /// operator decides.
         abandon_after_ms: 0 to 604_800_000 => times.abandon_after;
-        /// The replicas of a node that is away for this long are replaced on other nodes; at once if fewer than
-        /// `min_in_sync` are left.
+        /// Time in milliseconds after which the replicas of an absent node are recreated on other nodes. They are
+        /// recreated at once if fewer than `min_in_sync` replicas are left.
         replace_after_ms: 0 to 604_800_000 => times.replace_after;
-        /// Time for a node that stops to give its partitions and clients to others; 0: it waits only until its vote is not needed.
+        /// Maximum time in milliseconds that a stopping node spends handing over its partitions and clients to other
+        /// nodes. With 0, it waits only until the cluster has a majority without its vote.
         drain_ms: 0 to 3_600_000 => drain_max;
-        /// Clients per second that are asked to use another node, if their node stops or has more than 1.2 times the mean.
+        /// Number of clients per second that a node asks to move to another node. It does so when it stops, or when it
+        /// has more than 1.2 times the average number of clients.
         redirect_rate: 1 to 1_000_000 => redirect_rate;
-        /// If two members cannot exchange data for this long, one of them is excluded.
+        /// Time in milliseconds that two nodes may be unable to exchange data before one of them is excluded from the
+        /// cluster. The excluded node returns by itself when the network is repaired.
         exclude_after_ms: 500 to 604_800_000 => times.exclude_after;
-        /// Time in which a majority of the voters must store and acknowledge an entry. After that the controller is replaced.
+        /// Time in milliseconds within which a majority of the voters must store a change to the cluster. If they do
+        /// not, a new controller is elected. Raise it if the voters have slow disks.
         consensus_timeout_ms: 500 to 600_000 => times.consensus_timeout;
-        /// Once a majority of the voters hears no controller, each starts an election after a random time between this and
-        /// `election_max_ms`.
+        /// Minimum time in milliseconds that a voter waits before it starts an election, once a majority of the voters
+        /// has lost contact with the controller. Each voter picks a random time between this and `election_max_ms`.
         election_min_ms: 30 to 59_999 => times.election_min;
-        /// See `election_min_ms`, which must be smaller.
+        /// Maximum time in milliseconds that a voter waits before it starts an election. It must be greater than
+        /// `election_min_ms`.
         election_max_ms: 31 to 60_000 => times.election_max;
     }
 }

@@ -61,7 +61,7 @@ fn networks<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Network>, 
     if texts.len() > TRUSTED_PROXIES_MAX {
         let found = texts.len();
         return Err(serde::de::Error::custom(format!(
-            "{found} networks; the limit is {TRUSTED_PROXIES_MAX}"
+            "{found} networks are listed; the limit is {TRUSTED_PROXIES_MAX}"
         )));
     }
     texts.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(serde::de::Error::custom)
@@ -143,7 +143,9 @@ pub(super) mod tests {
     fn errors_name_file_line_and_key() {
         for (text, parts) in [
             ("\nlissten = 'x'", &["node.toml, line 2", "`lissten`"][..]),
-            ("shards = 'two'", &["line 1", "shards: ", "string"]),
+            ("shards = 'two'", &["line 1", "shards: ", "string", "expected a whole number"]),
+            ("presence = 'a'", &["line 1", "presence: ", "expected a list"]),
+            ("connection_events = 'yes'", &["line 1", "expected true or false"]),
             ("shards = 0", &["node.toml", "shards = 0", "1 to 256"]),
             ("listen = 'localhost:7400'", &["line 1", "listen: ", "IP:PORT"]),
             ("\ntrusted_proxies = ['10.0.0.1/8']", &["line 2", "trusted_proxies: ", "10.0.0.1/8"]),

@@ -50,8 +50,7 @@ impl Jwks {
             self.store(&set).map_err(|error| format!("can't write {}: {error}", self.cache.display()))?;
             Ok(keys)
         });
-        fetched
-            .map_err(|error| format!("can't get the keys from {}, the jwks_url in [auth]: {error}", self.url))
+        fetched.map_err(|error| format!("can't get the keys from {} (auth.jwks_url): {error}", self.url))
     }
 
     fn fetch(&self) -> Result<Vec<u8>, String> {
@@ -92,8 +91,11 @@ fn parse(set: &[u8]) -> Result<Vec<Key>, String> {
     }
     let keys = Key::parse("", set).map_err(|error| error.to_string())?;
     if keys.iter().any(Key::is_secret) {
-        return Err("the key set has a shared secret, with which anybody who can read it could sign tokens"
-            .to_owned());
+        return Err(
+            "the key set contains a shared secret, so anyone who can read it could sign tokens; publish \
+             only public keys"
+                .to_owned(),
+        );
     }
     if keys.len() > KEYS_MAX {
         return Err(format!("the key set has {} keys, and the limit is {KEYS_MAX}", keys.len()));
@@ -102,12 +104,13 @@ fn parse(set: &[u8]) -> Result<Vec<Key>, String> {
 }
 
 fn read_roots(path: &Path) -> Result<RootCerts, String> {
-    let pem = read_pem(path).map_err(|error| format!("{}, the jwks_ca: {error}", path.display()))?;
+    let pem =
+        read_pem(path).map_err(|error| format!("can't read {} (auth.jwks_ca): {error}", path.display()))?;
     let certificates: Vec<_> = parse_pem(&pem)
         .filter_map(|item| if let Ok(PemItem::Certificate(it)) = item { Some(it) } else { None })
         .collect();
     if certificates.is_empty() {
-        return Err(format!("{}, the jwks_ca, has no certificate in PEM form", path.display()));
+        return Err(format!("{} (auth.jwks_ca) has no certificate in PEM form", path.display()));
     }
     Ok(RootCerts::new_with_certs(&certificates))
 }

@@ -193,8 +193,19 @@ impl Layer {
             Some(key) if !key.is_empty() && !message.contains(key) => format!("{key}: {message}"),
             _ => message,
         };
-        ConfigError::Invalid { origin: self.origin(at), detail }
+        ConfigError::Invalid { origin: self.origin(at), detail: without_rust_types(detail) }
     }
+}
+
+/// Serde names the expected type as Rust does. This names it as the author of a TOML file would.
+fn without_rust_types(message: String) -> String {
+    let (found, expected) = match message.rsplit_once(", expected ") {
+        Some((found, "u64" | "usize")) => (found, "a whole number of 0 or more, without quotes or a unit"),
+        Some((found, "a sequence")) => (found, "a list in square brackets"),
+        Some((found, "a boolean")) => (found, "true or false, without quotes"),
+        _ => return message,
+    };
+    format!("{found}, expected {expected}")
 }
 
 /// Makes errors that say where a value comes from.

@@ -100,58 +100,71 @@ macro_rules! limits {
 }
 
 limits! {
-    /// Longest time between two frames from each side. A connection without frames for three times
-    /// this long is closed.
+    /// Interval in milliseconds at which the node and a client send heartbeats on an idle connection. A connection is
+    /// closed after three intervals of silence.
     heartbeat_interval_ms: 1_000 to 600_000 => shard.heartbeat_interval;
-    /// Time for a client to send HELLO after connecting. A client that sends nothing has about a second more.
+    /// Time in milliseconds that a new client has to complete its handshake by sending HELLO. A client that sends
+    /// nothing at all gets about one second more.
     hello_timeout_ms: 100 to 60_000 => shard.hello_timeout;
-    /// Time for a client to acknowledge a message. Clients delay acknowledgements by up to 500 ms to
-    /// combine them.
+    /// Time in milliseconds that a client has to acknowledge a message before it is disconnected. The SDKs delay
+    /// acknowledgements by up to 500 ms to batch them.
     ack_timeout_ms: 1_000 to 3_600_000 => shard.ack_timeout;
-    /// Time for the node to answer a publish. After it the answer is an error.
+    /// Time in milliseconds that the node has to complete a publish. After that, the publish fails with the error
+    /// DEADLINE.
     publish_deadline_ms: 1_000 to 60_000 => shard.publish_deadline;
-    /// Period over which an isolated node spreads the reconnects of the clients that it redirects.
+    /// Period in milliseconds over which clients are told to reconnect when their node is cut off from the cluster. It
+    /// keeps them from all reaching the other nodes at once.
     goaway_spread_ms: 1 to 600_000 => shard.goaway_spread;
-    /// Bytes of unanswered publishes per client, each counted with a header of 16 bytes.
+    /// Maximum size in bytes of the publishes that a client may have in flight without an answer. Each publish counts
+    /// 16 bytes more for its header.
     publish_window_bytes: 1_024 to 16_777_216 => shard.publish_window_bytes;
-    /// Memory of the node for the connections, subscriptions, groups and buffers of all users. Each shard has an equal share. One
-    /// user may take nearly all of it. At the limit, the largest user is refused first, and loses connections if others need more.
+    /// Memory in bytes for the connections, subscriptions, consumer groups and buffers of all users, divided equally
+    /// among the shards. A single user may use nearly all of it while it is free. At the limit, the user that uses most
+    /// is refused first, and loses connections if others need the memory.
     users_bytes_max: 1_048_576 to 17_592_186_044_416 => users_bytes_max;
-    /// Memory of the node for topics without subscribers, apart from their messages; each takes about 320 bytes. At the limit, a
-    /// class that has its share evicts the topics of its largest user. Topics that other nodes follow may take as much again.
+    /// Memory in bytes for topics without subscribers, at about 320 bytes per topic, excluding messages. At the limit,
+    /// a class that has used up its share evicts topics of the user that has most. Topics that other nodes read from
+    /// this node may use the same amount again.
     topics_bytes_max: 1_048_576 to 1_099_511_627_776 => topics_bytes_max;
-    /// Memory per shard for the sequence numbers of producers, which are kept to detect repeated
-    /// publishes. At the limit, producers are evicted: those idle for an hour, then those of the largest user.
+    /// Memory in bytes per shard for the sequence numbers that detect duplicate publishes. At the limit, the node first
+    /// evicts producers that have been idle for an hour, and then producers of the user that has most.
     dedup_bytes_per_shard_max: 65_536 to 68_719_476_736 => shard.dedup_bytes_max;
-    /// Memory for stored messages of the node, including their indexes. Each shard has an equal share of at
-    /// least 1048576, and each class an equal share of that, which others may use while it does not. At the
-    /// limit, the largest user of the class that uses most loses the oldest messages of its largest topics.
+    /// Memory in bytes for retained messages and their indexes, divided equally among the shards, which need at least 1
+    /// MiB each. Each topic class has an equal share, and may borrow what other classes do not use. At the limit, the
+    /// oldest messages are evicted, starting with the class, the user and the topics that use most.
     messages_bytes_max: 1_048_576 to 1_099_511_627_776 => messages_bytes_max;
-    /// Memory for the last values of topics on the node, including replicas. Each shard has an equal share. Values are never
-    /// evicted: at the limit, a new or larger one is refused with VALUES_FULL.
+    /// Memory in bytes for the last values of topics, including replicas, divided equally among the shards. Last values
+    /// are never evicted. At the limit, a new or larger value is refused with the error VALUES_FULL.
     values_bytes_max: 1_048_576 to 1_099_511_627_776 => values_bytes_max;
-    /// Client connections per shard. At the limit, a new user gets the slot of a user that has many.
+    /// Maximum number of client connections per shard. At the limit, the node closes a connection of a user that has
+    /// many in order to admit a new user.
     connections_per_shard_max: 1 to 16_777_216 => limits.connections_max;
-    /// New clients that the node admits per second. As many may wait; further ones are told when to come back.
+    /// Maximum number of new clients that the node admits per second. The same number may wait in a queue. Further
+    /// clients are told when to retry.
     admissions_per_second: 1 to 10_000_000 => shard.admissions_per_second;
-    /// Messages per second that a user may publish through one shard, unless its token has another limit. With the highest value
-    /// they are not counted.
+    /// Maximum number of messages per second that one user may publish through one shard, unless its token sets another
+    /// limit. The highest value turns the limit off.
     publishes_per_second: 1 to 1_000_000_000 => shard.publishes_per_second;
-    /// Time after which the progress of a consumer group without members is deleted.
+    /// Time in milliseconds after which the saved progress of a consumer group without members is deleted.
     group_expiry_ms: 60_000 to 4_294_967_295 => shard.group_expiry;
-    /// Sends that each shard keeps in its delivery history for `multibeam why`, besides a quarter as many messages and other
-    /// events. Each takes 96 bytes. 0 turns off the history and the histograms of latencies.
+    /// Number of recent deliveries that each shard remembers for `multibeam why`. It also remembers a quarter as many
+    /// messages and other events, and each entry takes 96 bytes. 0 turns off this history and the latency histograms.
     delivery_history_entries_per_shard: 0 to 1_048_576 => shard.history_entries;
-    /// Connections of the admin server and the HTTP API; fewer if that is more than a 32nd of the files that the process
-    /// may open.
+    /// Maximum number of connections to the admin server and the HTTP API. The node lowers it to 1/32 of the process's
+    /// limit on open files if that is less.
     http_connections_max: 32 to 65_536 => http_connections_max;
-    /// Time for all connections to end when the node stops.
+    /// Time in milliseconds that a stopping node waits for its connections to close.
     stop_deadline_ms: 1 to 600_000 => limits.stop_deadline;
-    /// Time after which a connection is reported that is half-closed, unanswered or has a zero window. 0 turns tracking off.
+    /// Time in milliseconds after which a stuck client connection is reported in the log and the metrics. A connection
+    /// is stuck if it is half-closed, does not answer retransmissions, or has a TCP window of zero. 0 turns this
+    /// tracking off.
     trouble_after_ms: 0 to 600_000 => monitor.trouble_after;
-    /// CPU time between two stack samples of a shard, for flame graphs. 0 turns sampling off.
+    /// CPU time in milliseconds between two stack samples of a shard, from which flame graphs are drawn. 0 turns
+    /// sampling off.
     sample_interval_ms: 0 to 1_000 => monitor.sample_interval;
-    /// 99th percentile of the turns of a second above which waits are sampled too, for a minute. With 0, only on request.
+    /// Threshold in milliseconds for adding off-CPU time to flame graphs. If the 99th percentile of the event loop's
+    /// iterations exceeds it during one second, the node also samples waits for the next minute. With 0, waits are
+    /// sampled only on request.
     off_cpu_above_ms: 0 to 60_000 => monitor.off_cpu_above;
 }
 

@@ -27,6 +27,9 @@ pub(crate) fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     match File::open(path)?.take(PEM_BYTES_MAX + 1).read_to_end(&mut content)? as u64 {
         0..=PEM_BYTES_MAX => Ok(content),
-        _ => Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {PEM_BYTES_MAX} bytes"))),
+        _ => Err(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            format!("the file is larger than {PEM_BYTES_MAX} bytes"),
+        )),
     }
 }

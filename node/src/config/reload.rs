@@ -41,9 +41,11 @@ impl NodeConfig {
             new.ip().is_loopback() && !present.ip().is_loopback()
         };
         if !new.auth.has_keys() && (is_closer(self.listen, new.listen) || is_closer(self.admin, new.admin)) {
-            return Err("the new settings have no keys because of a loopback address, and the node keeps its public one; \
-                        restart it"
-                .to_owned());
+            return Err(
+                "the new settings have no token keys, which is allowed only on a loopback address, but the \
+                 node keeps its public address until it restarts; restart it"
+                    .to_owned(),
+            );
         }
         // A program that embeds a node may have started it with an open admin server.
         if self.auth.check_admin_address(self.admin).is_ok() {
@@ -82,7 +84,7 @@ mod tests {
         assert!(present.reloaded(&parse("").unwrap()).unwrap_err().contains("restart"));
         let (config, changes) = present.reloaded(&parse("[auth]\nkeys = ['b.pem']").unwrap()).unwrap();
         let open = parse("[auth]\nkeys = ['a.pem']\nanonymous = 'manage admin'").unwrap();
-        assert!(present.reloaded(&open).unwrap_err().contains("anybody who reaches"));
+        assert!(present.reloaded(&open).unwrap_err().contains("anyone who can reach"));
         let changes: Vec<_> = changes.iter().map(|change| (&*change.key, change.restart.is_some())).collect();
         assert_eq!(
             (config.admin, &changes[..]),

@@ -34,8 +34,8 @@ pub enum RestoreError {
     #[error(transparent)]
     Revocations(#[from] RevokeError),
     #[error(
-        "the epoch of the backup is ahead of this cluster's clocks, so its generations could be used again: restore it \
-         to nodes with empty data directories, in place of 'multibeam cluster bootstrap'"
+        "the backup is newer than this cluster's clocks, so restoring it could reuse message positions: \
+         restore it to nodes with empty data directories, instead of running 'multibeam cluster bootstrap'"
     )]
     EpochAhead,
 }

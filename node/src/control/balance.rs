@@ -30,7 +30,7 @@ impl<P: Platform> Cluster<P> {
             self.inner.control.set_room(room);
             if surplus.clients > 0 {
                 let (node, clients) = (self.id(), surplus.clients);
-                tracing::debug!(%node, clients, "redirecting clients to nodes that have fewer");
+                tracing::debug!(%node, clients, "redirecting clients to less loaded nodes");
                 self.inner.control.balance(surplus);
             }
         }

@@ -17,9 +17,14 @@ use std::collections::BTreeMap;
 /// Why a bootstrap was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    #[error("[cluster] initial_voters is empty: list the link addresses of the first voters")]
+    #[error(
+        "[cluster] initial_voters is empty: list the cluster addresses of the nodes that form the cluster"
+    )]
     NoVoters,
-    #[error("this node ({0}) is not in initial_voters: bootstrap one of those nodes, or add this one")]
+    #[error(
+        "this node ({0}) is not in initial_voters: run the command on one of those nodes, or add this one \
+         to the list"
+    )]
     NotInitialVoter(String),
     /// An initial voter is not linked.
     #[error("no link to {address}: {reason}")]
@@ -41,8 +46,9 @@ pub enum BootstrapError {
     #[error("this node already belongs to cluster {:032x}; 'multibeam cluster status' shows it", .0.0)]
     AlreadyJoined(ClusterId),
     #[error(
-        "this node already belongs to cluster {:032x}, and reaches no majority of its voters: start or reconnect them; if \
-         their disks are lost for good, run 'multibeam cluster recover' on a surviving node",
+        "this node already belongs to cluster {:032x}, but can't reach a majority of its voters: start or \
+         reconnect them; if their disks are permanently lost, run 'multibeam cluster recover' on a \
+         surviving node",
         .0.0
     )]
     QuorumLost(ClusterId),

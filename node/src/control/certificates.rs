@@ -42,9 +42,12 @@ impl Purpose {
 
     const fn remedy(self) -> &'static str {
         match self {
-            Self::Clients => "Clients reject an expired one. Replace the files of [tls]",
-            Self::Links => "No link can be opened with an expired one. Replace the files of [cluster.tls]",
-            Self::LinkCa => "Renew the CA, and replace the file ca of [cluster.tls] on all nodes",
+            Self::Clients => "Clients reject an expired certificate. Replace the files named in [tls]",
+            Self::Links => {
+                "Nodes cannot connect to each other with an expired certificate. Replace the files named \
+                 in [cluster.tls]"
+            }
+            Self::LinkCa => "Renew the CA, and replace the file named in cluster.tls.ca on all nodes",
         }
     }
 }
@@ -110,7 +113,12 @@ impl<T: Clone> Loaded<T> {
         if self.pem != before.pem {
             tracing::info!("{} loaded", purpose.subject());
         } else if let Some(error) = self.error.as_ref().filter(|_| self.error != before.error) {
-            tracing::warn!(error, "{} not reloaded, the previous one stays in use", purpose.subject());
+            tracing::warn!(
+                error,
+                "{} not reloaded, the previous one stays in use; fix the files, and the node loads them by \
+                 itself",
+                purpose.subject()
+            );
         }
     }
 }

@@ -11,14 +11,17 @@ use multibeam_proto::{Class, ClassError, ClassSet};
 pub enum ClassesError {
     #[error("{0}")]
     Invalid(#[from] ClassError),
-    #[error("this node belongs to no cluster yet: bootstrap one or let it join")]
+    #[error(
+        "this node is not in a cluster yet: run 'multibeam cluster bootstrap', or wait until it has joined"
+    )]
     NoCluster,
     #[error(
-        "the cluster has not agreed on the change within {} s: see 'multibeam cluster status', and apply it again",
+        "the cluster did not confirm the change within {} s: check 'multibeam cluster status', and apply \
+         it again",
         APPLIED_MAX.as_secs()
     )]
     NotAgreed,
-    #[error("the classes were changed by another command at the same time: compare them again")]
+    #[error("another command changed the classes at the same time: check them, and apply your change again")]
     ChangedMeanwhile,
 }
 

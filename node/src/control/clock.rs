@@ -23,14 +23,14 @@ impl<P: Platform> Cluster<P> {
         let (error_ms, count) = (self.clock_error_ms(), &self.inner.wrong_clock.0);
         if error_ms.unsigned_abs() <= CLOCK_DIFFERENCE_MAX_MS {
             if count.replace(0) > WRONG_HEARTBEATS {
-                tracing::info!(node = %self.id(), "the wall clock agrees with those of the voters again");
+                tracing::info!(node = %self.id(), "the wall clock agrees with the voters' clocks again");
             }
         } else if count.replace(count.get().saturating_add(1)) == WRONG_HEARTBEATS {
             tracing::warn!(
                 node = %self.id(),
                 ahead_s = error_ms / 1000,
-                "the wall clock differs from those of the voters, so this node misjudges tokens and certificates; \
-                 synchronize the clock of its machine"
+                "the wall clock differs from the voters' clocks, so this node may get the expiry of tokens \
+                 and certificates wrong; synchronize this machine's clock"
             );
         }
     }
@@ -74,8 +74,8 @@ impl<P: Platform> Cluster<P> {
             let error_ms = clocks.error_ms(member.disk, now).filter(|_| is_read).unwrap_or(0);
             if error_ms.unsigned_abs() > CLOCK_DIFFERENCE_MAX_MS {
                 warnings.push(format!(
-                    "The clock of node {} ({}) is {} s {} the clocks of the voters, so it misjudges tokens and \
-                     certificates. Synchronize the clock of its machine.",
+                    "The clock of node {} ({}) is {} s {} the clocks of the voters, so it may get the \
+                     expiry of tokens and certificates wrong. Synchronize the clock of its machine.",
                     hex(node.0),
                     member.address,
                     error_ms.unsigned_abs() / 1000,
@@ -86,9 +86,10 @@ impl<P: Platform> Cluster<P> {
         let ahead_ms = self.agreed_ms().map_or(0, |agreed_ms| metadata.epoch().saturating_sub(agreed_ms));
         if ahead_ms > CLOCK_DIFFERENCE_MAX_MS {
             warnings.push(format!(
-                "The epoch is {} s ahead of the clocks of the voters: most of them are wrong, or were wrong earlier. \
-                 Until they have caught up, do not restore data directories from a backup; use 'multibeam cluster \
-                 backup' and 'restore'.",
+                "The cluster's epoch, which is derived from the time, is {} s ahead of the clocks of the \
+                 voters. Most of these clocks are wrong, or were wrong earlier. Until they catch up, do \
+                 not restore copies of data directories; use 'multibeam cluster backup' and 'multibeam \
+                 cluster restore'.",
                 ahead_ms / 1000
             ));
         }

@@ -10,8 +10,8 @@
 
 use super::{
     AbandonError, BootstrapError, Bootstrapped, ClassesError, Cluster, ClusterAnswer, ClusterMetrics,
-    ClusterStatus, DrainError, LeaseStatus, Overviews, RecoverError, RecoverOptions, RecoveryReport,
-    RemoveError, RestoreError, RestoreReport, RevokeError,
+    ClusterStatus, DrainError, LeaseStatus, Overviews, Recordings, RecoverError, RecoverOptions,
+    RecoveryReport, RemoveError, RestoreError, RestoreReport, RevokeError,
 };
 use crate::config::Change;
 use crate::platform::Platform;
@@ -39,12 +39,13 @@ pub(crate) const CHANGE_MAX: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
     /// The node is stopping.
-    #[error("the node is stopping: use another one")]
+    #[error("the node is stopping: run the command on another node")]
     Stopping,
     #[error("another change of the cluster is in progress on this node: retry later")]
     Busy,
     #[error(
-        "not completed within {} s, but it continues: check 'multibeam cluster status' before you retry",
+        "the change did not complete within {} s, but is still in progress: check 'multibeam cluster \
+         status' before you retry",
         .0.as_secs()
     )]
     TimedOut(Duration),
@@ -64,6 +65,7 @@ pub enum Request {
     Backup(Reply<Option<Backup>>),
     Query(Query, Reply<ClusterAnswer>),
     Overviews(Reply<Overviews>),
+    Recordings(Duration, Reply<Recordings>),
     Revoke(String, Option<SmolStr>, Option<u64>, Reply<Result<u64, RevokeError>>),
     AwaitEnforcement(Reply<bool>),
     /// A token has named a key that this node does not have.
@@ -121,6 +123,9 @@ async fn serve<P: Platform>(cluster: Cluster<P>, mut requests: mpsc::Receiver<Re
                 answer_later(&cluster, async move { own.query(&query).await }, reply)
             }
             Request::Overviews(reply) => answer_later(&cluster, async move { own.overviews().await }, reply),
+            Request::Recordings(span, reply) => {
+                answer_later(&cluster, async move { own.recordings(span).await }, reply)
+            }
             Request::Revoke(subject, topic, issued_up_to_s, reply) => answer_later(
                 &cluster,
                 async move { own.revoke(&subject, topic, issued_up_to_s).await },

@@ -43,13 +43,18 @@ enum Drained {
 #[derive(Debug, thiserror::Error)]
 pub enum DrainError {
     #[error(
-        "no member has the id or address {0}; a node that is not a member can be stopped and then removed: see 'multibeam cluster status'"
+        "no member has the id or address {0}: check 'multibeam cluster status'; a node that is no longer a \
+         member needs no draining, so stop it and run 'multibeam cluster remove'"
     )]
     Unknown(String),
-    #[error("no other node could take over its partitions: start another one first, or stop the node")]
+    #[error(
+        "no other node can take over its partitions: start another node first, or stop this one without \
+         draining"
+    )]
     Last,
     #[error(
-        "the cluster has not agreed on it in time: see 'multibeam cluster status', and repeat the command"
+        "the cluster did not confirm the drain in time: check 'multibeam cluster status', and repeat the \
+         command"
     )]
     NotAgreed,
 }
@@ -115,10 +120,17 @@ impl<P: Platform> Cluster<P> {
         match self.hand_over(self.is_leaving()).await {
             Drained::Yes => {}
             Drained::VoteNeeded => {
-                tracing::warn!(node = %self.id(), "the vote has not moved in time, the node stops nevertheless")
+                tracing::warn!(
+                    node = %self.id(),
+                    "stopping although the cluster still needs this node's vote; it may have no majority \
+                     until this node is started again"
+                )
             }
             Drained::NoSuccessor => {
-                tracing::warn!(node = %self.id(), "no other node can take over, the node stops")
+                tracing::warn!(
+                    node = %self.id(),
+                    "no other node can take over; stopping without handing over partitions and clients"
+                )
             }
         }
     }
@@ -130,10 +142,18 @@ impl<P: Platform> Cluster<P> {
             match self.hand_over(true).await {
                 Drained::Yes => return,
                 Drained::VoteNeeded => {
-                    tracing::warn!(node = %self.id(), "the vote has not moved yet, the node goes on draining")
+                    tracing::warn!(
+                        node = %self.id(),
+                        "still draining, because no other node has taken over this node's vote; check \
+                         'multibeam cluster status'"
+                    )
                 }
                 Drained::NoSuccessor => {
-                    tracing::warn!(node = %self.id(), "no other node can take over, the node serves until one can");
+                    tracing::warn!(
+                        node = %self.id(),
+                        "no other node can take over, so this node keeps serving; start another node to \
+                         let the drain finish"
+                    );
                     self.inner.draining.set(None);
                     self.update_redirect();
                     while !self.can_drain() {
@@ -154,7 +174,13 @@ impl<P: Platform> Cluster<P> {
         let (own, began) = (self.own(), self.now());
         let until = began + self.inner.settings.drain_max;
         let (node, left) = (self.id(), self.left());
-        tracing::info!(%node, clients = left.clients, leads = left.leads, replicas = left.replicas, "draining");
+        tracing::info!(
+            %node,
+            clients = left.clients,
+            leads = left.leads,
+            replicas = left.replicas,
+            "draining"
+        );
         self.inner.draining.set(Some(until));
         self.update_redirect();
         while self.can_drain() {
@@ -170,7 +196,13 @@ impl<P: Platform> Cluster<P> {
             }
             if may_stop && self.now() >= until {
                 if until > began {
-                    tracing::warn!(%node, clients, leads, replicas, "not drained in time, the node stops nevertheless");
+                    tracing::warn!(
+                        %node,
+                        clients,
+                        leads,
+                        replicas,
+                        "not drained in time, stopping anyway; raise cluster.drain_ms to allow more time"
+                    );
                 }
                 return Drained::Yes;
             }

@@ -70,6 +70,7 @@ async fn tick<P: Platform>(cluster: &Cluster<P>) -> io::Result<Infallible> {
             // The age of the last quorum acknowledgement changes without a notification.
             cluster.update_consensus();
             cluster.rotate_ticket_key();
+            cluster.record_if_due();
             cluster.inner.events.borrow_mut().slow_replicas(cluster.inner.control.slow_replicas(now));
             let present = cluster.inner.metrics.iter().map(|shard| shard.load(Stat::Turns)).sum::<u64>();
             if std::mem::replace(&mut turns, present) != present {
@@ -194,7 +195,10 @@ impl<P: Platform> Cluster<P> {
     }
 
     fn stand(&self) {
-        tracing::info!(node = %self.id(), "starting an election: a majority of the voters hears no controller");
+        tracing::info!(
+            node = %self.id(),
+            "starting an election: a majority of the voters has lost contact with the controller"
+        );
         let consensus = self.inner.consensus.clone();
         self.inner.platform.spawn(async move { consensus.stand().await });
     }
@@ -210,14 +214,19 @@ impl<P: Platform> Cluster<P> {
     fn handle_isolation(&self, isolation: Isolation) {
         let node = self.id();
         match isolation {
-            Isolation::None => tracing::info!(%node, "not isolated any more"),
+            Isolation::None => tracing::info!(%node, "no longer isolated"),
             Isolation::NoLease => {
                 count(&self.inner.counters.times_isolated);
-                tracing::warn!(%node, "isolated: no lease from a majority of the voters");
+                tracing::warn!(
+                    %node,
+                    "isolated: this node can't reach a majority of the voters, so it accepts no publishes; \
+                     check the other nodes and the network"
+                );
             }
             Isolation::Excluded => tracing::warn!(
                 %node,
-                "excluded: this node could not exchange data with all members; it returns by itself once the network allows that"
+                "excluded: this node could not exchange data with all members; check the network and \
+                 firewalls, and it rejoins by itself"
             ),
             // The shards log this change.
             Isolation::Closed => {}

@@ -56,20 +56,48 @@ impl EventLog {
             for (id, member) in metadata.members() {
                 if before.members().get(id).is_none_or(|earlier| earlier.incarnation != member.incarnation) {
                     let (peer, incarnation) = (hex(id.0), member.incarnation.0);
-                    tracing::info!(%node, %peer, address = %member.address, incarnation, epoch, "member joined");
+                    tracing::info!(
+                        %node,
+                        %peer,
+                        address = %member.address,
+                        incarnation,
+                        epoch,
+                        "member joined"
+                    );
                 }
             }
             for id in before.members().keys().filter(|id| !metadata.members().contains_key(id)) {
                 let (peer, address) = (hex(id.0), &before.members()[id].address);
                 match metadata.departed().get(id).map(|gone| gone.reason) {
                     Some(Departure::Failed) => {
-                        tracing::warn!(%node, %peer, %address, epoch, "member removed: it stopped responding")
+                        tracing::warn!(
+                            %node,
+                            %peer,
+                            %address,
+                            epoch,
+                            "member removed: it stopped responding; start it again, or run 'multibeam \
+                             cluster remove' if it is permanently gone"
+                        )
                     }
                     Some(Departure::Excluded) => {
-                        tracing::warn!(%node, %peer, %address, epoch, "member removed: it could not exchange data with all others");
+                        tracing::warn!(
+                            %node,
+                            %peer,
+                            %address,
+                            epoch,
+                            "member removed: it could not exchange data with all others; check the network \
+                             and firewalls between the nodes"
+                        );
                     }
                     reason => {
-                        tracing::info!(%node, %peer, %address, epoch, reason = reason.map(Departure::label), "member removed")
+                        tracing::info!(
+                            %node,
+                            %peer,
+                            %address,
+                            epoch,
+                            reason = reason.map(Departure::label),
+                            "member removed"
+                        )
                     }
                 }
             }
@@ -83,17 +111,23 @@ impl EventLog {
             {
                 tracing::warn!(
                     %node,
-                    "the topic classes of the configuration file are not those of the cluster, which apply; \
-                     'multibeam classes apply FILE' changes them on all nodes"
+                    "the topic classes in the configuration file are ignored, because they differ from the \
+                     cluster's; run 'multibeam classes apply FILE' to apply them to all nodes"
                 );
             }
             _ => {}
         }
         let before = std::mem::replace(&mut self.partitions_offline, offline);
         if offline > before {
-            tracing::warn!(%node, epoch, partitions = offline, "partitions offline: no live in-sync replica");
+            tracing::warn!(
+                %node,
+                epoch,
+                partitions = offline,
+                "partitions offline: no live in-sync replica; start the missing nodes, which 'multibeam \
+                 cluster status' lists"
+            );
         } else if offline == 0 && before > 0 {
-            tracing::info!(%node, epoch, "no partition is offline any more");
+            tracing::info!(%node, epoch, "all partitions are online again");
         }
     }
 
@@ -121,7 +155,7 @@ impl EventLog {
         if let Some(error) = refusal
             && self.refusal != refusal
         {
-            tracing::warn!(node = %self.node, %error, "proposal refused");
+            tracing::warn!(node = %self.node, %error, "a change to the cluster was refused");
         }
         self.refusal = refusal;
     }
@@ -131,11 +165,17 @@ impl EventLog {
         for replica in slow.iter().filter(|replica| !self.slow_replicas.contains(replica)) {
             let address = self.metadata.members().get(&replica.node).map(|member| member.address.as_str());
             let peer = hex(replica.node.0);
-            tracing::warn!(%node, %peer, address, "replica is slow; it is dropped from in-sync sets that have enough others");
+            tracing::warn!(
+                %node,
+                %peer,
+                address,
+                "replica is slow, so publishes stop waiting for it where enough other replicas are in \
+                 sync; check that node's CPU and network"
+            );
             self.slow_replicas_found += 1;
         }
         for replica in self.slow_replicas.iter().filter(|replica| !slow.contains(replica)) {
-            tracing::info!(%node, peer = %hex(replica.node.0), "replica no longer counts as slow");
+            tracing::info!(%node, peer = %hex(replica.node.0), "replica is no longer slow");
         }
         self.slow_replicas = slow;
     }

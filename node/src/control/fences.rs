@@ -70,7 +70,12 @@ impl<P: Platform> Cluster<P> {
         }
         for target in pending.iter().filter(|target| !fenced_before.contains(target)) {
             let (node, peer, incarnation) = (self.id(), hex(target.node.0), target.incarnation.0);
-            tracing::info!(%node, %peer, incarnation, "fencing vote cast");
+            tracing::info!(
+                %node,
+                %peer,
+                incarnation,
+                "voted to fence a node, so that others can take over its partitions"
+            );
         }
         Some(FenceVotes { results, pending })
     }

@@ -71,7 +71,11 @@ impl<P: Platform> ControlPlane for Cluster<P> {
                 Some(SignOff { node, incarnation })
                     if (node, incarnation) == (peer.node, peer.incarnation) =>
                 {
-                    tracing::info!(node = %self.id(), peer = %hex(node.0), "peer signed off");
+                    tracing::info!(
+                        node = %self.id(),
+                        peer = %hex(node.0),
+                        "peer announced that it is stopping"
+                    );
                     self.inner.agent.borrow_mut().handle_peer_sign_off(node, incarnation, self.now());
                     self.process_outputs();
                     Reply::Bytes(Vec::new())
@@ -109,6 +113,10 @@ impl<P: Platform> ControlPlane for Cluster<P> {
             requests::OVERVIEW => {
                 Reply::Bytes(self.overview().await.map(|it| requests::encode(&it)).unwrap_or_default())
             }
+            requests::RECORDING => match requests::decode(bytes) {
+                Some(span) => Reply::Bytes(requests::encode(&self.recording(span))),
+                None => Reply::Close,
+            },
             requests::QUERY => {
                 match requests::decode(bytes).filter(multibeam_proto::Query::is_for_all_nodes) {
                     // It may be a query of a later build.

@@ -65,15 +65,16 @@ pub(super) fn warnings(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<
 fn absence(AbsentStatus { node, address, state, silence_ms, .. }: &AbsentStatus) -> Option<String> {
     if state == Departure::Excluded.label() {
         return Some(format!(
-            "Node {node} ({address}) is excluded, because it could not exchange data with all members. If it still runs, its own \
-             status names them, and it returns once the network is repaired. Otherwise start it again or remove it."
+            "Node {node} ({address}) is excluded, because it could not exchange data with all members. If \
+             it is running, its own status shows which nodes it cannot reach, and it rejoins when the \
+             network is repaired. Otherwise, start it again or remove it."
         ));
     }
     let ago = silence_ms.map_or_else(String::new, |ms| format!(" {} s ago", ms / 1000));
     (state == Departure::Failed.label()).then(|| {
         format!(
-            "Node {node} ({address}) stopped responding{ago}. Start it again, or run 'multibeam cluster remove {address}' \
-             if it is gone for good."
+            "Node {node} ({address}) stopped responding{ago}. Start it again, or run 'multibeam cluster \
+             remove {address}' if it is permanently gone."
         )
     })
 }
@@ -84,7 +85,8 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
     let own = agent.node_identity();
     let is_removed = |gone: &Departed| gone.reason == Departure::Lost && gone.incarnation == own.incarnation;
     if metadata.departed().get(&own.node).is_some_and(is_removed) {
-        let sentence = "An operator has removed this node from the cluster. Stop it, or restart it so that it joins without its messages.";
+        let sentence = "An operator has removed this node from the cluster. Stop it, or restart it to rejoin without \
+             its stored messages.";
         return vec![(("removed", own.disk), sentence.to_owned())];
     }
     let is_alone = metadata.members().len() <= 1 && absent(agent, now).is_empty();
@@ -95,7 +97,7 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
     let Health { failures_tolerated, missing_voters, lagging_voters, critical_zones, slow_links, slow_disks } =
         agent.health(now);
     let name = |disk: DiskId| {
-        metadata.address_of(disk).map_or_else(|| format!("with the disk {}", hex(disk.0)), str::to_owned)
+        metadata.address_of(disk).map_or_else(|| format!("with disk id {}", hex(disk.0)), str::to_owned)
     };
     let mut risks = Vec::new();
     let mut add = |kind, disk, sentence| risks.push(((kind, disk), sentence));
@@ -105,7 +107,8 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
             "majority",
             all,
             format!(
-                "This node finds only {present} of {voters} voters, which is no majority. Start the others or repair the network."
+                "This node can reach only {present} of {voters} voters, which is not a majority. Start the \
+                 others or repair the network."
             ),
         ),
         Some(0) if present < voters => add(
@@ -117,7 +120,8 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
             "tolerance",
             all,
             format!(
-                "One failure can stop the cluster, because the number of voters is {voters}. It needs at least three nodes and three voters."
+                "One failure can stop the cluster, because the number of voters is {voters}. To survive a \
+                 failure, it needs at least three nodes and three voters."
             ),
         ),
         Some(_) if !critical_zones.is_empty() => add(
@@ -135,7 +139,7 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
             "missing",
             disk,
             format!(
-                "Voter {} is missing. Start it again, or remove it so that another node gets its vote.",
+                "Voter {} is missing. Start it again, or remove it so that another node can become a voter.",
                 name(disk)
             ),
         );
@@ -145,7 +149,8 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
             "lag",
             disk,
             format!(
-                "Voter {} lacks {lag} log entries. Check its disk and its link to the controller.",
+                "Voter {} is {lag} Raft log entries behind. Check its disk and its connection to the \
+                 controller.",
                 name(disk)
             ),
         );
@@ -155,7 +160,8 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
             "link",
             disk,
             format!(
-                "A round trip to {} takes {} ms, and the settings allow for {} ms. Raise lease_ms and silent_after_ms on all nodes.",
+                "A round trip to {} takes {} ms, but the settings allow only {} ms. Raise lease_ms and \
+                 silent_after_ms on all nodes.",
                 name(disk),
                 millis(time),
                 millis(config.round_trip_max())
@@ -167,7 +173,8 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
             "disk",
             disk,
             format!(
-                "A write of voter {} takes {} ms, and the settings allow for {} ms. Use a faster disk, or raise consensus_timeout_ms on all nodes.",
+                "A disk write on voter {} takes {} ms, but the settings allow only {} ms. Use a faster \
+                 disk, or raise consensus_timeout_ms on all nodes.",
                 name(disk),
                 millis(time),
                 millis(config.write_time_max())

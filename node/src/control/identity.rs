@@ -55,7 +55,9 @@ pub enum IdentityError {
     Store(#[from] StoreError),
     /// The configured name differs from the stored one.
     #[error(
-        "the data directory belongs to a node with another name than {name}: restore the name, or start with an empty data directory (name hashes: stored {stored:016x}, configured {configured:016x})"
+        "the data directory belongs to a node that is not named {name}: restore the previous cluster.name, \
+         or start with an empty data directory (name hashes: stored {stored:016x}, configured \
+         {configured:016x})"
     )]
     Renamed {
         /// Hash of the stored name.

@@ -29,12 +29,13 @@ impl<P: Platform> Cluster<P> {
             let fetched = self.inner.platform.run_blocking("jwks", move || jwks.refresh()).await;
             match fetched.map_err(|error| error.to_string()).flatten() {
                 Ok(_) if std::mem::take(&mut has_failed) => {
-                    tracing::info!("the identity provider answers again")
+                    tracing::info!("the identity provider is reachable again")
                 }
                 Err(error) if !std::mem::replace(&mut has_failed, true) => {
                     tracing::warn!(
                         error,
-                        "keys of the identity provider not refreshed, the cached ones stay in use"
+                        "keys of the identity provider not refreshed, the cached ones stay in use; check \
+                         auth.jwks_url and the provider"
                     );
                 }
                 Ok(_) | Err(_) => {}

@@ -11,6 +11,7 @@ use multibeam_consensus::Role;
 use multibeam_proto::StatKind;
 use multibeam_proto::cluster::metadata::Departure;
 use multibeam_proto::cluster::{Contact, Health, Isolation, LeaseRequests};
+use multibeam_proto::monitoring::Gauges;
 use multibeam_wire::link::LinkPurpose;
 use std::time::Duration;
 
@@ -50,7 +51,7 @@ impl LeaseStatus {
         }
         if self.excluded {
             return Some(
-                "excluded: this node has not reached all members; see `multibeam cluster status`".to_owned(),
+                "excluded: this node can't reach all members; see `multibeam cluster status`".to_owned(),
             );
         }
         if self.isolated {
@@ -98,6 +99,35 @@ pub struct ClusterMetrics {
     term: u64,
     lag: u64,
     clock_error_ms: u64,
+}
+
+impl ClusterMetrics {
+    /// The gauges that concern the cluster and the certificates. The others are left at zero.
+    pub(super) fn gauges(&self) -> Gauges {
+        let (health, [failed_nodes, excluded_nodes, _]) = (&self.health, self.absent);
+        let certificates = || self.certificates.iter();
+        Gauges {
+            members: self.members,
+            failed_nodes,
+            excluded_nodes,
+            failures_tolerated: health.failures_tolerated.unwrap_or(0),
+            voters_behind: health.missing_voters.len() + health.lagging_voters.len(),
+            critical_zones: health.critical_zones.len(),
+            too_slow: health.slow_links.len() + health.slow_disks.len(),
+            slow_replicas: self.slow_replicas,
+            partitions_offline: self.partitions.offline,
+            partitions_below_min_in_sync: self.partitions.below_min_in_sync,
+            clock_error: Duration::from_millis(self.clock_error_ms),
+            is_isolated: self.lease_status.isolated,
+            has_certificate_error: certificates()
+                .flat_map(Certificates::errors)
+                .any(|(_, error)| error.is_some()),
+            has_expiring_certificate: certificates()
+                .flat_map(Certificates::expiries)
+                .any(|expiry| expiry.left_seconds < expiry.warning_seconds),
+            ..Gauges::default()
+        }
+    }
 }
 
 /// Label (if the metric has one) and value; microseconds for a metric in seconds.
@@ -154,11 +184,17 @@ const ROLES: [Role; 5] = [Role::Leader, Role::Follower, Role::Candidate, Role::L
 impl ClusterMetric {
     /// In the order of the documents.
     pub const ALL: &[Self] = &[
-        gauge("epoch", "Epoch of the metadata on this node.", |now| one(now.epoch)),
-        gauge("members", "Members of the cluster.", |now| one(now.members as u64)),
-        gauge("voters", "Voters of the consensus, including those being removed.", |now| {
-            one(now.voters as u64)
-        }),
+        gauge(
+            "epoch",
+            "Version (epoch) of the cluster metadata on this node. It grows with each change to the cluster.",
+            |now| one(now.epoch),
+        ),
+        gauge("members", "Nodes that are currently members of the cluster.", |now| one(now.members as u64)),
+        gauge(
+            "voters",
+            "Nodes that vote on changes to the cluster, including those that are being removed.",
+            |now| one(now.voters as u64),
+        ),
         gauge(
             "absent_nodes",
             "Former members that are expected back, by state: failed, excluded or stopped.",
@@ -166,21 +202,30 @@ impl ClusterMetric {
         ),
         gauge(
             "failures_tolerated",
-            "How many more voters may fail before the cluster stops; 0 also without a majority.",
+            "Number of further voters that can fail without stopping the cluster. It is also 0 if the \
+             cluster has no majority.",
             |now| one(now.health.failures_tolerated.unwrap_or(0) as u64),
         ),
-        gauge("voters_behind", "Voters that are missing, or that lack many log entries, by state.", |now| {
-            labelled(
-                "state",
-                [("missing", now.health.missing_voters.len()), ("lagging", now.health.lagging_voters.len())],
-            )
-        }),
+        gauge(
+            "voters_behind",
+            "Voters that are unreachable or far behind in the Raft log, by state: missing or lagging.",
+            |now| {
+                labelled(
+                    "state",
+                    [
+                        ("missing", now.health.missing_voters.len()),
+                        ("lagging", now.health.lagging_voters.len()),
+                    ],
+                )
+            },
+        ),
         gauge("critical_zones", "Zones whose loss would stop the cluster.", |now| {
             one(now.health.critical_zones.len() as u64)
         }),
         gauge(
             "too_slow",
-            "Round trips to peers and disks of voters that take longer than the settings allow for, by kind.",
+            "Peers whose round trip, and voters whose disk write, takes longer than the cluster settings \
+             allow, by kind: round_trip or disk.",
             |now| {
                 labelled(
                     "kind",
@@ -188,30 +233,45 @@ impl ClusterMetric {
                 )
             },
         ),
-        gauge("lease_seconds", "Time until the lease of this node ends; 0 without one.", |now| {
-            one(now.lease_status.remaining.as_micros() as u64)
-        }),
+        gauge(
+            "lease_seconds",
+            "Seconds until this node's lease expires, or 0 if it has none. A node needs a lease to lead \
+             partitions.",
+            |now| one(now.lease_status.remaining.as_micros() as u64),
+        ),
         counter("leases_lost", "Times that this node lost its lease.", |now| one(now.leases_lost)),
-        counter("lease_requests", "Lease requests of other nodes to this voter, by result.", |now| {
-            vec![
-                (Some(("result", "granted".to_owned())), now.requests.granted),
-                (Some(("result", "refused".to_owned())), now.requests.refused),
-            ]
-        }),
+        counter(
+            "lease_requests",
+            "Lease requests that this voter received from other nodes, by result: granted or refused.",
+            |now| {
+                vec![
+                    (Some(("result", "granted".to_owned())), now.requests.granted),
+                    (Some(("result", "refused".to_owned())), now.requests.refused),
+                ]
+            },
+        ),
         gauge(
             "fences",
-            "Nodes that this voter has fenced and the metadata has not decided about yet.",
+            "Nodes to which this voter no longer grants leases, and whose removal from the cluster is not \
+             yet decided.",
             |now| one(now.fences as u64),
         ),
-        gauge("isolated", "1 while this node is isolated, else 0.", |now| {
+        gauge("isolated", "1 while this node is cut off from its cluster (isolated), otherwise 0.", |now| {
             one(now.lease_status.isolated.into())
         }),
         counter("times_isolated", "Times that this node became isolated.", |now| one(now.times_isolated)),
-        gauge("peers", "Other nodes that are members or linked, by contact.", |now| {
-            let count = |contact| now.peers.iter().filter(|peer| peer.contact == contact).count() as u64;
-            CONTACTS.map(|contact| (Some(("contact", contact.label().to_owned())), count(contact))).to_vec()
-        }),
-        gauge("round_trip_seconds", "Time from the last heartbeat to its answer, by peer.", |now| {
+        gauge(
+            "peers",
+            "Other nodes that are members or are connected to this node, by how recently they responded: \
+             alive, degraded or silent.",
+            |now| {
+                let count = |contact| now.peers.iter().filter(|peer| peer.contact == contact).count() as u64;
+                CONTACTS
+                    .map(|contact| (Some(("contact", contact.label().to_owned())), count(contact)))
+                    .to_vec()
+            },
+        ),
+        gauge("round_trip_seconds", "Round-trip time of the latest heartbeat in seconds, by peer.", |now| {
             let trip = |peer: &PeerMetrics| {
                 let micros = u64::try_from(peer.round_trip?.as_micros()).unwrap_or(u64::MAX);
                 Some((Some(("peer", peer.node.clone())), micros))
@@ -221,66 +281,86 @@ impl ClusterMetric {
         gauge("links", "Established connections to other nodes, by purpose and direction.", |now| {
             now.links.map(|(kind, count)| (Some(("link", kind.to_owned())), count)).to_vec()
         }),
-        counter("messages", "Messages between home shards of this node and others, by direction.", |now| {
-            directions(now.traffic.messages_sent, now.traffic.messages_received)
-        }),
-        counter("message_bytes", "Bytes of these messages, with their prefixes.", |now| {
-            directions(now.traffic.bytes_sent, now.traffic.bytes_received)
-        }),
+        counter(
+            "messages",
+            "Internal messages that this node exchanged with other nodes for publishing, replication and \
+             delivery, by direction.",
+            |now| directions(now.traffic.messages_sent, now.traffic.messages_received),
+        ),
+        counter(
+            "message_bytes",
+            "Bytes of the internal messages that this node exchanged with other nodes, by direction.",
+            |now| directions(now.traffic.bytes_sent, now.traffic.bytes_received),
+        ),
         counter("dials", "Attempts to connect to other nodes.", |now| one(now.dials.dials)),
         counter("dials_failed", "Failed attempts to connect to other nodes.", |now| {
             one(now.dials.dials_failed)
         }),
-        counter("tls_handshakes", "TLS handshakes on links in both directions, by kind.", |now| {
-            vec![
-                (Some(("kind", "full".to_owned())), now.dials.tls_full),
-                (Some(("kind", "resumed".to_owned())), now.dials.tls_resumed),
-            ]
-        }),
-        counter("peers_rejected", "Handshakes in which this node rejected the peer.", |now| {
-            one(now.dials.peers_rejected)
-        }),
-        counter("proposals", "Batches that this node proposed as controller.", |now| one(now.proposals)),
-        gauge("partitions", "Partitions with a record.", |now| one(now.partitions.total as u64)),
+        counter(
+            "tls_handshakes",
+            "TLS handshakes on incoming and outgoing connections between nodes, by kind: full or resumed.",
+            |now| {
+                vec![
+                    (Some(("kind", "full".to_owned())), now.dials.tls_full),
+                    (Some(("kind", "resumed".to_owned())), now.dials.tls_resumed),
+                ]
+            },
+        ),
+        counter(
+            "peers_rejected",
+            "Connections from or to other nodes that this node rejected during the handshake.",
+            |now| one(now.dials.peers_rejected),
+        ),
+        counter(
+            "proposals",
+            "Batches of changes to the cluster that this node proposed while it was the controller.",
+            |now| one(now.proposals),
+        ),
+        gauge("partitions", "Partitions that exist in the cluster.", |now| one(now.partitions.total as u64)),
         gauge("partitions_with_leader", "Partitions with a leader.", |now| {
             one(now.partitions.with_leader as u64)
         }),
         gauge(
             "partitions_offline",
-            "Partitions without a leader and without a live in-sync replica.",
+            "Partitions that are offline, because they have no leader and no in-sync replica is running.",
             |now| one(now.partitions.offline as u64),
         ),
         gauge(
             "partitions_below_min_in_sync",
-            "Partitions that accept no publishes, since too few replicas are in sync.",
+            "Partitions that accept no publishes, because fewer than min_in_sync replicas are in sync.",
             |now| one(now.partitions.below_min_in_sync as u64),
         ),
-        gauge("partitions_moving", "Partitions whose replicas differ from their assignment.", |now| {
+        gauge("partitions_moving", "Partitions whose replicas are being moved to other nodes.", |now| {
             one(now.partitions.moving as u64)
         }),
-        gauge("slow_replicas", "Other nodes whose replicas keep delaying the commits of this node.", |now| {
-            one(now.slow_replicas as u64)
-        }),
+        gauge(
+            "slow_replicas",
+            "Other nodes whose replicas are so slow that they keep delaying publishes on this node.",
+            |now| one(now.slow_replicas as u64),
+        ),
         counter(
             "slow_replicas_found",
-            "Times that this node found the replicas of another one to be slow.",
+            "Times that this node found the replicas on another node to be slow.",
             |now| one(now.slow_replicas_found),
         ),
-        gauge("role", "1 for the role of this node in the consensus, 0 for the other roles.", |now| {
+        gauge("role", "1 for this node's current Raft role, and 0 for the other roles.", |now| {
             ROLES.map(|each| (Some(("role", role(each).to_owned())), u64::from(each == now.role))).to_vec()
         }),
         gauge(
             "write_seconds",
-            "Duration of this node's last durable write of the consensus, or of the one in progress if that is longer. A voter writes at least every 5 s.",
+            "Duration in seconds of this node's latest Raft write to disk, or of the write in progress if \
+             that is longer. A voter writes at least every 5 s.",
             |now| one(now.write_us),
         ),
         gauge(
             "clock_error_seconds",
-            "Difference between the wall clock of this node and the median of those of the voters.",
+            "Difference in seconds between this node's clock and the median of the voters' clocks.",
             |now| one(now.clock_error_ms.saturating_mul(1000)),
         ),
-        gauge("term", "Term of the consensus.", |now| one(now.term)),
-        gauge("lag", "Log entries that this node has not applied to its metadata yet.", |now| one(now.lag)),
+        gauge("term", "Current Raft term. It grows with each election.", |now| one(now.term)),
+        gauge("lag", "Raft log entries that this node has not yet applied to its cluster metadata.", |now| {
+            one(now.lag)
+        }),
     ];
 
     pub(crate) fn read(&self, metrics: &ClusterMetrics) -> Vec<Series> {

@@ -55,9 +55,7 @@ pub struct RecoveryReport {
 pub enum RecoverError {
     #[error(transparent)]
     NotRecoverable(#[from] NotRecoverable),
-    #[error(
-        "other nodes would go on than those that were confirmed, since a link has changed: repeat the command"
-    )]
+    #[error("the set of surviving nodes changed after you confirmed it: repeat the command")]
     SurvivorsChanged,
     #[error("{0}")]
     Superseded(String),
@@ -155,7 +153,8 @@ impl<P: Platform> Cluster<P> {
 
     /// What an operator has to do if this node is cut off from its cluster for good.
     pub(super) fn recovery_warning(&self) -> Option<String> {
-        let lost = "If the disks of the missing voters are lost for good, and only then, run 'multibeam cluster recover' here.";
+        let lost = "Run 'multibeam cluster recover' on this node only if the disks of the missing voters are \
+             permanently lost.";
         self.has_lost_quorum().then(|| lost.to_owned())
     }
 }

@@ -41,8 +41,10 @@ impl<P: Platform> Cluster<P> {
     /// Reads all settings again, and applies those that need no restart. An error changes nothing.
     pub(super) async fn reload(&self) -> Result<Vec<Change>, String> {
         let read = self.read_files(|present, certificates| {
-            let source =
-                present.reload.as_ref().ok_or("this node has no source of settings to read again")?;
+            let source = present.reload.as_ref().ok_or(
+                "this node can't reload its settings, because it was not started from a configuration \
+                     that it can read again",
+            )?;
             let (config, changes) = present.reloaded(&(source.load)()?)?;
             let (policy, certificates) = (config.auth.load()?, certificates.reloaded(&config));
             let error = certificates.errors().find_map(|(_, error)| error.cloned());
@@ -70,7 +72,11 @@ impl<P: Platform> Cluster<P> {
             let Ok(((policy, certificates), _reloading)) = read.await else { continue };
             let error = policy.as_ref().err();
             if error.is_some() && error != key_error.as_ref() {
-                tracing::warn!(error, "keys for tokens not reloaded, the previous ones stay in use");
+                tracing::warn!(
+                    error,
+                    "keys for tokens not reloaded, the previous ones stay in use; check the files in \
+                     auth.keys"
+                );
             }
             key_error = error.cloned();
             self.install(None, policy.unwrap_or_else(|_| Arc::clone(self.current().policy())), certificates)

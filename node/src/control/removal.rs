@@ -19,11 +19,11 @@ const RETRY: Duration = Duration::from_millis(100);
 pub enum RemoveError {
     #[error("no current or former member has the id or address {0}: see 'multibeam cluster status'")]
     Unknown(String),
-    #[error("node {0} is alive: stop it first, or use 'multibeam cluster drain' if it is a member")]
+    #[error("node {0} is still running: stop it first, or use 'multibeam cluster drain' if it is a member")]
     Alive(String),
     #[error(
-        "the cluster has not agreed on the removal: see 'multibeam cluster status' for whether a majority of the voters is \
-         running, and repeat the command"
+        "the cluster did not confirm the removal: check in 'multibeam cluster status' that a majority of \
+         the voters is running, and repeat the command"
     )]
     NotAgreed,
 }
@@ -32,7 +32,8 @@ pub enum RemoveError {
 #[derive(Debug, thiserror::Error)]
 pub enum AbandonError {
     #[error(
-        "the cluster has not agreed on new generations in time: see 'multibeam cluster status', and repeat the command"
+        "the cluster did not confirm in time that the partitions were abandoned: check 'multibeam cluster \
+         status', and repeat the command"
     )]
     NotAgreed,
 }

@@ -23,16 +23,19 @@ pub enum RevokeError {
     #[error("{0}")]
     Refused(#[from] Refusal),
     #[error(
-        "the cluster has not agreed on the revocation within {} s: see 'multibeam cluster status', and repeat it",
+        "the cluster did not confirm the revocation within {} s: check 'multibeam cluster status', and retry",
         APPLIED_MAX.as_secs()
     )]
     NotAgreed,
     #[error(
-        "the time of the revocation is unknown, since too few voters answer or their clocks disagree: see 'multibeam \
-         cluster status', and repeat it"
+        "can't determine the time of the revocation, because too few voters respond or their clocks \
+         disagree: check 'multibeam cluster status', and retry"
     )]
     NoTime,
-    #[error("issued_up_to must be seconds since 1970, and at most {0}: lifetime_max_ms from now")]
+    #[error(
+        "issued_up_to must be a Unix time in seconds, and at most {0}, which is auth.lifetime_max_ms from \
+         now"
+    )]
     TooFarAhead(u64),
 }
 
@@ -72,7 +75,13 @@ impl<P: Platform> Cluster<P> {
         }
         let revocation = Revocation::new(subject, issued_up_to_s, now_ms / 1000, policy.lifetime_max);
         self.add_revocations(&[revocation.for_topic(topic.clone())], deadline).await?;
-        tracing::info!(node = %self.id(), ?subject, topic = topic.as_deref(), issued_up_to_s, "tokens revoked");
+        tracing::info!(
+            node = %self.id(),
+            ?subject,
+            topic = topic.as_deref(),
+            issued_up_to_s,
+            "tokens revoked"
+        );
         Ok(issued_up_to_s)
     }
 

@@ -92,8 +92,9 @@ impl<P: Platform> Cluster<P> {
                     %peer,
                     writes = store.writes(),
                     reported_writes = welcome.dialler.disk_writes,
-                    "the data directory has gone back to an earlier state, as after a restore from a snapshot, and has \
-                     forgotten votes; this node empties it, restarts, and joins with a new disk id"
+                    "the data directory was rolled back to an earlier state, for example by restoring a \
+                     disk snapshot, so its votes can't be trusted; this node clears it, restarts and \
+                     rejoins by itself"
                 );
                 self.restart(|| identity::give_up_disk(store, welcome.identity.cluster))?;
             }
@@ -102,8 +103,9 @@ impl<P: Platform> Cluster<P> {
                     %node,
                     %peer,
                     highest = highest.0,
-                    "the cluster knows this node with another disk and a higher incarnation, so the wall clock of this \
-                     machine is wrong or was wrong; this node restarts with a higher one"
+                    "the cluster remembers a later start of this node with another data directory, so this \
+                     machine's clock is or was wrong; this node restarts with a higher incarnation number; \
+                     check the clock"
                 );
                 self.restart(|| identity::skip_incarnations(store, highest))?;
             }
@@ -113,7 +115,11 @@ impl<P: Platform> Cluster<P> {
                 tracing::info!(%node, %peer, cluster = %format_args!("{:032x}", cluster.0), "joined the recovered cluster");
             }
             Standing::LeftOut(cluster) => {
-                tracing::info!(%node, %peer, "the cluster was recovered from a lost quorum; this node restarts to join it");
+                tracing::info!(
+                    %node,
+                    %peer,
+                    "the cluster was recovered from a lost quorum; this node restarts to join it"
+                );
                 self.restart(|| identity::give_up_disk(store, cluster))?;
             }
             Standing::Superseded(cluster) => {
@@ -180,8 +186,8 @@ impl<P: Platform> Cluster<P> {
 
 fn superseded(cluster: ClusterId) -> String {
     format!(
-        "The cluster was recovered without this node, as cluster {:032x}, so this node serves no more. Stop it, empty its \
-         data directory, and start it again; it then joins the recovered cluster.",
+        "The cluster was recovered without this node and now has the id {:032x}, so this node no longer \
+         serves clients. To rejoin, stop it, empty its data directory, and start it again.",
         cluster.0
     )
 }

@@ -338,8 +338,8 @@ impl<P: Platform> Cluster<P> {
         let metadata = self.metadata();
         let member = metadata.members().get(&replica.node).filter(|_| metadata.is_current(replica))?;
         Some(format!(
-            "Node {} ({}) keeps delaying commits, so its replicas are left out of the in-sync sets that have enough \
-             others. Check its processor time and its network, or drain it.",
+            "Node {} ({}) keeps delaying publishes, so partitions that have enough other in-sync replicas \
+             no longer wait for it. Check its CPU and its network, or drain it.",
             hex(replica.node.0),
             member.address
         ))

@@ -52,8 +52,17 @@ pub(crate) fn use_huge_pages() {
         }
     });
     if let Err(error) = spawned {
-        tracing::warn!(%error, "can't start the thread for huge pages, so a large node needs more CPU time");
+        tracing::warn!(
+            %error,
+            "can't start the thread that manages huge pages; the node works, but uses more CPU time under \
+             heavy load"
+        );
     }
+}
+
+/// The resident memory of this process, or 0 if `/proc` can't be read.
+pub(crate) fn resident_bytes() -> usize {
+    kib(&read_to_string("/proc/self/status").unwrap_or_default(), "VmRSS:") << 10
 }
 
 /// The value of a line such as `Size:  64 kB`, or 0.

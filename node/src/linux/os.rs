@@ -114,7 +114,7 @@ pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(
         }
         match run(platform, config, |started, _| ready(started)).await {
             Err(RunError::Restart) => {
-                Err(format!("{}; it can't do that itself: {}", RunError::Restart, restart()))
+                Err(format!("{}; the automatic restart failed: {}", RunError::Restart, restart()))
             }
             ended => ended.map_err(|error| error.to_string()),
         }
@@ -288,9 +288,12 @@ impl Platform for OsPlatform {
     }
 
     async fn bind_admin(&self, address: SocketAddr) -> io::Result<TcpListener> {
-        let listener =
-            bind(address, "the admin server can't listen", "choose another with --admin, or as the key api")
-                .await?;
+        let listener = bind(
+            address,
+            "the admin server can't listen",
+            "choose another address with --admin, or with the setting admin or api",
+        )
+        .await?;
         // Otherwise the kernel would hold megabytes of unread responses, which are charged to no user.
         set_connection_options(&listener)?;
         Ok(listener)

@@ -62,7 +62,7 @@ pub enum LinkEnd {
     Closed,
     #[error("the peer was silent for {} ms", .0.as_millis())]
     Silent(Duration),
-    #[error("a newer connection of the peer has replaced it")]
+    #[error("a newer connection from the peer has replaced it")]
     Replaced,
     #[error("the peer sent a message of {0} bytes; the limit is {PEER_MESSAGE_BYTES_MAX}")]
     MessageTooLong(u32),

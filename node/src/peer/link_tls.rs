@@ -142,7 +142,7 @@ impl LinkTls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let refused = |failure| LinkTlsError::Handshake { peer: "the node that dialled".to_owned(), failure };
+        let refused = |failure| LinkTlsError::Handshake { peer: "the connecting node".to_owned(), failure };
         let accepted = self.acceptor.accept(stream).await;
         let stream = accepted.map_err(|error| refused(HandshakeFailure::of(error)))?;
         let connection = stream.get_ref().1;

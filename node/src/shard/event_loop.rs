@@ -332,17 +332,21 @@ impl<K: Kernel> Loop<K> {
             let (shard, connections) = (self.shard.id().0, self.connections.open());
             match redirect {
                 Redirect::Isolated => {
-                    tracing::warn!(shard, connections, "redirecting clients: the node is isolated");
+                    tracing::warn!(
+                        shard,
+                        connections,
+                        "redirecting clients: the node is isolated from its cluster"
+                    );
                 }
                 Redirect::Closed => {
                     tracing::warn!(
                         shard,
                         connections,
-                        "closing the connections of clients: the node is excluded"
+                        "closing client connections: the node is excluded from its cluster"
                     );
                 }
                 Redirect::Drain { .. } => {
-                    tracing::info!(shard, connections, "redirecting clients: the node stops");
+                    tracing::info!(shard, connections, "redirecting clients: the node is stopping");
                 }
                 Redirect::None => tracing::info!(shard, connections, "no longer redirecting clients"),
             }

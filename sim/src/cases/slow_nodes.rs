@@ -70,7 +70,7 @@ fn name_that_moves_is_followed() {
         ]);
         plan.heal_at_ms = 11_000;
         let log = log_during_faults(&plan, None);
-        let moves = log.split("name has a new address").collect::<Vec<_>>();
+        let moves = log.split("host name resolves to a new address").collect::<Vec<_>>();
         let is_link =
             |line: &str| line.contains("link established") && line.contains("node-c:7500 dialled=true");
         assert!(moves.len() == 3 && moves[2].lines().any(is_link), "{leads_to}:\n{log}");

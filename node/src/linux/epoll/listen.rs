@@ -103,7 +103,7 @@ fn named(address: SocketAddr, error: &io::Error) -> io::Error {
         "the address is in use; stop the process that listens there, or choose another address with --listen"
             .to_owned()
     } else if kind == io::ErrorKind::AddrNotAvailable {
-        "this machine does not have that address; choose one that it has with --listen".to_owned()
+        "this machine does not have that address; choose one of its addresses with --listen".to_owned()
     } else if kind == io::ErrorKind::PermissionDenied {
         "permission denied; choose a port above 1023 with --listen".to_owned()
     } else {

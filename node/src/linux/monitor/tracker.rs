@@ -66,13 +66,15 @@ impl Trouble {
 
     const fn sentence(self) -> &'static str {
         match self {
-            Self::HalfClosed => "client has half-closed its connection, which is still open",
-            Self::Unanswered => "client does not acknowledge retransmissions; its network is down",
+            Self::HalfClosed => {
+                "client has closed its side of the connection, but the node's side is still open"
+            }
+            Self::Unanswered => "client does not acknowledge retransmissions; its network is probably down",
             Self::ZeroWindow => "client does not read; its TCP window is zero",
             Self::Leaked => {
-                "descriptor leaked: the kernel has a connection that no shard has; report this bug"
+                "file descriptor leaked: the kernel has a connection that no shard knows; report this bug"
             }
-            Self::Dead => "a shard holds a connection that the kernel has ended",
+            Self::Dead => "a shard holds a connection that the kernel has already closed",
         }
     }
 
@@ -231,7 +233,8 @@ impl Task {
             Err(reason) => {
                 tracing::info!(
                     reason,
-                    "tracking connections by sock_diag instead of eBPF: later, and without lifetimes"
+                    "tracking connections by sock_diag because eBPF is unavailable; stuck connections are \
+                     detected later, and lifetimes are not measured"
                 );
                 Source::SockDiag
             }
@@ -266,7 +269,11 @@ impl Task {
         state.sweep_at = now + cpu_time().saturating_sub(cpu_before) * factor;
         (state.signs, state.swept_at, state.tracked.sockets) = (signs, now, sockets.len() as u64);
         if let (false, Err(error)) = (std::mem::replace(&mut state.has_failed, read.is_err()), &read) {
-            tracing::warn!(%error, "can't read the kernel's table of connections; allow AF_NETLINK");
+            tracing::warn!(
+                %error,
+                "can't read the kernel's table of connections, so stuck connections are not detected; \
+                 allow the process to open AF_NETLINK sockets"
+            );
         }
         if read.is_ok() && state.compare_at <= now {
             self.compare(sockets).await;

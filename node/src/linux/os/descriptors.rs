@@ -81,9 +81,13 @@ pub(super) fn sockets_per_shard(limit: usize, config: &NodeConfig) -> Result<usi
     let fitting = config.limits.clone().within(sockets);
     let connections_max = fitting.connections_max * config.shards;
     if is_worth_a_warning(config, &fitting) {
-        tracing::warn!(connections_max, open_files_max = limit, "few clients fit; {REMEDY}");
+        tracing::warn!(
+            connections_max,
+            open_files_max = limit,
+            "the limit of open files allows only a few client connections; {REMEDY}"
+        );
     } else {
-        tracing::info!(connections_max, open_files_max = limit, "limit of client connections");
+        tracing::info!(connections_max, open_files_max = limit, "maximum number of client connections");
     }
     Ok(sockets)
 }

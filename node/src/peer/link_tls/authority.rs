@@ -19,7 +19,7 @@ const SERIAL_BYTES: usize = 16;
 /// Why no certificate was issued.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    #[error("unusable key of the CA ({0}); it must be an Ed25519 key in PKCS#8 PEM form")]
+    #[error("can't use the CA's key ({0}); it must be an Ed25519 key in PKCS#8 PEM form")]
     Key(rcgen::Error),
     #[error("{0:?} is neither a name nor an IP address; write a host without a port")]
     Host(String),

@@ -115,7 +115,8 @@ fn in_file(path: &Option<PathBuf>) -> String {
 pub enum HandshakeFailure {
     /// The peer's certificate is of another CA.
     #[error(
-        "has a certificate that is not of this cluster's CA; issue the certificates of both nodes from one CA, and set [cluster.tls] ca to that CA on both"
+        "has a certificate that was not issued by this cluster's CA; issue the certificates of both nodes \
+         from one CA, and set [cluster.tls] ca to that CA on both"
     )]
     OtherCa,
     #[error("has a certificate that {0}; issue a new one, or correct the clocks")]
@@ -124,7 +125,8 @@ pub enum HandshakeFailure {
     NotYetValid(Dates),
     /// The peer's certificate is for other hosts.
     #[error(
-        "has a certificate for {names}, but not for the dialled host; use one of these hosts, or issue a certificate for the dialled one"
+        "has a certificate for {names}, but not for the host that this node connected to; use one of those \
+         hosts as its address, or issue a certificate that includes this host"
     )]
     WrongName {
         /// The hosts of the certificate.
@@ -137,7 +139,8 @@ pub enum HandshakeFailure {
     NoCertificate,
     /// The peer trusts another CA than that of this node's certificate.
     #[error(
-        "says that this node's certificate is not of its CA; issue the certificates of both nodes from one CA, and set [cluster.tls] ca to that CA on both"
+        "says that this node's certificate was not issued by its CA; issue the certificates of both nodes \
+         from one CA, and set [cluster.tls] ca to that CA on both"
     )]
     RefusedOtherCa,
     /// For the peer, this node's certificate is expired or not valid yet.
@@ -296,7 +299,7 @@ fn format_time(time: UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).ok();
     let moment = seconds.and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
     moment.map_or_else(
-        || format!("second {} of 1970", time.as_secs()),
+        || format!("Unix time {}", time.as_secs()),
         |moment| {
             let (hour, minute, second) = moment.to_hms();
             format!("{} {hour:02}:{minute:02}:{second:02} UTC", moment.date())

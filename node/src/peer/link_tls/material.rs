@@ -32,7 +32,7 @@ impl Material {
         }
         let chain = certificates(LinkTlsFile::Certificate, certificate)?;
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
-            let why = "holds no private key in PEM form (-----BEGIN PRIVATE KEY-----); is it another file?";
+            let why = "holds no private key in PEM form (-----BEGIN PRIVATE KEY-----); check the path";
             unusable(LinkTlsFile::Key, why)
         })?;
         Ok(Self { authorities, roots: Arc::new(roots), chain, key })
@@ -54,7 +54,8 @@ impl Material {
         verified.map_err(|error| {
             let failure = HandshakeFailure::of_tls(&error);
             let why = if let HandshakeFailure::OtherCa = failure {
-                "is not of the CA in [cluster.tls] ca, so peers would reject it; use files of one cluster"
+                "was not issued by the CA in [cluster.tls] ca, so peers would reject it; use the CA and \
+                 the certificate of the same cluster"
                     .to_owned()
             } else if let HandshakeFailure::Expired(dates) = failure {
                 format!("{dates}; issue a new one, or correct this machine's clock")
@@ -70,15 +71,14 @@ impl Material {
     }
 }
 
-const NO_CERTIFICATE: &str =
-    "holds no certificate in PEM form (-----BEGIN CERTIFICATE-----); is it another file?";
+const NO_CERTIFICATE: &str = "holds no certificate in PEM form (-----BEGIN CERTIFICATE-----); check the path";
 
 fn certificates(file: LinkTlsFile, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, LinkTlsError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
         Ok(_) => Err(unusable(file, NO_CERTIFICATE)),
-        Err(_) => Err(unusable(file, "is damaged PEM; copy the file again")),
+        Err(_) => Err(unusable(file, "is not valid PEM; copy the file again")),
     }
 }
 

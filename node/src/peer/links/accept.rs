@@ -27,7 +27,8 @@ pub(crate) fn spawn<C: ControlPlane>(control: &C, mut listener: <C::Platform as 
                 tracing::warn!(
                     node = %control.links().node,
                     limit = HANDSHAKES_MAX,
-                    "too many pending handshakes, the oldest are dropped"
+                    "too many pending handshakes on the cluster port, dropping the oldest; check that only \
+                     nodes can reach this port"
                 );
             }
             let accept = Accept { control: control.clone(), from: from.ip(), displaced };
@@ -121,7 +122,12 @@ impl<C: ControlPlane> Accept<C> {
                 tracing::warn!(node = %links.node, %address, error, "peer rejected");
             }
         } else {
-            tracing::debug!(node = %self.control.links().node, address = %self.from, %error, "inbound handshake failed");
+            tracing::debug!(
+                node = %self.control.links().node,
+                address = %self.from,
+                %error,
+                "inbound handshake failed"
+            );
         }
     }
 

@@ -217,7 +217,7 @@ impl<C: ControlPlane> Dialler<C> {
         }
         let (node, address) = (&self.control.links().node, &self.address);
         match is_lasting {
-            Some(true) => tracing::warn!(%node, %address, error, "can't link with a node"),
+            Some(true) => tracing::warn!(%node, %address, error, "can't establish a link with a node"),
             Some(false) => tracing::info!(%node, %address, error, "can't reach a node"),
             None => {}
         }
@@ -349,7 +349,9 @@ impl<C: ControlPlane> Dialler<C> {
     /// Tries the addresses in their order, and returns the first connection.
     async fn connect_to_any(&self, addresses: &[SocketAddr]) -> io::Result<(Stream<C>, SocketAddr)> {
         let platform = &self.control.links().platform;
-        let [first, others @ ..] = addresses else { return Err(io::Error::other("the name has no address")) };
+        let [first, others @ ..] = addresses else {
+            return Err(io::Error::other("the host name does not resolve to an address"));
+        };
         let mut attempt = pin!(async { Ok((platform.dial(*first).await?, *first)) });
         if others.is_empty() {
             return attempt.await;

@@ -31,14 +31,14 @@ pub(super) enum HandshakeError {
     Rejected(RefusedPeer),
     /// The cluster knows the node, and it has not answered with these ids at its address.
     #[error(
-        "claims to be node {:016x}, but the node at its known address has another identity or does not answer; if the node has moved, \
-         list its new address in join on this node, or use TLS for links",
+        "claims to be node {:016x}, but its known address does not answer as that node; if it has moved, \
+         add its new address to cluster.join on this node, or set up [cluster.tls]",
         .0.0
     )]
     Unproven(NodeId),
     #[error("this node has reached its limit of links")]
     Full,
-    #[error("can't write the store of this node: {0}")]
+    #[error("can't write to this node's data directory: {0}")]
     Store(String),
 }
 

@@ -83,8 +83,8 @@ impl Names {
         self.by_text.iter().filter(|(_, name)| Rc::strong_count(name) > 2).find_map(|(text, name)| {
             let (error, address) = (name.error.borrow().clone()?, *name.addresses().first()?);
             Some(format!(
-                "The last look-up of {text} failed ({error}), so this node dials {address}. If that node is running, \
-                 check the name server."
+                "The last DNS lookup of {text} failed ({error}), so this node still uses the address \
+                 {address}. If that node is running, check the name server."
             ))
         })
     }
@@ -200,7 +200,12 @@ pub(super) async fn look_up<C: ControlPlane>(control: C, text: String, name: Rc<
             // The first dial is waiting for this answer.
             let is_first = name.addresses.borrow().order.is_empty();
             if name.addresses.borrow_mut().found(&found) && !is_first {
-                tracing::info!(node = %control.links().node, address = %text, ?found, "name has a new address");
+                tracing::info!(
+                    node = %control.links().node,
+                    address = %text,
+                    ?found,
+                    "host name resolves to a new address"
+                );
                 control.links().table.borrow().dial_now(&text);
             }
         }

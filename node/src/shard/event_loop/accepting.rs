@@ -73,8 +73,8 @@ impl<K: Kernel> Loop<K> {
                     if self.descriptor_limit.reached(now) {
                         tracing::warn!(
                             shard = self.shard.id().0,
-                            "out of file descriptors, new connections wait; raise the limit of the system \
-                             (sysctl fs.file-max)"
+                            "out of file descriptors, so new connections have to wait; raise the system's \
+                             limit (sysctl fs.file-max)"
                         );
                     }
                     if mutations::on(Mutation::OutOfDescriptorsAsEmpty) {
@@ -162,7 +162,12 @@ impl<K: Kernel> Loop<K> {
     fn log_connection_limit(&mut self, full: bool, now: Time) {
         let (shard, connections_max) = (self.shard.id().0, self.limits.connections_max);
         if full && self.connection_limit.reached(now) {
-            tracing::warn!(shard, connections_max, "connection limit reached, rejecting connections");
+            tracing::warn!(
+                shard,
+                connections_max,
+                "connection limit reached, rejecting connections; raise limits.connections_per_shard_max \
+                 and the limit of open files, or add nodes"
+            );
         } else if !full && self.connection_limit.not_reached(now) {
             tracing::info!(shard, connections_max, "below the connection limit again");
         }
