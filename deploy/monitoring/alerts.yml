@@ -1,4 +1,5 @@
-# Alert rules for Prometheus, which has to scrape the nodes as the job "multibeam". docs/operations/runbook.md explains each.
+# Prometheus alert rules for Multibeam. They expect the nodes to be scraped under the job name "multibeam".
+# docs/operations/runbook.md explains what to do about each alert.
 groups:
   - name: multibeam
     rules:
@@ -7,7 +8,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} does not answer"
+          summary: "Prometheus cannot scrape node {{ $labels.instance }}"
+          description: "Check that the process is running and that Prometheus can reach its admin address."
           runbook: docs/operations/runbook.md#multibeamnodedown
       - alert: MultibeamNodeFailed
         expr: max by (job) (multibeam_cluster_absent_nodes{state="failed"}) > 0
@@ -15,13 +17,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} nodes have stopped responding"
+          description: "Run 'multibeam cluster status' to see which. Start them again, or remove them if they are permanently gone."
           runbook: docs/operations/runbook.md#multibeamnodefailed
       - alert: MultibeamNodeExcluded
         expr: max by (job) (multibeam_cluster_absent_nodes{state="excluded"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} nodes are excluded because of broken links"
+          summary: "{{ $value }} nodes are excluded because they cannot reach all other nodes"
+          description: "Check the network and the firewalls between the nodes. An excluded node rejoins by itself."
           runbook: docs/operations/runbook.md#multibeamnodeexcluded
       - alert: MultibeamNoFaultTolerance
         expr: max by (job) (multibeam_cluster_failures_tolerated and multibeam_cluster_members > 1) < 1
@@ -29,6 +33,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "One more failure will stop the cluster"
+          description: "Start the missing voters, or add nodes until there are at least three. Do not restart any other node."
           runbook: docs/operations/runbook.md#multibeamnofaulttolerance
       - alert: MultibeamVoterBehind
         expr: max by (job, state) (multibeam_cluster_voters_behind) > 0
@@ -36,6 +41,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} voters are {{ $labels.state }}"
+          description: "Run 'multibeam cluster status' to see which. Start a missing voter; check the disk and network of a lagging one."
           runbook: docs/operations/runbook.md#multibeamvoterbehind
       - alert: MultibeamZoneIsCritical
         expr: max by (job) (multibeam_cluster_critical_zones) > 0
@@ -43,20 +49,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The loss of one zone would stop the cluster"
+          description: "One zone holds so many voters that the others are no majority. Run nodes in at least three zones."
           runbook: docs/operations/runbook.md#multibeamzoneiscritical
       - alert: MultibeamTooSlowForSettings
         expr: max by (job, instance, kind) (multibeam_cluster_too_slow) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} measures a {{ $labels.kind }} time that the settings do not allow for"
+          summary: "Node {{ $labels.instance }} measures a {{ $labels.kind }} time that is too long for the cluster settings"
+          description: "For round_trip, raise lease_ms and silent_after_ms. For disk, use a faster disk or raise consensus_timeout_ms."
           runbook: docs/operations/runbook.md#multibeamtooslowforsettings
       - alert: MultibeamNodeIsolated
         expr: multibeam_cluster_isolated == 1
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "Node {{ $labels.instance }} has no lease"
+          summary: "Node {{ $labels.instance }} is cut off from its cluster"
+          description: "The node has no lease and sends its clients elsewhere. Check its network, and that a majority of the voters is running."
           runbook: docs/operations/runbook.md#multibeamnodeisolated
       - alert: MultibeamPartitionsOffline
         expr: max by (job) (multibeam_cluster_partitions_offline) > 0
@@ -64,67 +73,77 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} partitions are offline"
+          description: "No node with their messages is running, so their topics are unavailable. Start the missing nodes."
           runbook: docs/operations/runbook.md#multibeampartitionsoffline
       - alert: MultibeamTooFewReplicas
         expr: max by (job) (multibeam_cluster_partitions_below_min_in_sync) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} partitions accept no publishes"
+          summary: "{{ $value }} partitions accept no publishes because too few replicas are in sync"
+          description: "Start the missing nodes, or add a node. Publishing resumes when min_in_sync replicas have caught up."
           runbook: docs/operations/runbook.md#multibeamtoofewreplicas
       - alert: MultibeamLeasesLost
         expr: increase(multibeam_cluster_leases_lost_total[15m]) > 2
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} keeps losing its lease"
+          description: "Its heartbeats reach the voters late. Check the node for CPU starvation, pauses and packet loss."
           runbook: docs/operations/runbook.md#multibeamleaseslost
       - alert: MultibeamClockWrong
         expr: multibeam_cluster_clock_error_seconds > 5
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.instance }} differs from those of the voters by {{ $value | humanizeDuration }}"
+          summary: "The clock of {{ $labels.instance }} differs from the voters' clocks by {{ $value | humanizeDuration }}"
+          description: "The node may get the expiry of tokens and certificates wrong. Synchronize the clock of its machine."
           runbook: docs/operations/runbook.md#multibeamclockwrong
       - alert: MultibeamSlowPublishes
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(multibeam_latency_seconds_bucket{stage="publish_to_stored"}[5m]))) > 0.25
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The slowest publishes at {{ $labels.instance }} take {{ $value | humanizeDuration }}"
+          summary: "The 99th percentile of publish latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: "Check the CPU load of the nodes and the network between them. 'multibeam cluster status' names slow replicas."
           runbook: docs/operations/runbook.md#multibeamslowpublishes
       - alert: MultibeamSlowReplica
         expr: avg_over_time(multibeam_cluster_slow_replicas[10m]) > 0.25
         labels: {severity: warning}
         annotations:
-          summary: "Another node keeps delaying the commits of {{ $labels.instance }}"
+          summary: "A slow replica on another node keeps delaying publishes on {{ $labels.instance }}"
+          description: "'multibeam cluster status' on this node names the slow node. Check its CPU and its network, or drain it."
           runbook: docs/operations/runbook.md#multibeamslowreplica
       - alert: MultibeamPublishesRefused
         expr: sum by (job, instance) (rate(multibeam_refused_total[5m]) + rate(multibeam_deadline_passed_total[5m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} refuses publishes"
+          summary: "Node {{ $labels.instance }} is refusing publishes"
+          description: "Publishes fail or time out. Check the error codes that publishers get, and 'multibeam cluster status'."
           runbook: docs/operations/runbook.md#multibeampublishesrefused
       - alert: MultibeamGaps
         expr: sum by (job, instance) (rate(multibeam_gaps_total[5m])) > 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Subscribers at {{ $labels.instance }} keep missing messages"
+          summary: "Subscribers on {{ $labels.instance }} keep missing messages"
+          description: "Messages are evicted before the subscribers read them. Find the slow subscribers, or retain more messages."
           runbook: docs/operations/runbook.md#multibeamgaps
       - alert: MultibeamMessageMemoryFull
         expr: sum by (job, instance) (rate(multibeam_evicted_by_budget_total[5m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} evicts messages for lack of memory"
+          summary: "Node {{ $labels.instance }} evicts messages early because its memory for messages is full"
+          description: "Topics keep less history than their classes allow. Raise messages_bytes_max, retain less, or add nodes."
           runbook: docs/operations/runbook.md#multibeammessagememoryfull
       - alert: MultibeamConnectionsNearLimit
         expr: sum by (job, instance) (multibeam_connections) / sum by (job, instance) (multibeam_connections_max) > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} has {{ $value | humanizePercentage }} of its maximum connections"
+          summary: "Node {{ $labels.instance }} is at {{ $value | humanizePercentage }} of its connection limit"
+          description: "Add nodes, or raise connections_per_shard_max and the limit of open files."
           runbook: docs/operations/runbook.md#multibeamconnectionsnearlimit
       - alert: MultibeamLongSurge
         expr: sum by (job, instance) (rate(multibeam_rejected_total[2m])) > 0
@@ -132,27 +151,31 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} keeps refusing new clients"
+          description: "Clients connect faster than admissions_per_second allows, or the node is full. Look for clients that reconnect in a loop."
           runbook: docs/operations/runbook.md#multibeamlongsurge
       - alert: MultibeamClientsUnreachable
         expr: sum by (job, instance) (multibeam_tcp_troubled{trouble="unanswered"}) / clamp_min(sum by (job, instance) (multibeam_connections), 100) > 0.1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Many clients of {{ $labels.instance }} do not answer"
+          summary: "Many clients of {{ $labels.instance }} are not responding"
+          description: "Over 10 % of the connections do not answer TCP retransmissions. Check the load balancer and the network."
           runbook: docs/operations/runbook.md#multibeamclientsunreachable
       - alert: MultibeamDescriptorsLeak
         expr: multibeam_tcp_troubled{trouble="leaked"} > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} leaks descriptors"
+          summary: "Node {{ $labels.instance }} is leaking file descriptors"
+          description: "This is a bug in Multibeam. Report it with the node's log, and restart the node before it runs out of descriptors."
           runbook: docs/operations/runbook.md#multibeamdescriptorsleak
       - alert: MultibeamCertificateNotReloaded
         expr: multibeam_tls_certificate_reload_failed == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} can't use the files of its certificate ({{ $labels.certificate }})"
+          summary: "Node {{ $labels.instance }} cannot load its new certificate ({{ $labels.certificate }})"
+          description: "The previous certificate stays in use. The node's log says what is wrong with the files."
           runbook: docs/operations/runbook.md#multibeamcertificatenotreloaded
       - alert: MultibeamCertificateExpires
         expr: multibeam_tls_certificate_left_seconds < multibeam_tls_certificate_warning_seconds
@@ -160,4 +183,5 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate ({{ $labels.certificate }}) of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "Replace the certificate files. The node loads them without a restart."
           runbook: docs/operations/runbook.md#multibeamcertificateexpires
