@@ -109,6 +109,7 @@ async def rooms(_: CurrentUser) -> list[Room]:
     return list(ROOMS.values())
 
 
+# region: room-token
 @app.get("/api/rooms/{name}/token", response_class=PlainTextResponse)
 async def room_token(room: NamedRoom, user: CurrentUser) -> str:
     require(user in room.members)
@@ -116,6 +117,7 @@ async def room_token(room: NamedRoom, user: CurrentUser) -> str:
     return sign_token(
         SECRET, user, subscription=f"{prefix}.>", subscribe=[f"$presence.{prefix}.messages"], publish=[f"{prefix}.typing"]
     )
+    # endregion
 
 
 @app.post("/api/rooms/{name}/messages")
@@ -141,12 +143,14 @@ async def add_member(room: NamedRoom, member: str, user: CurrentUser) -> None:
 @app.delete("/api/rooms/{name}/members/{member}")
 async def remove_member(room: NamedRoom, member: str, user: CurrentUser) -> None:
     require(user == room.owner and member in USERS and member != user)
+    # region: removal
     # First refuse new tokens, and then revoke those that were issued until now.
     room.members.discard(member)
     room.removed.add(member)
     removal = await api.unsubscribe(member, f"chat.{room.name}.>", issued_up_to=int(time.time()))
     if not removal.confirmed:
         raise HTTPException(503, "A node has not confirmed the removal; please try again.")
+    # endregion
     await post(room, "removed", member)
     await notify(member, f"{USERS[user]} removed you from #{room.name}.")
 

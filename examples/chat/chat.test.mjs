@@ -118,7 +118,7 @@ async function startBackEnd() {
     CHAT_PUBLIC_API_URL: `https://${outside}`,
   };
   const args = ["-B", "-m", "uvicorn", "app:app", "--host", site.applicationAddress];
-  site.run("back-end", join(ROOT, "target/chat/venv/bin/python"), args, { env, cwd: join(ROOT, "examples/chat") });
+  site.run("back-end", join(ROOT, "target/examples/venv/bin/python"), args, { env, cwd: join(ROOT, "examples/chat") });
   await until("the back end answers", async () => (await site.request("/api/settings")).status === 200);
 }
 

@@ -15,6 +15,7 @@ SCHEMA = (
 )
 
 
+# region: handle
 def handle(client: blocking.Client, database: sqlite3.Connection, name: str, message: Message) -> None:
     """Handles one reading. That is safe to repeat, because a worker may die before its acknowledgement arrives."""
     machine, reading = message.topic.removeprefix("telemetry."), message.json()
@@ -24,6 +25,7 @@ def handle(client: blocking.Client, database: sqlite3.Connection, name: str, mes
     needs_cooling = reading["celsius"] > (60 if reading["cooling"] else 80)
     if needs_cooling != reading["cooling"]:
         client.publish(f"command.{machine}", json.dumps({"cooling": needs_cooling}), last_value=True)
+        # endregion
 
 
 def main(server: str, name: str, path: str) -> None:

@@ -70,6 +70,7 @@ export class Room {
     await this.#reload();
   }
 
+  // region: room-token
   /** An empty token tells the SDK that the user is no member. After an exception, the SDK tries again. */
   #token = async (signal) => {
     try {
@@ -79,6 +80,7 @@ export class Room {
       throw error;
     }
   };
+  // endregion
 
   async #followMessages(options) {
     const messages = this.#client.subscribe(`chat.${this.#name}.messages`, options);
@@ -100,6 +102,7 @@ export class Room {
     }
   }
 
+  // region: history
   async #showOlder() {
     this.#find(".older").hidden = true;
     const range = { limit: PAGE_MESSAGES, before: this.#olderCursor, token: this.#token };
@@ -108,6 +111,7 @@ export class Room {
     this.#find(".older").hidden = !page.more;
     this.#olderCursor = page.cursor;
   }
+  // endregion
 
   async #followPresence(options) {
     const presence = this.#client.presence(`chat.${this.#name}.messages`, options);
@@ -124,6 +128,7 @@ export class Room {
     }
   }
 
+  // region: typing
   #sendTyping() {
     if (performance.now() < this.#typedAtMs + TYPING_INTERVAL_MS) return;
     this.#typedAtMs = performance.now();
@@ -131,6 +136,7 @@ export class Room {
     // An indicator that is late or refused is not worth an error message.
     this.#client.publish(`chat.${this.#name}.typing`, "", expiry).catch(() => {});
   }
+  // endregion
 
   #setTyping(user, isTyping) {
     clearTimeout(this.#typing.get(user));

@@ -1,0 +1,11 @@
+import { connect } from "http://127.0.0.1:7480/multibeam.min.js";
+import { onSubmit, show, user } from "./view.js";
+
+const client = connect("ws://127.0.0.1:7400");
+
+onSubmit((text) => client.publish("chat.general.messages", `${user}: ${text}`));
+
+for await (const event of client.subscribe("chat.general.messages")) {
+  if (event.type === "subscribed") show("You have joined the room.");
+  if (event.type === "message") show(event.text());
+}
