@@ -11,7 +11,7 @@ macro_rules! mutations {
         impl Mutation {
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// Name in the command line, in reports and in `docs/internals/testing.md`.
+            /// Name in the command line, in reports and in `docs/internals/mutations.md`.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$name => $label,)* }

@@ -8,7 +8,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 #[test]
 fn mutation_table_is_complete() {
-    let document = fs::read_to_string(format!("{ROOT}/docs/internals/testing.md")).unwrap();
+    let document = fs::read_to_string(format!("{ROOT}/docs/internals/mutations.md")).unwrap();
     let section = document.split("\n## Mutations\n").nth(1).and_then(|rest| rest.split("\n## ").next());
     let lines = section.expect("a section of mutations").lines();
     let listed: Vec<&str> = lines.filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();

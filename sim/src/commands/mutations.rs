@@ -2,7 +2,7 @@
 //!
 //! The tables list each mutation that random plans can show, by the kind of plan that it needs, with a seed that detects it.
 //! That seed is tried first. A change of how plans are drawn moves these seeds; then the command searches, which takes
-//! minutes, and prints the new ones. `docs/internals/testing.md` names the tests that detect the other mutations.
+//! minutes, and prints the new ones. `docs/internals/mutations.md` names the tests that detect the other mutations.
 
 use super::sweep::in_parallel;
 use crate::plan::Plan;
@@ -157,7 +157,7 @@ pub(super) fn check_mutations(
         listed.retain(|listed| listed.mutation == only);
         if listed.is_empty() {
             return Err(format!(
-                "random plans do not show {}; see docs/internals/testing.md for its test",
+                "random plans do not show {}; see docs/internals/mutations.md for its test",
                 only.name()
             ));
         }
