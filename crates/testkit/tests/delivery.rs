@@ -62,6 +62,7 @@ fn summary(peer: &mut Peer, node: &mut Node) -> Vec<String> {
     peer.receive(node).into_iter().filter_map(shorten).collect()
 }
 
+// region: start-positions
 #[test]
 fn subscription_starts_new_last_or_after_cursor() {
     let mut node = node(8);
@@ -77,6 +78,7 @@ fn subscription_starts_new_last_or_after_cursor() {
     fill(&mut node, &mut publisher, "a", 4, 1);
     assert_eq!(summary(&mut subscriber, &mut node), ["d 3:4"; 3]);
 }
+// endregion
 
 #[test]
 fn slow_subscriber_gets_one_gap_and_the_retained_messages() {
