@@ -1,4 +1,4 @@
-//! Compares the balance of partition placement with the tables of `docs/operations/sizing.md`.
+//! Compares the balance of partition placement with the tables of `docs/internals/memory.md`.
 
 use multibeam_proto::cluster::Placement;
 use multibeam_proto::{ClassId, NodeId, PartitionId, built_in};
@@ -98,9 +98,9 @@ fn row_by_weight(nodes: u64, heavy: u64, weight: u8, count: u32) -> String {
     )
 }
 
-/// Rows of the table of docs/operations/sizing.md whose header starts with `head`.
+/// Rows of the table of docs/internals/memory.md whose header starts with `head`.
 fn document(head: &str) -> Vec<String> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations/sizing.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/memory.md");
     let document = std::fs::read_to_string(path).unwrap();
     let rows = document.lines().skip_while(|line| !line.starts_with(head)).skip(2);
     rows.take_while(|line| line.starts_with('|')).map(str::to_owned).collect()

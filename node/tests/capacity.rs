@@ -1,4 +1,4 @@
-//! Compares the memory tables of `docs/operations/sizing.md` with the sizes of the types and with measured
+//! Compares the memory tables of `docs/internals/memory.md` with the sizes of the types and with measured
 //! allocations.
 
 use crate::wires::Node;
@@ -91,7 +91,7 @@ fn others() -> Vec<Term> {
 }
 
 fn document() -> String {
-    std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations/sizing.md")).unwrap()
+    std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/memory.md")).unwrap()
 }
 
 /// Compares the table with the header `head`; the failure message contains the expected table.

@@ -1,4 +1,4 @@
-//! How a node divides its memory: the figures of `docs/operations/sizing.md`, for the default sizes and for `multibeam doctor`.
+//! How a node divides its memory: the figures of `docs/internals/memory.md`, for the default sizes and for `multibeam doctor`.
 
 use crate::config::{LimitsFile, NodeConfig};
 use multibeam_proto::{RESERVE_PART, ShardConfig};

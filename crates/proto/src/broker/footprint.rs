@@ -1,4 +1,4 @@
-//! Memory footprint: sizes of a shard's data structures, for the calculation in docs/operations/sizing.md.
+//! Memory footprint: sizes of a shard's data structures, for the calculation in docs/internals/memory.md.
 
 use crate::broker::base::entry::Entry;
 use crate::broker::clients::Client;

@@ -101,7 +101,7 @@ pub(super) struct Connection {
 // There may be a million of these in a shard.
 const _: () = assert!(size_of::<Connection>() <= 24);
 
-/// Memory of the event loop per item, in bytes; used by docs/operations/sizing.md.
+/// Memory of the event loop per item, in bytes; used by docs/internals/memory.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Footprint {
     /// A connection in its table.

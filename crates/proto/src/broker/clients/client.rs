@@ -71,7 +71,7 @@ pub(crate) enum CloseDetail {
     },
 }
 
-/// Its size determines the memory per connection, see `docs/operations/sizing.md`.
+/// Its size determines the memory per connection, see `docs/internals/memory.md`.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) requests: Requests,

@@ -87,7 +87,7 @@ impl Exceeded {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AccountId(u32);
 
-/// Its size adds to the memory per connection, see `docs/operations/sizing.md`.
+/// Its size adds to the memory per connection, see `docs/internals/memory.md`.
 #[derive(Debug)]
 pub(crate) struct Account {
     pub(crate) user: User,

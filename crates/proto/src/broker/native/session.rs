@@ -27,7 +27,7 @@ pub struct Needs {
     pub deadline: Option<Time>,
 }
 
-/// Its size counts for the memory per connection, see `docs/operations/sizing.md`.
+/// Its size counts for the memory per connection, see `docs/internals/memory.md`.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(super) decoder: Decoder,
