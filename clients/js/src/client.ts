@@ -9,7 +9,7 @@
 import type { Config, Settings, Token } from "./config.js";
 import { Driver, type Notice, nowMs } from "./driver.js";
 import { ConnectionError, PublishError, SubscribeError } from "./errors.js";
-import type { HistoryPage, HistoryRange, Stats, Status } from "./events.js";
+import type { HistoryPage, HistoryRange, Receipt, Stats, Status } from "./events.js";
 import { Presence } from "./presence.js";
 import { Session } from "./session.js";
 import { OutputKind } from "./session/context.js";
@@ -20,74 +20,90 @@ import type { Transport } from "./transport.js";
 import type { WebSocketClass } from "./transport/websocket.js";
 import { utf8 } from "./wire/bytes.js";
 import { isTokenRefusal } from "./wire/codes.js";
-import type { Receipt } from "./wire/node-frames.js";
 
+/** The options of `connect`. */
 export interface ClientOptions extends Partial<Settings> {
-  /** For runtimes without a global `WebSocket`, such as Node.js before version 22. */
+  /** The WebSocket class to use in a runtime without a global one, such as Node.js before version 22. */
   WebSocket?: WebSocketClass;
 }
 
+/** The options of `publish` and `publishEach`. */
 export interface PublishOptions {
   /**
-   * Up to 32 headers of 4,096 bytes together, which count towards the size of the body. A name has 1 to 64 printable
-   * ASCII characters, is case-sensitive, and does not begin with `$`.
+   * Up to 32 headers with a total size of up to 4,096 bytes, which counts towards the size limit of the message. A name
+   * has 1 to 64 printable ASCII characters, is case-sensitive, and must not begin with `$`.
    */
   headers?: Record<string, string> | Iterable<readonly [name: string, value: string]>;
-  /** Also keeps the message as the last value of its topic. With an empty body, it deletes that value. */
+  /** Also keeps the message as the last value of its topic. An empty body deletes the last value. */
   lastValue?: boolean;
-  /** Time to live, counted from the call. Afterwards the message is neither sent nor delivered. */
+  /** The time to live in milliseconds, counted from the call. After it, the message is neither sent nor delivered. */
   ttlMs?: number;
-  /** Replaces the option `publishDeadlineMs` of the client. */
+  /** How long to wait for the receipt, in milliseconds. It overrides the client's option `publishDeadlineMs`. */
   deadlineMs?: number;
-  /** Ends the publish like its deadline: if the message was already sent, the outcome is unknown. */
+  /** Stops waiting and rejects the call. If the message was already sent, it may still be stored. */
   signal?: AbortSignal;
 }
 
+/** The options of `tokenSubscriptions`. They apply to each subscription. */
 export interface TokenSubscriptionOptions extends ReadOptions {
   /**
-   * Where each subscription begins: `new` (default), `last`, `first`, `values` or a time. To resume after a page was
-   * closed, pass a function that returns the saved cursor of a topic. It is called whenever a subscription is made.
+   * Where each subscription starts; see `SubscribeOptions.from`. To resume after a page was closed, pass a function
+   * that returns the saved cursor of a topic. It is called whenever a subscription is created.
    */
   from?: "new" | "last" | "first" | "values" | Date | ((topic: string) => string | Date | null | undefined);
 }
 
 interface TokenOptions {
   /**
-   * A token for this subscription alone, which may have rights that the token of the connection lacks. A function is
-   * called before the subscription begins, before its token expires, and after that was revoked. If it returns an
-   * empty string, the subscription ends with FORBIDDEN. A failure is retried.
+   * A token for this subscription alone. It may grant rights that the token of the connection lacks.
+   *
+   * A function is called before the subscription starts, before the token expires, and after the token was revoked.
+   * If it throws, it is called again later. If it returns an empty string, the subscription ends with `FORBIDDEN`.
    */
   token?: Token;
 }
 
+/** The options of `subscribe`. */
 export interface SubscribeOptions extends ReadOptions, TokenOptions {
   /**
-   * The next message (default), the last stored one, the oldest retained one, the last value of each topic, the first
-   * message at or after a time, or the first after a cursor. All later messages follow.
+   * Where the subscription starts. All later messages follow.
+   *
+   * - `"new"` (the default): with the next message that is published.
+   * - `"last"`: with the most recent message.
+   * - `"first"`: with the oldest retained message.
+   * - `"values"`: with the last value of each topic.
+   * - A `Date`: with the first message at or after that time.
+   * - A cursor, such as a saved `subscription.cursor`: with the first message after it.
    */
   from?: "new" | "last" | "first" | "values" | Date | (string & {});
   /**
-   * Joins this consumer group, whose members divide the partitions among themselves. The cluster keeps its progress,
-   * so there is no `from` and no cursor.
+   * Joins the consumer group with this name, whose members share the messages. The cluster stores the progress of the
+   * group, so you can't use `from`, and the subscription has no cursor.
    */
   group?: string;
 }
 
+/** The options of `history`. */
 export interface HistoryOptions extends HistoryRange, TokenOptions {
-  /** Rejects the call with the reason of the signal. The call has no time limit of its own. */
+  /** Rejects the call with the reason of the signal. Use it for a timeout, because the call has none of its own. */
   signal?: AbortSignal;
 }
 
+/** The options of `presence`. */
 export interface PresenceOptions extends TokenOptions {
-  /** Closes the presence. The iteration throws the reason of the signal. */
+  /** Closes the presence list. The `for await` loop then throws the reason of the signal. */
   signal?: AbortSignal;
 }
 
-/** A string is sent as UTF-8. Bytes are copied. */
+/** The body of a message. A string is sent as UTF-8. Bytes are copied, so you may reuse the array. */
 export type Body = string | Uint8Array;
 
+/** The event `status`, which a client dispatches whenever its status changes. */
 export class StatusEvent extends Event {
-  constructor(readonly status: Status) {
+  constructor(
+    /** The new status. */
+    readonly status: Status,
+  ) {
     super("status");
   }
 }
@@ -103,7 +119,10 @@ export interface Client {
   removeEventListener(...args: Parameters<EventTarget["removeEventListener"]>): void;
 }
 
-/** A client of a cluster. It connects in the background, and reconnects until it is closed. */
+/**
+ * A client of a Multibeam cluster, created by `connect`. It connects in the background, and reconnects until it is
+ * closed. You can publish and subscribe at once, without waiting for the connection.
+ */
 export class Client extends EventTarget {
   readonly #session: Session;
   readonly #driver: Driver;
@@ -128,29 +147,44 @@ export class Client extends EventTarget {
     };
   }
 
-  /** Each change is also dispatched as the event `status`. */
+  /** The current state of the connection. To follow its changes, listen for the event `status`. */
   get status(): Status {
     return this.#session.status;
   }
 
+  /** A copy of the client's counters. */
   get stats(): Stats {
     return { ...this.#session.stats };
   }
 
   /**
-   * Resolves when the cluster has stored the message; with its receipt, unless the node sends none. Messages are
-   * sent, and stored within a topic, in the order of the calls. Rejects with a {@link PublishError}.
+   * Publishes a message. Resolves with a receipt when the cluster has stored it, or with `undefined` if the node
+   * sends no receipts. Rejects with a `PublishError`.
+   *
+   * Messages to the same topic are stored in the order of the calls. After a reconnect the client sends unconfirmed
+   * messages again, and the cluster stores each of them only once.
    */
   async publish(topic: string, body: Body, options: PublishOptions = {}): Promise<Receipt | undefined> {
     return (await this.#publish(topic, undefined, body, options))[0];
   }
 
-  /** Publishes to one topic for each of 1 to 64 keys, which replace the `*` of a template like `user.*.msg`. */
-  async publishEach(template: string, keys: readonly string[], body: Body, options: PublishOptions = {}) {
+  /**
+   * Publishes the same message to 1 to 64 topics. Each key replaces the `*` in a template such as `user.*.msg`.
+   * Resolves with a receipt for each key. Rejects with a `PublishError` unless the message is stored for all keys.
+   */
+  async publishEach(
+    template: string,
+    keys: readonly string[],
+    body: Body,
+    options: PublishOptions = {},
+  ): Promise<Receipt[]> {
     return this.#publish(template, keys.map(String), body, options);
   }
 
-  /** Subscribes to a topic, or to a filter such as `alarm.*` or `alarm.>`. Throws a `SubscribeError`. */
+  /**
+   * Subscribes to a topic, or to a filter such as `alarm.*` or `alarm.>`. Read the events with `for await`. Throws a
+   * `SubscribeError` if an argument is invalid. If the node refuses the subscription, the loop throws instead.
+   */
   subscribe(topic: string, options: SubscribeOptions = {}): Subscription {
     return new Subscription(
       this.#owner,
@@ -160,7 +194,7 @@ export class Client extends EventTarget {
   }
 
   /**
-   * Reads one page of the retained messages of a topic or filter; by default the newest 100. Rejects with a
+   * Reads one page of the retained messages of a topic or filter, by default the newest 100. Rejects with a
    * `SubscribeError` if the node refuses the request or can't reach a partition.
    */
   async history(topic: string, options: HistoryOptions = {}): Promise<HistoryPage> {
@@ -182,24 +216,30 @@ export class Client extends EventTarget {
   }
 
   /**
-   * Follows the users who subscribe to a topic, at any node. The topic must match the setting `presence` of the
-   * nodes, and the client needs the right to subscribe to `$presence.TOPIC`. Throws a `SubscribeError`.
+   * Follows the list of users who are subscribed to a topic, on all nodes. The topic must match the nodes' setting
+   * `presence`, and the client needs the right to subscribe to `$presence.TOPIC`. Throws a `SubscribeError` if the
+   * topic is invalid.
    */
   presence(topic: string, { token, signal }: PresenceOptions = {}): Presence {
     return new Presence(this.#owner, new Members(this.#session, topic, token), signal);
   }
 
-  /** Subscribes to the notices of the cluster (topics `sys.>`), from now on. Throws a `SubscribeError`. */
+  /**
+   * Subscribes to new notices from the operator, which have the topics `sys.>`. Throws a `SubscribeError` if the
+   * client already has such a subscription, or if the option `systemMessages` is false.
+   */
   subscribeSystem(options: ReadOptions = {}): Subscription {
     return new Subscription(this.#owner, this.#session.subscribeSystem(), options);
   }
 
   /**
-   * Yields a subscription to each topic or filter that the token lists, until the client is
-   * closed. They are made only while a loop runs over this, so read each in a function that the loop does not await.
+   * Yields a subscription for each topic or filter in the token's claim `topics`, until the client is closed. New
+   * subscriptions are created only while your loop waits for one. So read each subscription in a separate function,
+   * and do not await that function in the loop.
    *
-   * A subscription ends after its queued events when a later token does not list its topic. One that was closed or
-   * refused is made again when a node next accepts a token. The options apply to each; the signal also ends the loop.
+   * If a later token no longer lists a topic, its subscription ends after the events that are already queued. A
+   * subscription that was closed or refused is created again when a node accepts the next token. The option `signal`
+   * closes the subscriptions and also ends the loop.
    */
   async *tokenSubscriptions(options: TokenSubscriptionOptions = {}): AsyncGenerator<Subscription, undefined> {
     const { tokenTopics } = this.#session;
@@ -219,9 +259,8 @@ export class Client extends EventTarget {
   }
 
   /**
-   * Gets a new token from the function in the option `token` now, for example after a login or a change of the
-   * user's rights. Later requests have the rights of that token. The tokens of subscriptions are replaced too, but
-   * this call does not wait for those.
+   * Calls the token function now, for example after a login or a change of the user's rights. Later requests have the
+   * rights of the new token. The tokens of single subscriptions are renewed too, but this call does not wait for them.
    *
    * Rejects with a `ConnectionError` if the function fails. The client then keeps its token, and tries again later.
    */
@@ -235,8 +274,8 @@ export class Client extends EventTarget {
   }
 
   /**
-   * Replaces the connection by a new one now, or ends the pause before the next attempt. Subscriptions and publishes
-   * continue. A client that a node has rejected still waits for its retry-after time, and a closed one stays closed.
+   * Reconnects now, or skips the pause before the next attempt. Subscriptions and publishes continue on the new
+   * connection. If a node has told the client to retry later, it still waits for that time. A closed client stays closed.
    */
   reconnect(): void {
     this.#session.reconnect(nowMs());
@@ -244,9 +283,11 @@ export class Client extends EventTarget {
   }
 
   /**
-   * Resolves when the client is connected, even if its state is stale. Rejects with the last error once an attempt
-   * for each server has failed; the client continues to connect, unless a refused token has closed it. A node
-   * that tells the client to retry later is no failure: the call keeps waiting.
+   * Resolves when the client's state is `connected` or `stale`.
+   *
+   * Rejects with a `ConnectionError` after one attempt for each server has failed. The client keeps trying in the
+   * background, unless it was closed because its token was refused. If a node tells the client to retry later, that
+   * does not count as a failure.
    */
   async waitConnected({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
     const isConnected = ({ state }: Status) => state === "connected" || state === "stale";
@@ -259,15 +300,20 @@ export class Client extends EventTarget {
     if (!isConnected(status)) throw status.lastError;
   }
 
-  /** Back-pressure: resolves when the publish queue has capacity for one more message of any size. */
+  /**
+   * Resolves when the publish queue has capacity for one more message of any size. Await it before each publish if
+   * you publish many messages without awaiting their receipts.
+   */
   async waitForCapacity({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
     await this.#until(() => this.#session.hasCapacity, signal);
   }
 
   /**
-   * Closes the client and waits up to a second for its connection to end. Open publishes fail, so await them
-   * first. Subscriptions end after their queued events; members of groups end at once, and their last event counts
-   * as processed unless it needs a manual ack.
+   * Closes the client, and waits up to a second for the connection to end. Unfinished publishes fail, so await them
+   * first.
+   *
+   * Subscriptions end after the events that are already queued. Members of consumer groups end at once, and their last
+   * event counts as processed unless they use `manualAcks`.
    */
   close(): Promise<void> {
     this.#session.close(nowMs());

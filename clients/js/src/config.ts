@@ -8,40 +8,48 @@ export const WINDOW_UNIT_LOG2 = 10;
 
 export const TOKEN_RULE = `token must be a string of at most ${TOKEN_BYTES_MAX} bytes`;
 
-/** Returns a new token. The signal ends a call that takes too long, or outlasts the client. */
+/**
+ * Returns a new token, usually by fetching it from your back end. The signal is aborted if the call takes longer than
+ * `tokenTimeoutMs`, or if the client is closed.
+ */
 export type TokenFunction = (signal: AbortSignal) => string | Promise<string>;
 
+/** A JSON Web Token, or a function that returns a new one. */
 export type Token = string | TokenFunction;
 
+/** The settings of a client. All times are in milliseconds. */
 export interface Settings {
   /**
-   * For a cluster that asks for a token. With a function the client renews the token before it expires, and gets a
-   * new one if a node refuses it. With a string, or without a token, a refusal closes the client.
+   * The token that authenticates the client. With a function, the client renews the token before it expires, and gets
+   * a new one if a node refuses it. With a string or without a token, the client closes if a node refuses it.
    */
   token: Token | undefined;
-  /** Time limit for one call of the token function. Default 10 s. */
+  /** The time limit for one call of the token function. Default 10,000. */
   tokenTimeoutMs: number;
-  /** Name and version of the application for the log of the node; truncated to 64 bytes. */
+  /** The name and version of your application, for the node's log. It is cut to 64 bytes. Default `multibeam-js`. */
   agent: string;
-  /** Whether to ask for the notices that `subscribeSystem` delivers. Default true. */
+  /** Whether the client receives the notices that `subscribeSystem` delivers. Default true. */
   systemMessages: boolean;
-  /** Unprocessed bytes that the node may send, for all subscriptions together. Default 256 KiB. */
+  /**
+   * How many bytes of messages the node may send before the application has processed them. All subscriptions share
+   * this window. Default 256 KiB.
+   */
   windowBytes: number;
-  /** Shortest pause before another attempt to connect. Default 100 ms. */
+  /** The shortest pause between attempts to connect. Default 100. */
   backoffMsMin: number;
-  /** Longest pause before another attempt to connect. Default 15 s. */
+  /** The longest pause between attempts to connect. Default 15,000. */
   backoffMsMax: number;
-  /** Time limit for opening a connection. Default 5 s. */
+  /** The time limit for opening a connection. Default 5,000. */
   connectTimeoutMs: number;
-  /** Time limit for the answer to HELLO. Default 5 s. */
+  /** The time limit for the node's first answer on a new connection. Default 5,000. */
   handshakeTimeoutMs: number;
-  /** The client looks for another node if its own answers no request, or no PING, for this time. Default 3 s. */
+  /** If the node does not answer requests or pings for this time, the client tries another node. Default 3,000. */
   answerTimeoutMs: number;
-  /** Time limit for a publish, counted from the call and over reconnects. Default 30 s; may be `Infinity`. */
+  /** The time limit for a publish, including any reconnects. It may be `Infinity`. Default 30,000. */
   publishDeadlineMs: number;
-  /** Publishes that have not ended, sent or not. Default 4,096. */
+  /** The maximum number of unfinished publishes. Further ones fail with the kind `queue_full`. Default 4,096. */
   publishQueueMessagesMax: number;
-  /** Their bodies, headers, topics and keys. Default 4 MiB; at least the size of the longest message. */
+  /** The maximum total size of unfinished publishes. It must hold the largest possible message. Default 4 MiB. */
   publishQueueBytesMax: number;
 }
 

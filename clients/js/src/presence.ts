@@ -5,8 +5,8 @@ import type { Members } from "./session/members.js";
 import type { Owner } from "./subscription.js";
 
 /**
- * The users who subscribe to a topic, over all reconnects. A `for await` loop yields the changes of the list, and
- * leaving it closes the presence. The loop throws a `SubscribeError` if the node refuses or ends the subscription.
+ * The list of users who are subscribed to a topic. Read its changes with `for await`; they continue across reconnects.
+ * Leaving the loop closes the list. The loop throws a `SubscribeError` if the node refuses or ends the subscription.
  */
 export class Presence implements AsyncIterable<PresenceEvent> {
   readonly #owner: Owner;
@@ -24,7 +24,7 @@ export class Presence implements AsyncIterable<PresenceEvent> {
     owner.driver.wake();
   }
 
-  /** A new array with the members as of the last event of the loop, each once. It is empty before `ready`. */
+  /** The members after the last event that your loop has received, as a new array. It is empty before `ready`. */
   get members(): Member[] {
     return [...(this.#members.listed?.values() ?? [])];
   }

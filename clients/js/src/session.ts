@@ -142,7 +142,7 @@ export class Session {
   reconnect(nowMs: number): void {
     const current = this.#current;
     const hint = current && { addresses: [current.server], retryAfterMs: 0 };
-    current?.end(current.error("replaced", "is dialled again by the application"), CloseCode.NORMAL, hint);
+    current?.end(current.error("replaced", "was disconnected by reconnect()"), CloseCode.NORMAL, hint);
     this.probe(nowMs);
   }
 
@@ -207,7 +207,7 @@ export class Session {
   #pollCurrent(current: Connection, nowMs: number): void {
     current.handleTimeout(nowMs);
     if (current.isAnonymous && this.credentials.token) {
-      current.end(current.error("replaced", "is dialled again with the first token"), CloseCode.NORMAL);
+      current.end(current.error("replaced", "was disconnected to reconnect with a token"), CloseCode.NORMAL);
     }
     if (current.welcome) this.#checkNode(current, nowMs);
     const redirect = this.#redirect;
@@ -236,8 +236,8 @@ export class Session {
     const pauseMs = this.#backoff.nextMs();
     this.#dialAtMs = this.#retryAfter.schedule(hint, hint && wasStable ? 0 : pauseMs, nowMs);
     const hasFailed =
-      !current.welcome && ending.error.code !== "replaced" && nowMs >= this.#retryAfter.othersAtMs;
-    const failuresInRow = ending.error.code === "rejected" ? 0 : this.status.failuresInRow + +hasFailed;
+      !current.welcome && ending.error.kind !== "replaced" && nowMs >= this.#retryAfter.othersAtMs;
+    const failuresInRow = ending.error.kind === "rejected" ? 0 : this.status.failuresInRow + +hasFailed;
     const change = { failuresInRow, lastError: ending.error };
     if (this.credentials.isRenewable || !isTokenRefusal(ending.error.number)) {
       return this.#setStatus({ state: "waiting", ...change });
@@ -257,7 +257,7 @@ export class Session {
     const { server, lastError } = this.status;
     let index = this.#nextServerIndex % servers.length;
     // Skip the next server if it has just been silent; a redirect may have led the client to it.
-    if (lastError?.code === "silent" && servers[index] === server) index = (index + 1) % servers.length;
+    if (lastError?.kind === "silent" && servers[index] === server) index = (index + 1) % servers.length;
     this.#nextServerIndex = index + 1;
     return servers[index]!;
   }
@@ -268,7 +268,7 @@ export class Session {
     current.goAway = undefined;
     const isLate = nowMs >= current.lateAtMs;
     const { isSilent } = current.silence;
-    const cause = this.#redirect?.cause.code;
+    const cause = this.#redirect?.cause.kind;
     const hasAnswered = cause === "silent" || (cause === "unanswered" && !isLate);
     if (goAway || (hasAnswered && !isSilent)) this.#cancelRedirect(nowMs);
     if (goAway && goAway.reason !== GoAwayReason.WITHDRAWN) {
@@ -282,7 +282,10 @@ export class Session {
       this.#startRedirect({ cause, delayMs, deadlineMs, addresses }, current, nowMs);
     } else if ((isLate || isSilent) && !this.#redirect) {
       const { config, others: addresses } = this.context;
-      const cause = current.error("unanswered", `answered no request for ${config.answerTimeoutMs} ms`);
+      const cause = current.error(
+        "unanswered",
+        `did not answer any request for ${config.answerTimeoutMs} ms`,
+      );
       // Spread the attempts of many clients. For a silent node, the PINGs were spread already.
       const delayMs = isLate ? this.context.between(0, config.answerTimeoutMs / 3) : 0;
       this.#startRedirect({ cause, delayMs, deadlineMs: Infinity, addresses }, current, nowMs);
@@ -330,9 +333,12 @@ export class Session {
   /** Switches to the replacement connection if its node can serve the client. */
   #handleReplacementWelcome(next: Connection, nowMs: number): void {
     if (!next.welcome?.hasLease) {
-      next.end(next.error("no_lease", "has no lease: it is cut off from its cluster"), CloseCode.NORMAL);
+      next.end(next.error("no_lease", "is cut off from the majority of its cluster"), CloseCode.NORMAL);
     } else if (next.missesSystem) {
-      next.end(next.error("misses_system", "would skip system messages"), CloseCode.NORMAL);
+      next.end(
+        next.error("misses_system", "was not used, because switching would have skipped system messages"),
+        CloseCode.NORMAL,
+      );
     }
     if (next.ending) return;
     const previous = this.#current!;

@@ -6,10 +6,14 @@ import type { Session } from "./session.js";
 import type { Entry, Inbox } from "./session/inbox.js";
 import type { Stream } from "./session/stream.js";
 
+/** The options for reading a subscription. */
 export interface ReadOptions {
-  /** A message is processed when its `ack` is called, instead of when the next event is requested. */
+  /**
+   * If true, you must call `ack` or `nack` on each message. By default, a message counts as processed when your loop
+   * asks for the next event.
+   */
   manualAcks?: boolean;
-  /** Closes the subscription. The iteration throws the reason of the signal. */
+  /** Closes the subscription. The `for await` loop then throws the reason of the signal. */
   signal?: AbortSignal;
 }
 
@@ -22,11 +26,11 @@ export interface Owner {
 }
 
 /**
- * The events of a topic or filter, over all reconnects. Leaving the `for await` loop closes the subscription.
- * The loop throws a `SubscribeError` if the node refuses the subscription.
+ * A subscription to a topic or filter. Read its events with `for await`; they continue across reconnects. Leaving the
+ * loop closes the subscription. The loop throws a `SubscribeError` if the node refuses or ends the subscription.
  *
- * Unprocessed messages fill the receive window, which all subscriptions of a client share. So a subscription
- * that is not read eventually stops the others.
+ * Read every subscription that you open. All subscriptions of a client share one receive window, so unread messages
+ * in one of them eventually stop the others.
  */
 export class Subscription implements AsyncIterable<SubscriptionEvent> {
   readonly #owner: Owner;
@@ -47,14 +51,14 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
     owner.driver.wake();
   }
 
-  /** The topic or filter; `sys` for the system topics. */
+  /** The topic or filter. It is `sys` for the subscription from `subscribeSystem`. */
   get topic(): string {
     return this.#stream.topic;
   }
 
   /**
-   * The cursor after the last event that the application got. Save it together with the result of that event,
-   * and pass it as `from` to continue there. With manual acks, use {@link ackedCursor}.
+   * The cursor after the last event that your loop has received. Save it once you have processed that event, and pass
+   * it as `from` to resume there. With `manualAcks`, save `ackedCursor` instead.
    */
   get cursor(): string | undefined {
     return this.#inbox.returned?.toString();
@@ -72,8 +76,8 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
   /**
    * Unsubscribes, drops the queued events and ends the iteration. The cursors stay readable.
    *
-   * The last event of a group counts as processed, unless it needs a manual ack. If the loop is only left or
-   * aborted, the group gets that event again: the iterator can't tell a `break` from an exception.
+   * In a consumer group without `manualAcks`, this also acknowledges the last message. Leaving the loop or aborting it
+   * does not, because the SDK can't tell a `break` from an exception. The group then gets that message again.
    */
   readonly close = (): void => {
     if (this.#stream.group) this.#inbox.ackLast();

@@ -37,7 +37,9 @@ export function parseServers(urls: string | readonly string[]): { scheme: string
   });
   const [scheme] = schemes;
   if (!scheme || schemes.size > 1 || !DEFAULT_PORTS[scheme]) {
-    throw new TypeError(`servers "${urls}" are invalid; use URLs, all with ws:, wss: or tcp:`);
+    throw new TypeError(
+      `servers "${urls}" are invalid; use URLs that all have the same scheme: ws://, wss:// or tcp://`,
+    );
   }
   return { scheme, servers };
 }

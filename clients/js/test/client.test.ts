@@ -11,7 +11,7 @@ import { read } from "./support/files.js";
 import { OPTIONS } from "./support/processes.js";
 import { scripted, settled } from "./support/scripted.js";
 
-const BUNDLE_GZIPPED_BYTES_MAX = 20_500;
+const BUNDLE_GZIPPED_BYTES_MAX = 21_500;
 
 test("bundle for browsers is small and imports nothing", (t) => {
   const bundle = read("clients/js/dist/multibeam.min.js");
@@ -83,7 +83,7 @@ test("last event of a group is acknowledged by close, but not by leaving the loo
   for (const closes of [true, false]) {
     const { client, socket } = scripted(t);
     const node = await socket(0);
-    assert.throws(() => client.subscribe("a.b", { group: "g", from: "first" }), { code: "invalid" });
+    assert.throws(() => client.subscribe("a.b", { group: "g", from: "first" }), { kind: "invalid" });
     const member = client.subscribe("a.b", { group: "g" });
     await node.answer("WELCOME");
     await node.answer("SUBSCRIBED ack=1 subscription=1 channel=5 from=1:0");
@@ -131,8 +131,8 @@ test("refreshToken resolves after a new token, and rejects if the function fails
     first.frames.map((frame) => frame.field("token") ?? frame.field("topic")),
     ["one", "two", "a"],
   );
-  await assert.rejects(client.refreshToken(), { code: "token", message: /backend is down/ });
-  const pending = assert.rejects(client.refreshToken(), { code: "closed" });
+  await assert.rejects(client.refreshToken(), { kind: "token", message: /backend is down/ });
+  const pending = assert.rejects(client.refreshToken(), { kind: "closed" });
   await client.close();
   await pending;
 });
@@ -174,10 +174,10 @@ test("aborted publish counts as not stored only if it was not sent", OPTIONS, as
   const [sent, unsent] = [client.publish("a", "", { signal }), client.publish("b", "", { signal })];
   await settled();
   controller.abort("reason");
-  await assert.rejects(sent, { code: "unconfirmed", outcome: "unknown", cause: "reason" });
-  await assert.rejects(unsent, { code: "aborted", outcome: "not_stored", cause: "reason" });
+  await assert.rejects(sent, { kind: "unconfirmed", outcome: "unknown", cause: "reason" });
+  await assert.rejects(unsent, { kind: "aborted", outcome: "not_stored", cause: "reason" });
   await (await socket(0)).answer("ACK ack=1");
-  await assert.rejects(client.publish("c", "", { signal }), { code: "aborted" });
+  await assert.rejects(client.publish("c", "", { signal }), { kind: "aborted" });
   assert.deepEqual(
     (await socket(0)).frames.flatMap((frame) => frame.all("topic")),
     ["a"],
@@ -190,8 +190,8 @@ test(
   OPTIONS,
   async (t) => {
     const { client } = scripted(t);
-    await assert.rejects(client.publish("a", "", { deadlineMs: 5 }), { code: "timed_out" });
-    await assert.rejects(client.publish("a", { some: "object" } as never), { code: "invalid" });
+    await assert.rejects(client.publish("a", "", { deadlineMs: 5 }), { kind: "timed_out" });
+    await assert.rejects(client.publish("a", { some: "object" } as never), { kind: "invalid" });
   },
 );
 
@@ -217,7 +217,7 @@ test("signal, close and break end a subscription and unsubscribe", OPTIONS, asyn
 test("close ends waiting subscriptions and calls", OPTIONS, async (t) => {
   const { client } = scripted(t);
   const pending = client.subscribe("a")[Symbol.asyncIterator]().next();
-  const waiting = assert.rejects(client.waitConnected(), { code: "closed" });
+  const waiting = assert.rejects(client.waitConnected(), { kind: "closed" });
   await settled();
   await client.close();
   assert.equal((await pending).done, true);
@@ -245,7 +245,7 @@ test(
     const { client, socket } = scripted(t, undefined, { token, tokenTimeoutMs: 5 });
     const errors = new Set<string | undefined>();
     client.addEventListener("status", ({ status }) => errors.add(status.lastError?.message));
-    await assert.rejects(client.waitConnected(), { code: "token", retryable: true });
+    await assert.rejects(client.waitConnected(), { kind: "token", retryable: true });
     await (await socket(0)).answer("WELCOME features=15");
     assert.equal((await socket(0)).frames[0]!.field("token"), "good");
     assert.deepEqual(
@@ -288,7 +288,7 @@ test("waitConnected rejects when no server is reachable", OPTIONS, async (t) => 
   const client = connect(`127.0.0.1:${port}`);
   t.after(() => client.close());
   await assert.rejects(client.waitConnected(), {
-    code: "unreachable",
+    kind: "unreachable",
     retryable: true,
     message: /ECONNREFUSED/,
   });

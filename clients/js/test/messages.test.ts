@@ -87,9 +87,9 @@ test("publish copies its headers and repeats them with the last-value flag", OPT
 test("headers are checked before a publish is sent", OPTIONS, async (t) => {
   const { client } = scripted(t);
   const many = (count: number) => Object.fromEntries(Array.from({ length: count }, (_, n) => [`h${n}`, ""]));
-  const check = (code: string, headers: object, bytes = 0) =>
+  const check = (kind: string, headers: object, bytes = 0) =>
     assert.rejects(client.publish("a", new Uint8Array(bytes), { headers: headers as never, deadlineMs: 0 }), {
-      code,
+      kind,
     });
   for (const name of ["", "$a", "a b", "ö", "a\n", "n".repeat(65)]) await check("invalid", { [name]: "" });
   const twice = ["1", "2"].map((value) => ["a", value]);
@@ -142,7 +142,7 @@ test("cursors of a replay that do not fit into one frame are sent ahead", OPTION
 
 test("subscription to a topic begins at a date", OPTIONS, async (t) => {
   const { client, node } = await connected(t);
-  assert.throws(() => client.subscribe("a", { from: new Date(NaN) }), { code: "invalid" });
+  assert.throws(() => client.subscribe("a", { from: new Date(NaN) }), { kind: "invalid" });
   client.subscribe("a", { from: new Date(5000) });
   await node.send("SUBSCRIBED subscription=1 channel=5 partition=3 from=1:0 head=1:8");
   await node.reconnect();
@@ -231,11 +231,11 @@ test("full page at the largest limit reports that there may be more", OPTIONS, a
 
 test("history fails instead of returning a shorter page", OPTIONS, async (t) => {
   const { client, node } = await connected(t);
-  const refused = assert.rejects(client.history("a"), { code: "refused", number: 19 });
+  const refused = assert.rejects(client.history("a"), { kind: "refused", number: 19 });
   await node.send("ERROR ref_seq=1 code=19 outcome=not_stored");
-  const unreachable = assert.rejects(client.history("a.*"), { code: "unreachable", retryable: true });
+  const unreachable = assert.rejects(client.history("a.*"), { kind: "unreachable", retryable: true });
   await node.send(`${subscribed(2, 0)} channel=11 partition=1 waits=yes`);
-  const replaced = assert.rejects(client.history("a.*"), { code: "unreachable" });
+  const replaced = assert.rejects(client.history("a.*"), { kind: "unreachable" });
   await node.send(subscribed(3, 0, 5), subscribed(3, 0));
   const controller = new AbortController();
   const aborted = assert.rejects(client.history("a", { signal: controller.signal }), /reason/);
@@ -243,7 +243,7 @@ test("history fails instead of returning a shorter page", OPTIONS, async (t) => 
   controller.abort(new Error("reason"));
   await node.expect("UNSUBSCRIBE subscription=4");
   await Promise.all([refused, unreachable, replaced, aborted]);
-  await Promise.all([assert.rejects(client.history("a"), { code: "closed" }), client.close()]);
+  await Promise.all([assert.rejects(client.history("a"), { kind: "closed" }), client.close()]);
 });
 
 test("history rejects an invalid range", OPTIONS, async (t) => {
@@ -251,5 +251,5 @@ test("history rejects an invalid range", OPTIONS, async (t) => {
   const limits = [0, 1001, 1.5].map((limit) => ({ limit }));
   const starts: HistoryRange[] = [{ before: "0/0=1:1" }, { after: "first" }, { before: "1:1", oldest: true }];
   for (const range of [...limits, ...starts])
-    await assert.rejects(client.history("a", range), { code: "invalid" });
+    await assert.rejects(client.history("a", range), { kind: "invalid" });
 });

@@ -117,6 +117,32 @@ test("single node", OPTIONS, async (t) => {
     assert.deepEqual([gap.reason, String(gap.from)], ["overflow", from]);
   });
 
+  await t.test("messages, gaps and receipts have the JSON of the HTTP API", async (t) => {
+    const client = open(t, node.clients);
+    const api = async (path: string, init?: RequestInit) =>
+      (await fetch(`http://${node.admin}/v1/${path}`, init)).json();
+    const receipt = (await client.publish("json.topic", ""))!;
+    const { generation, offset } = receipt.position;
+    assert.deepEqual(await api("publish/json.topic", { method: "POST", body: "" }), {
+      ...JSON.parse(JSON.stringify(receipt)),
+      position: `${generation}:${offset + 1n}`,
+    });
+    await Promise.all(Array.from({ length: 300 }, () => client.publish("json.topic", "")));
+    await client.publish("json.topic", "\ufeffé\n", { headers: { trace: "7" }, lastValue: true });
+    await client.publish("json.topic", new Uint8Array([0xff, 0]));
+
+    const from = String(receipt.position);
+    const { events } = await api(`history?topic=json.topic&after=${from}&limit=1000`);
+    assert.deepEqual([events[0].type, events.at(-1).base64], ["gap", "/wA="]);
+    const received = [];
+    for await (const event of client.subscribe("json.topic", { from }))
+      if (received.push(event) > events.length) break;
+    assert.equal(
+      JSON.stringify(received),
+      JSON.stringify([{ type: "subscribed", topic: "json.topic" }, ...events]),
+    );
+  });
+
   await t.test("small window and small publish queue slow down but lose nothing", async (t) => {
     const client = open(t, node.clients, { windowBytes: 1024, publishQueueMessagesMax: 4 });
     const bulk = await subscribed(client, "bulk.topic");
@@ -188,7 +214,7 @@ test("single node", OPTIONS, async (t) => {
     const client = open(t, node.clients);
     const reserved = { name: "PublishError", number: ErrorCode.TOPIC_RESERVED, outcome: "not_stored" };
     await assert.rejects(client.publish("sys.news", ""), reserved);
-    const mismatch = { name: "SubscribeError", code: "refused", number: ErrorCode.CURSOR_AHEAD };
+    const mismatch = { name: "SubscribeError", kind: "refused", number: ErrorCode.CURSOR_AHEAD };
     const { generation } = (await client.publish("ahead.topic", ""))!.position;
     await assert.rejects(next(client.subscribe("ahead.topic", { from: `${generation}:999999` })), mismatch);
   });
@@ -232,7 +258,7 @@ test("single node", OPTIONS, async (t) => {
 
   await t.test("certificate that is not trusted is named in the error", async (t) => {
     const client = open(t, `wss://${node.clients}`, { WebSocket });
-    await assert.rejects(client.waitConnected(), { code: "unreachable", message: /self.signed certificate/ });
+    await assert.rejects(client.waitConnected(), { kind: "unreachable", message: /self.signed certificate/ });
   });
 });
 
@@ -315,7 +341,7 @@ test("node with keys", OPTIONS, async (t) => {
       const { text, sender } = await nextMessage(chat);
       assert.deepEqual([text(), sender], [alg, "42"]);
       const forged = open(t, node.clients, { token: new Issuer(alg, kid).token(all) });
-      await assert.rejects(forged.waitConnected(), { code: "bye", number: 601 });
+      await assert.rejects(forged.waitConnected(), { kind: "bye", code: "TOKEN_INVALID", number: 601 });
     });
   }
 
@@ -325,14 +351,14 @@ test("node with keys", OPTIONS, async (t) => {
       [issuer.token(all, -3600), 602],
     ] as const) {
       const client = open(t, node.clients, { token });
-      await assert.rejects(client.waitConnected(), { code: "bye", number, retryable: false });
+      await assert.rejects(client.waitConnected(), { kind: "bye", number, retryable: false });
       assert.equal(client.status.state, "closed");
     }
   });
 
   await t.test("request without the right is forbidden", async (t) => {
     const client = open(t, node.clients, { token: issuer.token({ subscribe: ["user.${sub}.msg"] }) });
-    const forbidden = { code: "refused", number: ErrorCode.FORBIDDEN, retryable: false };
+    const forbidden = { kind: "refused", number: ErrorCode.FORBIDDEN, retryable: false };
     await assert.rejects(client.publish("user.42.msg", ""), { ...forbidden, outcome: "not_stored" });
     await assert.rejects(next(client.subscribe("user.43.msg")), forbidden);
     await subscribed(client, "user.42.msg");

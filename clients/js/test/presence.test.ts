@@ -80,7 +80,7 @@ test("presence replays the values after a gap, and reports only the difference",
 
 test("signal, close and break end a presence and unsubscribe", OPTIONS, async (t) => {
   const { client, presence, node } = await scriptedPresence(t);
-  assert.throws(() => client.presence("chat.*"), { code: "invalid" });
+  assert.throws(() => client.presence("chat.*"), { kind: "invalid" });
   const controller = new AbortController();
   const [closed, ofClient] = [client.presence("b"), client.presence("c")];
   const aborted = next(client.presence("d", { signal: controller.signal }));

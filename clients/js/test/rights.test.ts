@@ -9,7 +9,7 @@ import { next, nextMessage, open, subscribed } from "./support/clients.js";
 import { OPTIONS, serve } from "./support/processes.js";
 import { type Claims, Issuer, keyOptions, removeFromTopic } from "./support/tokens.js";
 
-const FORBIDDEN = { code: "refused", number: ErrorCode.FORBIDDEN };
+const FORBIDDEN = { kind: "refused", code: "FORBIDDEN", number: ErrorCode.FORBIDDEN };
 
 test("rights that change", OPTIONS, async (t) => {
   const issuer = new Issuer();

@@ -161,8 +161,8 @@ export class Connection {
   }
 
   /** An error whose subject is the server. */
-  error(code: ConnectionError["code"], fact: string, details?: { number: number; retryable?: boolean }) {
-    return new ConnectionError(code, `${this.server} ${fact}`, details);
+  error(kind: ConnectionError["kind"], fact: string, details?: { number: number; retryable?: boolean }) {
+    return new ConnectionError(kind, `${this.server} ${fact}`, details);
   }
 
   silentError(nowMs: number): ConnectionError {
@@ -225,7 +225,12 @@ export class Connection {
     if (this.welcome) {
       this.end(this.silentError(nowMs), CloseCode.HEARTBEAT_TIMEOUT);
     } else if (this.isOpen) {
-      this.end(this.error("handshake_timeout", "did not answer HELLO in time; is this a client port?"));
+      this.end(
+        this.error(
+          "handshake_timeout",
+          "accepted the connection but did not answer in time; is this the client port of a node?",
+        ),
+      );
     } else {
       this.end(this.error("connect_timeout", "did not accept the connection in time"));
     }
@@ -393,7 +398,7 @@ export class Connection {
     // The classes malformed (1xx) and incompatible (2xx) need another client or another node version,
     // and the class token needs another token.
     const retryable = (code < 100 || code >= 300) && !isTokenRefusal(code);
-    return this.error(kind, `closed the connection with code ${code}: ${detail}`, {
+    return this.error(kind, `closed the connection with ${CloseCode[code] ?? code}: ${detail}`, {
       number: code,
       retryable,
     });

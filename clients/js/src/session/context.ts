@@ -2,8 +2,7 @@
 
 import type { Config } from "../config.js";
 import type { PublishError } from "../errors.js";
-import { Stats, type Status } from "../events.js";
-import type { Receipt } from "../wire/node-frames.js";
+import { Stats, type Status, type Receipt } from "../events.js";
 import type { Credentials } from "./credentials.js";
 
 /** A bundler inlines an enum. */

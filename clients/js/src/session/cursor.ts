@@ -5,7 +5,7 @@
 
 import type { Start } from "../wire/client-frames.js";
 import { PARTITIONS_MAX } from "../wire/limits.js";
-import { Position } from "../wire/position.js";
+import { partitionName, Position } from "../wire/position.js";
 
 /** Key of the only position of a topic. It stays valid when the topic moves to another partition. */
 const ANY_PARTITION = -1;
@@ -76,7 +76,7 @@ export class Cursor {
   }
 
   toString(): string {
-    const item = ([partition, at]: [number, Position]) => `${partition >>> 16}/${partition & 0xffff}=${at}`;
+    const item = ([partition, at]: [number, Position]) => `${partitionName(partition)}=${at}`;
     return this.position?.toString() ?? this.parts().map(item).join();
   }
 }

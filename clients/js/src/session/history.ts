@@ -5,7 +5,7 @@ import { SubscribeError } from "../errors.js";
 import type { GapEvent, HistoryPage, HistoryRange, StoredMessage, SubscribedEvent } from "../events.js";
 import { ReplayKind } from "../wire/client-frames.js";
 import { RECENT_MAX } from "../wire/limits.js";
-import { Position } from "../wire/position.js";
+import { partitionNumber, Position } from "../wire/position.js";
 import { Cursor } from "./cursor.js";
 import type { Stream } from "./stream.js";
 import { invalidSubscription, parseCursor, type Subscriptions } from "./subscriptions.js";
@@ -88,7 +88,7 @@ export class History {
   #begin({ parts }: SubscribedEvent): void {
     for (const { partition, from, head } of parts) {
       // A partition that the cursor lacks was added later, so it has no older messages.
-      const before = this.#before && (this.#before.positionIn(partition) ?? from);
+      const before = this.#before && (this.#before.positionIn(partitionNumber(partition)) ?? from);
       // The head of a lagging node may be before the bound. The node sends the rest when it has caught up.
       const end =
         before && (before.generation === head.generation || head.isAfter(before))
@@ -113,7 +113,9 @@ export class History {
       event.to = scan.end;
     }
     const { timeMs } = scan;
-    const isLater = (other: Item) => (other.timeMs - timeMs || other.event.partition - event.partition) > 0;
+    const isLater = (other: Item) =>
+      (other.timeMs - timeMs || partitionNumber(other.event.partition) - partitionNumber(event.partition)) >
+      0;
     let at = this.#items.length;
     while (at > 0 && isLater(this.#items[at - 1]!)) at--;
     this.#items.splice(at, 0, { event, scan, timeMs });
@@ -158,12 +160,12 @@ export class History {
   }
 
   /** A topic has one scan, even if it moves to another partition. */
-  #keyOf(partition: number): number {
-    return this.stream.isFilter ? partition : 0;
+  #keyOf(partition: string): number {
+    return this.stream.isFilter ? partitionNumber(partition) : 0;
   }
 
   #unreachableError(): SubscribeError {
-    const message = `history of "${this.stream.topic}" has a partition that the node can't reach; try again later`;
+    const message = `history of "${this.stream.topic}" is unavailable, because the node can't reach one of its partitions; try again later`;
     return new SubscribeError("unreachable", message, { retryable: true });
   }
 }

@@ -6,6 +6,7 @@
 import type { Token } from "../config.js";
 import type { Member, PresenceEvent, StoredMessage, SubscribedEvent } from "../events.js";
 import type { Session } from "../session.js";
+import { partitionNumber } from "../wire/position.js";
 import { topicFault } from "../wire/topic.js";
 import type { Stream } from "./stream.js";
 import { invalidSubscription } from "./subscriptions.js";
@@ -47,7 +48,7 @@ export class Members {
     const { error, received } = this.stream;
     if (error) throw error;
     this.#replaying = this.#replaying?.filter(({ partition, head }) => {
-      const position = received!.positionIn(partition);
+      const position = received!.positionIn(partitionNumber(partition));
       return !position || head.isAfter(position);
     });
     if (this.#replaying?.length === 0) return this.#nextChange();

@@ -6,12 +6,14 @@
 // A publish gets its producer sequence numbers, one for each key, when it is first sent. So numbers have no holes.
 
 import { PublishError, refused } from "../errors.js";
+import type { Receipt } from "../events.js";
 import { utf8 } from "../wire/bytes.js";
 import type { PublishFrame } from "../wire/client-frames.js";
 import { FrameType } from "../wire/framing.js";
 import { encodeHeaders, headersFault, type Pairs } from "../wire/headers.js";
 import { BODY_BYTES_MAX, DEDUP_WINDOW, KEY_BYTES_MAX, KEYS_MAX, PAYLOAD_BYTES_MAX } from "../wire/limits.js";
-import type { Receipt, Refusal } from "../wire/node-frames.js";
+import type { Refusal, Stored } from "../wire/node-frames.js";
+import { partitionName } from "../wire/position.js";
 import { topicFault } from "../wire/topic.js";
 import { type Context, OutputKind } from "./context.js";
 
@@ -39,7 +41,7 @@ export interface Publish {
   /** The first number and the newest known generation, set when it is first sent. */
   first?: { number: number; generation: bigint };
   /** From the current connection, for a publish without keys. */
-  receipt?: Receipt;
+  receipt?: Stored;
 }
 
 export class Publishes {
@@ -148,7 +150,7 @@ export class Publishes {
     this.#sent.add(publish);
   }
 
-  handleReceipt(publish: Publish, receipt: Receipt): void {
+  handleReceipt(publish: Publish, receipt: Stored): void {
     this.#learn(receipt.position.generation);
     publish.receipt = receipt;
   }
@@ -156,14 +158,16 @@ export class Publishes {
   /** The node has acknowledged the publish. Only RESULTS can confirm one with keys. */
   handleAck(publish: Publish): void {
     const { request, receipt } = publish;
-    this.#answer(publish, () => (request.keys ? unconfirmed(publish) : receipt ? [receipt] : []));
+    this.#answer(publish, () =>
+      request.keys ? unconfirmed(publish) : receipt ? [receiptOf(request.topic, receipt)] : [],
+    );
   }
 
   handleRefusal(publish: Publish, refusal: Refusal): void {
     this.#answer(publish, () => new PublishError(...refused(subjectOf(publish), refusal)));
   }
 
-  handleResults(publish: Publish, results: (Receipt | Refusal)[]): void {
+  handleResults(publish: Publish, results: (Stored | Refusal)[]): void {
     for (const result of results) if ("position" in result) this.#learn(result.position.generation);
     this.#answer(publish, () => resultOfKeys(publish, results));
   }
@@ -175,7 +179,7 @@ export class Publishes {
     for (const publish of this.#open.values()) {
       if (nowMs < dueMs(publish)) this.nextDeadlineMs = Math.min(this.nextDeadlineMs, dueMs(publish));
       else if (nowMs < publish.expiresAtMs) this.#giveUp(publish, "timed_out", "reached its deadline");
-      else this.#giveUp(publish, "expired", "reached the end of its time to live");
+      else this.#giveUp(publish, "expired", "expired");
     }
   }
 
@@ -185,7 +189,7 @@ export class Publishes {
   }
 
   close(): void {
-    for (const publish of this.#open.values()) this.#giveUp(publish, "closed", "ended with its client");
+    for (const publish of this.#open.values()) this.#giveUp(publish, "closed", "was cancelled by close()");
     this.nextDeadlineMs = Infinity;
   }
 
@@ -199,10 +203,10 @@ export class Publishes {
     if (this.#open.has(publish.id)) this.#end(publish, result());
   }
 
-  #giveUp(publish: Publish, code: PublishError["code"], fact: string, cause?: unknown): void {
+  #giveUp(publish: Publish, kind: PublishError["kind"], fact: string, cause?: unknown): void {
     if (publish.first) return this.#end(publish, unconfirmed(publish, cause));
     const message = `${subjectOf(publish)} ${fact} before it was sent; it is not stored`;
-    this.#end(publish, new PublishError(code, message, { retryable: code === "timed_out", cause }));
+    this.#end(publish, new PublishError(kind, message, { retryable: kind === "timed_out", cause }));
   }
 
   #end(publish: Publish, result: Receipt[] | PublishError): void {
@@ -219,20 +223,29 @@ function dueMs({ first, deadlineAtMs, expiresAtMs }: Publish): number {
   return first ? deadlineAtMs : Math.min(deadlineAtMs, expiresAtMs);
 }
 
+function receiptOf(topic: string, { partition, position, replicas }: Stored): Receipt {
+  return { topic, partition: partitionName(partition), position, replicas };
+}
+
 function subjectOf(publish: Publish): string {
   return `publish to "${publish.request.topic}"`;
 }
 
 function unconfirmed(publish: Publish, cause?: unknown): PublishError {
-  const message = `${subjectOf(publish)} was sent but not confirmed; it may be stored`;
+  const message = `${subjectOf(publish)} was sent but not confirmed; it may or may not be stored`;
   return new PublishError("unconfirmed", message, { outcome: "unknown", retryable: true, cause });
 }
 
-function resultOfKeys(publish: Publish, answers: (Receipt | Refusal)[]): Receipt[] | PublishError {
-  const { keys } = publish.request;
+function resultOfKeys(publish: Publish, answers: (Stored | Refusal)[]): Receipt[] | PublishError {
+  const { topic, keys } = publish.request;
   if (answers.length !== keys?.length) return unconfirmed(publish);
   const results = answers.map((answer, at) =>
-    "position" in answer ? answer : new PublishError(...refused(`key "${keys[at]}"`, answer)),
+    "position" in answer
+      ? receiptOf(
+          topic.replace("*", () => keys[at]!),
+          answer,
+        )
+      : new PublishError(...refused(`key "${keys[at]}"`, answer)),
   );
   const errors = results.filter((result) => result instanceof PublishError);
   if (!errors[0]) return results as Receipt[];

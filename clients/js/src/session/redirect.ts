@@ -77,7 +77,7 @@ export class Redirect {
 
   /** Whether the node has asked the client to leave, and so knows when it comes back. */
   get isRequested(): boolean {
-    return this.cause.code === "redirected";
+    return this.cause.kind === "redirected";
   }
 
   /**

@@ -4,10 +4,11 @@
 
 import type { SubscribeError } from "../errors.js";
 import type { GapEvent } from "../events.js";
+import { messageToJSON } from "../json.js";
 import type { PartCursor, Replay, Start } from "../wire/client-frames.js";
 import { PARTITIONS_MAX } from "../wire/limits.js";
 import type { Delivery, Gap, Part } from "../wire/node-frames.js";
-import { ORIGIN, Position } from "../wire/position.js";
+import { ORIGIN, partitionName, Position } from "../wire/position.js";
 import { hasWildcard, matches, topicFault } from "../wire/topic.js";
 import { type Context, OutputKind } from "./context.js";
 import { Cursor } from "./cursor.js";
@@ -123,13 +124,16 @@ export class Stream {
       this.#retain(new Set(parts.map((part) => part.partition)));
 
     const lost = this.#unreachable.filter((partition) => !wasUnreachable.includes(partition));
-    if (lost.length > 0) this.#push({ event: { type: "unreachable", partitions: lost } });
+    const { topic } = this;
+    if (lost.length > 0)
+      this.#push({ event: { type: "unreachable", topic, partitions: lost.map(partitionName) } });
     if (added.length === 0 && !this.group) return this.notify();
     this.#hasBegun = true;
     const reported = added.map(({ partition, from, head, count, gap }) => {
-      return { partition, from, head, replayCount: count, gap };
+      return { partition: partitionName(partition), from, head, replayCount: count, gap };
     });
-    this.#push({ event: { type: "subscribed", parts: reported }, update: this.received?.clone() });
+    const json = { type: "subscribed", topic } as const;
+    this.#push({ event: { ...json, parts: reported, toJSON: () => json }, update: this.received?.clone() });
   }
 
   handleDelivery(delivery: Delivery, topic: string, partition: number, release: Release): void {
@@ -145,7 +149,7 @@ export class Stream {
     const event = {
       type: "message",
       topic,
-      partition,
+      partition: partitionName(partition),
       position,
       time: new Date(delivery.timeMs),
       sender,
@@ -154,6 +158,7 @@ export class Stream {
       body,
       attempt: 1,
       text: () => decoder.decode(body),
+      toJSON: messageToJSON,
     } as const;
     this.#push({ event, update: [partition, position], release });
   }
@@ -240,7 +245,15 @@ export class Stream {
   ): void {
     this.#context.stats[reason === "silent" ? "silentGaps" : "gapsReported"]++;
     this.received?.advance(partition, to);
-    this.#push({ event: { type: "gap", partition, from, to, reason }, update: [partition, to], release });
+    const event = {
+      type: "gap",
+      topic: this.topic,
+      partition: partitionName(partition),
+      from,
+      to,
+      reason,
+    } as const;
+    this.#push({ event, update: [partition, to], release });
   }
 
   #push(entry: Entry): void {

@@ -71,7 +71,7 @@ export class Subscriptions {
       throw new SubscribeError("invalid", "system messages are turned off; set the option systemMessages");
     }
     if (this.system.inbox) {
-      const message = "system messages have a subscription; close it first";
+      const message = "the client is already subscribed to system messages; close that subscription first";
       throw new SubscribeError("limit", message, { retryable: true });
     }
     this.system.inbox = new Inbox(this.system.received);
@@ -243,7 +243,7 @@ export class Subscriptions {
 }
 
 export function invalidSubscription(topic: string, fault: string): SubscribeError {
-  return new SubscribeError("invalid", `subscription to "${topic}": ${fault}`);
+  return new SubscribeError("invalid", `subscription to "${topic}" is invalid: ${fault}`);
 }
 
 /** Throws a {@link SubscribeError} unless the text is a cursor that fits the topic or filter. */

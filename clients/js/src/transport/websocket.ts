@@ -11,7 +11,10 @@ const MESSAGE_BYTES_MAX = 64 * 1024;
 export type WebSocketClass = new (url: string, protocol: string) => unknown;
 
 export function webSocketTransport(scheme: string, Class: WebSocketClass = globalThis.WebSocket): Transport {
-  if (!Class) throw new TypeError("this runtime has no WebSocket; set the option WebSocket");
+  if (!Class)
+    throw new TypeError(
+      "this runtime has no WebSocket; pass one in the option WebSocket, such as that of the package ws",
+    );
   return (server, events) => {
     const socket = new Class(`${scheme}//${server}`, SUBPROTOCOL) as WebSocket & { terminate?(): void };
     // Only the package `ws` can close without a handshake.

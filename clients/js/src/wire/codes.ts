@@ -1,6 +1,6 @@
 // Numbered reasons of the protocol.
 
-/** Why a node refused a request. */
+/** The numbers of the error codes with which a node refuses a request. Compare them with `error.number`. */
 export const ErrorCode = {
   TOPIC_INVALID: 1,
   BODY_TOO_LONG: 2,
@@ -38,7 +38,7 @@ export function isMissingRight(code: number): boolean {
   return code === ErrorCode.FORBIDDEN || code === ErrorCode.TOKEN_REVOKED;
 }
 
-/** The close codes that a client sends. A bundler inlines an enum. */
+/** Why a connection was closed. */
 export enum CloseCode {
   NORMAL = 0,
   BAD_MAGIC = 100,
@@ -46,15 +46,42 @@ export enum CloseCode {
   BAD_PAYLOAD = 102,
   FRAME_TOO_LONG = 103,
   BAD_COMPACT_HEADER = 104,
+  BAD_PROXY_HEADER = 105,
+  BAD_TLS = 106,
+  BAD_UPGRADE = 107,
+  BAD_WEBSOCKET = 108,
   BAD_VERSION = 200,
+  BAD_WINDOW_UNIT = 201,
+  WRONG_CLUSTER = 202,
   FEATURE_MISSING = 203,
+  TLS_REQUIRED = 204,
+  TLS_UNAVAILABLE = 205,
+  ORIGIN_REFUSED = 206,
   HELLO_EXPECTED = 300,
+  HELLO_TIMEOUT = 301,
   HELLO_TWICE = 302,
   SEQ_BROKEN = 303,
   ACK_INVALID = 304,
   WINDOW_EXCEEDED = 305,
   HEARTBEAT_TIMEOUT = 306,
+  ACK_TIMEOUT = 307,
   WRONG_DIRECTION = 308,
+  STALE_INCARNATION = 309,
+  TOO_SLOW = 310,
+  CONNECTIONS_MAX = 400,
+  HANDSHAKES_MAX = 402,
+  SURGE = 403,
+  USERS_BYTES_MAX = 404,
+  TOKEN_LIMIT = 405,
+  SHUTDOWN = 500,
+  TOPICS_MOVED = 501,
+  RIGHTS_REDUCED = 502,
+  EXCLUDED = 503,
+  NOT_READY = 504,
+  TOKEN_MISSING = 600,
+  TOKEN_INVALID = 601,
+  TOKEN_EXPIRED = 602,
+  TOKEN_REVOKED = 603,
 }
 
 /** Whether a close code says that the token is missing, invalid, expired or revoked. */
@@ -74,9 +101,9 @@ export const GOAWAY_REASONS = ["drain", "isolated", "balance", "withdrawn"];
 
 export const Feature = { receipts: 1n, compact: 2n, nodes: 4n, token: 8n, returning: 16n } as const;
 
-/** The name of an error code, or its number if this client is older than it. */
-export function label(code: number): string {
-  return Object.entries(ErrorCode).find(([, number]) => number === code)?.[0] ?? `code ${code}`;
+/** The name of an error code; `undefined` if this client is older than the code. */
+export function label(code: number | undefined): string | undefined {
+  return Object.entries(ErrorCode).find(([, number]) => number === code)?.[0];
 }
 
 /** The node broke a rule of the protocol. The connection catches this and sends BYE with `closeCode`. */

@@ -14,7 +14,7 @@ export const GAP_REASONS = ["overflow", "generation", "uncertain", "conflated", 
 export type Outcome = "not_stored" | "unknown";
 
 /** Where a message is stored. */
-export interface Receipt {
+export interface Stored {
   partition: number;
   position: Position;
   /** Number of in-sync replicas that have the message. */
@@ -105,7 +105,7 @@ export interface Reject {
 }
 
 /** Receipts of `count` frames from `seq` on, with consecutive offsets. */
-export interface ReceiptRange extends Receipt {
+export interface ReceiptRange extends Stored {
   seq: number;
   count: number;
 }
@@ -120,7 +120,7 @@ export type NodeFrame =
   | GoAway
   | Reject
   | ({ type: FrameType.ERROR; refSeq: number } & Refusal)
-  | { type: FrameType.RESULTS; refSeq: number; results: (Receipt | Refusal)[] }
+  | { type: FrameType.RESULTS; refSeq: number; results: (Stored | Refusal)[] }
   | { type: FrameType.RECEIPTS; receipts: ReceiptRange[] }
   | { type: FrameType.AUTHORIZED; validMs: number; topics: string[] }
   | { type: FrameType.SUBSCRIPTION_AUTHORIZED; subscription: number; validMs: number }
@@ -179,7 +179,7 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
     case FrameType.BYE:
       return { type, code: code(), detail: detail() };
     case FrameType.RESULTS: {
-      const result = (): Receipt | Refusal => {
+      const result = (): Stored | Refusal => {
         const outcome = reader.number(2);
         if (outcome === 0) return readReceipt(reader);
         return { code: code(), outcome: outcome === 1 ? "not_stored" : "unknown" };
@@ -254,6 +254,6 @@ function readAddresses(reader: Reader): string[] {
   return reader.list(limits.ADDRESSES_MAX, 0, () => reader.string(limits.ADDRESS_BYTES_MAX));
 }
 
-function readReceipt(reader: Reader): Receipt {
+function readReceipt(reader: Reader): Stored {
   return { partition: reader.number(), position: reader.position(), replicas: reader.number() };
 }

@@ -6,7 +6,7 @@ import { type ClientFrame, type PartCursor, ReplayKind, type Start } from "../..
 import { Feature } from "../../dist/wire/codes.js";
 import { Decoder, FrameType, type Header, nextSeq } from "../../dist/wire/framing.js";
 import { encodeHeaders, type Pairs, readHeaders } from "../../dist/wire/headers.js";
-import { GAP_REASONS, type NodeFrame, type Receipt, type Refusal } from "../../dist/wire/node-frames.js";
+import { GAP_REASONS, type NodeFrame, type Stored, type Refusal } from "../../dist/wire/node-frames.js";
 import { ORIGIN, Position } from "../../dist/wire/position.js";
 import { Encoder } from "./encoder.js";
 import { Line, parsePosition } from "./line.js";
@@ -151,20 +151,20 @@ function parsePart(line: Line) {
   };
 }
 
-function parseResult([name, value]: [string, string]): (Receipt | Refusal)[] {
+function parseResult([name, value]: [string, string]): (Stored | Refusal)[] {
   if (name === "stored") return [parseReceipt(value)];
   if (name === "refused") return [{ code: Number(value), outcome: "not_stored" }];
   return name === "unknown" ? [{ code: Number(value), outcome: "unknown" }] : [];
 }
 
-function parseReceipt(text: string): Receipt {
+function parseReceipt(text: string): Stored {
   const [, partition, position, replicas] = /partition (\d+) at (\S+) replicas (\d+)/.exec(text)!;
   return { partition: Number(partition), position: parsePosition(position!), replicas: Number(replicas) };
 }
 
 function fieldsOf(frame: NodeFrame): Field[] {
   const bits = (...flags: boolean[]) => flags.reduce((sum, flag, at) => sum | (Number(flag) << at), 0);
-  const place = ({ partition, position, replicas }: Receipt) => [partition, position, replicas];
+  const place = ({ partition, position, replicas }: Stored) => [partition, position, replicas];
   const addresses = "addresses" in frame ? frame.addresses.map((address) => [address]) : [];
   switch (frame.type) {
     case FrameType.WELCOME: {

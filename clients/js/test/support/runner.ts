@@ -8,7 +8,8 @@ import { OutputKind } from "../../dist/session/context.js";
 import type { Credentials } from "../../dist/session/credentials.js";
 import type { Entry, Inbox, QueuedEvent } from "../../dist/session/inbox.js";
 import type { Stream } from "../../dist/session/stream.js";
-import type { Receipt } from "../../dist/wire/node-frames.js";
+import type { Receipt } from "../../dist/events.js";
+import { partitionNumber } from "../../dist/wire/position.js";
 import { Line } from "./line.js";
 import { describeHeaders, NodeEnd } from "./node-end.js";
 
@@ -228,7 +229,7 @@ export class Runner {
     if (entry) return describeEvent(entry.event);
     if (stream.error && !reading.hasReportedError) {
       reading.hasReportedError = true;
-      return Line.of(stream.error.code, { code: stream.error.number });
+      return Line.of(stream.error.kind, { code: stream.error.number });
     }
     return Line.of(
       stream.error || stream.isEnded || stream.inbox !== inbox || this.#session.isClosed ? "end" : "none",
@@ -308,33 +309,43 @@ function parseRange(text: string): [number, number] {
 function describeEvent(event: QueuedEvent): Line {
   switch (event.type) {
     case "message": {
-      const { topic, partition, position, attempt, time, sender, lastValue } = event;
+      const { topic, position, attempt, time, sender, lastValue } = event;
+      const partition = partitionNumber(event.partition);
       const header = describeHeaders(Object.entries(event.headers));
       const metadata = { time: +time, sender, header, last_value: lastValue };
       return Line.of(event.type, { topic, partition, position, attempt, body: event.text() }, metadata);
     }
     case "gap":
-      return Line.of(event.type, { ...event });
+      return Line.of(event.type, { ...event, topic: undefined, partition: partitionNumber(event.partition) });
     case "subscribed":
-      return Line.of(event.type, ...event.parts.map((part) => ({ ...part, count: part.replayCount })));
+      return Line.of(
+        event.type,
+        ...event.parts.map((part) => ({
+          ...part,
+          partition: partitionNumber(part.partition),
+          count: part.replayCount,
+        })),
+      );
     case "unreachable":
-      return Line.of(event.type, { partition: event.partitions });
+      return Line.of(event.type, { partition: event.partitions.map(partitionNumber) });
   }
 }
 
 function describeResult(name: string, result: Receipt[] | PublishError): Line {
   if (result instanceof PublishError) {
-    const { code: error, outcome, retryable, number: code } = result;
+    const { kind: error, outcome, retryable, number: code } = result;
     return Line.of(`result ${name} failed`, { error, outcome, retryable, code });
   }
-  const receipt = result.map((it) => `partition ${it.partition} at ${it.position} replicas ${it.replicas}`);
+  const receipt = result.map(
+    (it) => `partition ${partitionNumber(it.partition)} at ${it.position} replicas ${it.replicas}`,
+  );
   return Line.of(`result ${name} stored`, { receipt });
 }
 
-function describeError({ code, number, message }: ConnectionError): string {
-  if (code === "bye") return `bye ${number} ${message.split(`code ${number}: `)[1]}`.trimEnd();
-  if (code === "rejected") return `rejected ${number}`;
-  return code === "token" ? code : "other";
+function describeError({ kind, code, number, message }: ConnectionError): string {
+  if (kind === "bye") return `bye ${number} ${message.split(`with ${code ?? number}: `)[1]}`.trimEnd();
+  if (kind === "rejected") return `rejected ${number}`;
+  return kind === "token" ? kind : "other";
 }
 
 function describeStatus({ status, stats }: Session): Line {
