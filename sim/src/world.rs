@@ -300,7 +300,7 @@ impl World {
         let mut receipts = Vec::new();
         let end = match result {
             Ok(published) => {
-                let stands = published.receipts.iter().map(|receipt| (receipt.partition, receipt.position));
+                let stands = published.receipts.iter().map(|receipt| (receipt.partition.0, receipt.position));
                 receipts.extend(stands);
                 End::Stored
             }

@@ -16,14 +16,22 @@ from ._tokens import Token, fetch_token
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """Tokens with an `iat` up to `issued_up_to` are refused. Unless `confirmed`, a node has not answered in time."""
+    """The result of `HttpApi.unsubscribe`.
+
+    The user's tokens that were issued up to `issued_up_to`, a Unix time in seconds, no longer give access to the topic.
+    `confirmed` is false if some node has not confirmed the removal in time.
+    """
 
     issued_up_to: int
     confirmed: bool
 
 
 class HttpApi:
-    """The HTTP API at `url`, such as `http://127.0.0.1:7480`. Calls raise ApiError, and can be repeated safely."""
+    """A client for the parts of the HTTP API that remove users. `url` is a base URL such as `http://127.0.0.1:7480`.
+
+    `token` needs the right `revoke` in its claim `manage`. `ca_file` is a PEM file with the CA certificates to trust
+    for HTTPS. `timeout` is in seconds. All calls raise ApiError if they fail, and are safe to repeat.
+    """
 
     def __init__(
         self,
@@ -41,12 +49,21 @@ class HttpApi:
         self._timeout = timeout
 
     async def unsubscribe(self, sub: str | int, topic: str, *, issued_up_to: float | None = None) -> Removal:
-        """Removes a user from a topic or filter on all nodes. Its present tokens do not get it back in."""
+        """Removes the user `sub` from a topic or filter on all nodes. The user needs a new token to subscribe again.
+
+        This affects the tokens that were issued up to `issued_up_to`, a Unix time in seconds. By default, it
+        affects all tokens issued so far.
+        """
         answer = await self._post("/v1/unsubscribe", {"sub": str(sub), "topic": topic}, issued_up_to)
         return Removal(answer["issued_up_to"], answer["confirmed"])
 
     async def disconnect(self, sub: str | int, *, issued_up_to: float | None = None) -> int:
-        """Revokes all tokens of a user and closes its connections. Returns the latest `iat` that is revoked."""
+        """Revokes the tokens of the user `sub`, and closes the user's connections on all nodes.
+
+        This affects the tokens that were issued up to `issued_up_to`, a Unix time in seconds. By default, it
+        affects all tokens issued so far.
+        Returns the time that was used.
+        """
         return int((await self._post("/v1/disconnect", {"sub": str(sub)}, issued_up_to))["issued_up_to"])
 
     async def _post(self, path: str, body: dict[str, str | int], issued_up_to: float | None) -> Any:
@@ -59,7 +76,7 @@ class HttpApi:
         try:
             return await asyncio.to_thread(self._send, request)
         except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
-            raise ApiError(f"{request.full_url} gave no valid answer: {error}", is_retryable=True) from error
+            raise ApiError(f"the request to {request.full_url} failed: {error}", retryable=True) from error
 
     def _send(self, request: urllib.request.Request) -> Any:
         try:
@@ -70,5 +87,5 @@ class HttpApi:
                 # The errors of a proxy are usually not JSON.
                 fields = json.load(error) if error.headers.get_content_type() == "application/json" else {}
             text = f"{request.full_url} answered with status {error.code}: {fields.get('error', error.reason)}"
-            is_retryable = error.code in (408, 429) or error.code >= 500
-            raise ApiError(text, fields.get("name"), is_retryable, error.code) from None
+            retryable = error.code in (408, 429) or error.code >= 500
+            raise ApiError(text, fields.get("code"), retryable, error.code) from None

@@ -12,14 +12,22 @@ from . import _native
 from ._dispatcher import Dispatcher
 from ._streams import Presence, Subscription
 from ._tokens import Token, as_list
-from ._values import Page, Receipt, Start, Status, page_of, receipt_of, status_of
+from ._values import HistoryPage, Receipt, Start, Status, page_of, receipt_of, status_of
 
 
 class Client:
     """A client of a Multibeam cluster. It connects in the background, and reconnects until it is closed.
 
-    `servers` are addresses of the form `host:port`, or URLs with `ws://` or `wss://`. `window_bytes` limits the
-    unacknowledged messages of all subscriptions together, and `token_timeout` one call of a token function, in seconds.
+    Use it with `async with`, which waits for the connection and closes the client at the end.
+
+    `servers` is one address or several, each as `host:port` or as a URL with `ws://` or `wss://`. `tls` turns on TLS
+    with the system's trusted certificates. `ca_file` turns on TLS with the CA certificates in that PEM file.
+
+    `token` is a JSON Web Token, or a function that returns one. With a function, the client renews the token before it
+    expires. `token_timeout` is the time limit for one call of that function, in seconds.
+
+    `window_bytes` is how many bytes of messages the node may send before the application has processed them. All
+    subscriptions share this window.
     """
 
     def __init__(
@@ -54,10 +62,15 @@ class Client:
     ) -> Receipt:
         """Publishes a message, and returns when the cluster has stored it. Raises PublishError.
 
-        A call that is cancelled may still store the message.
+        A `body` of type str is sent as UTF-8. `headers` may have up to 32 entries. With `last_value`, the message is
+        also kept as the last value of its topic, and an empty body deletes that value.
+
+        `ttl` is the time to live in seconds, after which the message is no longer delivered. `timeout` is how long to
+        wait for the receipt, in seconds, including any reconnects. If the call is cancelled, the message may still be
+        stored.
         """
         publishing = self._native.publish(topic, None, _bytes(body), _pairs(headers), last_value, ttl, timeout)
-        return receipt_of((await self._dispatcher.run(publishing))[0])
+        return receipt_of(topic, (await self._dispatcher.run(publishing))[0])
 
     async def publish_each(
         self,
@@ -70,10 +83,15 @@ class Client:
         ttl: float | None = None,
         timeout: float = 30,
     ) -> list[Receipt]:
-        """Publishes a message to 1 to 64 topics: `template` with each key in place of its `*`."""
+        """Publishes the same message to 1 to 64 topics. Each key replaces the `*` in a template such as `user.*.msg`.
+
+        Returns a receipt for each key. Raises PublishError unless the message is stored for all keys. The other
+        arguments are those of `publish`.
+        """
         names = as_list(keys)
         publishing = self._native.publish(template, names, _bytes(body), _pairs(headers), last_value, ttl, timeout)
-        return [receipt_of(raw) for raw in await self._dispatcher.run(publishing)]
+        receipts = await self._dispatcher.run(publishing)
+        return [receipt_of(template.replace("*", key), raw) for key, raw in zip(names, receipts)]
 
     def subscribe(
         self,
@@ -85,20 +103,38 @@ class Client:
         progress: bool = False,
         token: Token | None = None,
     ) -> Subscription:
-        """Subscribes to a topic or filter after the cursor `after`, or from `start` if that is None."""
+        """Subscribes to a topic, or to a filter such as `alarm.*` or `alarm.>`.
+
+        `start` is "new" for the next message that is published, "last" for the most recent one, "first" for the oldest
+        retained one, "values" for the last value of each topic, or a datetime. `after` is a saved cursor to resume
+        from. If it is not None, `start` is ignored.
+
+        By default a message counts as processed when you ask for the next event. With `manual_acks`, you must call
+        `ack` or `nack` on each message. With `progress`, the subscription also delivers `Progress` events. `token` is a
+        token for this subscription alone, which may grant rights that the token of the connection lacks.
+
+        Raises SubscribeError if the topic is invalid. If the node refuses the subscription, reading it raises instead.
+        """
         stream = self._native.subscribe(topic, _place(start, after), manual_acks, progress, token)
-        return Subscription(self._dispatcher, stream)
+        return Subscription(self._dispatcher, stream, topic)
 
     def subscribe_group(
         self, topic: str, group: str, *, manual_acks: bool = False, token: Token | None = None
     ) -> Subscription:
-        """Joins a consumer group, whose members divide the partitions of a topic or filter."""
-        member = Subscription(self._dispatcher, self._native.subscribe_group(topic, group, manual_acks, token))
+        """Joins the consumer group named `group`, whose members share the messages of a topic or filter.
+
+        The cluster stores the progress of the group. `manual_acks`, `token` and the errors are those of `subscribe`.
+        """
+        member = Subscription(self._dispatcher, self._native.subscribe_group(topic, group, manual_acks, token), topic)
         self._members.add(member)
         return member
 
     def presence(self, topic: str, *, token: Token | None = None) -> Presence:
-        """Follows the users who subscribe to a topic."""
+        """Follows the list of users who are subscribed to a topic, on all nodes.
+
+        The topic must match the nodes' setting `presence`. The client, or `token` if it is given, needs the right to
+        subscribe to `$presence.TOPIC`.
+        """
         return Presence(self._dispatcher, self._native.presence(topic, token))
 
     async def history(
@@ -110,28 +146,36 @@ class Client:
         start: Literal["first"] | datetime | None = None,
         after: str | None = None,
         token: Token | None = None,
-    ) -> Page:
-        """Reads up to `limit` stored messages: forwards with `start` or `after`, and otherwise backwards.
+    ) -> HistoryPage:
+        """Reads one page of up to `limit` retained messages of a topic or filter. `limit` is 1 to 1,000.
+
+        By default the page has the newest messages. Pass its cursor as `before` to get older ones. To read forwards,
+        pass "first" or a datetime as `start`, and then the cursor of each page as `after`.
 
         Raises HistoryError. The call has no time limit of its own; use `asyncio.timeout`.
         """
         place = None if start is None and after is None else _place(start or "first", after)
-        return page_of(await self._dispatcher.run(self._native.history(topic, place, before, limit, token)))
+        page = await self._dispatcher.run(self._native.history(topic, place, before, limit, token))
+        return page_of(topic, page)
 
     async def refresh_token(self) -> None:
-        """Gets a new token now, so that later requests have its rights. Raises ConnectError if the function fails."""
+        """Calls the token function now, so that later requests have the new rights. Raises ConnectError if it fails."""
         await self._dispatcher.run(self._native.refresh_token())
 
     async def wait_connected(self) -> None:
-        """Waits for a connection. Raises ConnectError once each server has failed; the client keeps trying."""
+        """Waits until the client is connected.
+
+        Raises ConnectError after one attempt for each server has failed. The client keeps trying in the background.
+        """
         await self._dispatcher.run(self._native.wait_connected())
 
     @property
     def status(self) -> Status:
+        """The current state of the connection."""
         return status_of(self._native.status())
 
     async def status_changes(self) -> AsyncIterator[Status]:
-        """Yields the present status and then later ones, until the client is closed. It may skip brief ones."""
+        """Yields the current status and then each change, until the client is closed. Brief states may be skipped."""
         raw = self._native.status()
         yield status_of(raw)
         while raw["state"] != "closed":

@@ -1,19 +1,25 @@
 """Exceptions of the SDK. `src/errors.rs` passes their arguments by position."""
 
 from collections.abc import Sequence
+from typing import Literal
 
 
 class MultibeamError(Exception):
-    """Base class. `code` is the name of an error code or close code of the protocol, "CLOSED", or None."""
+    """The base class of all errors of the SDK. Invalid arguments raise ValueError or TypeError instead.
 
-    def __init__(self, text: str, code: str | None = None, is_retryable: bool = False) -> None:
+    `code` is the name of the protocol's error code or close code, such as "FORBIDDEN", as in the HTTP API. It is
+    "CLOSED" if the client or subscription is closed, and None if no code applies. `retryable` tells whether the same
+    call may succeed later.
+    """
+
+    def __init__(self, text: str, code: str | None = None, retryable: bool = False) -> None:
         super().__init__(text)
         self.code = code
-        self.is_retryable = is_retryable
+        self.retryable = retryable
 
 
 class ConnectError(MultibeamError):
-    """The client has no connection or no token, or it is closed."""
+    """The client could not connect, lost its connection, could not get a token, or is closed."""
 
 
 class SubscribeError(MultibeamError):
@@ -25,29 +31,31 @@ class HistoryError(MultibeamError):
 
 
 class PublishError(MultibeamError):
-    """A publish has failed. Unless `is_not_stored` is true, the message may be stored all the same.
+    """A publish failed. Check `outcome` before you publish the message again.
 
-    After `publish_each`, `failed_indexes` has the indexes of the keys that the node has reported as failed.
+    `outcome` is "not_stored" if the message is certainly not stored. It is "unknown" if the message may be stored, so
+    that publishing it again could store it twice. After `publish_each`, `failed_indexes` lists the indexes of the keys
+    that the node has reported as failed.
     """
 
     def __init__(
         self,
         text: str,
         code: str | None = None,
-        is_retryable: bool = False,
-        is_not_stored: bool = False,
+        retryable: bool = False,
+        outcome: Literal["not_stored", "unknown"] = "unknown",
         failed_indexes: Sequence[int] = (),
     ) -> None:
-        super().__init__(text, code, is_retryable)
-        self.is_not_stored = is_not_stored
+        super().__init__(text, code, retryable)
+        self.outcome = outcome
         self.failed_indexes = failed_indexes
 
 
 class ApiError(MultibeamError):
-    """A request to the HTTP API has failed. `status` is None if there was no response."""
+    """A request to the HTTP API failed. `status` is the HTTP status, or None if there was no response."""
 
     def __init__(
-        self, text: str, code: str | None = None, is_retryable: bool = False, status: int | None = None
+        self, text: str, code: str | None = None, retryable: bool = False, status: int | None = None
     ) -> None:
-        super().__init__(text, code, is_retryable)
+        super().__init__(text, code, retryable)
         self.status = status

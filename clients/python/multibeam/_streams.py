@@ -7,7 +7,7 @@ from typing import Any, Generic, Self, TypeVar
 from . import _native
 from ._dispatcher import Dispatcher
 from ._errors import SubscribeError
-from ._values import Event, Member, PresenceChange, event_of, member_of
+from ._values import Event, Member, PresenceEvent, event_of, member_of
 
 T = TypeVar("T")
 
@@ -18,7 +18,11 @@ class Stream(ABC, Generic[T]):
         self._native = native
 
     async def next(self, timeout: float | None = None) -> T:
-        """Returns the next event. Raises TimeoutError, or SubscribeError, with the code "CLOSED" after the end."""
+        """Waits for the next event, and returns it.
+
+        Raises TimeoutError if no event arrives within `timeout` seconds. Raises SubscribeError if the node refuses or
+        ends the subscription, and with the code "CLOSED" if it has been closed.
+        """
         try:
             async with asyncio.timeout(timeout):
                 return await anext(self)
@@ -54,29 +58,41 @@ class Stream(ABC, Generic[T]):
 
 
 class Subscription(Stream[Event]):
-    """The events of a topic or filter. It unsubscribes when it is closed or garbage-collected."""
+    """A subscription to a topic or filter, whose name is in `topic`. Read its events with `async for` or `next`.
+
+    The events continue across reconnects. The subscription ends when it is closed or garbage-collected. Read every
+    subscription that you open: all subscriptions of a client share one receive window, so unread messages in one of
+    them eventually stop the others.
+    """
+
+    def __init__(self, dispatcher: Dispatcher, native: _native.Stream, topic: str) -> None:
+        super().__init__(dispatcher, native)
+        self.topic = topic
 
     @property
     def cursor(self) -> str | None:
-        """The cursor after the last returned event, for the argument `after`. A member of a group has none."""
+        """The cursor after the last event that you have received. Save it, and pass it as `after` to resume there.
+
+        With `manual_acks`, save `acked_cursor` instead. A member of a consumer group has no cursor.
+        """
         return self._native.cursors()[0]
 
     @property
     def acked_cursor(self) -> str | None:
-        """The cursor up to which all events are acknowledged."""
+        """The cursor up to which all events are acknowledged. A subscription that resumes there misses nothing."""
         return self._native.cursors()[1]
 
     def _convert(self, raw: dict[str, Any]) -> Event:
-        return event_of(raw)
+        return event_of(self.topic, raw)
 
 
-class Presence(Stream[PresenceChange]):
-    """The users who subscribe to a topic. The list changes only while you read the changes."""
+class Presence(Stream[PresenceEvent]):
+    """The list of users who are subscribed to a topic. It is updated as you read its events with `async for`."""
 
     @property
     def members(self) -> list[Member]:
-        """The members as of the last returned change, each once."""
+        """The members after the last event that you have received. The list is empty before the event "ready"."""
         return [member_of(raw) for raw in self._native.members()]
 
-    def _convert(self, raw: dict[str, Any]) -> PresenceChange:
-        return PresenceChange(raw["kind"], raw["member"] and member_of(raw["member"]))
+    def _convert(self, raw: dict[str, Any]) -> PresenceEvent:
+        return PresenceEvent(raw["kind"], raw["member"] and member_of(raw["member"]))

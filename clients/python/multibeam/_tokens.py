@@ -31,10 +31,18 @@ def sign_token(
     audience: str | None = None,
     kid: str | None = None,
 ) -> str:
-    """Signs a token with HS256: for a connection, or with `subscription` for one subscription.
+    """Returns a token for the user `sub`, signed with HS256. Call it in your back end.
 
-    `secret` is the content of a key file of the nodes. `lifetime` is in seconds, and `issued_at` in seconds since 1970.
-    docs/ACCESS.md explains the claims.
+    `secret` is the content of a key file that the nodes use. Raises ValueError if it is too short or is a PEM key.
+    `lifetime` is the time until the token expires, in seconds. `issued_at` is a Unix time, by default now.
+
+    `publish` and `subscribe` list the topics and filters that the user may publish and subscribe to. `topics` lists
+    those that the client is subscribed to when it connects. `manage` lists management rights: "monitor", "revoke",
+    "backend" or "admin". With `subscription`, the token is for one subscription to that topic or filter, instead of
+    for a connection.
+
+    `info` is JSON data that other users see in presence lists. `limits` may have the keys "publishes_per_second",
+    "bytes" and "connections". `issuer`, `audience` and `kid` set `iss`, `aud` and the id of the key.
     """
     key = (secret.encode() if isinstance(secret, str) else secret).strip()
     if len(key) < SECRET_BYTES_MIN or b"-----BEGIN" in key:

@@ -1,4 +1,4 @@
-"""Blocking wrappers of the classes for asyncio, which document the methods. Any thread may use them."""
+"""Blocking versions of the classes for asyncio, with the same methods and arguments. Any thread may use them."""
 
 import asyncio
 import os
@@ -10,7 +10,7 @@ from typing import Any, Generic, Literal, Self, TypeVar
 
 from . import _api, _client, _streams
 from ._api import Removal
-from ._values import Event, Member, Page, PresenceChange, Receipt, Start, Status
+from ._values import Event, Member, HistoryPage, PresenceEvent, Receipt, Start, Status
 
 __all__ = ["Client", "HttpApi", "Presence", "Subscription", "Token"]
 
@@ -79,7 +79,13 @@ class _Stream(Generic[T]):
 
 
 class Subscription(_Stream[Event]):
+    """The blocking version of `multibeam.Subscription`. Read its events with `for` or `next`."""
+
     _stream: _streams.Subscription
+
+    @property
+    def topic(self) -> str:
+        return self._stream.topic
 
     @property
     def cursor(self) -> str | None:
@@ -90,7 +96,9 @@ class Subscription(_Stream[Event]):
         return self._stream.acked_cursor
 
 
-class Presence(_Stream[PresenceChange]):
+class Presence(_Stream[PresenceEvent]):
+    """The blocking version of `multibeam.Presence`. Read its events with `for` or `next`."""
+
     _stream: _streams.Presence
 
     @property
@@ -99,6 +107,8 @@ class Presence(_Stream[PresenceChange]):
 
 
 class Client:
+    """The blocking version of `multibeam.Client`. Use it with `with`, which waits for the connection."""
+
     def __init__(
         self,
         servers: str | Iterable[str],
@@ -189,8 +199,8 @@ class Client:
         after: str | None = None,
         token: Token | None = None,
         timeout: float | None = 30,
-    ) -> Page:
-        """Raises TimeoutError after `timeout` seconds."""
+    ) -> HistoryPage:
+        """Reads one page like `multibeam.Client.history`. Raises TimeoutError after `timeout` seconds."""
         page = self._client.history(
             topic, limit=limit, before=before, start=start, after=after, token=_in_thread(token)
         )
@@ -227,6 +237,8 @@ class Client:
 
 
 class HttpApi:
+    """The blocking version of `multibeam.HttpApi`."""
+
     def __init__(
         self,
         url: str,

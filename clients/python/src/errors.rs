@@ -31,26 +31,16 @@ pub(crate) fn connection(error: sdk::ConnectionError) -> PyErr {
 }
 
 pub(crate) fn publish(error: sdk::PublishError) -> PyErr {
-    let mut failed_keys = Vec::new();
-    let code = match &error {
-        sdk::PublishError::Refused(refusal) => code(refusal),
+    let failed_keys: Vec<usize> = match &error {
         sdk::PublishError::Keys(keys) => {
-            failed_keys.extend((0..keys.results.len()).filter(|at| keys.results[*at].is_err()));
-            keys.results.iter().find_map(|result| code(result.as_ref().err()?))
+            (0..keys.results.len()).filter(|at| keys.results[*at].is_err()).collect()
         }
-        sdk::PublishError::Topic(_) => Some(ErrorCode::TopicInvalid.label()),
-        sdk::PublishError::Template(_)
-        | sdk::PublishError::KeyCount { .. }
-        | sdk::PublishError::KeyTooLong { .. } => Some(ErrorCode::KeysInvalid.label()),
-        sdk::PublishError::Headers(_) => Some(ErrorCode::HeadersInvalid.label()),
-        sdk::PublishError::BodyTooLong { .. } => Some(ErrorCode::BodyTooLong.label()),
-        sdk::PublishError::Unknown | sdk::PublishError::TimedOut | sdk::PublishError::Expired => {
-            Some(ErrorCode::Deadline.label())
-        }
-        sdk::PublishError::Closed => Some("CLOSED"),
-        _ => None,
+        _ => Vec::new(),
     };
-    PublishError::new_err((error.to_string(), code, error.is_retryable(), error.is_not_stored(), failed_keys))
+    let code =
+        if error == sdk::PublishError::Closed { Some("CLOSED") } else { error.code().map(ErrorCode::label) };
+    let outcome = if error.is_not_stored() { "not_stored" } else { "unknown" };
+    PublishError::new_err((error.to_string(), code, error.is_retryable(), outcome, failed_keys))
 }
 
 fn subscribe_code(error: &sdk::SubscribeError) -> Option<&'static str> {

@@ -26,20 +26,20 @@ pub(crate) enum Event {
         partition: String,
         position: Pair,
         attempt: u32,
-        is_last_value: bool,
+        last_value: bool,
         ack: Ack,
     },
     Gap {
         kind: &'static str,
         partition: String,
-        after: Pair,
+        from: Pair,
         to: Pair,
         reason: &'static str,
     },
     Subscribed {
         kind: &'static str,
-        /// Partition, start and head.
-        parts: Vec<(String, Pair, Pair)>,
+        /// The fields of each `Part`, in order.
+        parts: Vec<(String, Pair, Pair, u64, bool)>,
     },
     Unreachable {
         kind: &'static str,
@@ -75,13 +75,13 @@ impl Event {
                 partition: message.partition.to_string(),
                 position: pair(message.position),
                 attempt: message.attempt,
-                is_last_value: message.is_last_value,
+                last_value: message.last_value,
                 ack: message.into(),
             },
             sdk::Event::Gap { partition, from, to, reason } => Self::Gap {
                 kind: "gap",
                 partition: partition.to_string(),
-                after: pair(from),
+                from: pair(from),
                 to: pair(to),
                 reason: reason.label(),
             },
@@ -89,7 +89,9 @@ impl Event {
                 kind: "subscribed",
                 parts: parts
                     .iter()
-                    .map(|it| (it.partition.to_string(), pair(it.from), pair(it.head)))
+                    .map(|it| {
+                        (it.partition.to_string(), pair(it.from), pair(it.head), it.replay_count, it.gap)
+                    })
                     .collect(),
             },
             sdk::Event::Unreachable { partitions } => Self::Unreachable {
@@ -130,7 +132,7 @@ pub(crate) struct Member {
 
 impl From<&sdk::Member> for Member {
     fn from(member: &sdk::Member) -> Self {
-        Self { sub: member.subject.clone(), client: member.client.clone(), info: member.info.to_string() }
+        Self { sub: member.sub.clone(), client: member.client.clone(), info: member.info.to_string() }
     }
 }
 
@@ -143,7 +145,7 @@ pub(crate) struct Receipt {
 
 impl From<&sdk::Receipt> for Receipt {
     fn from(receipt: &sdk::Receipt) -> Self {
-        let partition = sdk::PartitionId(receipt.partition).to_string();
+        let partition = receipt.partition.to_string();
         Self { partition, position: pair(receipt.position), replicas: receipt.replicas }
     }
 }

@@ -54,7 +54,7 @@ async def test_publish_without_a_node_times_out() -> None:
         client = Client(f"127.0.0.1:{unused.getsockname()[1]}")
         with pytest.raises(PublishError) as error:
             await client.publish("a", "x", timeout=0.05)
-        assert (error.value.code, error.value.is_not_stored, error.value.is_retryable) == ("DEADLINE", True, True)
+        assert (error.value.code, error.value.outcome, error.value.retryable) == ("DEADLINE", "not_stored", True)
         async for status in client.status_changes():
             if status.last_error:
                 await client.close()

@@ -1,7 +1,10 @@
 """Publishing, subscribing, history and groups."""
 
 import asyncio
+import json
 from datetime import UTC
+from typing import Any
+from urllib.request import urlopen
 
 import pytest
 from events import begun, message, texts
@@ -24,7 +27,7 @@ async def test_refusals_raise_errors_with_codes(client: Client) -> None:
     for topic, code in [("private", "FORBIDDEN"), ("a..b", "TOPIC_INVALID")]:
         with pytest.raises(PublishError) as publish:
             await client.publish(topic, "x")
-        assert (publish.value.code, publish.value.is_not_stored, publish.value.is_retryable) == (code, True, False)
+        assert (publish.value.code, publish.value.outcome, publish.value.retryable) == (code, "not_stored", False)
         with pytest.raises(SubscribeError) as subscribe:
             await client.subscribe(topic).next()
         with pytest.raises(HistoryError) as history:
@@ -47,8 +50,27 @@ async def test_evicted_messages_are_reported_as_a_gap(client: Client) -> None:
     positions = [(await client.publish("open.short.x", text)).position for text in "abcde"]
     subscription = await begun(client.subscribe("open.short.x", after=str(positions[0])))
     gap = await subscription.next()
-    assert isinstance(gap, Gap) and (gap.after, gap.to, gap.reason) == (positions[0], positions[2], "overflow")
+    assert isinstance(gap, Gap) and (gap.from_, gap.to, gap.reason) == (positions[0], positions[2], "overflow")
     assert await texts(subscription, 2) == ["d", "e"]
+
+
+async def test_messages_gaps_and_receipts_have_the_json_of_the_http_api(client: Client, node: Node) -> None:
+    def api(path: str, body: bytes | None = None) -> Any:
+        with urlopen(f"{node.api}/v1/{path}", body) as response:
+            return json.load(response)
+
+    topic = "open.short.json"
+    receipt = await client.publish(topic, "")
+    generation, offset = receipt.position
+    assert api(f"publish/{topic}", b"evicted") == receipt.to_dict() | {"position": f"{generation}:{offset + 1}"}
+    await client.publish(topic, "é\n", headers={"trace": "7"}, last_value=True)
+    await client.publish(topic, b"\xff\0")
+
+    expected = api(f"history?topic={topic}&after={receipt.position}")["events"]
+    assert [event["type"] for event in expected] == ["gap", "message", "message"]
+    subscription = client.subscribe(topic, after=str(receipt.position))
+    received = [(await subscription.next()).to_dict() for _ in range(4)]
+    assert received == [{"type": "subscribed", "topic": topic}, *expected]
 
 
 async def test_last_values_are_replayed_until_the_head(client: Client) -> None:
@@ -57,7 +79,7 @@ async def test_last_values_are_replayed_until_the_head(client: Client) -> None:
     head = (await client.publish("open.lamp", "no value")).position
     subscription = await begun(client.subscribe("open.lamp", start="values", progress=True))
     value, progress = await message(subscription), await subscription.next()
-    assert (value.text(), value.is_last_value) == ("on", True)
+    assert (value.text(), value.last_value) == ("on", True)
     assert isinstance(progress, Progress) and progress.to >= head
 
 

@@ -12,7 +12,7 @@ from multibeam import (
     HistoryError,
     HttpApi,
     Member,
-    PresenceChange,
+    PresenceEvent,
     Removal,
     SubscribeError,
     blocking,
@@ -44,7 +44,7 @@ async def test_refused_token_closes_the_client(node: Node) -> None:
         with pytest.raises(ConnectError) as error:
             async with Client(node.address, token=token):
                 pass
-        assert (error.value.code, error.value.is_retryable) == (code, False)
+        assert (error.value.code, error.value.retryable) == (code, False)
 
 
 async def test_failing_token_function_is_logged_and_retried(node: Node, caplog: pytest.LogCaptureFixture) -> None:
@@ -94,7 +94,7 @@ async def test_subscription_token_allows_history_groups_and_presence(node: Node)
             await client.subscribe("room.own", token=lambda: "").next()
         assert len((await client.history("room.own", token=token)).messages) == 1
         assert await texts(client.subscribe_group("room.own", "own", token=lambda: token), 1) == ["x"]
-        assert (await client.presence("room.own", token=token).next()).kind == "ready"
+        assert (await client.presence("room.own", token=token).next()).type == "ready"
 
 
 async def test_removed_user_loses_one_room_and_keeps_the_other(node: Node) -> None:
@@ -128,7 +128,7 @@ def test_disconnect_closes_the_client_of_a_user(node: Node) -> None:
 async def test_api_errors_have_the_status_and_the_reason(node: Node) -> None:
     with pytest.raises(ApiError, match="revoke") as error:
         await HttpApi(node.api, token=sign_token(SECRET, "42")).unsubscribe("43", "room.x")
-    assert (error.value.status, error.value.is_retryable) == (403, False)
+    assert (error.value.status, error.value.retryable) == (403, False)
     with pytest.raises(ApiError, match="certificate") as error:
         await HttpApi(node.api.replace("http:", "https:"), token=BACK_END).unsubscribe("43", "room.x")
     assert error.value.status is None
@@ -144,12 +144,12 @@ async def test_presence_lists_each_user_once(node: Node) -> None:
         Client(node.address, token=sign_token(SECRET, "bob", subscribe=["room.presence"])) as bob_tab,
     ):
         presence = back_end.presence("room.presence")
-        assert await presence.next() == PresenceChange("ready", None)
+        assert await presence.next() == PresenceEvent("ready", None)
         tabs = [await begun(tab.subscribe("room.presence")) for tab in (first_tab, second_tab)]
-        assert await presence.next() == PresenceChange("joined", ann)
+        assert await presence.next() == PresenceEvent("joined", ann)
         tabs[0].close()
         async with bob_tab.subscribe("room.presence"):
-            assert await presence.next() == PresenceChange("joined", bob)
+            assert await presence.next() == PresenceEvent("joined", bob)
             assert presence.members == [ann, bob]
-        assert await presence.next() == PresenceChange("left", bob)
+        assert await presence.next() == PresenceEvent("left", bob)
         assert presence.members == [ann]

@@ -28,7 +28,7 @@ async def test_worked_example_renews_its_token_and_reports_a_removal(node: Node,
             sys.executable, "-I", "-S", *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
         )
         try:
-            assert example.stdout and (await presence.next()).kind == "joined"
+            assert example.stdout and (await presence.next()).type == "joined"
             write_token("second", lifetime=3600)
             await presence.next()
             assert [member.info for member in presence.members] == ["second"]

@@ -4,7 +4,7 @@
 use multibeam::Failure;
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::Place;
-use multibeam_client::{Client, Config, Event, PartitionId, Start, Subscription, TcpConnector, TokenSource};
+use multibeam_client::{Client, Config, Event, Start, Subscription, TcpConnector, TokenSource};
 use serde::Serialize;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -160,7 +160,7 @@ pub(crate) fn connect(servers: Vec<String>) -> Client {
 pub(crate) async fn partition_of(client: &Client, topic: &str) -> Result<String, String> {
     let published = client.publish(topic, "").await.map_err(|error| format!("{topic}: {error}"))?;
     let receipt = published.receipts.first().ok_or("a publish has no receipt")?;
-    Ok(PartitionId(receipt.partition).to_string())
+    Ok(receipt.partition.to_string())
 }
 
 pub(crate) async fn subscribe(client: &Client, topic: &str, start: Start) -> Result<Subscription, Failure> {

@@ -109,13 +109,13 @@ pub enum PublishError {
     #[error(transparent)]
     Template(#[from] TemplateError),
     /// No keys, or too many for one publish; nothing was sent.
-    #[error("{count} keys in one publish; 1 to {KEYS_MAX} are allowed")]
+    #[error("a publish needs 1 to {KEYS_MAX} keys, but this one has {count}")]
     KeyCount {
         /// Number of keys.
         count: usize,
     },
     /// A key is too long; nothing was sent.
-    #[error("key of {len} bytes; at most {KEY_BYTES_MAX} are allowed")]
+    #[error("a key is {len} bytes long, but at most {KEY_BYTES_MAX} are allowed")]
     KeyTooLong {
         /// Length of the key in bytes.
         len: usize,
@@ -124,7 +124,7 @@ pub enum PublishError {
     #[error(transparent)]
     Headers(#[from] HeadersError),
     /// The body is too long; nothing was sent.
-    #[error("message of {len} bytes; at most {len_max} are allowed")]
+    #[error("the message body is {len} bytes long, but at most {len_max} are allowed")]
     BodyTooLong {
         /// Length of the body in bytes.
         len: usize,
@@ -144,7 +144,7 @@ pub enum PublishError {
     #[error("the publish could not be sent in time; it is not stored")]
     TimedOut,
     /// The time to live was over before the message could be sent. It is not stored.
-    #[error("the message's time to live was over before it could be sent; it is not stored")]
+    #[error("the message expired before it could be sent; it is not stored")]
     Expired,
     /// The client was closed before the message was sent. It is not stored.
     #[error("the client is closed; the message was not sent")]
@@ -152,6 +152,24 @@ pub enum PublishError {
 }
 
 impl PublishError {
+    /// The error code of the protocol that describes this error, also if the client found it without asking a node.
+    /// With several keys, it is the code of the first key that failed.
+    #[must_use]
+    pub fn code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::Topic(_) => Some(ErrorCode::TopicInvalid),
+            Self::Template(_) | Self::KeyCount { .. } | Self::KeyTooLong { .. } => {
+                Some(ErrorCode::KeysInvalid)
+            }
+            Self::Headers(_) => Some(ErrorCode::HeadersInvalid),
+            Self::BodyTooLong { .. } => Some(ErrorCode::BodyTooLong),
+            Self::Refused(refusal) => refusal.code,
+            Self::Keys(keys) => keys.results.iter().find_map(|result| result.as_ref().err()?.code),
+            Self::Unknown | Self::TimedOut | Self::Expired => Some(ErrorCode::Deadline),
+            Self::Closed => None,
+        }
+    }
+
     /// Whether the message is certainly not stored; with several keys, under none of them.
     #[must_use]
     pub fn is_not_stored(&self) -> bool {
@@ -202,10 +220,12 @@ pub enum SubscribeError {
     #[error(transparent)]
     Filter(#[from] FilterError),
     /// The cursor is that of a filter and the subscription follows a topic, or the reverse.
-    #[error("cursor of the wrong kind; a topic needs a topic cursor, a filter a filter cursor")]
+    #[error(
+        "the cursor does not fit this subscription; use a cursor that was saved for the same topic or filter"
+    )]
     CursorMismatch,
     /// The name of a consumer group is invalid.
-    #[error("invalid name of a group; use one segment of a topic name, of at most {GROUP_BYTES_MAX} bytes")]
+    #[error("invalid group name; use 1 to {GROUP_BYTES_MAX} bytes without dots, spaces or wildcards")]
     GroupInvalid,
     /// The client has the maximum number of subscriptions.
     #[error("too many subscriptions; drop one first, or use another client")]
@@ -251,10 +271,12 @@ pub enum HistoryError {
     #[error("the request for history was refused: {0}")]
     Refused(RefusalError),
     /// The node can't reach a partition, or the partitions of the filter changed while the page was read.
-    #[error("a partition is unreachable or has been replaced, so the page would be incomplete; retry later")]
+    #[error(
+        "part of the history is unavailable at the moment, because a partition is unreachable or has changed; retry later"
+    )]
     Unreachable,
     /// The limit is out of range.
-    #[error("the limit of a page must be 1 to {RECENT_MAX} messages")]
+    #[error("the limit must be a number of messages from 1 to {RECENT_MAX}")]
     Limit,
     /// The client is closed.
     #[error("the client is closed")]

@@ -110,7 +110,7 @@ pub struct Message {
     /// The headers of the message.
     pub headers: Headers,
     /// Whether the message has set the [last value](crate::Publish::last_value) of its topic, or has deleted it if the body is empty.
-    pub is_last_value: bool,
+    pub last_value: bool,
     /// The published bytes.
     pub body: Arc<[u8]>,
     pub(crate) ack: Option<AckHandle>,
@@ -143,9 +143,8 @@ impl Clone for Message {
 /// Compares everything but the ability to acknowledge.
 impl PartialEq for Message {
     fn eq(&self, other: &Self) -> bool {
-        let copied = |it: &Self| {
-            (it.partition, it.position, it.prev, it.skipped, it.attempt, it.time, it.is_last_value)
-        };
+        let copied =
+            |it: &Self| (it.partition, it.position, it.prev, it.skipped, it.attempt, it.time, it.last_value);
         copied(self) == copied(other)
             && self.topic == other.topic
             && self.sender == other.sender

@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {
-    /// The subject of its token. A client without a token has none, and is a member of its own.
-    pub subject: Option<String>,
+    /// The subject of the user's token. A client without a token has none, and counts as a separate member.
+    pub sub: Option<String>,
     /// The id of a client without a token.
     pub client: Option<String>,
     /// The claim `info` of its token, or null. If its connections have different ones, this is the one that was published last.
@@ -109,9 +109,9 @@ impl Presence {
         }
         // An empty message deletes the value.
         if let Ok(value) = serde_json::from_slice::<Value>(&message.body) {
-            let [subject, client] = ["sub", "client"].map(|key| value[key].as_str().map(str::to_owned));
-            let id = (subject.clone(), client.clone());
-            let member = Member { subject, client, info: value["info"].clone() };
+            let [sub, client] = ["sub", "client"].map(|key| value[key].as_str().map(str::to_owned));
+            let id = (sub.clone(), client.clone());
+            let member = Member { sub, client, info: value["info"].clone() };
             self.values.entry(id.clone()).or_default().push((name.to_owned(), member));
             self.owners.insert(name.to_owned(), id.clone());
             self.changed.insert(id);

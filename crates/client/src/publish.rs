@@ -180,7 +180,9 @@ impl Published {
 
 /// The publish queue is full. Nothing was sent; [`Self::publish`] is the message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("publish queue full: {messages} messages with {bytes} bytes are not yet stored")]
+#[error(
+    "the publish queue is full ({messages} messages, {bytes} bytes); wait for earlier publishes to finish"
+)]
 pub struct QueueFull {
     /// The message that was not queued.
     pub publish: Publish,

@@ -243,9 +243,9 @@ impl World {
                 assert_eq!(self.log.count(&publish.body), publish.topics.len(), "stored once for each key");
                 assert_eq!(published.receipts.len(), publish.topics.len());
                 for (topic, receipt) in publish.topics.iter().zip(&published.receipts) {
-                    assert_eq!(receipt.partition, partition_of(topic));
+                    assert_eq!(receipt.partition.0, partition_of(topic));
                     let offset = usize::try_from(receipt.position.offset.0).unwrap();
-                    let stored = &self.log.partitions[receipt.partition as usize][offset - 1];
+                    let stored = &self.log.partitions[receipt.partition.0 as usize][offset - 1];
                     assert_eq!((&stored.topic, &stored.body), (topic, &publish.body));
                 }
             }

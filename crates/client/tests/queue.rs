@@ -2,7 +2,7 @@
 
 use crate::support::{ClientFrame, Rig, TOPIC, at, config, stored};
 use multibeam_client::{
-    Config, ErrorCode, Outcome, Publish, PublishError, Receipt, TemplateError, TopicError,
+    Config, ErrorCode, Outcome, PartitionId, Publish, PublishError, Receipt, TemplateError, TopicError,
 };
 use multibeam_wire::{self as wire, Features, KeyResult, Payload, Position, Refusal, Seq};
 use std::time::Duration;
@@ -234,7 +234,7 @@ fn receipt(seq: u32, count: u32, partition: u32, offset: u64) -> wire::Receipt {
 }
 
 fn expected(partition: u32, offset: u64) -> Receipt {
-    Receipt { partition, position: Position::new(1, offset), replicas: 2 }
+    Receipt { partition: PartitionId(partition), position: Position::new(1, offset), replicas: 2 }
 }
 
 #[test]

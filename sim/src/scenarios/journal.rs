@@ -97,7 +97,7 @@ impl Journal {
         let place = (message.partition, message.position);
         let is_same = |write: &Write| {
             write.topic == message.topic.as_str()
-                && message.is_last_value == (write.kind != Kind::Message)
+                && message.last_value == (write.kind != Kind::Message)
                 && message.body.is_empty() == (write.kind == Kind::Deletion)
         };
         if !write.is_some_and(is_same) || message.sender.is_some() {
@@ -297,8 +297,7 @@ impl Run {
             let result = client.publish_with(publish).await;
             match result {
                 Ok(published) => {
-                    let stored =
-                        published.receipt().map(|receipt| (PartitionId(receipt.partition), receipt.position));
+                    let stored = published.receipt().map(|receipt| (receipt.partition, receipt.position));
                     self.journal.borrow_mut().writes[index].stored = stored;
                 }
                 // It can't have replaced a value.

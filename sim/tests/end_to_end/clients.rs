@@ -168,7 +168,7 @@ impl Shared {
                 let receipts = published.receipts.iter();
                 (
                     End::Stored,
-                    receipts.map(|receipt| (receipt.partition & 0xffff, receipt.position)).collect(),
+                    receipts.map(|receipt| (receipt.partition.0 & 0xffff, receipt.position)).collect(),
                 )
             }
             Err(error) if error.is_not_stored() => (End::NotStored, Vec::new()),

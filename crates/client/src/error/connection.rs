@@ -9,7 +9,7 @@ use std::io;
 #[non_exhaustive]
 pub enum ConnectionError {
     /// [`crate::Config::servers`] is empty.
-    #[error("no server configured")]
+    #[error("no server is configured; give the address of at least one node")]
     NoServer,
     /// The connection could not be opened.
     #[error("can't reach {server}: {detail}")]
@@ -49,7 +49,7 @@ pub enum ConnectionError {
     },
     /// The node did not answer a PING. The client has moved to another node, or has waited for three heartbeat
     /// intervals.
-    #[error("{server} sent nothing for {silent_ms} ms; connection closed")]
+    #[error("{server} sent nothing for {silent_ms} ms, so the client closed the connection")]
     Silent {
         /// The server.
         server: String,
@@ -67,7 +67,7 @@ pub enum ConnectionError {
         detail: String,
     },
     /// The node does not admit the client now. The client connects again after the retry-after time, or at once to nodes that this one named.
-    #[error("{server} does not admit the client now: {detail} ({}); retry in {retry_after_ms} ms", label(*.number))]
+    #[error("{server} is not accepting this client at the moment: {detail} ({}); the next attempt is in {retry_after_ms} ms", label(*.number))]
     Rejected {
         /// The server.
         server: String,
@@ -87,7 +87,9 @@ pub enum ConnectionError {
         number: u16,
     },
     /// The node answered no request for [`crate::Config::answer_timeout`], and another node accepted the client.
-    #[error("{server} answered no request for {timeout_ms} ms; the client uses another node")]
+    #[error(
+        "{server} did not answer any request for {timeout_ms} ms, so the client switched to another node"
+    )]
     Unanswered {
         /// The server.
         server: String,
@@ -95,14 +97,14 @@ pub enum ConnectionError {
         timeout_ms: u64,
     },
     /// After a redirect, the other node had no lease either, so the client stayed where it was.
-    #[error("{server} has no lease: it is cut off from the majority of its cluster")]
+    #[error("{server} is cut off from the majority of its cluster, so the client did not switch to it")]
     NoLease {
         /// The server.
         server: String,
     },
     /// After a redirect, the other node was asked for new system messages only, and the first ones came from the present
     /// node meanwhile. The client asks again.
-    #[error("{server} would skip system messages; the client connects to it again")]
+    #[error("switching to {server} would have skipped system messages, so the client connects to it again")]
     MissesSystem {
         /// The server.
         server: String,
@@ -124,13 +126,15 @@ pub enum ConnectionError {
         detail: String,
     },
     /// The token is too long and was not sent.
-    #[error("token of {len} bytes; at most {TOKEN_BYTES_MAX} are allowed")]
+    #[error(
+        "the token is {len} bytes long, but at most {TOKEN_BYTES_MAX} are allowed; put fewer or shorter claims in it"
+    )]
     TokenTooLong {
         /// Length of the token in bytes.
         len: usize,
     },
     /// The client has got its first token, and replaces its connection that has none.
-    #[error("the client reconnects with its first token")]
+    #[error("the client got a token, and reconnects to replace its anonymous connection")]
     LoggedIn,
     /// The application closed the client.
     #[error("the client is closed")]

@@ -8,7 +8,9 @@ use std::path::Path;
 #[non_exhaustive]
 pub enum CursorStoreError {
     /// The name can't be used as a file name on all systems.
-    #[error("invalid name {name:?}; use 1 to 100 letters, digits, '.', '_' or '-', not beginning with '.'")]
+    #[error(
+        "invalid cursor name {name:?}; use 1 to 100 letters, digits, '.', '_' or '-', not beginning with '.'"
+    )]
     InvalidName {
         /// The name.
         name: String,
@@ -30,13 +32,17 @@ pub enum CursorStoreError {
         path: String,
     },
     /// The file is truncated or damaged.
-    #[error("{path} is damaged: its checksum does not match; it was not changed")]
+    #[error(
+        "{path} is damaged: its checksum does not match; it was not changed; delete it to start without a cursor"
+    )]
     Damaged {
         /// The file.
         path: String,
     },
     /// The stored cursor belongs to another topic or filter.
-    #[error("the cursor {name} belongs to {stored}, not to {requested}")]
+    #[error(
+        "the cursor {name} belongs to {stored}, not to {requested}; use a separate cursor for each topic or filter"
+    )]
     TopicMismatch {
         /// Name of the cursor in the store.
         name: String,

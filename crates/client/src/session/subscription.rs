@@ -270,7 +270,7 @@ impl Subscription {
                 self.receive(event, ReceivedFrame::NONE, partition, previous);
             }
         }
-        let wire::Metadata { time_ms, sender, headers, is_last_value } = delivery.metadata;
+        let wire::Metadata { time_ms, sender, headers, is_last_value: last_value } = delivery.metadata;
         let message = Message {
             topic,
             partition,
@@ -281,7 +281,7 @@ impl Subscription {
             time: UNIX_EPOCH.checked_add(Duration::from_millis(time_ms)).unwrap_or(UNIX_EPOCH),
             sender: sender.map(Arc::from),
             headers: Headers::new(headers),
-            is_last_value,
+            last_value,
             body: Arc::from(delivery.body),
             ack: None,
         };

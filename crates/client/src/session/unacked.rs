@@ -261,7 +261,7 @@ mod tests {
             time: std::time::UNIX_EPOCH,
             sender: None,
             headers: crate::Headers::default(),
-            is_last_value: false,
+            last_value: false,
             body: [].into(),
             ack: None,
         };

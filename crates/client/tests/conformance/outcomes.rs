@@ -20,7 +20,7 @@ pub(super) fn event(next: &NextEvent) -> Line {
             .with("time", message.time.duration_since(UNIX_EPOCH).unwrap().as_millis())
             .with_each("sender", &message.sender)
             .with_headers(message.headers.iter())
-            .with_flag("last_value", message.is_last_value)
+            .with_flag("last_value", message.last_value)
             .with("body", String::from_utf8_lossy(&message.body)),
         Event::Gap { partition, from, to, reason } => Line::parse("gap")
             .with("partition", partition.0)
@@ -46,7 +46,7 @@ pub(super) fn result(name: &str, result: &Result<Published, PublishError>) -> Li
     let error = match result {
         Ok(published) => {
             let receipts = published.receipts.iter().map(|Receipt { partition, position, replicas }| {
-                format!("partition {partition} at {position} replicas {replicas}")
+                format!("partition {} at {position} replicas {replicas}", partition.0)
             });
             return Line::parse(&format!("result {name} stored")).with_each("receipt", receipts);
         }

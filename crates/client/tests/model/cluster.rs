@@ -2,7 +2,7 @@
 //! the current connection. Nothing is evicted; gaps are reported when the schedule says so.
 
 use crate::support::{ClientFrame, Node, TOPIC_PARTITION, at, channel};
-use multibeam_client::{Position, Receipt, Start};
+use multibeam_client::{PartitionId, Position, Receipt, Start};
 use multibeam_wire::{
     self as wire, ChannelId, Delivery, Gap, GapReason, Header, KeyResult, Metadata, Offset, Part, Payload,
 };
@@ -57,7 +57,8 @@ impl Log {
         let before = stored.iter().rev().find(|before| before.topic == topic);
         assert!(before.is_none_or(|before| before.number < number), "{number} is out of order");
         stored.push(Stored { number, topic: topic.to_owned(), body: body.to_vec() });
-        let receipt = Receipt { partition, position: at(stored.len() as u64), replicas: 1 };
+        let receipt =
+            Receipt { partition: PartitionId(partition), position: at(stored.len() as u64), replicas: 1 };
         self.receipts_by_number.insert(number, receipt);
         receipt
     }
@@ -230,14 +231,14 @@ impl Link {
         self.requests.remove(0);
         let seq = self.node.ack.next();
         let result = |it: &Receipt| KeyResult::Stored {
-            partition: it.partition,
+            partition: it.partition.0,
             position: it.position,
             replicas: it.replicas,
         };
         let wire_receipt = |it: &Receipt| wire::Receipt {
             seq: Seq(seq.0),
             count: 1,
-            partition: it.partition,
+            partition: it.partition.0,
             position: it.position,
             replicas: it.replicas,
         };

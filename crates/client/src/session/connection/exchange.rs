@@ -4,6 +4,7 @@ use super::events::{Ending, Established, ReconnectHint, RedirectSignal};
 use super::timers::{Expired, Timers};
 use crate::config::Config;
 use crate::error::{ConnectionError, PublishError, RefusalError};
+use crate::ids::PartitionId;
 use crate::ids::PublishId;
 use crate::receipt::Receipt;
 use crate::session::credentials::TokenNumber;
@@ -377,7 +378,9 @@ impl Exchange {
                 let Some(Request::Publish(id)) = request else { continue };
                 let offset = Offset(position.offset.0.saturating_add(step.into()));
                 let position = Position { offset, ..position };
-                state.publishes.handle_receipt(id, Receipt { partition, position, replicas });
+                state
+                    .publishes
+                    .handle_receipt(id, Receipt { partition: PartitionId(partition), position, replicas });
             }
         }
         Ok(())
@@ -392,7 +395,7 @@ impl Exchange {
         if let Some(Request::Publish(id)) = request {
             let results = results.iter().map(|result| match result {
                 KeyResult::Stored { partition, position, replicas } => {
-                    Ok(Receipt { partition, position, replicas })
+                    Ok(Receipt { partition: PartitionId(partition), position, replicas })
                 }
                 KeyResult::Refused { code, outcome } => Err(RefusalError::new(code, outcome)),
             });
