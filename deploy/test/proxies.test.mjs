@@ -122,8 +122,8 @@ for (const proxy of ["nginx", "haproxy"]) {
         await until("both have the message", () => socket.received.length && events.received.length);
         assert.deepEqual([socket.received, events.received], [["hello"], ["hello"]]);
 
-        const { sessions } = JSON.parse(await site.admin(site.nodes[0], "/why?client=ann&topic=news.first"));
-        assert.deepEqual(new Set(sessions.map(({ address }) => address)), new Set([LIAR.localAddress]));
+        const { connections } = JSON.parse(await site.admin(site.nodes[0], "/why?client=ann&topic=news.first"));
+        assert.deepEqual(new Set(connections.map(({ address }) => address)), new Set([LIAR.localAddress]));
       },
     );
 

@@ -290,8 +290,9 @@ fn notice_reaches_all_connected_clients() {
             let body = serde_json::json!({ "topic": "sys.news", "text": text });
             let (status, answer) = node.post("/publish", &body.to_string());
             let answer: serde_json::Value = serde_json::from_str(&answer).unwrap();
-            let generation = answer["generation"].as_u64().unwrap();
-            assert_eq!((status, &answer["offset"]), (200, &offset.into()));
+            let (generation, stored_at) = answer["position"].as_str().unwrap().split_once(':').unwrap();
+            assert_eq!((status, stored_at.parse()), (200, Ok(offset)));
+            let generation = generation.parse().unwrap();
             for system in &mut notices {
                 assert_eq!(message(system.next().await), (Position::new(generation, offset), text.into()));
             }

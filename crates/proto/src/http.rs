@@ -1,10 +1,12 @@
-//! What HTTP clients are told, in event streams and by the HTTP API: events as JSON, times as text, and the status for each code.
-//! Also where their requests have the token.
+//! The JSON form of events, receipts and errors, which the HTTP API, event streams and the command line all use.
+//!
+//! The module also maps codes to HTTP statuses, and finds the token in a request.
 
 use crate::class::PartitionId;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use multibeam_wire::{self as wire, CloseClass, CloseCode, ErrorCode, GapReason, Metadata, Position};
+use multibeam_wire::{self as wire, CloseClass, CloseCode, ErrorCode, Metadata, Outcome, Position};
+use serde::Serialize;
 use std::fmt::{self, Write};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -14,7 +16,7 @@ use time::format_description::well_known::Rfc3339;
 pub enum Event<'a> {
     Subscribed { topic: &'a str },
     Message(Message<'a>),
-    Gap { topic: &'a str, partition: PartitionId, from: Position, to: Position, reason: GapReason },
+    Gap { topic: &'a str, partition: PartitionId, from: Position, to: Position, reason: &'a str },
     Unreachable { topic: &'a str, partitions: &'a [PartitionId] },
 }
 
@@ -28,6 +30,84 @@ pub struct Message<'a> {
     pub body: &'a [u8],
 }
 
+/// Where a message was stored.
+#[derive(Clone, Debug, Serialize)]
+pub struct Receipt {
+    topic: String,
+    partition: String,
+    position: String,
+    replicas: u32,
+}
+
+impl Receipt {
+    #[must_use]
+    pub fn new(topic: String, partition: PartitionId, position: Position, replicas: u32) -> Self {
+        let partition = wire::PartitionId(partition.number()).to_string();
+        Self { topic, partition, position: position.to_string(), replicas }
+    }
+}
+
+/// Why a request, or one message of it, failed.
+#[derive(Clone, Debug, Serialize)]
+pub struct ErrorBody {
+    /// What happened and what to do, for people.
+    pub error: String,
+    #[serde(flatten)]
+    pub code: Option<Code>,
+    /// Only for a publish: `not_stored` if the message is certainly not stored, and `unknown` if it may be.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outcome: Option<&'static str>,
+}
+
+impl ErrorBody {
+    #[must_use]
+    pub fn new(error: impl ToString, code: Option<Code>) -> Self {
+        Self { error: error.to_string(), code, outcome: None }
+    }
+
+    #[must_use]
+    pub fn with_outcome(self, outcome: Outcome) -> Self {
+        let outcome = match outcome {
+            Outcome::NotStored => "not_stored",
+            Outcome::Unknown => "unknown",
+        };
+        Self { outcome: Some(outcome), ..self }
+    }
+}
+
+/// An error code or a close code of the protocol.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Code {
+    /// Such as `FORBIDDEN`.
+    #[serde(rename = "code")]
+    pub name: &'static str,
+    pub number: u16,
+}
+
+impl From<ErrorCode> for Code {
+    fn from(code: ErrorCode) -> Self {
+        Self { name: code.label(), number: code as u16 }
+    }
+}
+
+impl From<CloseCode> for Code {
+    fn from(code: CloseCode) -> Self {
+        Self { name: code.label(), number: code as u16 }
+    }
+}
+
+/// The result of publishing one message to one topic.
+#[derive(Clone, Debug, Serialize)]
+#[serde(untagged)]
+pub enum PublishResult {
+    Stored(Receipt),
+    Failed {
+        topic: String,
+        #[serde(flatten)]
+        error: ErrorBody,
+    },
+}
+
 /// How the body of a message is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyEncoding {
@@ -38,7 +118,9 @@ pub enum BodyEncoding {
 
 /// The parameter `since` is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("since must be an RFC 3339 time, such as 2026-05-04T12:00:00Z; in a URL, write + as %2B")]
+#[error(
+    "the parameter since must be an RFC 3339 time, such as 2026-05-04T12:00:00Z; in a URL, write + as %2B"
+)]
 pub struct SinceError;
 
 /// `EventSource` can't set headers, so a token may be in this cookie.
@@ -82,7 +164,7 @@ impl Event<'_> {
             Self::Subscribed { topic } => self.write_start(topic, out),
             Self::Gap { topic, partition, from, to, reason } => {
                 self.write_start(topic, out);
-                let (partition, reason) = (wire::PartitionId(partition.number()), reason.label());
+                let partition = wire::PartitionId(partition.number());
                 put(
                     out,
                     format_args!(
@@ -287,7 +369,7 @@ mod tests {
     #[test]
     fn gaps_and_unreachable_partitions_are_valid_json() {
         let partitions = [0x1_0002, 3].map(PartitionId::from_number);
-        let (from, to, reason) = (Position::new(1, 2), Position::new(1, 5), GapReason::Expired);
+        let (from, to, reason) = (Position::new(1, 2), Position::new(1, 5), "expired");
         assert_eq!(
             parsed(Event::Gap { topic: "a.>", partition: partitions[0], from, to, reason }),
             json!({ "type": "gap", "topic": "a.>", "partition": "1/2", "from": "1:2", "to": "1:5", "reason": "expired" })

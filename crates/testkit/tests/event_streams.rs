@@ -90,7 +90,7 @@ impl Stream {
     /// The text of each new message, the reason of each gap, the name of the code at the end, and the type of other events.
     fn summary(&mut self, node: &mut Node) -> Vec<String> {
         let word = |event: &Value| {
-            ["text", "reason", "name", "type"]
+            ["text", "reason", "code", "type"]
                 .iter()
                 .find_map(|field| Some(event[field].as_str()?.to_owned()))
         };
@@ -101,7 +101,7 @@ impl Stream {
     fn refusal(mut self, node: &mut Node) -> (u16, u64) {
         let body: Value = serde_json::from_str(self.read(node)).unwrap();
         assert!(body["error"].is_string() && self.peer.ended(node), "{body}");
-        (self.head[9..12].parse().unwrap(), body["code"].as_u64().unwrap_or(0))
+        (self.head[9..12].parse().unwrap(), body["number"].as_u64().unwrap_or(0))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Caller of an HTTP request: its address, and what its token allows.
 
-use super::problem::{Code, Problem};
+use super::problem::Problem;
 use super::server::Peer;
 use super::shares::{Charge, Slot};
 use super::{Admin, lock};
@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::Response;
-use multibeam_proto::http::{bearer_token, cookie_token};
+use multibeam_proto::http::{Code, bearer_token, cookie_token};
 use multibeam_proto::{ClientAddress, Time, User};
 use multibeam_token::{Authorization, Manage, Policy, Token, TokenError};
 use multibeam_wire::{CloseCode, ErrorCode};
@@ -63,7 +63,10 @@ async fn authenticate(
     peer: &Peer,
 ) -> Result<Option<(String, Authorization)>, Problem> {
     if peer.current.transports.requires_tls && !peer.has_tls && !peer.is_local {
-        return Err(Problem::closed(CloseCode::TlsRequired, "this node needs TLS; use https://"));
+        return Err(Problem::closed(
+            CloseCode::TlsRequired,
+            "this node accepts only TLS connections; use https://",
+        ));
     }
     let policy = peer.current.policy();
     // A browser sends cookies for any page. With `*`, the list of origins does not tell which of them may use one.
@@ -134,9 +137,13 @@ impl Caller {
     pub(super) fn forbidden(&self, admin: &Admin, right: &str, topic: &str) -> Problem {
         let error = match self.authorization() {
             Some(Authorization { subject, .. }) => {
-                format!("the token of {subject:?} has no right to {right} to {topic}")
+                format!(
+                    "the token of {subject:?} has no right to {right} to {topic}; add the topic to the token's {right} claim"
+                )
             }
-            None => format!("callers without a token have no right to {right} to {topic}"),
+            None => format!(
+                "callers without a token have no right to {right} to {topic}; send a token in the Authorization header"
+            ),
         };
         admin.log_refusal(self.address, Problem::refused(ErrorCode::Forbidden, error))
     }
@@ -151,7 +158,10 @@ impl Caller {
             None => TokenError::Missing.into(),
             Some(Authorization { subject, .. }) => Problem::refused(
                 ErrorCode::Forbidden,
-                format!("the token of {subject:?} needs {} in its claim manage", serde_json::json!(right)),
+                format!(
+                    "the token of {subject:?} does not allow this request; it needs {} in its manage claim",
+                    serde_json::json!(right)
+                ),
             ),
         };
         Err(admin.log_refusal(self.address, problem))
@@ -172,10 +182,10 @@ pub(super) async fn require(
 impl Admin {
     /// Logs the problem like a refusal on the client port, and returns it.
     pub(super) fn log_refusal(&self, address: IpAddr, problem: Problem) -> Problem {
-        if let Some(Code { code, name: reason }) = problem.code
+        if let Some(Code { number: code, name: reason }) = problem.body.code
             && let Some(omitted) = lock(&self.refusals).count(Time(self.wall_ms() * 1000))
         {
-            let (client, detail) = (ClientAddress::from(address), &problem.error);
+            let (client, detail) = (ClientAddress::from(address), &problem.body.error);
             tracing::warn!(%client, code, reason, detail, omitted, "HTTP client refused");
         }
         problem

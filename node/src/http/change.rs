@@ -51,6 +51,8 @@ pub(super) async fn bootstrap(State(admin): State<Admin>) -> Response {
     respond(admin.cluster.ask(Request::Bootstrap).await, body, |error| {
         if matches!(error, BootstrapError::Failed(_)) {
             StatusCode::INTERNAL_SERVER_ERROR
+        } else if matches!(error, BootstrapError::NotLinked { .. }) {
+            StatusCode::SERVICE_UNAVAILABLE
         } else {
             StatusCode::CONFLICT
         }
@@ -59,7 +61,10 @@ pub(super) async fn bootstrap(State(admin): State<Admin>) -> Response {
 
 pub(super) async fn apply_classes(State(admin): State<Admin>, body: Body) -> Response {
     let Some(classes) = read_json::<Vec<Class>>(body, CLASSES_BYTES_MAX).await else {
-        return failed(StatusCode::BAD_REQUEST, "expected a list of classes, as GET returns it");
+        return failed(
+            StatusCode::BAD_REQUEST,
+            "expected a JSON list of topic classes, in the form that GET /classes returns",
+        );
     };
     let status = |error: &ClassesError| match error {
         ClassesError::Invalid(_) => StatusCode::BAD_REQUEST,

@@ -2,7 +2,6 @@
 
 use super::api::query;
 use super::problem::Problem;
-use super::why::client;
 use super::{Admin, json};
 use crate::linux::monitor::sock_diag::{self, STATES, Socket};
 use crate::linux::monitor::{Tracked, Trouble};
@@ -60,11 +59,11 @@ pub(super) async fn list(
     let states: Vec<&str> =
         STATES.into_iter().filter(|it| !it.is_empty()).chain(Trouble::ALL.map(Trouble::label)).collect();
     let limit = options.limit.unwrap_or(LISTED_DEFAULT);
-    if limit > LISTED_MAX || options.state.as_deref().is_some_and(|state| !states.contains(&state)) {
-        return Err(Problem::malformed(format!(
-            "limit is at most {LISTED_MAX}, and state one of {}",
-            states.join(", ")
-        )));
+    if limit > LISTED_MAX {
+        return Err(Problem::malformed(format!("limit must be at most {LISTED_MAX}")));
+    }
+    if options.state.as_deref().is_some_and(|state| !states.contains(&state)) {
+        return Err(Problem::malformed(format!("state must be one of {}", states.join(", "))));
     }
     let tracker = Arc::clone(&admin.monitor()?.tracker);
     let (name, topic) =
@@ -80,11 +79,11 @@ pub(super) async fn list(
     let mut sockets = admin
         .in_background(read)
         .await?
-        .map_err(|it| Problem::unavailable(format!("can't read the kernel's table: {it}")))?;
+        .map_err(|it| Problem::unavailable(format!("can't get the list of sockets from the kernel: {it}")))?;
     let ids = |sockets: &[Socket]| Some(sockets.iter().map(|socket| socket.id).collect::<Vec<SocketId>>());
     let ask = async |filter| match admin.ask(Query::Connections(filter)).await {
         Some(QueryResult::Connections(list)) => Ok(list),
-        Some(_) | None => Err(Problem::unavailable("the shards did not answer; see /healthz")),
+        Some(_) | None => Err(Problem::shards_stalled()),
     };
     if name.is_some() || topic.is_some() {
         let mut meeting =
@@ -100,17 +99,17 @@ pub(super) async fn list(
     let rows =
         ask(ConnectionFilter { sockets: listed, listed: limit, ..ConnectionFilter::default() }).await?.listed;
     let describe = |socket: &Socket| {
-        let session = rows.iter().find(|row| row.socket == socket.id).map(|row| {
-            json!({
-                "number": row.session, "client": row.client.as_ref().map(client), "subscriptions": row.subscriptions,
-                "unacknowledged_bytes": row.unacknowledged_bytes, "waits_for_credit": row.is_blocked,
-            })
-        });
+        let row = rows.iter().find(|row| row.socket == socket.id);
+        let client = row.and_then(|row| row.client.as_ref());
         json!({
+            "connection": row.map(|row| format!("{:016x}", row.session)), "client": client.map(|it| it.id.to_string()),
+            "sub": client.map(|it| &it.subject), "address": client.map(|it| it.address.to_string()),
+            "subscriptions": row.map(|row| row.subscriptions), "waits_for_credit": row.map(|row| row.is_blocked),
+            "unacknowledged_bytes": row.map(|row| row.unacknowledged_bytes),
             "peer": socket.peer, "state": socket.state, "trouble": trouble(socket, &tracked),
             "unread_by_node_bytes": socket.unread_bytes, "unsent_bytes": socket.unsent_bytes,
             "round_trip_us": socket.round_trip_us, "retransmits": socket.retransmits,
-            "age_ms": tracker.age(socket.id).map(|age| age.as_millis() as u64), "session": session,
+            "age_ms": tracker.age(socket.id).map(|age| age.as_millis() as u64),
         })
     };
     let connections: Value = sockets.iter().map(describe).collect();

@@ -40,8 +40,10 @@ pub(super) async fn delete(
     parameters: Result<Query<Group>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let Group { group, topic } = query(parameters)?;
-    let classes =
-        admin.control.classes().ok_or_else(|| Problem::unavailable("this node belongs to no cluster yet"))?;
+    let classes = admin
+        .control
+        .classes()
+        .ok_or_else(|| Problem::unavailable("this node has not joined a cluster yet; try again later"))?;
     let topics =
         progress_topics(&classes, &group, &topic).map_err(|code| Problem::refused(code, code.sentence()))?;
     let (partitions, deadline) = (topics.len(), tokio::time::Instant::now() + DELETE_MAX);
@@ -101,7 +103,7 @@ async fn ask(admin: &Admin, name: Option<SmolStr>) -> Result<(GroupList, Vec<Nod
     let ClusterAnswer { result: Some(QueryResult::Groups(list)), silent } =
         answer.map_err(Problem::unavailable)?
     else {
-        return Err(Problem::unavailable("no node has answered; retry"));
+        return Err(Problem::no_node_answered());
     };
     Ok((list, silent))
 }

@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use multibeam_proto::http::Receipt;
 use multibeam_proto::{ClassSet, PublishRefusal, PublishRequest, ShardId, Stored};
 use multibeam_wire::limits::BODY_BYTES_MAX;
 use multibeam_wire::{Outcome, TopicName};
@@ -38,7 +39,10 @@ pub(super) async fn publish(State(admin): State<Admin>, body: Body) -> Response 
         );
     };
     if text.len() > BODY_BYTES_MAX {
-        let error = format!("the text has {} bytes; a message has at most {BODY_BYTES_MAX}", text.len());
+        let error = format!(
+            "the text is {} bytes long, but a message can have at most {BODY_BYTES_MAX} bytes",
+            text.len()
+        );
         return failed(StatusCode::PAYLOAD_TOO_LARGE, error);
     }
     let Some(classes) = admin.control.classes() else {
@@ -51,14 +55,8 @@ pub(super) async fn publish(State(admin): State<Admin>, body: Body) -> Response 
     let request =
         PublishRequest { topic: topic.as_str().into(), body: text.into_bytes(), ..PublishRequest::default() };
     match store(&admin, home, request).await {
-        Ok(Stored { partition, position, .. }) => {
-            let body = serde_json::json!({
-                "topic": topic,
-                "partition": format!("{}/{}", partition.class.0, partition.index),
-                "generation": position.generation.0,
-                "offset": position.offset.0,
-            });
-            json(StatusCode::OK, &body)
+        Ok(Stored { partition, position, replicas }) => {
+            json(StatusCode::OK, &Receipt::new(topic, partition, position, replicas.into()))
         }
         Err(error) => failed(StatusCode::SERVICE_UNAVAILABLE, error),
     }
@@ -67,7 +65,7 @@ pub(super) async fn publish(State(admin): State<Admin>, body: Body) -> Response 
 /// Publishes. An error says whether the message may be stored nevertheless.
 pub(super) async fn store(admin: &Admin, home: ShardId, request: PublishRequest) -> Result<Stored, String> {
     let refused = |why: &str| Err(format!("not published: {why}"));
-    let unknown = |why: &str| Err(format!("unknown whether it is published: {why}"));
+    let unknown = |why: &str| Err(format!("the message may or may not be published: {why}"));
     if let Some(why) = lacks_lease(admin).await {
         return refused(&why);
     }
@@ -79,7 +77,7 @@ pub(super) async fn store(admin: &Admin, home: ShardId, request: PublishRequest)
         },
         Ok(Some(Err(PublishRefusal { code, outcome: Outcome::NotStored }))) => refused(code.sentence()),
         Ok(Some(Err(PublishRefusal { code, outcome: Outcome::Unknown }))) => unknown(code.sentence()),
-        Ok(None) => refused("too many requests, or the node is stopping; retry"),
+        Ok(None) => refused("the node has too many requests or is stopping; try again"),
         Err(_) => unknown(&format!("no answer within {} s; see /healthz", PUBLISH_TIMEOUT.as_secs())),
     }
 }
@@ -96,12 +94,12 @@ async fn lacks_lease(admin: &Admin) -> Option<String> {
 fn home(classes: &ClassSet, shards: u16, topic: &str) -> Result<ShardId, String> {
     TopicName::check(topic).map_err(|error| format!("invalid topic {topic:?}: {error}"))?;
     let Some(class) = classes.on_connect() else {
-        return Err("no class of topics has on_connect = true, so clients get no notices".to_owned());
+        return Err("notices are turned off, because no topic class has on_connect = true".to_owned());
     };
     if classes.class_of(topic).0 != class {
         let pattern = &classes.class(class).pattern;
         return Err(format!(
-            "notices go to topics of the class {pattern}, not to {topic}; try 'multibeam pub'"
+            "notices go to topics that match {pattern}, not to {topic}; use 'multibeam pub' for other topics"
         ));
     }
     Ok(classes.partition_of(topic).home(shards))

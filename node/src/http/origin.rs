@@ -67,7 +67,7 @@ fn may_command(headers: &HeaderMap) -> Result<(), (StatusCode, &'static str)> {
     if headers.contains_key(header::ORIGIN) {
         return Err((
             StatusCode::FORBIDDEN,
-            "commands of web pages are rejected; use the program 'multibeam'",
+            "admin commands from web pages are rejected; use the multibeam command line or curl",
         ));
     }
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
@@ -77,7 +77,7 @@ fn may_command(headers: &HeaderMap) -> Result<(), (StatusCode, &'static str)> {
     }
     Err((
         StatusCode::UNSUPPORTED_MEDIA_TYPE,
-        "the header content-type: application/json is required; or use the program 'multibeam'",
+        "the header content-type: application/json is required; add it, or use the multibeam command line",
     ))
 }
 

@@ -1,42 +1,27 @@
-//! Errors of the HTTP API: a status, and a body with the same numbers as the protocol has.
+//! Errors of the HTTP API: a status, and a body with the same codes as the protocol.
 
 use super::json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use multibeam_proto::http::{status_of_close, status_of_refusal};
+use multibeam_proto::http::{ErrorBody, status_of_close, status_of_refusal};
 use multibeam_token::TokenError;
-use multibeam_wire::{CloseCode, ErrorCode};
-use serde::Serialize;
+use multibeam_wire::{CloseCode, ErrorCode, Outcome};
 
 /// The text for a malformed request may quote it, and is cut to this length.
 const MALFORMED_BYTES_MAX: usize = 1024;
 
 /// Why a request, or one message of it, failed.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub(super) struct Problem {
-    #[serde(skip)]
     status: StatusCode,
-    pub(super) error: String,
-    /// An error code or a close code of the protocol, if one applies.
-    #[serde(flatten)]
-    pub(super) code: Option<Code>,
-    /// Of a publish: `not_stored` if the message is not stored, `unknown` if it may be.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    outcome: Option<&'static str>,
+    pub(super) body: ErrorBody,
     /// Seconds after which a caller that the surge control has refused may try again.
-    #[serde(skip)]
     retry_after_s: u64,
-}
-
-#[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct Code {
-    pub(super) code: u16,
-    pub(super) name: &'static str,
 }
 
 impl Problem {
     pub(super) fn new(status: StatusCode, error: impl ToString) -> Self {
-        Self { status, error: error.to_string(), code: None, outcome: None, retry_after_s: 1 }
+        Self { status, body: ErrorBody::new(error, None), retry_after_s: 1 }
     }
 
     pub(super) fn malformed(error: impl ToString) -> Self {
@@ -48,14 +33,26 @@ impl Problem {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, error)
     }
 
+    /// A query to all nodes got no answer.
+    pub(super) fn no_node_answered() -> Self {
+        Self::unavailable("no node of the cluster answered in time; try again")
+    }
+
+    /// A query to the shards of this node got no answer.
+    pub(super) fn shards_stalled() -> Self {
+        Self::unavailable(
+            "this node did not answer in time and may be overloaded; try again, or check /healthz",
+        )
+    }
+
     pub(super) fn refused(code: ErrorCode, error: impl ToString) -> Self {
         let status = status_of(status_of_refusal(code));
-        Self { code: Some(Code { code: code as u16, name: code.label() }), ..Self::new(status, error) }
+        Self { status, body: ErrorBody::new(error, Some(code.into())), retry_after_s: 1 }
     }
 
     pub(super) fn closed(code: CloseCode, error: impl ToString) -> Self {
         let status = status_of(status_of_close(code));
-        Self { code: Some(Code { code: code as u16, name: code.label() }), ..Self::new(status, error) }
+        Self { status, body: ErrorBody::new(error, Some(code.into())), retry_after_s: 1 }
     }
 
     pub(super) fn with_retry_after(self, after_ms: u32) -> Self {
@@ -64,7 +61,8 @@ impl Problem {
 
     /// Adds whether a message is certainly not stored.
     pub(super) fn with_outcome(self, is_not_stored: bool) -> Self {
-        Self { outcome: Some(if is_not_stored { "not_stored" } else { "unknown" }), ..self }
+        let outcome = if is_not_stored { Outcome::NotStored } else { Outcome::Unknown };
+        Self { body: self.body.with_outcome(outcome), ..self }
     }
 }
 
@@ -74,7 +72,7 @@ fn status_of(number: u16) -> StatusCode {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let mut response = json(self.status, &self);
+        let mut response = json(self.status, &self.body);
         let advice = match self.status {
             StatusCode::UNAUTHORIZED => Some((header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {

@@ -35,7 +35,10 @@ pub(super) async fn backup(State(admin): State<Admin>) -> Response {
     match admin.cluster.ask(Request::Backup).await {
         Err(why) => unanswered(why),
         Ok(Some(backup)) => json(StatusCode::OK, &backup),
-        Ok(None) => failed(StatusCode::CONFLICT, "this node has no cluster metadata yet: ask another node"),
+        Ok(None) => failed(
+            StatusCode::CONFLICT,
+            "this node has no cluster metadata yet; send the request to another node",
+        ),
     }
 }
 

@@ -250,7 +250,7 @@ impl Charge {
         let mut state = lock(&self.slot.shares.0);
         if bytes > self.bytes && !state.make_room(&self.user, bytes - self.bytes) {
             let error = format!(
-                "this user has its share of the {} MiB for HTTP requests and responses in progress; send fewer at a time, and read the responses",
+                "this user's unfinished HTTP requests take too much of the {} MiB that all users share; send fewer requests at a time, and read each response",
                 state.bytes_max >> 20
             );
             return Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, error));
@@ -269,7 +269,7 @@ impl Charge {
         let permit = tokio::time::timeout(WAIT_MAX, costly.acquire_owned()).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
             let error = format!(
-                "a user has at most {COSTLY_MAX} requests for history, presence or large batches in progress, and this one has waited too long; send fewer at a time"
+                "too many concurrent requests for history, presence or large batches (the limit is {COSTLY_MAX} per user); send fewer requests at a time"
             );
             Problem::new(StatusCode::TOO_MANY_REQUESTS, error)
         })

@@ -30,10 +30,10 @@ pub(super) async fn list(
 ) -> Result<Response, Problem> {
     let limit = query(options)?.limit.unwrap_or(LISTED_DEFAULT);
     if limit > LISTED_MAX {
-        return Err(Problem::malformed(format!("limit is at most {LISTED_MAX}")));
+        return Err(Problem::malformed(format!("limit must be at most {LISTED_MAX}")));
     }
     let Some(QueryResult::Users(mut rows)) = admin.ask(Query::Users { listed: LISTED_MAX }).await else {
-        return Err(Problem::unavailable("the shards did not answer; see /healthz"));
+        return Err(Problem::shards_stalled());
     };
     UserRow::keep_largest(&mut rows, limit);
     rows.sort_by_key(|row| Reverse(row.bytes));

@@ -45,11 +45,11 @@ pub(super) async fn message(
         .await
     {
         Ok(ClusterAnswer { result: Some(QueryResult::Message(report)), silent }) => Ok((report, silent)),
-        Ok(_) => Err(Problem::unavailable("no node has answered; retry")),
+        Ok(_) => Err(Problem::no_node_answered()),
         Err(error) => Err(Problem::unavailable(error)),
     };
     let Some(topic) = ask(None).await?.0.topic else {
-        let error = "no node remembers this message: it was not stored, or is older than the delivery history (delivery_history_entries_per_shard)";
+        let error = "no node remembers this message; check the partition and position, or raise limits.delivery_history_entries_per_shard to trace older messages";
         return Err(Problem::new(StatusCode::NOT_FOUND, error));
     };
     let (report, silent) = ask(Some(topic.clone())).await?;
@@ -61,7 +61,7 @@ pub(super) async fn message(
             .iter()
             .rfind(|it| it.node == entry.node)
             .map(|before| before.ago_us.abs_diff(entry.ago_us));
-        json!({ "after_us": start.abs_diff(entry.ago_us), "waited_us": waited_us, "node": hex(entry.node), "event": event, "text": text })
+        json!({ "after_us": start.abs_diff(entry.ago_us), "waited_us": waited_us, "node": hex(entry.node), "type": event, "description": text })
     };
     let body = json!({
         "topic": topic.as_str(),
@@ -88,25 +88,33 @@ fn longest_wait(report: &MessageReport, timeline: &[TimelineEntry]) -> Value {
         (!is_of_others).then_some((before.ago_us.abs_diff(entry.ago_us), entry))
     });
     waits.max_by_key(|(us, _)| *us).filter(|(us, _)| *us > 0).map_or(Value::Null, |(us, entry)| {
-        json!({ "us": us, "node": hex(entry.node), "text": describe_event(entry.event, report.nodes[&entry.node].sent).2 })
+        json!({ "duration_us": us, "node": hex(entry.node), "description": describe_event(entry.event, report.nodes[&entry.node].sent).2 })
     })
 }
 
 /// The name of a trace event, its description, and what the message waited for before it.
 fn describe_event(event: TraceEvent, sent: u64) -> (&'static str, String, &'static str) {
-    let sending = "for a subscriber: its credit, its socket, or its subscription";
+    let sending = "for a subscriber to be ready to receive it";
     let (name, text, wait) = match event {
-        TraceEvent::Accepted => ("accepted", "accepted from the publisher", "for the publisher to repeat it"),
-        TraceEvent::AtHomeShard => {
-            ("at_home_shard", "at the home shard of its partition", "for its home shard")
+        TraceEvent::Accepted => {
+            ("accepted", "accepted from the publisher", "for the publisher to send it again")
         }
-        TraceEvent::Forwarded => ("forwarded", "forwarded to the leader", "for a leader, or the link to it"),
+        TraceEvent::AtHomeShard => (
+            "at_home_shard",
+            "reached the shard that handles its partition",
+            "for the shard that handles its partition",
+        ),
+        TraceEvent::Forwarded => ("forwarded", "forwarded to the leader", "for a reachable leader"),
         TraceEvent::AtLeader => ("at_leader", "received by the leader", "on the link to the leader"),
-        TraceEvent::Appended => ("appended", "stored by the leader", "for the leader to take it"),
+        TraceEvent::Appended => ("appended", "stored by the leader", "for the leader to store it"),
         TraceEvent::Replicated => ("replicated", "stored by a replica", "for the leader"),
-        TraceEvent::Committed => ("committed", "committed", "for the replicas, or the lease of the leader"),
-        TraceEvent::CommitKnown => ("commit_known", "known to be committed", "for the commit of the leader"),
-        TraceEvent::Answered => ("answered", "acknowledged to the publisher", "for the answer of the leader"),
+        TraceEvent::Committed => {
+            ("committed", "committed", "for the replicas to confirm it, or for the leader to renew its lease")
+        }
+        TraceEvent::CommitKnown => {
+            ("commit_known", "known to be committed", "for the leader to report the commit")
+        }
+        TraceEvent::Answered => ("answered", "acknowledged to the publisher", "for the leader's answer"),
         TraceEvent::FirstSent if sent == 1 => ("first_sent", "sent to 1 subscriber", sending),
         TraceEvent::FirstSent => {
             return ("first_sent", format!("sent to the first of {sent} subscribers"), sending);
@@ -120,7 +128,7 @@ fn describe_event(event: TraceEvent, sent: u64) -> (&'static str, String, &'stat
 
 pub(super) async fn slowest(State(admin): State<Admin>) -> Result<Response, Problem> {
     let Some(QueryResult::Load { latencies, .. }) = admin.ask(Query::Load).await else {
-        return Err(Problem::unavailable("the shards did not answer; see /healthz"));
+        return Err(Problem::shards_stalled());
     };
     let slowest: Value = latencies.slowest.iter().map(|slow| timed(slow, latencies.now)).collect();
     Ok(json(StatusCode::OK, &json!({ "slowest": slowest })))

@@ -9,10 +9,10 @@ use axum::extract::{Query as UrlQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::latency::Timed;
-use multibeam_proto::why::{Ending, Line, MESSAGES_MAX, Report, SessionReport, Verdict};
+use multibeam_proto::why::{Line, MESSAGES_MAX, Report, SessionReport, Verdict};
 use multibeam_proto::{ClientInfo, ClientName, NodeId, Query, QueryResult, Time};
 use multibeam_token::SUBJECT_BYTES_MAX;
-use multibeam_wire::{CloseCode, ErrorCode, GapReason, TopicName};
+use multibeam_wire::{ErrorCode, GapReason, TopicName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -35,21 +35,21 @@ pub(super) async fn why(
     let last = last.unwrap_or(MESSAGES_DEFAULT);
     if last > MESSAGES_MAX || client.len() > SUBJECT_BYTES_MAX {
         return Err(Problem::malformed(format!(
-            "last is at most {MESSAGES_MAX}, and client has at most {SUBJECT_BYTES_MAX} bytes"
+            "last must be at most {MESSAGES_MAX}, and client must be at most {SUBJECT_BYTES_MAX} bytes long"
         )));
     }
     let query = Query::Why { client: ClientName::new(&client), topic: topic.as_str().into(), last };
     let ClusterAnswer { result, silent } =
         admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)?;
     let Some(QueryResult::Why(report)) = result else {
-        return Err(Problem::unavailable("no node has answered; retry"));
+        return Err(Problem::no_node_answered());
     };
     let body = json!({
         "client": client,
         "topic": topic,
         "messages": report.verdicts().iter().map(|line| message(&report, line)).collect::<Value>(),
-        "sessions": report.sessions.iter().map(session).collect::<Value>(),
-        "more_sessions": report.is_cut,
+        "connections": report.sessions.iter().map(session).collect::<Value>(),
+        "truncated": report.is_cut,
         "silent_nodes": silent.into_iter().map(hex).collect::<Value>(),
     });
     Ok(json(StatusCode::OK, &body))
@@ -60,13 +60,13 @@ pub(super) fn hex(node: NodeId) -> String {
 }
 
 pub(super) fn client(client: &ClientInfo) -> Value {
-    json!({ "id": client.id.to_string(), "sub": client.subject, "address": client.address.to_string() })
+    json!({ "client": client.id.to_string(), "sub": client.subject, "address": client.address.to_string() })
 }
 
 /// Describes a slow message. The result has the arguments for both forms of `multibeam why`.
 pub(super) fn timed(timed: &Timed, now: Time) -> Value {
     json!({
-        "stage": timed.stage.label(), "us": timed.us, "ago_ms": now.ms_since(timed.ended), "client": timed.client.to_string(),
+        "stage": timed.stage.label(), "duration_us": timed.us, "ago_ms": now.ms_since(timed.ended), "client": timed.client.to_string(),
         "topic": timed.topic, "partition": format!("{}/{}", timed.partition.class.0, timed.partition.index),
         "position": timed.position.to_string(),
     })
@@ -80,30 +80,22 @@ fn session(session: &SessionReport) -> Value {
         "sub": session.client.subject,
         "address": session.client.address.to_string(),
         "subscriptions": subscriptions.collect::<Value>(),
-        "ended": session.ended.map(|(ending, ago_ms)| json!({ "ago_ms": ago_ms, "how": how(ending) })),
+        "ended": session.ended.map(|(ending, ago_ms)| json!({ "ago_ms": ago_ms, "reason": ending.label() })),
     })
-}
-
-fn how(ending: Ending) -> &'static str {
-    match ending {
-        Ending::Code(code) => CloseCode::from_number(code.into()).map_or("unknown", CloseCode::label),
-        Ending::Closed => "closed without BYE",
-        Ending::Broken => "connection broken",
-    }
 }
 
 fn message(report: &Report, line: &Line) -> Value {
     let session = line.session.map(|at| &report.sessions[at]);
     let ended = session.and_then(|session| session.ended);
     let ended =
-        ended.map(|(ending, ago_ms)| format!("{:.1} s ago ({})", ago_ms as f64 / 1000.0, how(ending)));
+        ended.map(|(ending, ago_ms)| format!("{:.1} s ago ({})", ago_ms as f64 / 1000.0, ending.label()));
     let refusal = session.and_then(|session| ErrorCode::from_number(session.refusal?.into()));
     let mut reason = None;
     let (verdict, text) = match line.verdict {
         Verdict::Acknowledged => ("acknowledged", "delivered and acknowledged".to_owned()),
         Verdict::Sent => ("sent", "sent as a server-sent event, which the client can't acknowledge".to_owned()),
-        Verdict::InFlight => ("in_flight", "in flight: sent, and not acknowledged yet".to_owned()),
-        Verdict::Conflated => ("conflated", "conflated: the client got a later message instead".to_owned()),
+        Verdict::InFlight => ("in_flight", "in flight: sent, but not acknowledged yet".to_owned()),
+        Verdict::Conflated => ("conflated", "conflated: the client got a newer message instead".to_owned()),
         Verdict::Gap(number) => {
             reason =
                 GapReason::ALL.iter().find(|reason| reason.number() == number).map(|reason| reason.label());
@@ -111,18 +103,18 @@ fn message(report: &Report, line: &Line) -> Value {
         }
         Verdict::WaitingForCredit => (
             "waiting_for_credit",
-            "waiting for credit: unacknowledged messages fill the client's window".to_owned(),
+            "waiting: the client has to acknowledge earlier messages first".to_owned(),
         ),
         Verdict::Waiting => {
-            ("waiting", "waiting: the client does not read, or its node can't reach the partition".to_owned())
+            ("waiting", "waiting: the client is not reading, or its node can't reach the partition".to_owned())
         }
         Verdict::Unacknowledged => (
             "unacknowledged",
-            format!("sent, and not acknowledged when the connection ended {}", ended.unwrap_or_default()),
+            format!("sent, but not acknowledged before the connection ended {}", ended.unwrap_or_default()),
         ),
         Verdict::Unknown => (
             "unknown",
-            "unknown: the delivery history does not reach back that far; see delivery_history_entries_per_shard"
+            "unknown: the message is older than the delivery history; raise limits.delivery_history_entries_per_shard to keep more"
                 .to_owned(),
         ),
         Verdict::NoRight => {
@@ -131,20 +123,20 @@ fn message(report: &Report, line: &Line) -> Value {
         Verdict::NotConnected => (
             "not_connected",
             ended.map_or_else(
-                || "not sent: no node has or remembers a connection of this client".to_owned(),
+                || "not sent: this client is not connected, and no node remembers an earlier connection".to_owned(),
                 |ended| format!("not sent: the client's connection ended {ended}"),
             ),
         ),
         Verdict::NotSubscribed => (
             "not_subscribed",
             refusal.map_or_else(
-                || "not sent: no subscription of the client included this message".to_owned(),
+                || "not sent: the client was not subscribed to this topic at the time".to_owned(),
                 |code| format!("not sent: the client's subscription was refused with {}", code.label()),
             ),
         ),
     };
     json!({
-        "position": line.position.to_string(), "after": line.after.map(|after| after.to_string()), "age_ms": line.age_ms,
-        "verdict": verdict, "reason": reason, "text": text, "session": line.session,
+        "position": line.position.to_string(), "from": line.after.map(|after| after.to_string()), "age_ms": line.age_ms,
+        "verdict": verdict, "reason": reason, "description": text, "connection": line.session,
     })
 }

@@ -171,9 +171,9 @@ fn check_events(events: &[Value]) -> Result<(), String> {
     let (mut connected, mut open) = (BTreeSet::new(), BTreeSet::new());
     for event in events.iter().filter(|event| event["sub"] == subject(USERS)) {
         let id = event["connection"].to_string();
-        if event["event"] == "connect" && connected.insert(id.clone()) {
+        if event["type"] == "connect" && connected.insert(id.clone()) {
             open.insert(id);
-        } else if event["event"] == "disconnect" {
+        } else if event["type"] == "disconnect" {
             open.remove(&id);
         }
     }
@@ -297,7 +297,7 @@ impl Run {
         while let Ok(mut presence) = client.presence(ROOM) {
             while let Some(event) = presence.next().await {
                 if let PresenceEvent::Left(member) = event {
-                    self.left.borrow_mut().extend(member.subject);
+                    self.left.borrow_mut().extend(member.sub);
                 }
                 self.lists.borrow_mut()[watcher] = list_of(&presence);
             }
@@ -360,8 +360,5 @@ impl Run {
 }
 
 fn list_of(presence: &Presence) -> BTreeMap<String, Value> {
-    presence
-        .members()
-        .map(|member| (member.subject.clone().unwrap_or_default(), member.info.clone()))
-        .collect()
+    presence.members().map(|member| (member.sub.clone().unwrap_or_default(), member.info.clone())).collect()
 }

@@ -5,7 +5,7 @@
 
 use super::{Stage, eventually};
 use crate::workload::get;
-use multibeam_client::{PartitionId, Start};
+use multibeam_client::Start;
 use serde_json::Value;
 use std::rc::Rc;
 
@@ -43,11 +43,7 @@ pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
     for (at, receipt) in receipts.into_iter().enumerate() {
         // One message of each topic, of different rounds.
         if at % TOPICS % 8 == at / TOPICS {
-            let path = format!(
-                "/why/message?partition={}&position={}",
-                PartitionId(receipt.partition),
-                receipt.position
-            );
+            let path = format!("/why/message?partition={}&position={}", receipt.partition, receipt.position);
             eventually(async || {
                 check(&body(&stage, stage.draw(0..=2), &path).await, subscribers(at % TOPICS))
             })
@@ -78,8 +74,8 @@ async fn body(stage: &Stage, node: u64, path: &str) -> String {
 fn check(body: &str, subscribers: usize) -> Result<(), String> {
     let answer: Value = serde_json::from_str(body).unwrap_or_default();
     let stations = answer["events"].as_array().map_or(&[][..], Vec::as_slice);
-    let find = |name: &str| stations.iter().position(|it| it["event"] == name);
-    let replicas = stations.iter().filter(|it| it["event"] == "replicated").count();
+    let find = |name: &str| stations.iter().position(|it| it["type"] == name);
+    let replicas = stations.iter().filter(|it| it["type"] == "replicated").count();
     // The clocks of different nodes are not aligned exactly.
     let is_in_order =
         find("accepted").is_some() && find("appended").is_some() && find("appended") < find("committed");

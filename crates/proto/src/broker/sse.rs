@@ -1,4 +1,4 @@
-//! [`Sse`]: server-sent events, as one user of the [`Broker`] interface. `docs/ACCESS.md` describes them.
+//! [`Sse`]: server-sent events, as one user of the [`Broker`] interface. `docs/reference/server-sent-events.md` describes them.
 //!
 //! ```text
 //!  Requesting ──admitted──► Starting ──all topics answered──► Streaming ──close code──► Ended
@@ -292,8 +292,8 @@ impl Sse<'_> {
         if rules.needs_token && authorization.is_none() && !mutations::on(Mutation::StreamHostIgnored) {
             return Err(StreamError::closed(
                 CloseCode::OriginRefused,
-                "without a token, the header host must name a loopback address, localhost or one of the origins in \
-                 [websocket], so that other web pages can't use this node",
+                "without a token, the Host header must be localhost, a loopback address or a host in \
+                 websocket.origins; send a token, or add the host to that setting",
             ));
         }
         let mut topics = parameters.topics.clone();
@@ -314,7 +314,7 @@ impl Sse<'_> {
         topics.dedup();
         if !(1..=TOKEN_TOPICS_MAX).contains(&topics.len()) {
             return Err(StreamError::malformed(format!(
-                "name 1 to {TOKEN_TOPICS_MAX} topics, such as ?topic=alarm.fire"
+                "a stream needs 1 to {TOKEN_TOPICS_MAX} topics; add them to the URL, as in ?topic=alarm.fire"
             )));
         }
         let (stream, count) = (&mut self.state.streams[id.slot], topics.len() as u8);
@@ -386,7 +386,10 @@ impl Sse<'_> {
             (Phase::Open, _) if stream.leaves_at().is_some_and(|at| now >= at) => {
                 self.end(
                     id,
-                    StreamError::closed(CloseCode::Shutdown, "this node is about to stop; use another"),
+                    StreamError::closed(
+                        CloseCode::Shutdown,
+                        "this node is shutting down; connect to another node",
+                    ),
                 );
             }
             (Phase::Connecting, _) if is_due => {
@@ -398,14 +401,14 @@ impl Sse<'_> {
                     id,
                     StreamError::refused(
                         ErrorCode::Deadline,
-                        "the subscription did not begin in time; retry",
+                        "the subscription timed out before it started; retry",
                     ),
                 );
             }
             (Phase::Open, _) if is_due && stream.is_heartbeat_owed => {
                 self.end(
                     id,
-                    StreamError::closed(CloseCode::AckTimeout, "the client does not read the stream"),
+                    StreamError::closed(CloseCode::AckTimeout, "the client stopped reading the stream"),
                 );
             }
             (Phase::Open, _) if is_due => (stream.is_heartbeat_owed, stream.timer) = (true, now),

@@ -78,7 +78,7 @@ impl Calls {
         let _ = self.queue.send(Queued { shard, call, pending: Pending { charge, reply } });
         let result = tokio::time::timeout(RESULT_MAX, result).await.ok().and_then(Result::ok);
         result.ok_or_else(|| {
-            Problem::refused(ErrorCode::Deadline, "a shard did not answer in time; see /healthz")
+            Problem::refused(ErrorCode::Deadline, "this node did not finish the request in time and may be overloaded; try again, or check /healthz")
         })
     }
 }

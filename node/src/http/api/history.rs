@@ -49,9 +49,9 @@ pub(super) async fn history(
         (CallResult::Page(page), charge) => respond(StatusCode::OK, page, charge),
         (CallResult::Refused(ErrorCode::Forbidden), _) => Err(caller.forbidden(&admin, "subscribe", topic)),
         (CallResult::Refused(code), _) => Err(Problem::refused(code, code.sentence())),
-        (CallResult::Isolated, _) => {
-            Err(Problem::unavailable("this node is cut off from its cluster; use another"))
-        }
+        (CallResult::Isolated, _) => Err(Problem::unavailable(
+            "this node is cut off from its cluster; send the request to another node",
+        )),
         (other, _) => Err(closed(&admin, &caller, other)),
     }
 }
@@ -82,7 +82,7 @@ impl Options {
             (None, None, None, Some(_)) => Ok(HistoryRange::Newest),
             (None, None, Some(before), _) => cursor(before).map(HistoryRange::Before),
             (Some(_), Some(_), ..) => Err(Problem::malformed(
-                "after and since both say where the page begins; use since for the first page, and after for the next ones",
+                "the parameters after and since can't be combined; use since for the first page, and after for the next ones",
             )),
             _ => Err(Problem::malformed(
                 "after and since read forwards, but last and before read backwards; choose one direction",
@@ -94,14 +94,16 @@ impl Options {
         let (name, limit) = match (self.last, self.limit) {
             (Some(_), Some(_)) => {
                 return Err(Problem::malformed(
-                    "last and limit both give the size of the page; use only one",
+                    "the parameters last and limit can't be combined, because both set the page size; use only one of them",
                 ));
             }
             (Some(last), None) => ("last", last),
             (None, limit) => ("limit", limit.unwrap_or(MESSAGES_DEFAULT)),
         };
         if !(1..=RECENT_MAX).contains(&limit) {
-            return Err(Problem::malformed(format!("{name} must be 1 to {RECENT_MAX}")));
+            return Err(Problem::malformed(format!(
+                "the parameter {name} must be a number from 1 to {RECENT_MAX}"
+            )));
         }
         Ok(limit)
     }

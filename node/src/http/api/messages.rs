@@ -62,20 +62,26 @@ pub(super) struct Options {
 pub(super) fn batch(body: &[u8]) -> Result<Vec<Checked>, Problem> {
     let Batch { messages } = serde_json::from_slice(body).map_err(|error| {
         Problem::malformed(format!(
-            r#"expected {{"messages": [{{"topic": "alarm.fire", "text": "roof"}}]}}: {error}"#
+            r#"expected a body such as {{"messages": [{{"topic": "alarm.fire", "text": "roof"}}]}}: {error}"#
         ))
     })?;
     let topics = |message: &Message| message.keys.as_ref().map_or(0, |keys| keys.0.len()).max(1);
     if !(1..=ITEMS_MAX).contains(&messages.iter().map(topics).sum()) {
-        return Err(Problem::malformed(format!("a request has 1 to {ITEMS_MAX} messages; each key counts")));
+        return Err(Problem::malformed(format!(
+            "a request must contain 1 to {ITEMS_MAX} messages, where a message with keys counts once per key"
+        )));
     }
     let check = |message: Message| {
         let body = match (message.text, message.base64) {
             (Some(text), None) => text.into_bytes(),
-            (None, Some(text)) => {
-                STANDARD.decode(text).map_err(|error| Problem::malformed(format!("base64: {error}")))?
+            (None, Some(text)) => STANDARD.decode(text).map_err(|error| {
+                Problem::malformed(format!("the field base64 is not valid Base64: {error}"))
+            })?,
+            _ => {
+                return Err(Problem::malformed(
+                    "each message needs exactly one of the fields text and base64",
+                ));
             }
-            _ => return Err(Problem::malformed("a message has either text or base64")),
         };
         let options =
             Options { ttl_ms: message.ttl_ms, headers: message.headers, is_last_value: message.last_value };
@@ -88,9 +94,15 @@ impl Options {
     pub(super) fn from_query(parameters: Vec<(String, String)>) -> Result<Self, Problem> {
         let mut options = Self::default();
         for (name, value) in parameters {
-            let expected = |what: &str| Problem::malformed(format!("{name} must be {what}"));
+            let expected = |what: &str| Problem::malformed(format!("the parameter {name} must be {what}"));
             match name.as_str() {
-                "ttl_ms" => options.ttl_ms = Some(value.parse().map_err(|_| expected("1 to 4294967295"))?),
+                "ttl_ms" => {
+                    options.ttl_ms = Some(
+                        value
+                            .parse()
+                            .map_err(|_| expected("a number of milliseconds from 1 to 4294967295"))?,
+                    )
+                }
                 "last_value" => {
                     options.is_last_value = value.parse().map_err(|_| expected("true or false"))?
                 }
@@ -98,7 +110,11 @@ impl Options {
                     let (name, value) = value.split_once(':').ok_or_else(|| expected("NAME:VALUE"))?;
                     options.headers.push((name.to_owned(), value.to_owned()));
                 }
-                _ => return Err(Problem::malformed("the parameters are ttl_ms, header and last_value")),
+                _ => {
+                    return Err(Problem::malformed(format!(
+                        "unknown parameter {name:?}; the valid ones are ttl_ms, header and last_value"
+                    )));
+                }
             }
         }
         Ok(options)
@@ -134,8 +150,9 @@ impl Options {
             }
         }
         if headers.len() + body.len() > BODY_BYTES_MAX {
-            let error =
-                format!("the body and the headers of a message may have {BODY_BYTES_MAX} bytes together");
+            let error = format!(
+                "the message is too large; the limit for its body and headers together is {BODY_BYTES_MAX} bytes"
+            );
             return Err(Problem::refused(ErrorCode::BodyTooLong, error));
         }
         let (keys, ttl_ms) = (keys.unwrap_or_default(), self.ttl_ms.map(NonZeroU32::get));
@@ -145,10 +162,12 @@ impl Options {
 
 fn check_keys(template: &str, keys: &[String]) -> Result<(), String> {
     if !(1..=KEYS_MAX).contains(&keys.len()) {
-        return Err(format!("a message has 1 to {KEYS_MAX} keys, or no field keys"));
+        return Err(format!(
+            "the field keys must list 1 to {KEYS_MAX} keys; omit it to publish to a single topic"
+        ));
     }
     if template.len() > TOPIC_BYTES_MAX {
-        return Err(format!("a topic may have {TOPIC_BYTES_MAX} bytes"));
+        return Err(format!("the topic is too long; the limit is {TOPIC_BYTES_MAX} bytes"));
     }
     let mut topic = String::new();
     keys.iter()
@@ -168,7 +187,7 @@ fn collect<T, E: Error>(mut next: impl FnMut() -> Result<Option<T>, E>) -> Resul
     while let Some(item) = next()? {
         if items.len() == ITEMS_MAX {
             return Err(E::custom(format_args!(
-                "a request has at most {ITEMS_MAX} messages, keys or headers"
+                "a request can contain at most {ITEMS_MAX} messages, keys or headers"
             )));
         }
         items.push(item);
@@ -223,7 +242,7 @@ mod tests {
             let topic = "x".repeat(10_000) + ".*";
             let request = json!({"messages": [{"topic": topic, "text": "", "keys": vec!["k"; KEYS_MAX]}]});
             let Checked { topics, message } = batch(request.to_string().as_bytes()).unwrap().remove(0);
-            assert_eq!(message.unwrap_err().code.unwrap().name, "KEYS_INVALID");
+            assert_eq!(message.unwrap_err().body.code.unwrap().name, "KEYS_INVALID");
             assert!(topics.len() == KEYS_MAX && topics.iter().all(|topic| topic.len() == TOPIC_BYTES_MAX));
         });
     }
@@ -238,7 +257,7 @@ mod tests {
             (json!({"messages": [{"topic": "a", "text": "", "headers": headers}]}), "at most 256"),
             (json!({ "x".repeat(100_000): 1 }), "unknown field"),
         ] {
-            let error = batch(request.to_string().as_bytes()).err().unwrap().error;
+            let error = batch(request.to_string().as_bytes()).err().unwrap().body.error;
             assert!(error.contains(part) && error.len() <= 1024, "{error}");
         }
     }

@@ -38,7 +38,9 @@ pub(super) async fn presence(
     let Options { topic, limit } = query(options)?;
     TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
     let listed = Some(limit.unwrap_or(LISTED_DEFAULT)).filter(|limit| *limit <= LISTED_MAX);
-    let listed = listed.ok_or_else(|| Problem::malformed(format!("limit must be 0 to {LISTED_MAX}")))?;
+    let listed = listed.ok_or_else(|| {
+        Problem::malformed(format!("the parameter limit must be a number from 0 to {LISTED_MAX}"))
+    })?;
     let stream = format!("{PRESENCE_PREFIX}{topic}");
     let (token, revoked) = (caller.authorization(), Arc::clone(&admin.control.routes().revoked));
     match caller.policy.check(token, Action::Subscribe, &stream, &revoked) {
@@ -54,7 +56,7 @@ pub(super) async fn presence(
     let ClusterAnswer { result, silent } =
         admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)?;
     let Some(QueryResult::Presence { count, subscribers }) = result else {
-        return Err(Problem::unavailable("no node has answered; retry"));
+        return Err(Problem::no_node_answered());
     };
     let with_node = |(node, subscriber): (Replica, Subscriber)| {
         let mut value = subscriber.to_json();

@@ -12,9 +12,10 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use hyper::body::Body as _;
+use multibeam_proto::http::{PublishResult, Receipt};
 use multibeam_proto::{CallRequest, CallResult, PublishRefusal, Stored};
 use multibeam_wire::limits::BODY_BYTES_MAX;
-use multibeam_wire::{self as wire, ErrorCode, PartitionId};
+use multibeam_wire::{self as wire, ErrorCode};
 use serde::Serialize;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -32,26 +33,12 @@ const OUTCOME_BYTES: usize = 768;
 
 const _: () = assert!(6 * BODY_BYTES_MAX < BATCH_BYTES_MAX);
 
-#[derive(Serialize)]
-struct Outcomes {
-    results: Vec<Outcome>,
-}
+/// A topic, and what became of the message for it.
+type Outcome = (String, Result<Receipt, Problem>);
 
-/// What became of the message for one topic.
 #[derive(Serialize)]
-#[serde(untagged)]
-enum Outcome {
-    Stored {
-        topic: String,
-        partition: String,
-        position: String,
-        replicas: u8,
-    },
-    Failed {
-        topic: String,
-        #[serde(flatten)]
-        problem: Problem,
-    },
+struct Results {
+    results: Vec<PublishResult>,
 }
 
 pub(super) async fn one(
@@ -68,10 +55,8 @@ pub(super) async fn one(
     let (body, charge) = read(&admin, &caller, body, BODY_BYTES_MAX).await.map_err(unsent(key.is_some()))?;
     let (mut outcomes, charge) =
         store(&admin, &caller, key, vec![options.check(topic, None, body)], charge).await?;
-    match outcomes.pop() {
-        Some(Outcome::Failed { problem, .. }) => Err(problem),
-        stored => respond_json(StatusCode::OK, &stored, charge),
-    }
+    let (_, outcome) = outcomes.pop().expect("one message has one outcome");
+    respond_json(StatusCode::OK, &outcome?, charge)
 }
 
 pub(super) async fn many(
@@ -89,20 +74,25 @@ pub(super) async fn many(
         admin.in_turn(|| messages::batch(&body)).await?
     };
     drop(body);
-    let (results, charge) = store(&admin, &caller, key, messages, charge).await?;
-    let is_stored = results.iter().all(|outcome| matches!(outcome, Outcome::Stored { .. }));
+    let (outcomes, charge) = store(&admin, &caller, key, messages, charge).await?;
+    let is_stored = outcomes.iter().all(|(_, outcome)| outcome.is_ok());
+    let result = |(topic, outcome): Outcome| match outcome {
+        Ok(receipt) => PublishResult::Stored(receipt),
+        Err(problem) => PublishResult::Failed { topic, error: problem.body },
+    };
+    let results = outcomes.into_iter().map(result).collect();
     respond_json(
         if is_stored { StatusCode::OK } else { StatusCode::MULTI_STATUS },
-        &Outcomes { results },
+        &Results { results },
         charge,
     )
 }
 
 fn key(headers: &HeaderMap) -> Result<Option<Vec<u8>>, Problem> {
     match headers.get("idempotency-key") {
-        Some(key) if !(1..=KEY_BYTES_MAX).contains(&key.len()) => {
-            Err(Problem::malformed(format!("Idempotency-Key must have 1 to {KEY_BYTES_MAX} bytes")))
-        }
+        Some(key) if !(1..=KEY_BYTES_MAX).contains(&key.len()) => Err(Problem::malformed(format!(
+            "the Idempotency-Key header must be 1 to {KEY_BYTES_MAX} bytes long"
+        ))),
         key => Ok(key.map(|key| key.as_bytes().to_vec())),
     }
 }
@@ -120,8 +110,12 @@ async fn read(
     mut body: Body,
     bytes_max: usize,
 ) -> Result<(Vec<u8>, Charge), Problem> {
-    let too_long =
-        || Problem::refused(ErrorCode::BodyTooLong, format!("the body may have {bytes_max} bytes"));
+    let too_long = || {
+        Problem::refused(
+            ErrorCode::BodyTooLong,
+            format!("the request body is too large; the limit is {bytes_max} bytes"),
+        )
+    };
     let announced =
         body.size_hint().exact().map_or(bytes_max, |bytes| bytes.try_into().unwrap_or(usize::MAX));
     let mut kept =
@@ -183,9 +177,7 @@ async fn store(
         let result = problem.map_or_else(|| Ok(results.next().expect("each topic has a result")), Err);
         match result {
             Ok(Ok(Stored { partition, position, replicas })) => {
-                let (partition, position) =
-                    (PartitionId(partition.number()).to_string(), position.to_string());
-                Outcome::Stored { topic, partition, position, replicas }
+                (topic.clone(), Ok(Receipt::new(topic, partition, position, replicas.into())))
             }
             Ok(Err(PublishRefusal { code, outcome })) => {
                 let problem = if code == ErrorCode::Forbidden && !std::mem::replace(&mut is_logged, true) {
@@ -193,9 +185,9 @@ async fn store(
                 } else {
                     Problem::refused(code, code.sentence())
                 };
-                Outcome::Failed { topic, problem: problem.with_outcome(outcome == wire::Outcome::NotStored) }
+                (topic, Err(problem.with_outcome(outcome == wire::Outcome::NotStored)))
             }
-            Err(problem) => Outcome::Failed { topic, problem },
+            Err(problem) => (topic, Err(problem)),
         }
     };
     Ok((topics.into_iter().map(outcome).collect(), charge))

@@ -52,7 +52,7 @@ async fn read(body: Body) -> Option<(String, Option<SmolStr>, Option<u64>)> {
 
 fn malformed(example: &str) -> Problem {
     Problem::malformed(format!(
-        r#"expected a body such as {example}, with 1 to {SUBJECT_BYTES_MAX} bytes of a subject, and optionally "issued_up_to" in whole seconds since 1970"#
+        r#"expected a body such as {example}; "sub" must be 1 to {SUBJECT_BYTES_MAX} bytes long, and the optional "issued_up_to" is a Unix time in whole seconds"#
     ))
 }
 

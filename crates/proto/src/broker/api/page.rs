@@ -196,7 +196,7 @@ impl Page {
             match *item {
                 Item::Message(ref message) => json.extend_from_slice(message),
                 Item::Gap(Gap { from, to, reason }) => {
-                    Event::Gap { topic, partition, from, to, reason }.write(&mut json);
+                    Event::Gap { topic, partition, from, to, reason: reason.label() }.write(&mut json);
                 }
             }
         }

@@ -1,9 +1,9 @@
 //! [`ConnectionEvents`]: publishes the connects and disconnects of the clients of this shard, if the settings ask for that.
 //!
 //! ```text
-//!  $connections.user.SUBJECT        {"event": "connect", …} and {"event": "disconnect", …}
+//!  $connections.user.SUBJECT        {"type": "connect", …} and {"type": "disconnect", …}
 //!  $connections.anonymous.ADDRESS   the same for clients without a token
-//!  $connections.node.NODE           {"event": "node_gone", …} and {"event": "lost", …}
+//!  $connections.node.NODE           {"type": "node_gone", …} and {"type": "lost", …}
 //! ```
 //!
 //! A topic has one event on its way at a time, which keeps its events in order and serves the users round-robin.
@@ -19,7 +19,7 @@ use crate::broker::trace::why::Ending;
 use crate::ids::{ConnectionId, Replica};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{CloseCode, TopicName, topic_segment};
+use multibeam_wire::{TopicName, topic_segment};
 use serde_json::{Value, json};
 use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, VecDeque};
@@ -62,7 +62,7 @@ impl ConnectionEvents {
     ) {
         let info = client.info();
         let mut event = json!({
-            "event": if is_open { "connect" } else { "disconnect" },
+            "type": if is_open { "connect" } else { "disconnect" },
             "connection": format!("{:016x}", turn.session_number(id)),
             "client": info.id.to_string(),
             "sub": info.subject,
@@ -70,7 +70,7 @@ impl ConnectionEvents {
             "node": turn.routes().own.label(),
         });
         if !is_open {
-            event["reason"] = reason(client.ending().unwrap_or(Ending::Broken)).into();
+            event["reason"] = client.ending().unwrap_or(Ending::Broken).label().into();
         }
         let topic = match &info.subject {
             Some(subject) => format_smolstr!("$connections.user.{}", topic_segment(subject)),
@@ -93,7 +93,7 @@ impl ConnectionEvents {
         if is_reporter && turn.config.connection_events {
             for gone in turn.routes().members.clone().into_iter().filter(|member| !routes.is_member(*member))
             {
-                let event = json!({ "event": "node_gone", "node": gone.label() });
+                let event = json!({ "type": "node_gone", "node": gone.label() });
                 self.push(turn, UserId::default(), node_topic(gone), &event);
             }
         }
@@ -138,7 +138,7 @@ impl ConnectionEvents {
         self.storing.push(topic);
         if self.lost > 0 && !self.waiting.contains_key(&node_topic(turn.routes().own)) {
             let (own, count) = (turn.routes().own, std::mem::take(&mut self.lost));
-            let event = json!({ "event": "lost", "node": own.label(), "count": count });
+            let event = json!({ "type": "lost", "node": own.label(), "count": count });
             self.push(turn, UserId::default(), node_topic(own), &event);
         }
         true
@@ -147,13 +147,4 @@ impl ConnectionEvents {
 
 fn node_topic(node: Replica) -> SmolStr {
     format_smolstr!("$connections.node.{:016x}", node.node.0)
-}
-
-/// The name of the close code. It is `CLOSED` if the client has closed its socket without one, and `CONNECTION_LOST` if that broke.
-fn reason(ending: Ending) -> &'static str {
-    match ending {
-        Ending::Code(number) => CloseCode::from_number(number.into()).map_or("UNKNOWN", CloseCode::label),
-        Ending::Closed => "CLOSED",
-        Ending::Broken => "CONNECTION_LOST",
-    }
 }

@@ -74,8 +74,12 @@ pub(super) fn cursor_of(topic: &str, id: &str, is_tagged: bool) -> Result<Option
     let mut text = Some(id);
     if is_tagged {
         let entries: Option<Vec<_>> = id.split(';').map(|entry| entry.split_once('@')).collect();
-        let entries =
-            entries.ok_or_else(|| StreamError::malformed("the id is not one of a stream of these topics"))?;
+        let entries = entries.ok_or_else(|| {
+            StreamError::malformed(
+                "the last event id is invalid, or belongs to a stream with different topics; connect \
+                 without it",
+            )
+        })?;
         let own = format!("{:012x}", tag(topic));
         text = entries.into_iter().find_map(|(tag, cursor)| (tag == own).then_some(cursor));
     }

@@ -197,7 +197,7 @@ impl Writer<'_> {
             GoAwayReason::Isolated => {
                 let mut problem = StreamError::closed(
                     CloseCode::Excluded,
-                    "this node is cut off from its cluster; use another",
+                    "this node is cut off from its cluster; connect to another node",
                 );
                 problem.retry_ms = Some(RETRY_MS.saturating_add(after_ms));
                 return Err(problem);
@@ -246,7 +246,8 @@ impl Writer<'_> {
     fn write_gap(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
         let cursor = &self.from.client.cursors[sub];
         let (log, from) = (&self.from.logs[cursor.log], cursor.cursor);
-        write_event(Event::Gap { topic: &log.text, partition: log.partition, from, to, reason }, self.out);
+        let gap = Event::Gap { topic: &log.text, partition: log.partition, from, to, reason: reason.label() };
+        write_event(gap, self.out);
         self.from.gap_sent(sub, to, reason);
         id::write(self.stream, &mut self.from, self.out);
         self.out.push(b'\n');

@@ -44,7 +44,7 @@ impl<'a> Head<'a> {
         }
         // Some libraries send POST, with a body that is ignored here.
         if !matches!(request.method, Some("GET" | "POST" | "OPTIONS")) {
-            return Err(StreamError::malformed("ask for a stream with the method GET"));
+            return Err(StreamError::malformed("use the GET method to open a stream"));
         }
         let values = |name: &'static str| {
             let named = request.headers.iter().filter(move |header| header.name.eq_ignore_ascii_case(name));
@@ -53,7 +53,7 @@ impl<'a> Head<'a> {
         let origin = values("origin").next().map(|origin| {
             let is_valid = origin.len() <= ORIGIN_BYTES_MAX && origin.iter().all(u8::is_ascii_graphic);
             let origin = str::from_utf8(origin).ok().filter(|_| is_valid);
-            origin.ok_or_else(|| StreamError::malformed("the header Origin is invalid"))
+            origin.ok_or_else(|| StreamError::malformed("the Origin header is invalid"))
         });
         let asked_headers = || {
             let list =
@@ -81,7 +81,7 @@ impl Parameters {
             match (&*name, &*value) {
                 ("topic", _) if topics.len() == TOKEN_TOPICS_MAX => {
                     return Err(StreamError::malformed(format!(
-                        "a stream has at most {TOKEN_TOPICS_MAX} topics"
+                        "a stream may have at most {TOKEN_TOPICS_MAX} topics"
                     )));
                 }
                 ("topic", _) => topics.push(value.into_owned()),
@@ -99,11 +99,14 @@ impl Parameters {
                     since = Some(Start::Replay(Replay::Since(time_ms), Cursors::new(&[])));
                 }
                 ("start", _) => {
-                    return Err(StreamError::malformed("start must be new, last, first or values"));
+                    return Err(StreamError::malformed(
+                        "the parameter start must be new, last, first or values",
+                    ));
                 }
                 ("token" | "access_token" | "authorization", _) => {
                     return Err(StreamError::malformed(
-                        "proxies write URLs to their logs, so send the token in the header Authorization or in the cookie multibeam_token",
+                        "tokens are not accepted in the URL, because proxies log URLs; send the token in \
+                         the Authorization header or in the multibeam_token cookie",
                     ));
                 }
                 // Libraries add parameters of their own, for example to bypass caches.
@@ -111,9 +114,7 @@ impl Parameters {
             }
         }
         if start.is_some() && since.is_some() {
-            return Err(StreamError::malformed(
-                "start and since both say where the stream begins; use only one",
-            ));
+            return Err(StreamError::malformed("start and since cannot be combined; use one of them"));
         }
         // `EventSource` reconnects with the same URL, so the header is the newer one.
         let after =

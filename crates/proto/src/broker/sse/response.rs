@@ -89,12 +89,12 @@ impl StreamError {
     fn write_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(br#""error":"#);
         put_string(&self.error, out);
-        let (code, name) = match self.code {
+        let (number, name) = match self.code {
             None => return,
             Some(Code::Closed(code)) => (code as u16, code.label()),
             Some(Code::Refused(code)) => (code as u16, code.label()),
         };
-        put(out, format_args!(r#","code":{code},"name":"{name}""#));
+        put(out, format_args!(r#","code":"{name}","number":{number}"#));
     }
 }
 

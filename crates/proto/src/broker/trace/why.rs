@@ -4,8 +4,8 @@
 //! message against each session, and keeps the most informative verdict. Times are given as ages, so clocks need not agree.
 
 use crate::broker::base::identity::ClientInfo;
-use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
+use multibeam_wire::{CloseCode, Position};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -55,6 +55,18 @@ pub enum Ending {
     /// The client closed its socket without BYE.
     Closed,
     Broken,
+}
+
+impl Ending {
+    /// The name of the close code, `CLOSED` if the client closed its socket without one, or `CONNECTION_LOST`.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Code(number) => CloseCode::from_number(number.into()).map_or("UNKNOWN", CloseCode::label),
+            Self::Closed => "CLOSED",
+            Self::Broken => "CONNECTION_LOST",
+        }
+    }
 }
 
 /// A subscription in the partition of the topic.
