@@ -24,13 +24,13 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 /// Options of all commands that use an admin server.
 #[derive(Debug, Args)]
 pub(super) struct AdminArgs {
-    /// Admin address of the node.
+    /// Address of the node's admin server.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7480", value_parser = values::address)]
     admin: SocketAddr,
-    /// Use HTTPS, and trust the certificates in this file. The node's certificate must name its IP address.
+    /// Connect with HTTPS, and trust the CA certificates in this PEM file. The node's certificate must name its IP address.
     #[arg(long, value_name = "FILE", value_parser = values::tls_roots)]
     tls_ca: Option<TlsConnector<TcpConnector>>,
-    /// Fail after this time, such as 0.5, 30s or 5m.
+    /// Fail if the node has not answered after this time, such as 500ms, 30s or 5m.
     #[arg(long, value_name = "TIME", default_value = "15s", value_parser = values::span)]
     timeout: Duration,
 }
@@ -71,6 +71,11 @@ impl Answer {
         self.status.is_success()
     }
 
+    /// Whether the node expects that the same request will succeed soon.
+    pub(super) fn is_temporary_failure(&self) -> bool {
+        self.status == StatusCode::SERVICE_UNAVAILABLE
+    }
+
     /// A string field of the body.
     pub fn word(&self, key: &str) -> Option<String> {
         let body: Value = serde_json::from_str(&self.body).ok()?;
@@ -81,7 +86,7 @@ impl Answer {
     pub fn json<T: DeserializeOwned>(self, node: SocketAddr) -> Result<T, String> {
         let body = self.good(node)?;
         serde_json::from_str(&body).map_err(|error| {
-            format!("the response of {node} is not readable ({error}); is it another version?")
+            format!("can't understand the response of {node} ({error}); use the same version of multibeam as the node")
         })
     }
 
@@ -91,13 +96,13 @@ impl Answer {
             return Ok(self.body);
         }
         let advice = if self.status == StatusCode::UNAUTHORIZED {
-            "; set MULTIBEAM_TOKEN to a valid token"
+            "; set MULTIBEAM_TOKEN to a valid token; 'multibeam token' creates one"
         } else {
             ""
         };
         let message = self.word("error").map(|message| message + advice);
         Err(message.unwrap_or_else(|| {
-            format!("{node} answered {}; is that the admin server of a node of this version?", self.status)
+            format!("{node} answered {}; check that --admin IP:PORT is the admin server of a node (port 7480 by default)", self.status)
         }))
     }
 }
@@ -138,7 +143,7 @@ pub(super) async fn request(
     };
     tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
         Err(format!(
-            "{node} did not answer within {seconds} s; is that the admin server of a node? (--admin)"
+            "{node} did not answer within {seconds} s; check that --admin IP:PORT is the admin server of a node (port 7480 by default)"
         ))
     })
 }
@@ -164,12 +169,16 @@ impl Asking {
 
     async fn open_by(connector: &impl Connector, node: SocketAddr) -> Result<Self, String> {
         let stream = connector.connect(&node.to_string()).await.map_err(|error| {
-            let why = if error.kind() == ErrorKind::ConnectionRefused {
-                format!("nothing listens at {node}")
-            } else {
-                format!("can't connect to {node}: {error}")
-            };
-            format!("{why}; is a node running there? (--admin IP:PORT chooses another)")
+            let advice = "start a node with 'multibeam serve', or choose another one with --admin IP:PORT";
+            match error.kind() {
+                ErrorKind::ConnectionRefused => format!("nothing listens at {node}; {advice}"),
+                // The kind of all errors of TLS.
+                ErrorKind::InvalidData => format!(
+                    "can't connect to {node} with TLS: {error}; check that the node uses TLS, that its certificate names \
+                     this IP address, and that --tls-ca is the CA that issued it"
+                ),
+                _ => format!("can't connect to {node}: {error}; {advice}"),
+            }
         })?;
         let handshake = http1::handshake(TokioIo::new(Box::new(stream) as Box<dyn Stream>)).await;
         let (sender, connection) = handshake.map_err(|error| strange(node, &error))?;
@@ -205,7 +214,9 @@ impl Asking {
 }
 
 fn strange(node: SocketAddr, error: &dyn std::fmt::Display) -> String {
-    format!("{node} is not the admin server of a node ({error}); use --admin IP:PORT")
+    format!(
+        "{node} is not the admin server of a node ({error}); choose the admin address with --admin IP:PORT (port 7480 by default)"
+    )
 }
 
 fn with_query(path: &str, pairs: &[(&str, String)]) -> String {

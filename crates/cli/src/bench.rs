@@ -37,23 +37,23 @@ pub(super) struct BenchArgs {
 
 #[derive(Debug, Subcommand)]
 enum Bench {
-    /// Each message goes to all subscribers.
+    /// Measure broadcasts: each message goes to all subscribers.
     #[command(after_help = EXAMPLES)]
     Fanout(LoadArgs),
-    /// Each message goes to one subscriber, drawn at random.
+    /// Measure private messages: each message goes to one random subscriber.
     #[command(after_help = EXAMPLES)]
     Unicast(LoadArgs),
 }
 
 #[derive(Debug, Args)]
 struct LoadArgs {
-    /// Client address of a node, or several separated by commas; the clients are spread evenly over them.
+    /// Address of a node's client port. With several addresses, separated by commas, the clients are spread evenly.
     #[arg(long, value_name = "HOST:PORT,…", default_value = "127.0.0.1:7400", value_delimiter = ',', value_parser = values::server)]
     server: Vec<String>,
     /// Number of subscribers, each with its own connection.
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     subscribers: u32,
-    /// Messages to publish [default: 10000, or as many as --duration allows].
+    /// Number of messages to publish [default: 10000, or as many as --duration allows].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     messages: Option<u64>,
     /// Stop publishing after this time, such as 30s or 5m.
@@ -145,6 +145,6 @@ fn resolve(server: &str) -> Result<SocketAddr, String> {
         }
     }
     Err(format!(
-        "can't connect to {server}: {last}; is a node running there? (--server HOST:PORT chooses another)"
+        "can't connect to {server}: {last}; start a node with 'multibeam serve', or choose another one with --server HOST:PORT"
     ))
 }

@@ -14,21 +14,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-const EXAMPLES: &str = "Examples:
-  multibeam classes                          the built-in classes
-  multibeam classes --config multibeam.toml  those of a configuration file
-  multibeam classes user.42.msg alarm.fire   class, key and partition of two topics
-  multibeam classes apply multibeam.toml     replaces the classes of the running cluster by those of a file";
+const EXAMPLES: &str = "A topic class holds the settings of all topics that match its pattern, such as how many messages they retain.
+Only 'apply' contacts a node. Otherwise the command reads the configuration file.
+
+Examples:
+  multibeam classes                          show the built-in classes
+  multibeam classes --config multibeam.toml  show the classes of a configuration file
+  multibeam classes user.42.msg alarm.fire   show the class and partition of two topics
+  multibeam classes apply multibeam.toml     replace the classes of the running cluster with those of a file";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
 pub(super) struct ClassesArgs {
     #[command(subcommand)]
     command: Option<ClassesCommand>,
-    /// Print class and partition of these topics.
+    /// Print the class and partition of these topics, instead of listing all classes.
     #[arg(value_parser = topic)]
     topics: Vec<String>,
-    /// Configuration file (TOML) [default: none, which leaves the built-in classes].
+    /// Configuration file to read the classes from. Without one, the built-in classes are used.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Print JSON, one object per line.

@@ -23,23 +23,23 @@ pub(super) struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Bootstrap a cluster of the nodes in initial_voters; run once, on one of them.
+    /// Create a new cluster from the nodes listed in cluster.initial_voters. Run it once, on one of those nodes.
     Bootstrap(bootstrap::BootstrapArgs),
-    /// Print members, voters, partitions and links as one node knows them.
+    /// Show the problems, nodes and partitions of the cluster, as one node sees them.
     Status(status::StatusArgs),
     /// Move the partitions and clients of a node to other nodes, and stop it.
     Drain(drain::DrainArgs),
-    /// Remove a node whose disk is lost, so that another node gets its vote.
+    /// Remove a node that is permanently gone, so that another node can replace it as a voter.
     Remove(remove::RemoveArgs),
-    /// Discard the messages of partitions without a reachable replica, so that they can be used again at once.
+    /// Bring offline partitions back into service by discarding their messages.
     Abandon(abandon::AbandonArgs),
-    /// Recover the cluster from a surviving node after a majority of the voters has lost its disks.
+    /// Rebuild the cluster from a surviving node after most voters have been lost permanently.
     Recover(recover::RecoverArgs),
-    /// Save the topic classes and revocations of the cluster to a file.
+    /// Save the topic classes and token revocations of the cluster to a file.
     Backup(backup::BackupArgs),
     /// Create a cluster from a backup, or load a backup into a running one.
     Restore(backup::RestoreArgs),
-    /// Create a CA and certificates for links between nodes, for tests.
+    /// Create a test CA and certificates for TLS between nodes.
     InitCa(init_ca::InitCaArgs),
 }
 

@@ -12,6 +12,7 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct CompletionsArgs {
+    /// The shell to print the script for.
     shell: Shell,
 }
 

@@ -17,8 +17,10 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct ConnectionsArgs {
-    /// Only connections in this TCP state, such as established or close_wait, or with this trouble: half_closed,
-    /// unanswered, zero_window or leaked.
+    /// Only connections in this TCP state, such as established, or with this problem.
+    ///
+    /// The problems are half_closed (only one side has closed the connection), unanswered (the client does not acknowledge
+    /// packets), zero_window (the client does not read) and leaked (the socket is open, but the node no longer uses it).
     #[arg(long)]
     state: Option<String>,
     /// Only this client: the subject of its token, its IP address, or its id.
@@ -33,10 +35,10 @@ pub(super) struct ConnectionsArgs {
     /// Only connections with at least this many bytes queued in the kernel, in either direction.
     #[arg(long, value_name = "BYTES")]
     unread: Option<u32>,
-    /// Only connections with at least this round-trip time, such as 0.2 or 1s.
+    /// Only connections with at least this round-trip time, such as 200ms or 1s.
     #[arg(long, value_name = "TIME", value_parser = span)]
     round_trip: Option<Duration>,
-    /// Connections to list, at most 1000; those in trouble come first.
+    /// Number of connections to list, at most 1000. Connections with a problem come first.
     #[arg(long, value_name = "N", default_value_t = 100)]
     limit: usize,
     #[command(flatten)]
@@ -82,11 +84,11 @@ pub(super) fn connections(args: &ConnectionsArgs) -> Result<(), Failure> {
 }
 
 fn row(connection: &Value) -> [String; 10] {
-    let (session, trouble) = (&connection["session"], connection["trouble"].as_str());
+    let trouble = connection["trouble"].as_str();
     let number = |value: &Value| value.as_u64().map_or(String::new(), |number| number.to_string());
     [
-        text(&session["client"]["id"]),
-        text(&session["client"]["sub"]),
+        text(&connection["client"]),
+        text(&connection["sub"]),
         text(&connection["peer"]),
         text(&connection["state"]) + &trouble.map_or(String::new(), |trouble| format!(", {trouble}")),
         connection["age_ms"].as_u64().map_or(String::new(), |ms| format!("{} s", ms / 1000)),
@@ -94,6 +96,6 @@ fn row(connection: &Value) -> [String; 10] {
         number(&connection["unsent_bytes"]),
         millis(&connection["round_trip_us"]),
         number(&connection["retransmits"]),
-        number(&session["subscriptions"]),
+        number(&connection["subscriptions"]),
     ]
 }

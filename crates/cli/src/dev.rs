@@ -25,10 +25,13 @@ pub(super) struct DevArgs {
     /// Number of nodes: 1, 3 or 5.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = nodes_value)]
     nodes: u16,
-    /// Client port P of the first node; links use P + 1, the admin server P + 80. Each further node adds 10.
+    /// Client port of the first node.
+    ///
+    /// That node uses port P + 1 for links to other nodes and P + 80 for its admin server. The ports of each further node are
+    /// 10 higher.
     #[arg(long, value_name = "P", default_value_t = 7400, value_parser = clap::value_parser!(u16).range(BASE_PORTS))]
     base_port: u16,
-    /// Folder for configurations, data and logs; a later run continues the cluster [default: a temporary folder].
+    /// Directory for configurations, data and logs. Use it again to restart the same cluster [default: a temporary one].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Restart a node 3 s after it has exited.
@@ -104,19 +107,19 @@ fn announcement(layout: &Layout, nodes: &Nodes<'_>, cluster: &str) -> String {
         [place.name.clone(), clients, links, admin, process]
     }));
     let (count, folder) = (layout.places.len(), layout.folder.display());
-    let are = if count == 1 { "node on this machine is" } else { "nodes on this machine are" };
+    let noun = if count == 1 { "node" } else { "nodes" };
     let command = command_name();
     let first = layout.places[0].admin;
     let admin = if first == ADMIN_DEFAULT { String::new() } else { format!(" --admin {first}") };
     let last = nodes.processes().filter_map(|(_, process)| process).last().unwrap_or_default();
     format!(
-        "{count} {are} cluster {cluster}\n\
+        "cluster {cluster} is running with {count} {noun} on this machine\n\
          \n\
          {}\
          \n\
          configurations, data and logs: {folder}\n\
-         in a browser: http://{first}/\n\
-         in another terminal:\n  \
+         console: http://{first}/\n\
+         to watch a failover, run in another terminal:\n  \
            {command} cluster status{admin}\n  \
            kill -9 {last}\n  \
            {command} cluster status{admin}\n\

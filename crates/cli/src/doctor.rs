@@ -22,7 +22,7 @@ const EXAMPLES: &str = "Examples:
   multibeam doctor
   multibeam doctor --config /etc/multibeam/multibeam.toml --json
 
-Run it as the node will run: limits depend on the user, the unit and the container.
+Run it in the same environment as the node, because the limits depend on the user, the systemd unit and the container.
 The exit code is 1 if the node would not work here; warnings do not change it.";
 
 #[derive(Debug, Args)]
@@ -115,7 +115,7 @@ impl Report {
             rows.extend(remedy.iter().map(|remedy| [String::new(), String::new(), format!("  -> {remedy}")]));
         }
         format!(
-            "{}\n{} idle connections fit; limited by: {}\n",
+            "{}\nthis machine can hold {} idle connections; limited by: {}\n",
             table(&rows),
             self.connections,
             self.limited_by

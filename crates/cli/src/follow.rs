@@ -79,7 +79,7 @@ pub(super) async fn report_status(client: &Client) -> Infallible {
         match status.state {
             State::Waiting if matches!(status.last_error, Some(ConnectionError::Rejected { .. })) => {
                 lost = was_connected;
-                eprintln!("multibeam: {why}; waiting");
+                eprintln!("multibeam: {why}");
             }
             State::Connected | State::Stale if lost => {
                 lost = false;

@@ -9,14 +9,15 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 
 const LIST_EXAMPLES: &str =
-    "The lag is the number of messages that a group has not acknowledged. It is marked with '<=' where it may
-include messages of other topics in the same partitions, as for a group without members.
+    "The lag is the number of messages that a group has not acknowledged. A lag with '<=' is an upper bound,
+because it may also count messages of other topics in the same partitions. This is the case for a group without members.
 
 Examples:
   multibeam groups
   multibeam groups --name archive --json";
 
-const EXAMPLES: &str = "Stop the members first: those that still run store their progress again.
+const EXAMPLES: &str =
+    "Stop the members of the group first. A member that is still running would store its progress again.
 
 Examples:
   multibeam groups delete archive 'device.*.telem'
@@ -27,7 +28,7 @@ Examples:
 pub(super) struct GroupsArgs {
     #[command(subcommand)]
     command: Option<GroupsCommand>,
-    /// Show only the groups of this name, and list their members.
+    /// Show only the groups with this name, and list their members.
     #[arg(long)]
     name: Option<String>,
     #[command(flatten)]
@@ -67,7 +68,7 @@ pub(super) fn groups(args: &GroupsArgs) -> Result<(), Failure> {
     };
     let query = vec![("group", name.clone()), ("topic", topic.clone())];
     print_answer(&ask(admin, &Question::Delete("/groups", query))?, *json, |_| {
-        format!("group {name} has no stored progress for {topic} now\n")
+        format!("deleted the progress of group {name} for {topic}\n")
     });
     Ok(())
 }

@@ -1,11 +1,13 @@
 //! `multibeam history`: prints retained messages and gaps, oldest first, and exits.
 
 use super::follow;
-use super::format::{Gap, NOT_RETAINED, Printed};
+use super::format::{self, Gap};
 use super::stop::Stopper;
 use super::{ClientArgs, Failure, client, connected, run_client, values};
 use clap::Args;
-use multibeam_client::{Client, Cursor, Event, HistoryPage, HistoryRange, Offset, PartitionId, Position};
+use multibeam_client::{
+    Client, Cursor, Event, GapReason, HistoryPage, HistoryRange, Offset, PartitionId, Position,
+};
 use multibeam_wire::limits::RECENT_MAX;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -29,7 +31,7 @@ pub(super) struct HistoryArgs {
     /// Print only the newest N messages. If there are older ones, a cursor for --before is printed on stderr.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     last: Option<u64>,
-    /// Print the next older page; CURSOR comes from an earlier run with --last.
+    /// Print the messages before this cursor, which an earlier run with --last has printed.
     #[arg(long, value_name = "CURSOR", requires = "last")]
     before: Option<Cursor>,
     /// Print the messages from this time on, such as 2026-12-24T18:00:00Z, or 10m for ten minutes ago.
@@ -57,7 +59,7 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
         };
         let result = tokio::select! {
             biased;
-            stop = stopper.stopped() => Err(Failure::Failed(format!("{stop} before the history had ended"))),
+            stop = stopper.stopped() => Err(Failure::Failed(format!("{stop} before the whole history was read"))),
             result = read => result,
         };
         client.close().await;
@@ -141,15 +143,14 @@ impl Reader<'_> {
                 // A start with the oldest message has no gap, but a predecessor shows that messages were evicted.
                 if self.begun.insert(partition) && is_from_oldest && message.prev > Offset(0) {
                     let [from, to] = [Offset(0), message.prev].map(|offset| Position { offset, ..position });
-                    lines.push(
-                        Gap { name, partition, from, to, reason: "evicted", cause: NOT_RETAINED }.line(json),
-                    );
+                    let reason = GapReason::Reported(multibeam_wire::GapReason::Overflow);
+                    lines.push(Gap { topic: name, partition, from, to, reason }.line(json));
                 }
-                lines.push(Printed::from(message).line(json));
+                lines.push(format::message(json, message));
                 self.has_messages = true;
             } else if let Event::Gap { partition, from, to, reason } = *event {
                 self.begun.insert(partition);
-                lines.push(Gap::reported(name, (partition, from, to), reason).line(json));
+                lines.push(Gap { topic: name, partition, from, to, reason }.line(json));
             }
             if !follow::print(&lines.join("\n"))? {
                 return Ok(false);

@@ -47,12 +47,20 @@ const EXIT_USAGE: u8 = 2;
 /// because HELLO may wait for 3 s in the admission queue of a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Push server and its tools. Without a subcommand it runs a node.
+const AFTER_HELP: &str = "To try it, run each of these in its own terminal:
+  multibeam
+  multibeam sub alarm.fire
+  multibeam pub alarm.fire hello
+
+If the node requires a token, put it in the environment variable MULTIBEAM_TOKEN.
+Run 'multibeam COMMAND --help' for the options and examples of a command.";
+
+/// Multibeam is a push server that delivers messages to many connected clients. Without a command, it runs a node.
 #[derive(Debug, Parser)]
 #[command(
     name = "multibeam",
     version,
-    after_help = "All commands that use a node send the token in MULTIBEAM_TOKEN.",
+    after_help = AFTER_HELP,
     args_conflicts_with_subcommands = true
 )]
 struct Cli {
@@ -64,45 +72,45 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node until SIGTERM or SIGINT.
+    /// Run a node until it is stopped with Ctrl-C or SIGTERM.
     Serve(serve::ServeArgs),
-    /// Publish messages; exits once all are stored.
+    /// Publish messages, and wait until they are stored.
     Pub(publish::PublishArgs),
-    /// Subscribe to topics and filters and print each message as a line.
+    /// Subscribe to topics or filters, and print each message as a line.
     Sub(subscribe::SubscribeArgs),
     /// Print the retained messages of a topic or filter.
     History(history::HistoryArgs),
-    /// Send a message to all clients of a node.
+    /// Send a notice, such as a maintenance warning, to all connected clients.
     Notice(notice::NoticeArgs),
-    /// Sign a token, for trying out or for an operator.
+    /// Create a signed access token, for testing or for an operator.
     Token(token::TokenArgs),
-    /// Print topic classes, or the class and partition of a topic.
+    /// Show the topic classes, find the class of a topic, or change the classes of a cluster.
     Classes(classes::ClassesArgs),
     /// List consumer groups with their members and lag, or delete one.
     Groups(groups::GroupsArgs),
-    /// Bootstrap and inspect a cluster, remove nodes.
+    /// Create, inspect, back up and repair a cluster, and remove nodes from it.
     Cluster(cluster::ClusterArgs),
-    /// Run a cluster of several nodes on this machine.
+    /// Run a cluster of several nodes on this machine, for development.
     Dev(dev::DevArgs),
-    /// Put load on running nodes and check every delivery.
+    /// Measure the throughput and latency of running nodes, and check every delivery.
     Bench(bench::BenchArgs),
     /// Show whether the last messages of a topic reached a client, or trace one message.
     Why(why::WhyArgs),
     /// List the subscribers of a topic on all nodes.
     Presence(why::PresenceArgs),
-    /// List and filter the connections of a node, as its kernel sees them.
+    /// List the client connections of a node, with their TCP state and queues.
     Connections(connections::ConnectionsArgs),
-    /// List the users that take the most memory, connections and work of a node.
+    /// List the users with the most memory, connections and CPU time on a node.
     Top(top::TopArgs),
     /// Write a flame graph of the slowest 1 % of a node's work.
     Flame(flame::FlameArgs),
-    /// Print the settings that a node would start with and where each comes from, and warn of risky ones.
+    /// Check the settings without starting a node, and print each value and where it comes from.
     CheckConfig(settings::CheckConfigArgs),
     /// Make a running node reload its settings, and print what has changed.
     Reload(settings::ReloadArgs),
-    /// Check this machine: how many connections fit, and what to change.
+    /// Check how many connections this machine can hold, and suggest what to change.
     Doctor(doctor::DoctorArgs),
-    /// Exit with 0 if a node is ready; for health checks of containers.
+    /// Exit with 0 if a node is ready to serve clients. Use it as the health check of a container.
     Ready(ready::ReadyArgs),
     /// Print the completion script for a shell.
     Completions(completions::CompletionsArgs),
@@ -111,13 +119,13 @@ enum Command {
 /// Options of all client commands.
 #[derive(Debug, Args)]
 struct ClientArgs {
-    /// Client address of a node, or several separated by commas, which are tried in order.
+    /// Address of a node's client port. Several addresses, separated by commas, are tried in order.
     #[arg(long, value_name = "HOST:PORT,…", default_value = "127.0.0.1:7400", value_delimiter = ',', value_parser = values::server)]
     server: Vec<String>,
-    /// Use TLS, and trust the certificates in this file, such as /etc/ssl/certs/ca-certificates.crt.
+    /// Connect with TLS, and trust the CA certificates in this PEM file, such as /etc/ssl/certs/ca-certificates.crt.
     #[arg(long, value_name = "FILE", value_parser = values::tls_roots)]
     tls_ca: Option<TlsConnector<TcpConnector>>,
-    /// Fail after this time, such as 0.5, 30s or 5m.
+    /// Fail if the command has not finished after this time, such as 500ms, 30s or 5m.
     #[arg(long, value_name = "TIME", value_parser = values::span)]
     timeout: Option<Duration>,
     /// Print JSON, one object per line.
@@ -181,10 +189,7 @@ pub fn run() -> ExitCode {
             eprintln!("multibeam: {sentence}");
             ExitCode::from(EXIT_FAILED)
         }
-        Err(Failure::Usage(sentence)) => {
-            eprintln!("multibeam: {sentence}; 'multibeam --help' lists the commands and options");
-            ExitCode::from(EXIT_USAGE)
-        }
+        Err(Failure::Usage(sentence)) => usage_failure(&sentence),
     }
 }
 
@@ -198,7 +203,20 @@ fn usage(error: &clap::Error) -> ExitCode {
     let first: Vec<&str> = text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
     let sentence = first.join(" ");
     let sentence = sentence.strip_prefix("error: ").unwrap_or(&sentence);
-    eprintln!("multibeam: {sentence}; 'multibeam --help' lists the commands and options");
+    let tips = text.lines().filter_map(|line| line.trim().strip_prefix("tip: "));
+    usage_failure(&std::iter::once(sentence).chain(tips).collect::<Vec<_>>().join("; "))
+}
+
+/// Prints a mistake in the arguments, and points to the help of the subcommand that was called.
+fn usage_failure(sentence: &str) -> ExitCode {
+    let root = command();
+    let (mut called, mut words) = (&root, vec![root.get_name()]);
+    for argument in std::env::args_os().skip(1) {
+        let Some(subcommand) = called.find_subcommand(argument) else { break };
+        called = subcommand;
+        words.push(called.get_name());
+    }
+    eprintln!("multibeam: {sentence}; see '{} --help'", words.join(" "));
     ExitCode::from(EXIT_USAGE)
 }
 
@@ -245,14 +263,16 @@ async fn connected(client: &Client) -> Result<(), String> {
 const fn advice(error: &ConnectionError) -> &'static str {
     // `InvalidData` is the kind of all errors of TLS.
     if matches!(error, ConnectionError::Unreachable { kind: std::io::ErrorKind::InvalidData, .. }) {
-        "does the node have a certificate for this host, and does --tls-ca name it or its CA?"
+        "check that the node uses TLS, that its certificate names this host, and that --tls-ca is the CA that issued it"
     } else if matches!(error, ConnectionError::Bye { number, .. } if *number == CloseCode::TlsRequired as u16)
     {
-        "--tls-ca FILE connects with TLS"
+        "add --tls-ca FILE to connect with TLS"
     } else if error.is_token_refusal() {
-        "set MULTIBEAM_TOKEN to a valid token"
+        "set MULTIBEAM_TOKEN to a valid token; 'multibeam token' creates one"
+    } else if matches!(error, ConnectionError::Unreachable { .. } | ConnectionError::ConnectTimeout { .. }) {
+        "start a node with 'multibeam serve', or choose another one with --server HOST:PORT"
     } else {
-        "is a node running there? (--server HOST:PORT chooses another)"
+        "check that --server HOST:PORT is the client port of a node (7400 by default)"
     }
 }
 

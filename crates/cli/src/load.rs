@@ -227,7 +227,7 @@ impl LoadGenerator {
             }
             if self.context.watch.now_ns() >= stalled_ns {
                 let error = format!(
-                    "no answer to HELLO and SUBSCRIBE within {} s; is that a port for clients?",
+                    "the server did not answer within {} s; check that --server is the client port of a node",
                     STALLED_NS / 1_000_000_000
                 );
                 return Err(self.failure(ready, &error));

@@ -45,7 +45,7 @@ pub async fn begin(layout: &Layout, nodes: &mut Nodes<'_>, timeout: Duration) ->
     let late = || {
         layout.keep();
         let (seconds, folder) = (timeout.as_secs_f64(), layout.folder.display());
-        Err(format!("there is no cluster after {seconds} s, and {folder} has the logs: {last}"))
+        Err(format!("the cluster was not ready after {seconds} s ({last}); see the logs in {folder}"))
     };
     Ok(begun.unwrap_or_else(|_| late())?)
 }

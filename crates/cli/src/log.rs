@@ -11,7 +11,7 @@ const VARIABLE: &str = "RUST_LOG";
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct LogArgs {
-    /// Least severe level to log: error, warn, info, debug or trace [default: info, or what RUST_LOG says].
+    /// Least severe level to log: error, warn, info, debug or trace [default: $RUST_LOG, or info].
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<Level>,
     /// Format of the log on standard error.

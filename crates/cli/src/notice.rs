@@ -13,10 +13,10 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct NoticeArgs {
-    /// Topic of the class that all clients are subscribed to, such as sys.news.
+    /// Topic of the notice, such as sys.news. It must belong to the class with on_connect = true, which is sys.> by default.
     #[arg(value_parser = topic)]
     topic: String,
-    /// The message.
+    /// Text of the notice.
     text: String,
     #[command(flatten)]
     admin: AdminArgs,
@@ -28,8 +28,8 @@ pub(super) struct NoticeArgs {
 pub(super) fn notice(args: &NoticeArgs) -> Result<(), Failure> {
     let NoticeArgs { topic, text, admin, json } = args;
     let answer = ask(admin, &Question::Change("/publish", json!({ "topic": topic, "text": text })))?;
-    print_answer(&answer, *json, |stored| {
-        format!("stored in {topic} at {}:{}\n", stored["generation"], stored["offset"])
+    print_answer(&answer, *json, |receipt| {
+        format!("stored in {topic} at {}\n", receipt["position"].as_str().unwrap_or_default())
     });
     Ok(())
 }

@@ -35,7 +35,8 @@ const EXAMPLES: &str = "Examples:
   tail -f web1.log | multibeam pub log.web1 -
   multibeam pub chat.7.text --file old.txt --json --quiet
 
-The exit code is 0 only if every message is stored.";
+With --json, one line is printed for each message and topic, in order: a receipt or an error, in the same form as in the
+HTTP API. The exit code is 0 only if every message is stored.";
 
 #[derive(Debug, Args)]
 #[command(
@@ -44,15 +45,15 @@ The exit code is 0 only if every message is stored.";
     group = ArgGroup::new("messages").required(true)
 )]
 pub(super) struct PublishArgs {
-    /// Topic, such as alarm.fire; with --keys a template, such as 'user.*.msg'.
+    /// Topic to publish to, such as alarm.fire. With --keys, a template such as 'user.*.msg'.
     topic: String,
-    /// Message body; `-` is short for --stdin.
+    /// Body of the message, or - to read messages from standard input.
     #[arg(group = "messages")]
     body: Option<String>,
-    /// Publish each line of standard input.
+    /// Publish each line of standard input as one message.
     #[arg(long, group = "messages")]
     stdin: bool,
-    /// Publish each line of a file.
+    /// Publish each line of this file as one message.
     #[arg(long, value_name = "FILE", group = "messages")]
     file: Option<PathBuf>,
     /// Publish BODY N times.
@@ -61,19 +62,19 @@ pub(super) struct PublishArgs {
     /// Publish at most R messages per second.
     #[arg(long, value_name = "R", value_parser = values::rate)]
     rate: Option<f64>,
-    /// Publish to one topic for each key, which replaces the `*`.
+    /// Publish to several topics at once: each of these keys replaces the * in TOPIC.
     #[arg(long, value_name = "A,B,…", value_delimiter = ',')]
     keys: Vec<String>,
-    /// Time to live of the message, such as 500ms, 30s or 2h.
+    /// Time to live, such as 500ms, 30s or 2h. After this time the message is no longer delivered.
     #[arg(long, value_name = "TIME", value_parser = values::span)]
     ttl: Option<Duration>,
-    /// Add a header to the message; can be repeated.
+    /// Add a header to the message. Can be repeated.
     #[arg(long = "header", value_name = "NAME:VALUE", value_parser = values::header)]
     headers: Vec<(String, String)>,
-    /// Also keep the message as the last value of its topic; an empty message deletes that value.
+    /// Also keep the message as the last value of its topic. An empty body deletes the last value.
     #[arg(long)]
     last_value: bool,
-    /// Print totals only.
+    /// Print only errors. With --json, print one line with the totals.
     #[arg(long, short)]
     quiet: bool,
     #[command(flatten)]
@@ -97,7 +98,11 @@ impl Target {
     fn new(args: &PublishArgs) -> Result<Self, Failure> {
         let PublishArgs { topic, keys, ttl, headers, last_value, .. } = args;
         if keys.is_empty() {
-            let advice = if topic.contains('*') { "; use --keys to fill in a '*'" } else { "" };
+            let advice = if topic.contains('*') {
+                "; to publish to several topics, use --keys to replace the '*'"
+            } else {
+                ""
+            };
             values::topic(topic)
                 .map_err(|error| Failure::Usage(format!("invalid topic {topic:?}: {error}{advice}")))?;
         }
@@ -110,7 +115,9 @@ impl Target {
         let mut filled = String::new();
         for key in keys {
             if key.len() > KEY_BYTES_MAX {
-                return Err(Failure::Usage(format!("a key has at most {KEY_BYTES_MAX} bytes: {key:?}")));
+                return Err(Failure::Usage(format!(
+                    "the key {key:?} is too long; the limit is {KEY_BYTES_MAX} bytes"
+                )));
             }
             fill_template(topic, key, &mut filled)
                 .map_err(|error| Failure::Usage(format!("topic {topic:?} with the key {key:?}: {error}")))?;
@@ -145,16 +152,16 @@ impl Target {
         }
     }
 
-    /// Each topic, with its key if it has one, in the order of the receipts.
-    fn topics(&self) -> impl Iterator<Item = (String, Option<&str>)> {
-        let plain = self.keys.is_empty().then(|| (self.topic.clone(), None));
+    /// The topics of each message, in the order of the receipts.
+    fn topics(&self) -> impl Iterator<Item = String> {
+        let plain = self.keys.is_empty().then(|| self.topic.clone());
         let filled = |key: &String| {
             let mut topic = String::new();
             // Validated by `new`.
             let _ = fill_template(&self.topic, key, &mut topic);
             topic
         };
-        plain.into_iter().chain(self.keys.iter().map(move |key| (filled(key), Some(key.as_str()))))
+        plain.into_iter().chain(self.keys.iter().map(filled))
     }
 }
 
@@ -258,7 +265,7 @@ impl Sender<'_> {
                     self.under_way.push_back((self.number, UnderWay::TooLong));
                 }
                 Next::Line(Some(Err(error))) => {
-                    unread = Some(format!("can't read further: {error}"));
+                    unread = Some(format!("can't read the rest of the input: {error}"));
                     exhausted = true;
                 }
                 Next::Line(None) => exhausted = true,
@@ -281,7 +288,7 @@ impl Sender<'_> {
     fn ended(&mut self, number: u64, end: End) {
         match end {
             End::Publish(result) => self.report.ended(number, result),
-            End::TooLong => self.report.refused(number, source::too_long()),
+            End::TooLong => self.report.too_long(number),
         }
     }
 

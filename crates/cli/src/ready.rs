@@ -1,20 +1,43 @@
 //! `multibeam ready`: the readiness check as a command, for containers without `curl`.
 
 use super::admin_client::{AdminArgs, Question};
-use super::{Failure, run_client};
+use super::{Failure, run_client, values};
 use clap::Args;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+const EXAMPLES: &str = "Examples:
+  multibeam ready
+  multibeam ready --wait 30s --admin 127.0.0.1:7490";
 
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub(super) struct ReadyArgs {
+    /// If the node is not running or not ready, keep checking for this long, such as 30s or 5m.
+    #[arg(long, value_name = "TIME", value_parser = values::span)]
+    wait: Option<Duration>,
     #[command(flatten)]
     admin: AdminArgs,
 }
 
 pub(super) fn ready(args: &ReadyArgs) -> Result<(), Failure> {
-    let node = args.admin.address();
-    let answer = run_client(async { Ok(args.admin.request(&Question::Look("/readyz")).await?) })?;
+    run_client(async {
+        let deadline = Instant::now() + args.wait.unwrap_or_default();
+        loop {
+            match check(&args.admin).await {
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+                result => return Ok(result?),
+            }
+        }
+    })
+}
+
+async fn check(admin: &AdminArgs) -> Result<(), String> {
+    let (node, answer) = (admin.address(), admin.request(&Question::Look("/readyz")).await?);
     match answer.word("why") {
-        Some(why) if !answer.is_good() => Err(format!("{node} is not ready: {why}").into()),
-        Some(_) | None => Ok(answer.good(node).map(drop)?),
+        Some(why) if !answer.is_good() => Err(format!("{node} is not ready: {why}")),
+        Some(_) | None => answer.good(node).map(drop),
     }
 }

@@ -18,35 +18,42 @@ use std::sync::Arc;
 
 #[derive(Debug, Args)]
 pub(super) struct ServeArgs {
-    /// Configuration file (TOML); variables such as MULTIBEAM_LIMITS_STOP_DEADLINE_MS and the options here
-    /// override it [default: $MULTIBEAM_CONFIG].
+    /// Configuration file in TOML format [default: $MULTIBEAM_CONFIG].
+    ///
+    /// Environment variables such as MULTIBEAM_LIMITS_STOP_DEADLINE_MS override the file, and command-line options override both.
     #[arg(long, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
-    /// Set any key of the configuration file, such as limits.stop_deadline_ms=500. May be repeated.
+    /// Override any setting, such as limits.stop_deadline_ms=500. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = assignment)]
     set: Vec<(String, String)>,
-    /// Where clients connect; port 0 lets the system choose [default: 127.0.0.1:7400].
+    /// Address that clients connect to. Port 0 picks a free port [default: 127.0.0.1:7400].
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     pub(super) listen: Option<SocketAddr>,
-    /// Where the admin server and the HTTP API listen; a loopback address unless there are keys for
-    /// tokens [default: 127.0.0.1:7480].
+    /// Address of the console, the admin endpoints and the HTTP API [default: 127.0.0.1:7480].
+    ///
+    /// It must be a loopback address unless the node has a key to verify tokens.
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     pub(super) admin: Option<SocketAddr>,
-    /// Number of event loops [default: one per core and per 256 MiB of memory, at least 2].
+    /// Number of shards, which are the threads that serve clients.
+    ///
+    /// The default is one per core, but no more than one per 256 MiB of memory, and at least 2.
     #[arg(long, value_name = "N", value_parser = shards)]
     pub(super) shards: Option<usize>,
-    /// Directory of durable files [default: $XDG_DATA_HOME/multibeam, else
-    /// $HOME/.local/share/multibeam, else ./multibeam-data].
+    /// Directory for the node's identity and the cluster metadata.
+    ///
+    /// The default is $XDG_DATA_HOME/multibeam, or else $HOME/.local/share/multibeam, or else ./multibeam-data.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// Also accept TLS, with a self-signed certificate in the data directory; for trying out.
+    /// Also accept TLS connections, using a self-signed certificate in the data directory. For testing only.
     #[arg(long)]
     tls_self_signed: bool,
-    /// Accept tokens that this key verifies: a public key (PEM), a key set (JWKS) or a secret. May be repeated.
+    /// File with a key that verifies tokens: a shared secret, a public key (PEM) or a key set (JWKS). Can be repeated.
     #[arg(long, value_name = "FILE")]
     token_key: Vec<String>,
-    /// What clients may do without a token, such as 'all' or 'subscribe news.>, publish chat.*' [default: all on a
-    /// loopback address without keys, else nothing].
+    /// What clients may do without a token, such as 'all' or 'subscribe news.>, publish chat.*'.
+    ///
+    /// By default they may do everything if the node listens on a loopback address and has no token keys. Otherwise they may do
+    /// nothing.
     #[arg(long, value_name = "RIGHTS")]
     anonymous: Option<String>,
     /// Stops when the parent process ends.
@@ -61,7 +68,7 @@ fn shards(text: &str) -> Result<usize, String> {
     text.parse()
         .ok()
         .filter(|shards| SHARDS.contains(shards))
-        .ok_or_else(|| format!("expected {low} to {high}"))
+        .ok_or_else(|| format!("expected a number from {low} to {high}"))
 }
 
 fn assignment(text: &str) -> Result<(String, String), String> {
@@ -149,25 +156,29 @@ fn announcement(ready: &Ready, config: &NodeConfig) -> String {
     let Ready { listening, admin, links } = ready;
     let links =
         if links == multibeam_node::run::NO_LINKS { String::new() } else { format!("  links    {links}\n") };
+    let api = config.api.map(|api| format!("  api      http://{}\n", reachable(api))).unwrap_or_default();
     let server = reachable(*listening);
     let server = if server == LISTEN_DEFAULT { String::new() } else { format!(" --server {server}") };
     let command = command_name();
     let (admin, needs_token) = (reachable(*admin), config.auth.policy.anonymous.is_none());
     let token = if needs_token {
-        format!("clients need a token, in MULTIBEAM_TOKEN for these commands; see '{command} token --help'\n")
+        format!(
+            "this node requires a token: set MULTIBEAM_TOKEN before you run these commands; see '{command} token --help'\n"
+        )
     } else {
         String::new()
     };
     format!(
-        "multibeam {} serves, {shards} shards\n  \
+        "multibeam {} is running with {shards} {}\n  \
            clients  {listening} (TCP or WebSocket{transports})\n  \
            admin    http://{admin} (/healthz, /readyz, /metrics, /v1/openapi.json)\n\
-         {links}  \
+         {api}{links}  \
            data     {}\n\
-         try it on the page http://{admin}/ in a browser, or each in a terminal of its own:\n  \
+         to try it, open http://{admin}/ in a browser, or run each of these in its own terminal:\n  \
            {command} sub alarm.fire{server}{ca}\n  \
            {command} pub alarm.fire hello{server}{ca}\n{token}",
         env!("CARGO_PKG_VERSION"),
+        if *shards == 1 { "shard" } else { "shards" },
         data_dir.display(),
     )
 }

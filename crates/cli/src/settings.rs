@@ -78,11 +78,11 @@ fn warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
     let all = [
         (
             is_public && is_open,
-            "anybody who reaches this node may publish to all topics; set auth.keys, or narrow auth.anonymous",
+            "anybody who can reach this node may publish to all topics; require tokens with auth.keys, or restrict auth.anonymous",
         ),
         (
             is_public && auth.has_keys() && !requires_tls && config.limits.trusted_proxies.is_empty(),
-            "tokens may cross the network unencrypted; set tls.certificate and tls.key, and keep tls.required",
+            "tokens may cross the network unencrypted; set tls.certificate and tls.key, and do not turn off tls.required",
         ),
         (
             auth.jwks.is_some() && (auth.policy.issuer.is_none() || auth.policy.audience.is_none()),
@@ -102,7 +102,7 @@ fn warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
         ),
         (
             shard.publish_deadline < Duration::from_secs(3),
-            "publishes fail during a takeover, which may take 2 s; raise limits.publish_deadline_ms to 3000",
+            "publishes will time out during a failover, which can take 2 s; raise limits.publish_deadline_ms to 3000",
         ),
         (
             shard.ack_timeout < Duration::from_secs(3),
@@ -131,7 +131,7 @@ pub(super) fn reload(args: &ReloadArgs) -> Result<(), Failure> {
         };
         let lines: String = answer["changes"].as_array().into_iter().flatten().map(line).collect();
         if lines.is_empty() {
-            "no setting has changed; keys and certificate were read again\n".to_owned()
+            "no setting has changed; the token keys and TLS certificates were read again\n".to_owned()
         } else {
             lines
         }

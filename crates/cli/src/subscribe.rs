@@ -1,7 +1,7 @@
 //! `multibeam sub`: subscribes to topics and filters, and prints their messages.
 
 use super::follow::{self, Followed, Stream};
-use super::format::{self, Gap, Printed};
+use super::format::{self, Gap};
 use super::stop::{Stop, Stopper};
 use super::{ClientArgs, Failure, client, connected, run_client, values};
 use clap::Args;
@@ -21,30 +21,40 @@ const EXAMPLES: &str = "Examples:
   multibeam sub 'alarm.*' --cursor-file alarms.cursor
   multibeam sub 'device.*.telem' --group archive
 
-Missing messages are reported where they would have appeared: '--- GAP in …', or {\"gap\":…} with --json.
+Each message is printed as TOPIC POSITION BODY. If messages are missing, a line that begins with '--- gap' appears in
+their place. With --json, each line is an event in the same form as in the HTTP API.
+
 After Ctrl-C the exit code is 0, unless fewer messages than --count have arrived.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct SubscribeArgs {
-    /// Topics such as alarm.fire, or filters such as 'alarm.*' or 'chat.7.>'.
+    /// Topics such as alarm.fire, or filters such as 'alarm.*' or 'chat.7.>'. Put filters in quotes.
     #[arg(required = true, value_name = "TOPIC|FILTER", value_parser = values::filter)]
     topics: Vec<String>,
     /// Exit after this many messages.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Where to start: with the next message, the last one, the oldest retained one, the last value of each topic,
-    /// or after a position (GENERATION:OFFSET; for a filter CLASS/PARTITION=GENERATION:OFFSET,…).
+    /// Where to start reading.
+    ///
+    /// 'new' starts with the next message that is published. 'last' starts with the most recent message, and 'first' with
+    /// the oldest retained one. 'values' starts with the last value of each topic.
+    ///
+    /// A cursor starts after that position. For a topic it is a position such as 3:17. For a filter it has a position for
+    /// each partition, such as 0/0=3:17,0/1=3:9.
     #[arg(long, value_name = "new|last|first|values|CURSOR", default_value = "new", value_parser = start)]
     from: Start,
     /// Start with the messages from this time on, such as 2026-12-24T18:00:00Z, or 10m for ten minutes ago.
     #[arg(long, value_name = "TIME", value_parser = values::time, conflicts_with = "from")]
     since: Option<SystemTime>,
-    /// Resume from the cursor in this file, and keep the file up to date; --from and --since apply only if the file does not exist.
+    /// Save the cursor in this file, and resume from it on the next run.
+    ///
+    /// The file name must end in .cursor. --from and --since apply only if the file does not exist yet.
     #[arg(long, value_name = "FILE", value_parser = cursor_file)]
     cursor_file: Option<CursorFile>,
-    /// Join this consumer group: its members divide the partitions among themselves, and the cluster stores their
-    /// progress.
+    /// Join this consumer group.
+    ///
+    /// The members of a group share the messages, so that each message goes to one of them. The cluster stores their progress.
     #[arg(long, value_name = "NAME", value_parser = group, conflicts_with_all = ["from", "since", "cursor_file"])]
     group: Option<String>,
     #[command(flatten)]
@@ -186,14 +196,14 @@ impl Reader<'_> {
             }
             Event::Message(message) => {
                 self.received += 1;
-                let is_printed = follow::print(&Printed::from(&message).line(json))?;
+                let is_printed = follow::print(&format::message(json, &message))?;
                 if is_printed {
                     message.ack();
                 }
                 Ok(is_printed)
             }
             Event::Gap { partition, from, to, reason } => {
-                follow::print(&Gap::reported(name, (partition, from, to), reason).line(json))
+                follow::print(&Gap { topic: name, partition, from, to, reason }.line(json))
             }
             Event::Ended(refusal) => Err(Failure::Failed(format!("can't subscribe to {name}: {refusal}"))),
             Event::Progress { .. } | _ => Ok(true),
@@ -224,7 +234,7 @@ fn cursor_file(text: &str) -> Result<CursorFile, String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let name = name
         .filter(|name| (1..=100).contains(&name.len()) && !name.starts_with('.') && name.chars().all(plain));
-    let name = name.ok_or("expected a file such as alarms.cursor: its name ends in .cursor and has letters, digits, '.', '_' and '-'")?;
+    let name = name.ok_or("expected a file such as alarms.cursor; the name must end in .cursor, and may contain only letters, digits, '.', '_' and '-'")?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     Ok(CursorFile { folder: folder.unwrap_or(Path::new(".")).to_owned(), name: name.to_owned() })
 }

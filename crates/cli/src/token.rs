@@ -18,49 +18,51 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct TokenArgs {
-    /// The user or device that the token is for.
+    /// The user or device that the token is for. It becomes the claim sub.
     #[arg(value_name = "SUBJECT")]
     subject: String,
-    /// A private key (PEM: Ed25519, P-256 or RSA) or a secret. If the file does not exist, it gets a new secret.
+    /// File with the signing key: a shared secret, or a private key in PEM format (Ed25519, P-256 or RSA).
+    ///
+    /// If the file does not exist, it is created with a new random secret.
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
-    /// Name of the key at the nodes; without it they try all their keys.
+    /// Key id that tells the nodes which key verifies the token. Without it, they try all their keys.
     #[arg(long, value_name = "NAME")]
     kid: Option<String>,
-    /// Topics or filters that the client may publish to; '${sub}' stands for the subject.
+    /// Allow publishing to this topic or filter. '${sub}' stands for the subject. Can be repeated.
     #[arg(long, value_name = "FILTER", value_parser = values::filter)]
     publish: Vec<String>,
-    /// Topics or filters that the client may subscribe to.
+    /// Allow subscribing to this topic or filter. Can be repeated.
     #[arg(long, value_name = "FILTER", value_parser = values::filter)]
     subscribe: Vec<String>,
-    /// Topics or filters that the client is subscribed to when it connects.
+    /// Subscribe the client to this topic or filter when it connects. Can be repeated.
     #[arg(long, value_name = "FILTER", value_parser = values::filter)]
     topic: Vec<String>,
-    /// Makes a token for one subscription to this topic or filter, instead of one for a connection.
+    /// Create a token for a single subscription to this topic or filter, instead of a token for a connection.
     #[arg(long, value_name = "FILTER", value_parser = values::filter)]
     subscription: Option<String>,
-    /// What presence shows of the user, such as '{"name": "Ann"}'.
+    /// JSON that other users see about this user in presence lists, such as '{"name": "Ann"}'.
     #[arg(long, value_name = "JSON", value_parser = |text: &str| serde_json::from_str::<serde_json::Value>(text))]
     info: Option<serde_json::Value>,
-    /// Further rights: monitor, revoke, backend or admin.
+    /// Grant a management right: monitor, revoke, backend or admin. Can be repeated.
     #[arg(long, value_name = "RIGHT")]
     manage: Vec<Manage>,
-    /// Messages that the user may publish in a second, on each shard of a node.
+    /// Limit the messages that the user may publish per second. The limit applies to each shard (thread) of a node.
     #[arg(long, value_name = "COUNT")]
     publishes_per_second: Option<NonZeroU32>,
-    /// Bytes of memory that the user may take on each shard of a node.
+    /// Limit the memory that the user may occupy. The limit applies to each shard of a node.
     #[arg(long, value_name = "BYTES")]
     bytes: Option<NonZeroU64>,
-    /// Connections that the user may have on each shard of a node.
+    /// Limit the number of the user's connections. The limit applies to each shard of a node.
     #[arg(long, value_name = "COUNT")]
     connections: Option<NonZeroU32>,
     /// Time until the token expires, such as 30s or 5m.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = values::span)]
     lifetime: Duration,
-    /// The claim iss, for nodes with an issuer in [auth].
+    /// Value of the claim iss. Required if the nodes have the setting auth.issuer.
     #[arg(long, value_name = "NAME")]
     issuer: Option<String>,
-    /// The claim aud, for nodes with an audience in [auth].
+    /// Value of the claim aud. Required if the nodes have the setting auth.audience.
     #[arg(long, value_name = "NAME")]
     audience: Option<String>,
 }
@@ -109,7 +111,10 @@ fn read_or_create(path: &Path) -> io::Result<Vec<u8>> {
         rustix::rand::getrandom(&mut secret[..], rustix::rand::GetRandomFlags::empty())?;
         let line = secret.map(|byte: u8| format!("{byte:02x}")).concat();
         writeln!(OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?, "{line}")?;
-        eprintln!("wrote a new secret; nodes accept the token with --token-key {}", path.display());
+        eprintln!(
+            "created a new secret; to make a node accept the token, start it with --token-key {}",
+            path.display()
+        );
     }
     std::fs::read(path)
 }

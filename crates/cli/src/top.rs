@@ -7,8 +7,9 @@ use super::why::{items, millis, text};
 use clap::Args;
 use serde_json::Value;
 
-const EXAMPLES: &str = "A user is the subject of a token, or the address of a client without one. Work is the estimated time for its
-requests, of which half is forgotten every 10 s.
+const EXAMPLES: &str = "A user is identified by the subject of its token, or by its IP address if it has no token. The column 'bytes' is the memory
+that the node holds for the user. The column 'work' estimates the CPU time spent on the user's recent requests; it halves
+every 10 seconds.
 
 Examples:
   multibeam top
@@ -17,7 +18,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct TopArgs {
-    /// Users to list for each of bytes, connections and work, at most 100.
+    /// List the top N users by memory, the top N by connections and the top N by work. N is at most 100.
     #[arg(long, value_name = "N", default_value_t = 10)]
     limit: usize,
     #[command(flatten)]

@@ -25,7 +25,7 @@ pub(super) fn filter(text: &str) -> Result<String, String> {
 pub(super) fn check_cursor(topic: &str, cursor: &Cursor) -> Result<(), &'static str> {
     match (TopicFilter::has_wildcard(topic), cursor.position()) {
         (true, Some(_)) => {
-            Err("the cursor of a filter has a position for each partition, such as 0/0=3:17,0/1=3:9")
+            Err("the cursor of a filter needs a position for each partition, such as 0/0=3:17,0/1=3:9")
         }
         (false, None) => Err("the cursor of a topic is one position, such as 3:17"),
         (true, None) | (false, Some(_)) => Ok(()),
@@ -39,7 +39,7 @@ pub(super) fn header(text: &str) -> Result<(String, String), String> {
 }
 
 pub(super) fn server(text: &str) -> Result<String, String> {
-    let parts = text.rsplit_once(':').filter(|(host, _)| !host.is_empty());
+    let parts = text.rsplit_once(':').filter(|(host, _)| !host.is_empty() && !host.contains("://"));
     match parts.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(port)) if port > 0 => Ok(text.to_owned()),
         _ => Err("expected HOST:PORT, such as 127.0.0.1:7400".to_owned()),
@@ -47,7 +47,9 @@ pub(super) fn server(text: &str) -> Result<String, String> {
 }
 
 pub(super) fn address(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| "expected IP:PORT, such as 127.0.0.1:7400".to_owned())
+    text.parse().map_err(|_| {
+        "expected IP:PORT, such as 127.0.0.1:7400; host names and URLs are not accepted here".to_owned()
+    })
 }
 
 /// A number of seconds, or one with a unit: `0.5`, `200ms`, `30s`, `5m`, `2h`, `1d`.
@@ -65,7 +67,7 @@ pub(super) fn span(text: &str) -> Result<Duration, String> {
     let seconds = number.parse::<f64>().ok().zip(unit_seconds).map(|(number, unit)| number * unit);
     let span = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     span.filter(|span| (Duration::from_millis(1)..=SPAN_MAX).contains(span))
-        .ok_or_else(|| "expected a time from 1ms to 49d, such as 0.5, 200ms, 30s, 5m or 2h".to_owned())
+        .ok_or_else(|| "expected a duration from 1ms to 49d, such as 200ms, 30s, 5m or 2h".to_owned())
 }
 
 /// A time in the form of RFC 3339, or a [`span`], which means that long ago.
@@ -80,7 +82,7 @@ pub(super) fn time(text: &str) -> Result<SystemTime, String> {
 /// Parses a number of messages per second.
 pub(super) fn rate(text: &str) -> Result<f64, String> {
     let rate = text.parse().ok().filter(|&rate: &f64| rate > 0.0 && rate <= RATE_MAX);
-    rate.ok_or_else(|| format!("expected messages per second, above 0 and up to {RATE_MAX}"))
+    rate.ok_or_else(|| format!("expected a number of messages per second, above 0 and up to {RATE_MAX}"))
 }
 
 /// A connector that trusts the certificates in a file.

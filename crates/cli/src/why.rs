@@ -16,19 +16,21 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct WhyArgs {
-    /// The client: the subject of its token, its IP address, or its id as 'multibeam presence' prints it.
+    /// The client to look for: the subject of its token, its IP address, or its id as 'multibeam presence' prints it.
     #[arg(required_unless_present_any = ["message", "slowest"], requires = "topic")]
     client: Option<String>,
-    /// A topic name.
+    /// The topic whose messages the client should have received.
     #[arg(value_parser = topic)]
     topic: Option<String>,
     /// Trace one message instead: when it was accepted, replicated and delivered.
+    ///
+    /// PARTITION and POSITION are in the output of 'multibeam pub --json' and 'multibeam why --slowest'.
     #[arg(long, num_args = 2, value_names = ["PARTITION", "POSITION"], conflicts_with_all = ["client", "slowest"])]
     message: Option<Vec<String>>,
-    /// List the slowest messages of the last minute at this node instead, at most one per second and stage.
+    /// List this node's slowest messages of the last minute instead, for each stage of delivery.
     #[arg(long, conflicts_with = "client")]
     slowest: bool,
-    /// Number of messages, at most 100.
+    /// Number of messages to list, at most 100.
     #[arg(long, value_name = "N", default_value_t = 10)]
     last: usize,
     #[command(flatten)]
@@ -39,11 +41,14 @@ pub(super) struct WhyArgs {
 }
 
 #[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  multibeam presence chat.7\n  multibeam presence alarm.fire --limit 10 --json"
+)]
 pub(super) struct PresenceArgs {
-    /// A topic name.
+    /// The topic whose subscribers are listed.
     #[arg(value_parser = topic)]
     topic: String,
-    /// Subscribers to list, at most 1000.
+    /// Number of subscribers to list, at most 1000.
     #[arg(long, value_name = "N", default_value_t = 100)]
     limit: usize,
     #[command(flatten)]
@@ -68,15 +73,19 @@ pub(super) fn why(args: &WhyArgs) -> Result<(), Failure> {
     let query = vec![("client", client.clone()), ("topic", topic.clone()), ("last", args.last.to_string())];
     print_answer(&ask(&args.admin, &Question::Query("/why", query))?, args.json, |answer| {
         let sessions =
-            items(&answer["sessions"]).iter().enumerate().map(|(at, session)| describe(at, session));
-        let more = if answer["more_sessions"] == true { "further connections are left out\n" } else { "" };
+            items(&answer["connections"]).iter().enumerate().map(|(at, session)| describe(at, session));
+        let more = if answer["truncated"] == true {
+            "this client has more connections than are listed\n"
+        } else {
+            ""
+        };
         let row = |message: &Value| {
             let position = text(&message["position"]);
-            let position = message["after"]
+            let position = message["from"]
                 .as_str()
                 .map_or(position.clone(), |after| format!("after {after} to {position}"));
-            let connection = message["session"].as_u64().map_or(String::new(), |at| (at + 1).to_string());
-            [position, ago(&message["age_ms"]), connection, text(&message["text"])]
+            let connection = message["connection"].as_u64().map_or(String::new(), |at| (at + 1).to_string());
+            [position, ago(&message["age_ms"]), connection, text(&message["description"])]
         };
         let mut rows = vec![["position", "published", "connection", "verdict"].map(str::to_owned)];
         rows.extend(items(&answer["messages"]).iter().map(row));
@@ -92,20 +101,20 @@ fn trace(answer: &Value) -> String {
     rows.extend(
         items(&answer["events"])
             .iter()
-            .map(|it| [millis(&it["after_us"]), text(&it["node"]), text(&it["text"])]),
+            .map(|it| [millis(&it["after_us"]), text(&it["node"]), text(&it["description"])]),
     );
     let (topic, age, wait) = (text(&answer["topic"]), ago(&answer["age_ms"]), &answer["longest_wait"]);
     let mut out = format!(
-        "message of {topic}, accepted {age}; subscribers that it was sent to: {}\n{}",
+        "message on {topic}, accepted {age}; number of subscribers it was sent to: {}\n{}",
         answer["sent"],
         table(&rows)
     );
     if !wait.is_null() {
         out += &format!(
-            "it waited longest at node {}, {} {}\n",
+            "the longest wait was at node {}: {} {}\n",
             text(&wait["node"]),
-            millis(&wait["us"]),
-            text(&wait["text"])
+            millis(&wait["duration_us"]),
+            text(&wait["description"])
         );
     }
     for node in items(&answer["incomplete_nodes"]) {
@@ -119,7 +128,9 @@ fn trace(answer: &Value) -> String {
 
 fn slowest(answer: &Value, last: usize) -> String {
     let mut messages: Vec<&Value> = items(&answer["slowest"]).iter().collect();
-    messages.sort_by_key(|message| (message["stage"].as_str(), std::cmp::Reverse(message["us"].as_u64())));
+    messages.sort_by_key(|message| {
+        (message["stage"].as_str(), std::cmp::Reverse(message["duration_us"].as_u64()))
+    });
     let mut rows =
         vec![["stage", "took", "ended", "client", "topic", "partition", "position"].map(str::to_owned)];
     for message in
@@ -129,7 +140,7 @@ fn slowest(answer: &Value, last: usize) -> String {
             ["stage", "client", "topic", "partition", "position"].map(|key| text(&message[key]));
         rows.push([
             stage,
-            millis(&message["us"]),
+            millis(&message["duration_us"]),
             ago(&message["ago_ms"]),
             client,
             topic,
@@ -141,7 +152,7 @@ fn slowest(answer: &Value, last: usize) -> String {
         return "this node had no messages in the last minute\n".to_owned();
     }
     table(&rows)
-        + "'multibeam why --message PARTITION POSITION' and 'multibeam why CLIENT TOPIC' show details\n"
+        + "for details, run 'multibeam why --message PARTITION POSITION' or 'multibeam why CLIENT TOPIC'\n"
 }
 
 pub(super) fn millis(us: &Value) -> String {
@@ -156,7 +167,7 @@ fn describe(at: usize, session: &Value) -> String {
     let state = if ended.is_null() {
         "open".to_owned()
     } else {
-        format!("ended {} ({})", ago(&ended["ago_ms"]), text(&ended["how"]))
+        format!("ended {} ({})", ago(&ended["ago_ms"]), text(&ended["reason"]))
     };
     format!("connection {}: client {client}{subject} from {address} at node {node}, {state}\n", at + 1)
 }
@@ -176,7 +187,9 @@ pub(super) fn presence(args: &PresenceArgs) -> Result<(), Failure> {
 }
 
 pub(super) fn silent(answer: &Value) -> String {
-    let line = |node: &Value| format!("node {} did not answer; its clients are missing here\n", text(node));
+    let line = |node: &Value| {
+        format!("node {} did not answer; its clients are missing from this output\n", text(node))
+    };
     items(&answer["silent_nodes"]).iter().map(line).collect()
 }
 

@@ -71,7 +71,7 @@ fn lost_deliveries_are_reported_and_fail_the_command() {
     assert_eq!(ended.code, Some(1), "{ended:?}");
     assert_eq!((&report["delivered"], &report["lost"]), (&10.into(), &10.into()), "{report}");
     let error = ended.stderr.lines().last().unwrap();
-    assert!(error.starts_with("multibeam: 10 deliveries were lost (10 without a GAP)"), "{error}");
+    assert!(error.starts_with("multibeam: 10 deliveries were lost (10 without a reported gap)"), "{error}");
 }
 
 #[test]

@@ -17,8 +17,8 @@ fn wrong_arguments() {
         ("pub a.b", &["<BODY|--stdin|--file <FILE>>"][..]),
         ("pub a..b x", &["a..b", "empty segment"]),
         ("pub a.* x", &["a.*", "--keys"]),
-        ("pub a.b x --keys 1,2", &["a.b", "exactly one segment '*'"]),
-        ("pub a.* x --keys 1,b.c", &["b.c", "one segment"]),
+        ("pub a.b x --keys 1,2", &["a.b", "exactly one '*' segment"]),
+        ("pub a.* x --keys 1,b.c", &["b.c", "single segment"]),
         ("pub a.b x --stdin", &["BODY", "--stdin"]),
         ("pub a.b --stdin --count 3", &["--count", "--stdin"]),
         ("pub a.b - --count 3", &["--count", "standard input"]),
@@ -42,7 +42,7 @@ fn wrong_arguments() {
         ("sub a b --cursor-file x.cursor", &["--cursor-file", "one topic or filter"]),
         ("sub a --group g --from first", &["--group", "--from"]),
         ("sub a --group g --cursor-file x.cursor", &["--group", "--cursor-file"]),
-        ("sub a --group a.b", &["--group", "one segment"]),
+        ("sub a --group a.b", &["--group", "without dots"]),
         ("sub a --cursor-file x", &["--cursor-file", "alarms.cursor"]),
         ("sub a --server here", &["HOST:PORT"]),
         ("sub a --count 0", &["--count"]),
@@ -79,7 +79,7 @@ fn notice_is_stored_for_all_clients() {
     let second = notice(&["sys.news", "done", "--json"]).json().remove(0);
     assert_eq!(
         second,
-        json!({ "topic": "sys.news", "partition": "3/0", "generation": generation, "offset": 2 })
+        json!({ "topic": "sys.news", "partition": "3/0", "position": format!("{generation}:2"), "replicas": 1 })
     );
     let history = output(client("history", node.clients(), &["sys.news", "--json"])).good();
     assert_eq!(history.bodies(), ["maintenance at 22:00", "done"]);
@@ -163,7 +163,7 @@ fn damaged_file_is_reported_with_a_remedy() {
         ("", "delete it and start the node again: the file holds the identity of the node, and no messages"),
         (
             "[cluster]\nlisten = \"127.0.0.1:0\"\nadvertise = \"127.0.0.1:1\"\n",
-            "delete it and start the node again: it joins its cluster with a new disk id",
+            "delete it and start the node again, and it rejoins its cluster with a new disk id",
         ),
     ] {
         std::fs::write(&config, text).unwrap();
@@ -184,14 +184,14 @@ fn sub_prints_a_json_line_per_message() {
     let sub = Subscriber::start(node.clients(), &["alarm.fire"], &["--count", "3", "--json"]);
     publish(&node, &["alarm.fire", "hello", "--count", "3"]);
     let received = sub.end().good();
-    let expected = |offset: u64| json!({ "topic": "alarm.fire", "partition": "0/0", "generation": generation, "offset": offset, "prev": offset - 1, "body": "hello" });
+    let expected = |offset: u64| json!({ "type": "message", "topic": "alarm.fire", "partition": "0/0", "position": format!("{generation}:{offset}"), "text": "hello" });
     let mut found = received.json();
     for message in &mut found {
         message.as_object_mut().unwrap().remove("time").unwrap();
     }
     assert_eq!(found, [expected(1), expected(2), expected(3)]);
     let first = received.stdout.lines().next().unwrap();
-    let keys = ["topic", "partition", "generation", "offset", "prev", "time", "body"];
+    let keys = ["type", "topic", "partition", "position", "time", "text"];
     assert!(keys.map(|key| first.find(key).unwrap()).is_sorted(), "{first}");
 }
 
@@ -204,7 +204,7 @@ fn pub_reads_messages_from_standard_input() {
     let [start, second] = [0, 1].map(|offset| format!("{}:{offset}", node.generation()));
     let sub = Subscriber::start(node.clients(), &["a.b"], &["--from", &second, "--count", "2", "--json"]);
     let received = sub.end().good().messages();
-    assert_eq!((&received[0]["body"], &received[1]["body_hex"]), (&json!("two"), &json!("ff")));
+    assert_eq!((&received[0]["text"], &received[1]["base64"]), (&json!("two"), &json!("/w==")));
     let sub = Subscriber::start(node.clients(), &["a.b"], &["--from", &start, "--count", "1"]);
     assert_eq!(sub.end().good().stdout, format!("a.b {second} one\n"));
 }
@@ -231,15 +231,15 @@ fn cursor_from_before_a_restart_gets_a_gap() {
         let from = format!("{before}:2");
         let args = ["--from", &from, "--count", "5"];
         let json = output(client("sub", node.clients(), &[&["a.b"][..], &args, &["--json"]].concat())).good();
-        let gap = json!({ "generation": before, "offset": 2 });
+        let gap = json!(from);
         let found = json.json();
-        let found = found.iter().find_map(|line| line.get("gap")).unwrap_or_else(|| panic!("{json:?}"));
+        let found = found.iter().find(|line| line["type"] == "gap").unwrap_or_else(|| panic!("{json:?}"));
         assert_eq!((&found["from"], &found["reason"]), (&gap, &json!("generation")), "{json:?}");
         assert_eq!(json.bodies(), ["new"; 5]);
         let text = output(client("sub", node.clients(), &[&["a.b"][..], &args].concat())).good().stdout;
         let gap = format!(
-            "--- GAP in a.b: messages after {from} up to {now}:0 are missing \
-             (generation: the partition lost its history, for example in a restart) ---\n"
+            "--- gap in a.b: messages after {from} up to {now}:0 were not delivered, \
+             because the server lost them, for example in a restart (generation) ---\n"
         );
         assert!(text.starts_with(&format!("{gap}a.b {now}:1 new\n")), "{text}");
     }

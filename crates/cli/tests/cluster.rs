@@ -168,7 +168,7 @@ fn wrong_arguments() {
         ("cluster init-ca --out x", &["--node"]),
         ("cluster init-ca --out x --node a:1", &["a:1", "without a port"]),
         ("cluster init-ca --out x --node a,,b", &["neither a name nor an IP address"]),
-        ("cluster init-ca --out x --node ca", &["can't be called ca"]),
+        ("cluster init-ca --out x --node ca", &["can't be 'ca'"]),
         ("cluster init-ca --out x --node a --node a,b", &["two nodes have the first host a"]),
         ("cluster init-ca --out x --node a --days 0", &["--days"]),
         ("cluster init-ca --out x --node a --days 3651", &["--days"]),

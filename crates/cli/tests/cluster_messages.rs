@@ -111,8 +111,8 @@ fn time_to_live_and_notices_hold_at_every_node() {
         for topic in &topics {
             let kept = history(topic);
             assert_eq!(kept.bodies(), ["long"]);
-            let gap = kept.json().into_iter().find(|line| line.get("gap").is_some()).unwrap();
-            assert_eq!(gap["gap"]["reason"], "expired", "{topic}");
+            let gap = kept.json().into_iter().find(|line| line["type"] == "gap").unwrap();
+            assert_eq!(gap["reason"], "expired", "{topic}");
         }
         wait_until("the notice is there", || history("sys.news").bodies() == ["maintenance"]);
     }
@@ -160,7 +160,7 @@ fn operator_abandons_partitions_whose_replicas_are_away() {
         printed = abandoned();
         printed.is_some()
     });
-    assert!(printed.unwrap().starts_with(&format!("{count} partitions started a new generation")));
+    assert!(printed.unwrap().starts_with(&format!("{count} partitions are back in service")));
     assert_eq!(offline(), 0);
     topics.iter().for_each(|topic| drop(publish(&nodes[0], &[topic, "new"])));
 }

@@ -70,7 +70,7 @@ fn wait_for_voters(node: &NodeProcess, count: usize) -> Vec<Value> {
 
 fn generation(node: &NodeProcess) -> u64 {
     let stored = publish(node, &["many.0", "new", "--json"]).json().remove(0);
-    stored["receipts"][0]["generation"].as_u64().unwrap()
+    stored["position"].as_str().unwrap().split_once(':').unwrap().0.parse().unwrap()
 }
 
 fn store(data_dir: &Path) -> PathBuf {
@@ -185,7 +185,7 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     let admin = nodes[0].admin().to_string();
     let unasked = output_of(multibeam(&["cluster", "restore", "-", "--admin", &admin]), sound.as_bytes());
     assert!(
-        unasked.code == Some(1) && unasked.stderr.contains("their messages are discarded"),
+        unasked.code == Some(1) && unasked.stderr.contains("discards the retained messages"),
         "{unasked:?}"
     );
     output_of(multibeam(&["cluster", "restore", "-", "--yes", "--admin", &admin]), sound.as_bytes()).good();
@@ -215,7 +215,7 @@ fn voter_whose_disk_went_back_joins_with_a_new_one() {
     let data_dir = nodes.pop().unwrap().kill();
     fs::write(store(&data_dir), snapshot).unwrap();
     let restored = start_logged(voters[2], &voters, data_dir);
-    wait_for_log(&restored, "has gone back to an earlier state, as after a restore");
+    wait_for_log(&restored, "was rolled back to an earlier state, for example");
     wait_until("its vote is replaced", || !wait_for_voters(&nodes[0], 3).contains(&disk));
     assert_eq!(lasting(&nodes[1]), kept);
 }

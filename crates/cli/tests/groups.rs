@@ -140,11 +140,7 @@ fn group_gets_a_gap_for_messages_that_were_lost_with_its_progress() {
     let has_gap = |node: &NodeProcess| {
         publish(node, &["device.7.telem", "<1>"]);
         let args = ["device.7.telem", "--group", "archive", "--count", "1", "--json"];
-        output(client("sub", node.clients(), &args))
-            .good()
-            .json()
-            .iter()
-            .any(|line| line.get("gap").is_some())
+        output(client("sub", node.clients(), &args)).good().json().iter().any(|line| line["type"] == "gap")
     };
     assert!(!has_gap(&node));
     publish(&node, &["device.7.telem", "<2>"]);

@@ -22,7 +22,7 @@ fn history_prints_retained_messages_and_exits() {
     assert_eq!(history(&node, &["a.b", "--last", "9"]).stdout.lines().count(), 3);
     let last = history(&node, &["a.b", "--last", "1", "--json"]);
     let expected =
-        json!({ "topic": "a.b", "generation": generation, "offset": 3, "prev": 2, "body": "three" });
+        json!({ "type": "message", "topic": "a.b", "position": format!("{generation}:3"), "text": "three" });
     let mut found = last.json();
     assert_eq!(found.len(), 1, "{last:?}");
     for key in ["partition", "time"] {
@@ -49,13 +49,13 @@ fn history_reports_evicted_messages() {
     let ended = history(&node, &["a.b"]);
     let mut lines = ended.stdout.lines();
     let gap = format!(
-        "messages after {generation}:0 up to {generation}:44 are missing (evicted: no longer retained)"
+        "messages after {generation}:0 up to {generation}:44 were not delivered, because they are no longer retained (overflow)"
     );
-    assert_eq!(lines.next(), Some(&*format!("--- GAP in a.b: {gap} ---")));
+    assert_eq!(lines.next(), Some(&*format!("--- gap in a.b: {gap} ---")));
     assert_eq!(lines.next(), Some(&*format!("a.b {generation}:45 x")));
     assert_eq!(lines.count(), 255);
     let printed = history(&node, &["a.b", "--json"]).json();
-    assert_eq!(printed[0]["gap"]["to"], json!({ "generation": generation, "offset": 44 }));
+    assert_eq!(printed[0]["to"], format!("{generation}:44"));
     assert_eq!(printed.len(), 257);
 }
 
@@ -94,7 +94,7 @@ fn retention_of_a_class_applies() {
     let ended = history(&node, &["price.oil"]);
     let generation = node.generation();
     let expected = format!(
-        "--- GAP in price.oil: messages after {generation}:0 up to {generation}:3 are missing (evicted: no longer retained) ---\n\
+        "--- gap in price.oil: messages after {generation}:0 up to {generation}:3 were not delivered, because they are no longer retained (overflow) ---\n\
          price.oil {generation}:4 x\nprice.oil {generation}:5 x\n"
     );
     assert_eq!(ended.stdout, expected);

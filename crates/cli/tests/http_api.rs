@@ -37,7 +37,7 @@ pub(crate) fn ask(node: &NodeProcess, path: &str, token: &str, args: &[&str]) ->
 
 /// Status and code.
 pub(crate) fn refusal(answer: (u16, Value)) -> (u16, u64) {
-    (answer.0, answer.1["code"].as_u64().unwrap_or(0))
+    (answer.0, answer.1["number"].as_u64().unwrap_or(0))
 }
 
 #[track_caller]
@@ -119,7 +119,7 @@ fn messages_are_published_with_receipts_and_read_in_pages() {
     ]});
     let (status, answer) = ask(&node, "/v1/publish", "", &["-d", &batch.to_string()]);
     let results = answer["results"].as_array().unwrap();
-    let codes: Vec<_> = results.iter().map(|result| result["code"].as_u64()).collect();
+    let codes: Vec<_> = results.iter().map(|result| result["number"].as_u64()).collect();
     assert_eq!((status, codes), (207, vec![None, Some(17), None, None, Some(1), None]), "{answer}");
     assert_eq!((&results[3]["topic"], &results[1]["outcome"]), (&json!("user.43.msg"), &json!("not_stored")));
 
@@ -136,7 +136,7 @@ fn messages_are_published_with_receipts_and_read_in_pages() {
     assert_eq!(ask(&node, "/v1/history?topic=nothing.yet", "", &[]).1["events"], json!([]));
 
     let long = output_of(curl(&node, "/v1/publish/a", "", &["--data-binary", "@-"]), &[0; 65_025]);
-    assert_eq!(long.json()[0]["name"], "BODY_TOO_LONG");
+    assert_eq!(long.json()[0]["code"], "BODY_TOO_LONG");
     assert_eq!(refusal(ask(&node, "/v1/subscribe?topic=$.*", "", &[])), (403, 17));
     assert_eq!(ask(&node, "/v1/subscribe?topic=a&token=secret", "", &[]).0, 400);
 }
@@ -192,7 +192,7 @@ fn headers_and_time_are_the_same_at_every_node() {
     let long = format!("header=a:{}", "x".repeat(4096));
     for query in ["header=a:1&header=a:2", "header=:1", "header=$qos:1", &long] {
         let (status, answer) = ask(&nodes[0], &format!("/v1/publish/a?{query}"), "", &["-d", ""]);
-        assert_eq!((status, &answer["name"]), (400, &json!("HEADERS_INVALID")), "{query}");
+        assert_eq!((status, &answer["code"]), (400, &json!("HEADERS_INVALID")), "{query}");
     }
     assert_eq!(ask(&nodes[0], "/v1/publish/a?header=no-colon", "", &["-d", ""]).0, 400);
 }
@@ -225,7 +225,7 @@ fn last_value_is_refused_when_the_memory_for_values_is_full() {
     let body = "x".repeat(60_000);
     let set = |id| ask(&node, &format!("/v1/publish/alarm.{id}?last_value=true"), "", &["-d", &body]);
     let (status, answer) = (0..20).map(set).find(|(status, _)| *status != 200).unwrap();
-    assert_eq!(json!([status, answer["name"], answer["outcome"]]), json!([507, "VALUES_FULL", "not_stored"]));
+    assert_eq!(json!([status, answer["code"], answer["outcome"]]), json!([507, "VALUES_FULL", "not_stored"]));
     publish(&node, "alarm.0?last_value=true", "", "");
     assert_eq!(set(20).0, 200);
 }
@@ -320,7 +320,7 @@ fn repeated_request_is_stored_once_and_stream_resumes_at_another_node() {
     publish(&nodes[0], "alarm.fire", "d", "live");
     assert_eq!(events.next("message")["text"], "live");
     nodes[1].terminate();
-    assert!(events.next("end")["error"].as_str().unwrap().contains("about to stop"));
+    assert!(events.next("end")["error"].as_str().unwrap().contains("shutting down"));
 }
 
 #[test]
@@ -420,7 +420,7 @@ fn revocation_and_removal_of_a_key_end_streams_on_all_nodes() {
     wait_until("it is revoked", || {
         ask(&nodes[0], "/v1/disconnect", "", &["-d", r#"{"sub": "42"}"#]).0 == 200
     });
-    assert_eq!([0, 1].map(|at| streams[at].next("end")["code"].clone()), [603, 603]);
+    assert_eq!([0, 1].map(|at| streams[at].next("end")["number"].clone()), [603, 603]);
     assert_eq!(refusal(ask(&nodes[1], "/v1/subscribe", &first, &[])), (401, 603));
     let history = |token: &str| ask(&nodes[1], "/v1/history?topic=a", token, &[]).0;
     wait_until("a new token is accepted", || history(&token(&key, &["42", "--subscribe", "a"])) == 200);
@@ -516,7 +516,7 @@ fn api_and_streams_work_over_tls() {
     streams.truncate(1);
     wait_until("closed streams have ended", || node.metric("multibeam_subscriptions", "") == 1);
     node.terminate();
-    assert_eq!(streams[0].next("end")["name"], "SHUTDOWN");
+    assert_eq!(streams[0].next("end")["code"], "SHUTDOWN");
 }
 
 #[test]

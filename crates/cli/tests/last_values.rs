@@ -15,7 +15,7 @@ const CLASS: &str = "[[class]]\npattern = 'price.*'\npartitions = 4\nretain_mess
 fn values(node: &NodeProcess, topic: &str, count: usize) -> Vec<String> {
     let args = [topic, "--from", "values", "--count", &count.to_string(), "--json"];
     let ended = output(client("sub", node.clients(), &args)).good();
-    assert!(ended.json().iter().all(|line| line.get("gap").is_none()), "{ended:?}");
+    assert!(ended.json().iter().all(|line| line["type"] != "gap"), "{ended:?}");
     assert!(ended.messages().iter().all(|message| message["last_value"] == true), "{ended:?}");
     let mut bodies = ended.bodies();
     bodies.sort();
@@ -46,11 +46,11 @@ fn empty_last_value_deletes_the_value_and_is_delivered() {
     let mut early = subscribe("3");
     for body in ["on", "off"] {
         let line = early.line();
-        assert!(line.contains(&format!("\"body\":\"{body}\"")), "{line}");
+        assert!(line.contains(&format!("\"text\":\"{body}\"")), "{line}");
     }
     publish(&node, &["alarm.fire", "", "--last-value"]);
     let deletion = early.end().good().messages().remove(0);
-    assert_eq!((&deletion["body"], &deletion["last_value"]), (&json!(""), &json!(true)));
+    assert_eq!((&deletion["text"], &deletion["last_value"]), (&json!(""), &json!(true)));
 
     let late = subscribe("2");
     publish(&node, &["alarm.test", "later"]);

@@ -39,8 +39,7 @@ fn run(node: &NodeProcess, arguments: &[&str]) -> String {
 fn connections(node: &NodeProcess, options: &[&str]) -> Vec<String> {
     let answer: Value =
         serde_json::from_str(&run(node, &[&["connections", "--json"], options].concat())).unwrap();
-    let id =
-        |connection: &Value| connection["session"]["client"]["id"].as_str().unwrap_or_default().to_owned();
+    let id = |connection: &Value| connection["client"].as_str().unwrap_or_default().to_owned();
     answer["connections"].as_array().unwrap().iter().map(id).collect()
 }
 
@@ -78,7 +77,7 @@ fn clients_in_trouble_are_named(capabilities: &str, source: &str) {
     });
     logged(&["WARN", "does not read", &not_reading]);
     closing.shutdown(Shutdown::Write).unwrap();
-    logged(&["WARN", "has half-closed", &not_reading]);
+    logged(&["WARN", "has closed its side", &not_reading]);
 
     for (options, expected) in [
         (["--state", "unanswered"], &cut_off),

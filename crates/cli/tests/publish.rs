@@ -25,7 +25,7 @@ fn stored(node: &NodeProcess) -> u64 {
 #[track_caller]
 fn counts(ended: &Ended) -> [u64; 4] {
     let last = ended.json().pop().unwrap();
-    ["stored", "refused", "unknown", "unsent"].map(|key| last[key].as_u64().unwrap())
+    ["stored", "not_stored", "unknown", "unsent"].map(|key| last[key].as_u64().unwrap())
 }
 
 #[test]
@@ -37,14 +37,16 @@ fn long_input_is_stored_once_and_in_order() {
         output_of(client("pub", node.clients(), &["a.b", "--stdin", "--json"]), input.as_bytes()).good();
     let results = published.json();
     assert_eq!(results.len() as u64, LINES);
+    let generation = node.generation();
+    let position = |number: u64| json!(format!("{generation}:{number}"));
     for (number, result) in (1..).zip(&results) {
-        assert_eq!((&result["message"], &result["outcome"]), (&json!(number), &json!("stored")));
+        assert_eq!(result["position"], position(number));
     }
     assert_eq!(stored(&node), LINES);
     let kept = output(client("history", node.clients(), &["a.b", "--json"])).good().messages();
     let first = LINES - kept.len() as u64 + 1;
     for (number, message) in (first..).zip(&kept) {
-        assert_eq!((&message["offset"], &message["body"]), (&json!(number), &json!(number.to_string())));
+        assert_eq!((&message["position"], &message["text"]), (&position(number), &json!(number.to_string())));
     }
 }
 
@@ -73,7 +75,7 @@ fn pub_refuses_only_lines_that_are_too_long() {
     let lines: Vec<&str> = printed.stderr.lines().collect();
     let expected = [
         "multibeam: message 2: the line is too long: a message has at most 65024 bytes",
-        "multibeam: 2 of 3 messages stored in a.b, 1 refused",
+        "multibeam: 2 of 3 messages stored in a.b, 1 not stored",
     ];
     assert_eq!(lines, expected);
     assert_eq!(printed.stdout, "");
@@ -81,8 +83,8 @@ fn pub_refuses_only_lines_that_are_too_long() {
     let printed = run(&["--json"]);
     assert_eq!(printed.code, Some(1));
     let outcomes: Vec<_> = printed.json().iter().map(|line| line["outcome"].clone()).collect();
-    assert_eq!(outcomes, ["stored", "refused", "stored"]);
-    assert_eq!(printed.stderr, "multibeam: 2 of 3 messages stored in a.b, 1 refused\n");
+    assert_eq!(outcomes, [json!(null), json!("not_stored"), json!(null)]);
+    assert_eq!(printed.stderr, "multibeam: 2 of 3 messages stored in a.b, 1 not stored\n");
     assert!(printed.json()[1]["error"].as_str().unwrap().contains("65024"), "{printed:?}");
 
     let printed = run(&["--json", "--quiet"]);
@@ -197,9 +199,9 @@ fn pub_prints_receipts() {
     assert_eq!(printed.stdout, format!("stored in alarm.fire at {generation}:1\n"));
     let printed = publish(&node, &["alarm.fire", "x", "--json"]);
     let receipt = json!({
-        "topic": "alarm.fire", "partition": "0/0", "generation": generation, "offset": 2, "replicas": 1
+        "topic": "alarm.fire", "partition": "0/0", "position": format!("{generation}:2"), "replicas": 1
     });
-    assert_eq!(printed.json(), [json!({ "message": 1, "outcome": "stored", "receipts": [receipt] })]);
+    assert_eq!(printed.json(), [receipt]);
     let printed = publish(&node, &["alarm.fire", "x", "--count", "500"]);
     let expected = format!("500 messages stored in alarm.fire, the last at {generation}:502\n");
     assert_eq!(printed.stdout, expected);
@@ -211,9 +213,8 @@ fn pub_keys_fill_the_template() {
     let topics = ["user.ann.msg", "user.bob.msg"];
     let sub = Subscriber::start(node.clients(), &topics, &["--count", "2", "--json"]);
     let printed = publish(&node, &["user.*.msg", "party", "--keys", "ann,bob", "--json"]);
-    let receipts = &printed.json()[0]["receipts"];
-    assert_eq!((&receipts[0]["topic"], &receipts[0]["key"]), (&json!("user.ann.msg"), &json!("ann")));
-    assert_eq!((&receipts[1]["topic"], &receipts[1]["key"]), (&json!("user.bob.msg"), &json!("bob")));
+    let stored_in: Vec<_> = printed.json().iter().map(|receipt| receipt["topic"].clone()).collect();
+    assert_eq!(stored_in, topics);
     let mut reached: Vec<_> =
         sub.end().good().messages().iter().map(|message| message["topic"].clone()).collect();
     reached.sort_by_key(ToString::to_string);
@@ -228,8 +229,8 @@ fn message_expires_after_its_ttl() {
     std::thread::sleep(Duration::from_millis(300));
     let kept = output(client("history", node.clients(), &["a.b", "--json"])).good();
     assert_eq!(kept.bodies(), ["long"]);
-    let gap = kept.json().into_iter().find(|line| line.get("gap").is_some()).unwrap();
-    assert_eq!(gap["gap"]["reason"], "expired");
+    let gap = kept.json().into_iter().find(|line| line["type"] == "gap").unwrap();
+    assert_eq!(gap["reason"], "expired");
 }
 
 #[test]

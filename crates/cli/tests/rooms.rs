@@ -91,7 +91,7 @@ async fn removed_user_loses_one_room_at_all_nodes_and_keeps_the_rest() {
         [end(&mut asking).await, end(&mut fixed).await],
         [ErrorCode::Forbidden, ErrorCode::TokenRevoked].map(Some)
     );
-    assert_eq!(stream.next("end")["name"], "RIGHTS_REDUCED");
+    assert_eq!(stream.next("end")["code"], "RIGHTS_REDUCED");
     assert_eq!(refusal(ask(&nodes[0], "/v1/history?topic=room.7", &wide, &[])), (403, 30));
     assert_eq!(ask(&nodes[0], "/v1/history?topic=room.8", &wide, &[]).0, 200);
     let again = tabs[0].with_subscription_token(TokenSource::fixed(&old)).subscribe("room.7", Start::First);
@@ -192,7 +192,7 @@ fn group_reads_connects_and_disconnects_with_subject_address_and_reason() {
     let args = ["$connections.user.42", "--group", "audit", "--json", "--count", "2"];
     let events = run("sub", &args, &backend).good().bodies();
     let events: Vec<Value> = events.iter().map(|event| serde_json::from_str(event).unwrap()).collect();
-    let fields = |at: usize| json!(["event", "sub", "address", "reason"].map(|key| &events[at][key]));
+    let fields = |at: usize| json!(["type", "sub", "address", "reason"].map(|key| &events[at][key]));
     assert_eq!(fields(0), json!(["connect", "42", "127.0.0.1", null]));
     assert_eq!(fields(1), json!(["disconnect", "42", "127.0.0.1", "NORMAL"]));
     assert_eq!(events[0]["connection"], events[1]["connection"]);

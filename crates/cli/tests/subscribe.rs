@@ -4,7 +4,7 @@ use crate::command_line::{PROGRAM, Subscriber, client, interrupt, node, output, 
 use crate::node_process::NodeProcess;
 use crate::proxy::Proxy;
 use multibeam_wire::{self as wire, Payload, Seq};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::process::Command;
@@ -31,23 +31,15 @@ fn sub_prints_its_start_position() {
     // One shard knows at once how many messages there are.
     let node = NodeProcess::start(Command::new(PROGRAM), "shards = 1\n");
     publish(&node, &["a.b", "x", "--count", "3"]);
-    let first = |from: &str| {
-        let ended =
-            output(client("sub", node.clients(), &["a.b", "--from", from, "--count", "1", "--json"])).good();
-        (ended.json()[0]["subscribed"].clone(), ended.messages()[0]["offset"].clone())
-    };
-    let (subscribed, offset) = first("first");
-    assert_eq!(
-        (&subscribed["topic"], &subscribed["count"], &subscribed["gap"]),
-        (&json!("a.b"), &json!(3), &json!(false))
-    );
-    let part = &subscribed["parts"][0];
-    assert_eq!((&part["from"]["offset"], &part["to"]["offset"]), (&json!(0), &json!(3)));
-    assert_eq!(offset, 1);
-    let (subscribed, offset) = first("last");
-    assert_eq!((&subscribed["count"], offset), (&json!(1), json!(3)));
-    let (subscribed, offset) = first(&format!("{}:1", node.generation()));
-    assert_eq!((&subscribed["count"], offset), (&json!(2), json!(2)));
+    let generation = node.generation();
+    for (from, after, replayed) in [("first", 0, 3), ("last", 2, 1), (&format!("{generation}:1"), 1, 2)] {
+        let ended = output(client("sub", node.clients(), &["a.b", "--from", from, "--count", "1"])).good();
+        let start = format!(
+            "starting after {generation}:{after}, newest message at {generation}:3; replaying {replayed} "
+        );
+        assert!(ended.stderr.contains(&start), "{ended:?}");
+        assert_eq!(ended.stdout, format!("a.b {generation}:{} x\n", after + 1));
+    }
 }
 
 #[test]
@@ -154,8 +146,6 @@ fn sub_resumes_a_filter() {
         publish(&node, &[topic, topic]);
     }
     let all = run("3");
-    let parts = all.json()[0]["subscribed"]["parts"].as_array().unwrap().len();
-    assert_eq!(parts, 17, "one partition of alarm.*, and those of everything else");
     let topics = |messages: &[Value]| {
         let mut topics: Vec<String> =
             messages.iter().map(|message| message["topic"].as_str().unwrap().to_owned()).collect();

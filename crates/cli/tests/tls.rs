@@ -64,7 +64,10 @@ fn certificate_is_replaced_without_a_restart_and_refusals_are_logged() {
     };
     assert_eq!([https(&certificate), https(&first)], [true, false], "the admin server has the new one");
     let error = publish(&node, &first);
-    assert!(error.contains("invalid peer certificate") && error.contains("does --tls-ca name it"), "{error}");
+    assert!(
+        error.contains("invalid peer certificate") && error.contains("--tls-ca is the CA that issued it"),
+        "{error}"
+    );
     logged(&["client refused", "client=127.0.0.1", "code=106"]);
 }
 

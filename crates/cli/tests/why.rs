@@ -43,7 +43,7 @@ fn expect(node: &NodeProcess, topic: &str, expected: &[&str]) {
             last = format!("{verdicts:?}");
             println!("{printed}");
         }
-        verdicts == expected && !answer["sessions"].as_array().unwrap().is_empty()
+        verdicts == expected && !answer["connections"].as_array().unwrap().is_empty()
     });
 }
 

@@ -97,8 +97,8 @@ impl Report {
         format!(
             "published  {published} messages of {} bytes in {:.2} s, {:.0}/s\n\
              delivered  {delivered} to {} subscribers, {:.0}/s, {:.1} MB/s\n\
-             faults     {lost} lost ({lost_silently} without a GAP), {repeated} repeated, {damaged} damaged; \
-             {gaps} GAPs\n\
+             faults     {lost} lost ({lost_silently} without a reported gap), {repeated} repeated, {damaged} damaged; \
+             {gaps} gaps\n\
              latency    {latency}\n",
             self.size,
             self.seconds,

@@ -16,7 +16,7 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct ApplyArgs {
-    /// Configuration file (TOML) with [[class]] tables; the built-in classes are added to them.
+    /// Configuration file (TOML) with [[class]] tables. The built-in classes are added to them.
     file: PathBuf,
     /// Do not ask for confirmation.
     #[arg(long)]
@@ -63,7 +63,7 @@ pub(crate) fn confirm_discarding(admin: &AdminArgs, wanted: &[Class]) -> Result<
 fn classes_of_cluster(admin: &AdminArgs) -> Result<Vec<Class>, Failure> {
     let classes = ask(admin, &Question::Look("/classes"))?;
     serde_json::from_str(&classes).map_err(|error| {
-        format!("the classes of the cluster are not readable ({error}); is it another version?").into()
+        format!("can't understand the classes of the cluster ({error}); use the same version of multibeam as the node").into()
     })
 }
 
@@ -74,7 +74,9 @@ fn print(text: &str) {
 
 fn is_confirmed() -> Result<bool, Failure> {
     if !std::io::stdin().is_terminal() {
-        return Err("no terminal to ask for confirmation: use --yes".to_owned().into());
+        return Err("can't ask for confirmation, because standard input is not a terminal; use --yes"
+            .to_owned()
+            .into());
     }
     print("Apply? [y/N] ");
     let _ = std::io::stdout().flush();
@@ -126,7 +128,7 @@ impl Difference {
         let mut text = self.changes.join("\n") + "\n";
         if !self.restarted.is_empty() {
             text += &format!(
-                "Topics of {} start a new generation: their messages are discarded, and subscribers reconnect and get a GAP.\n",
+                "This discards the retained messages of all topics in {}. Their subscribers reconnect and are told about the gap.\n",
                 self.restarted.join(", ")
             );
         }

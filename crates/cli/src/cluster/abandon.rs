@@ -34,7 +34,7 @@ fn text_of(answer: &str) -> String {
         Some(0) | None => "no partition was offline\n".to_owned(),
         Some(count) => {
             format!(
-                "{count} partitions started a new generation without their messages; subscribers get a GAP\n"
+                "{count} partitions are back in service without their messages; subscribers are told about the gap\n"
             )
         }
     }

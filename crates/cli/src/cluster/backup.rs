@@ -25,7 +25,7 @@ const STANDARD: &str = "-";
 #[derive(Debug, Args)]
 #[command(after_help = BACKUP_EXAMPLES)]
 pub(super) struct BackupArgs {
-    /// Where to write the backup; - prints it. A backup contains no messages and no keys.
+    /// File to write the backup to, or - for standard output. A backup contains no messages and no keys.
     file: PathBuf,
     /// Overwrite the file even if it holds a newer backup, or one of another cluster.
     #[arg(long)]
@@ -40,7 +40,7 @@ pub(super) struct BackupArgs {
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE_EXAMPLES)]
 pub(super) struct RestoreArgs {
-    /// A file that 'cluster backup' has written; - reads the standard input.
+    /// A file written by 'multibeam cluster backup', or - for standard input.
     file: PathBuf,
     /// Do not ask for confirmation if the restored classes make a running cluster discard messages.
     #[arg(long)]
@@ -127,7 +127,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     let answer = ask(&args.admin, &Question::Change("/cluster/restore", json!(backup)))?;
     print_answer(&answer, args.json, |answer| {
         let cluster = answer["cluster"].as_str().unwrap_or_default();
-        let verb = if answer["created"] == true { "created with" } else { "has got" };
+        let verb = if answer["created"] == true { "created with" } else { "updated with" };
         let (classes, revocations) = (&answer["classes"], &answer["revocations"]);
         format!(
             "cluster {cluster} {verb} the {classes} topic classes and {revocations} revocations of the backup\n"

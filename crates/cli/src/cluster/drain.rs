@@ -22,7 +22,7 @@ const POLLS_UP_MAX: u32 = 10;
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct DrainArgs {
-    /// The node: its id of 16 digits, or the address of its links, as 'cluster status' prints them.
+    /// The node to drain: its 16-digit id or its link address, as shown by 'multibeam cluster status'.
     node: String,
     #[command(flatten)]
     admin: AdminArgs,
@@ -67,7 +67,9 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
                 }
                 break;
             }
-            Err(error) => return Err(format!("the node drains, but its progress is unknown: {error}").into()),
+            Err(error) => {
+                return Err(format!("the node is draining, but its progress is unknown: {error}").into());
+            }
         };
         is_asked = status.node == node;
         has_vote = status.voters.iter().any(|voter| voter.node == node);
@@ -78,10 +80,9 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
         let Some(member) = status.members.iter().find(|member| member.node == node) else { break };
         polls_up = if member.state == "up" { polls_up + 1 } else { 0 };
         if polls_up > POLLS_UP_MAX {
-            return Err(format!(
-                "node {node} has restarted, and does not drain any more: repeat the command"
-            )
-            .into());
+            return Err(
+                format!("node {node} has restarted and is no longer draining; repeat the command").into()
+            );
         }
         if last.is_empty() && status.members.iter().filter(|member| member.state == "up").count() == 1 {
             eprintln!(
@@ -104,5 +105,8 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
 }
 
 fn progress(member: &MemberStatus) -> String {
-    format!("leads {} partitions, has {} in-sync replicas", member.leader_of, member.in_sync)
+    format!(
+        "draining: the node still leads {} partitions and holds {} in-sync replicas",
+        member.leader_of, member.in_sync
+    )
 }

@@ -43,10 +43,12 @@ const CA: &str = "ca";
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct InitCaArgs {
-    /// Folder for the files; an existing ca.pem and ca.key there are used.
+    /// Directory to write the files to. If it already contains ca.pem and ca.key, that CA is used.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// Create the certificate of a node for these host names and IP addresses; the first names its files. Repeatable.
+    /// Create a certificate for the node with these host names and IP addresses. Repeat the option for each node.
+    ///
+    /// The files are named after the first host, such as node-1.pem and node-1.key.
     #[arg(long = "node", value_name = "HOST[,HOST…]", required = true, value_parser = hosts)]
     nodes: Vec<Hosts>,
     /// Validity of the nodes' certificates in days, 1 to 3650.
@@ -75,7 +77,7 @@ fn hosts(text: &str) -> Result<Hosts, String> {
         }
     }
     if hosts[0] == CA {
-        return Err("a node's files can't be called ca, as the CA's are; put another host first".to_owned());
+        return Err("the first host can't be 'ca', because ca.pem and ca.key are the CA's files; put another host first".to_owned());
     }
     Ok(Hosts(hosts))
 }
@@ -85,7 +87,7 @@ pub(super) fn init_ca(args: &InitCaArgs) -> Result<(), Failure> {
     if let Some(twice) = args.nodes.iter().find(|hosts| !files.insert(hosts.first())) {
         let first = twice.first();
         return Err(Failure::Usage(format!(
-            "two nodes have the first host {first}, which names their files; begin one with another host"
+            "two nodes have the first host {first}, so their files would have the same name; put another host first for one of them"
         )));
     }
     let made = make(args)?;

@@ -24,7 +24,7 @@ pub(super) struct RecoverArgs {
     /// Discard the messages of all partitions. Use this if the lost nodes continued to serve after this one was cut off.
     #[arg(long)]
     discard_messages: bool,
-    /// Recover although the clock of this node is ahead of those of the lost voters.
+    /// Recover even if this node's clock is ahead of the clocks of the lost voters. Check that the clock is correct first.
     #[arg(long)]
     trust_clock: bool,
     #[command(flatten)]
@@ -44,8 +44,9 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
         });
         let answer = ask(&args.admin, &Question::Change("/cluster/recover", options))?;
         let report = serde_json::from_str(&answer);
-        let report = report
-            .map_err(|error| format!("the response is not readable ({error}); is it another version?"))?;
+        let report = report.map_err(|error| {
+            format!("can't understand the response ({error}); use the same version of multibeam as the node")
+        })?;
         Ok((answer, report))
     };
     // Ignore the error if standard output is closed.
@@ -81,19 +82,19 @@ fn explanation(plan: &RecoveryReport) -> String {
     let (survivors, lost) = (plan.survivors.join(", "), plan.lost.join(", "));
     let stale = if *partitions_kept > 0 {
         "If the lost nodes continued to serve after this one was cut off, use --discard-messages. Otherwise\n\
-         subscribers could miss messages without a GAP.\n"
+         subscribers could miss messages without being told about the gap.\n"
     } else {
         ""
     };
     format!(
-        "Node {node} reaches no majority of the voters of cluster {cluster}.\n\
+        "Node {node} can't reach a majority of the voters of cluster {cluster}.\n\
          A recovery makes it the only voter, and gives the cluster a new id.\n\n  \
          surviving nodes     {survivors}\n  \
          lost nodes          {lost}\n  \
-         partitions          {partitions_kept} keep their messages, {partitions_lost} lose them and report a GAP\n  \
+         partitions          {partitions_kept} keep their messages, {partitions_lost} lose them and report a gap\n  \
          also kept           {classes} topic classes, {revocations} revocations\n\n\
          Make sure that the lost nodes do not run with their old disks. If they are only cut off,\n\
-         there will be two clusters. Changes that did not reach this node are lost, also revocations.\n\
+         there will be two clusters. Changes that did not reach this node are lost, including token revocations.\n\
          {stale}\n"
     )
 }
@@ -101,7 +102,7 @@ fn explanation(plan: &RecoveryReport) -> String {
 fn result(done: &RecoveryReport) -> String {
     format!(
         "cluster recovered as {}\n\
-         Start the other nodes with empty data directories. They join and get votes; until then there is no failover.\n",
+         Start the other nodes with empty data directories. They will join and become voters. Until then, there is no failover.\n",
         done.cluster
     )
 }

@@ -13,7 +13,7 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct RemoveArgs {
-    /// The node: its id of 16 digits, or the address of its links, as 'cluster status' prints them.
+    /// The node to remove: its 16-digit id or its link address, as shown by 'multibeam cluster status'.
     node: String,
     #[command(flatten)]
     admin: AdminArgs,

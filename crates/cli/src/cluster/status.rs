@@ -28,7 +28,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
         answer
     } else {
         let status = serde_json::from_str(&answer)
-            .map_err(|error| format!("the response is not readable ({error}); is the node another version? --json prints it as it is"))?;
+            .map_err(|error| format!("can't understand the response ({error}); use the same version of multibeam as the node, or --json to print it unchanged"))?;
         text(&status)
     };
     // Ignore the error if standard output is closed.
@@ -42,7 +42,7 @@ const NAMED_MAX: usize = 5;
 fn text(status: &ClusterStatus) -> String {
     let mut text: String = problems(status).into_iter().map(|problem| problem + "\n").collect();
     if text.is_empty() {
-        text += "all partitions are served by the nodes that should have them\n";
+        text += "the cluster is healthy: all partitions are served by their assigned nodes\n";
     }
     text += &format!("\n{}", summary(status));
     if !status.members.is_empty() {
@@ -72,10 +72,10 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
         problems.push("this node belongs to no cluster: run 'multibeam cluster bootstrap'".to_owned());
     }
     if status.isolated {
-        problems.push("this node is isolated: no majority of the voters grants it a lease".to_owned());
+        problems.push("this node is isolated: it can't reach a majority of the voters; check the network, and that the other nodes are running".to_owned());
     }
     if status.leader.is_empty() && !status.cluster.is_empty() {
-        problems.push("the controller is unknown to this node".to_owned());
+        problems.push("this node does not know of a controller (the consensus leader); if this lasts, check that a majority of the voters is running".to_owned());
     }
     problems.extend(status.warnings.iter().cloned());
     for (state, sentence) in [
@@ -90,7 +90,7 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
         ("electing", "about to get another leader"),
         (
             "moving",
-            "not on the nodes that should have them: they are being copied, or a slow replica is left out",
+            "not yet on all assigned nodes: copying is in progress, or a slow replica has been left out",
         ),
     ] {
         let affected = status.records.iter().filter(|record| record.state == state);
@@ -113,7 +113,8 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     }
     problems.extend(status.link_errors.iter().map(|(address, error)| format!("{address}: {error}")));
     if !status.proposal_error.is_empty() {
-        problems.push(format!("the last proposal was refused: {}", status.proposal_error));
+        problems
+            .push(format!("the last change to the cluster metadata was refused: {}", status.proposal_error));
     }
     problems
 }
@@ -138,7 +139,7 @@ fn summary(status: &ClusterStatus) -> String {
         ..
     } = status;
     let cluster = if cluster.is_empty() {
-        "none; run `multibeam cluster bootstrap`".to_owned()
+        "none; run 'multibeam cluster bootstrap'".to_owned()
     } else {
         cluster.clone()
     };
@@ -168,14 +169,14 @@ fn summary(status: &ClusterStatus) -> String {
         [
             "partitions".to_owned(),
             format!(
-                "{} recorded, {} led, {} offline, {} moving",
+                "{} in total, {} with a leader, {} offline, {} moving",
                 partitions.total, partitions.with_leader, partitions.offline, partitions.moving
             ),
         ],
         [
             "links".to_owned(),
             format!(
-                "{} of {} work",
+                "{} of {} working",
                 status.links.iter().filter(|link| is_healthy(link)).count(),
                 status.links.len()
             ),
@@ -220,7 +221,7 @@ fn members(status: &ClusterStatus) -> String {
             or_none(zone).to_owned(),
             weight.to_string(),
             state.clone(),
-            if itself { "itself".to_owned() } else { contact.clone() },
+            if itself { "this node".to_owned() } else { contact.clone() },
             leader_of.to_string(),
             in_sync.to_string(),
             incarnation.to_string(),

@@ -73,7 +73,9 @@ fn port(Port { key, address, error, .. }: &Port) -> Verdict {
         Some(ErrorKind::AddrInUse) => (
             Level::Warning,
             format!("{address} is in use"),
-            format!("unless that is this node, stop the process (ss -ltnp) or change {key}"),
+            format!(
+                "if this node is not already running, stop the process that uses the port (see ss -ltnp) or change {key}"
+            ),
         ),
         Some(error) => (
             Level::Error,
@@ -165,16 +167,26 @@ fn disk(machine: &Machine, config: &NodeConfig) -> Verdict {
     let faster =
         "put data_dir on a faster disk or one of its own, or raise consensus_timeout_ms in [cluster]";
     let fact = format!(
-        "a durable write in {directory} takes {:.1?}, at most {:.1?}, and a voter has {allowed:?}",
+        "a durable write in {directory} takes {:.1?} (slowest: {:.1?}), and a voter must finish one within {allowed:?}",
         disk.sync_median, disk.sync_max
     );
     Verdict::ok(fact)
-        .unless(is_member && disk.sync_median >= allowed, Level::Error, "most entries would be late", faster)
-        .unless(is_member && disk.sync_max >= allowed, Level::Warning, "some entries would be late", faster)
+        .unless(
+            is_member && disk.sync_median >= allowed,
+            Level::Error,
+            "most changes to the cluster metadata would time out",
+            faster,
+        )
+        .unless(
+            is_member && disk.sync_max >= allowed,
+            Level::Warning,
+            "some changes to the cluster metadata would time out",
+            faster,
+        )
         .unless(
             is_member && disk.is_memory,
             Level::Warning,
-            "it is a tmpfs, so a reboot loses the votes",
+            "the directory is in memory (tmpfs), so a reboot loses the cluster metadata",
             "put data_dir on a disk",
         )
 }
@@ -211,7 +223,7 @@ fn heartbeats(connections: usize, interval: Duration, cores: usize) -> Verdict {
     let allowed = cores as f64 * HEARTBEATS_SHARE_MAX;
     let enough_s = interval.mul_f64(used / allowed).as_secs_f64().ceil();
     let fact = format!(
-        "{connections} idle clients that each send one every {interval:?} use {used:.1} of {cores} cores"
+        "{connections} idle clients that each send a heartbeat every {interval:?} use {used:.1} of {cores} cores"
     );
     let mut remedy = "for that many clients, add cores and shards".to_owned();
     if enough_s <= HEARTBEAT_INTERVAL_S_MAX {

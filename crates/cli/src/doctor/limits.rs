@@ -47,12 +47,12 @@ fn setting(config: &NodeConfig) -> Limit {
     let (how, first) = if config.sources.contains_key("limits.connections_per_shard_max") {
         ("", "")
     } else {
-        (", as many as the memory holds", "add memory, or ")
+        (", calculated from the available memory", "add memory, or ")
     };
     Limit {
         name: "settings",
         connections: shards * each,
-        fact: format!("{shards} shards with {each} each{how}"),
+        fact: format!("{shards} shards with {each} connections each{how}"),
         remedy: format!("{first}raise connections_per_shard_max in [limits]"),
         exhausted: Level::Error,
     }
@@ -95,7 +95,7 @@ fn memory(machine: &Machine, config: &NodeConfig) -> Option<Limit> {
         ),
         remedy: if reserved > bytes / 2 {
             format!(
-                "remove messages_bytes_max and other sizes from [limits], so that they follow the memory, or {more}"
+                "remove messages_bytes_max and other sizes from [limits], so that they are calculated from the available memory, or {more}"
             )
         } else {
             more.to_owned()

@@ -45,7 +45,7 @@ impl Tally {
         }
         let first = self.first_fault.as_deref().unwrap_or("they did not come in time");
         Err(format!(
-            "{lost} deliveries were lost ({lost_silently} without a GAP), {repeated} repeated, {damaged} damaged: {first}"
+            "{lost} deliveries were lost ({lost_silently} without a reported gap), {repeated} repeated, {damaged} damaged: {first}"
         ))
     }
 }

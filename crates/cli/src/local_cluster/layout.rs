@@ -278,7 +278,9 @@ impl Layout {
         }
         let used = self.places.iter().find(|place| DataDir::open(&place.data_dir).is_err());
         match used {
-            Some(place) => eprintln!("{} is still used, so {} stays", place.name, self.folder.display()),
+            Some(place) => {
+                eprintln!("{} is still running, so {} was not deleted", place.name, self.folder.display())
+            }
             None => drop(fs::remove_dir_all(&self.folder)),
         }
     }

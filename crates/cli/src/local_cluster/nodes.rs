@@ -159,9 +159,9 @@ impl Node<'_> {
         }
         let ended = self.ended()?;
         let again = if restarts {
-            format!("it is started again after {} s", RESTART_DELAY.as_secs())
+            format!("it will be restarted in {} s", RESTART_DELAY.as_secs())
         } else {
-            format!("'{} serve --config {}' starts it again", command_name(), self.place.config.display())
+            format!("to restart it, run '{} serve --config {}'", command_name(), self.place.config.display())
         };
         Some(format!("{ended}; {again}"))
     }
@@ -177,7 +177,7 @@ impl Node<'_> {
         let name = &self.place.name;
         match start(layout, self.place, &self.program) {
             Ok(child) => {
-                let text = format!("{name} is started again, as process {}", child.id());
+                let text = format!("{name} was restarted as process {}", child.id());
                 self.child = Some(child);
                 text
             }

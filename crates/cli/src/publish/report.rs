@@ -2,9 +2,11 @@
 
 use super::Target;
 use crate::Failure;
+use crate::format;
 use crate::progress::Progress;
 use crate::stop::Stop;
-use multibeam_client::{PartitionId, PublishError, Published, Receipt};
+use multibeam_client::{ErrorCode, Outcome, PublishError, Published, Receipt, RefusalError};
+use multibeam_proto::http::{self, ErrorBody, PublishResult};
 use serde::Serialize;
 use std::io::Write;
 
@@ -23,7 +25,7 @@ pub(super) struct Style {
 pub(super) struct Tally {
     stored: u64,
     /// Certainly not stored.
-    refused: u64,
+    not_stored: u64,
     /// May or may not be stored.
     unknown: u64,
     /// Read from the input, or still to be repeated, but never sent.
@@ -32,13 +34,14 @@ pub(super) struct Tally {
 
 impl Tally {
     const fn ended(&self) -> u64 {
-        self.stored + self.refused + self.unknown + self.unsent
+        self.stored + self.not_stored + self.unknown + self.unsent
     }
 
     fn sentence(&self, target: &Target) -> String {
-        let Self { stored, refused, unknown, unsent } = *self;
+        let Self { stored, not_stored, unknown, unsent } = *self;
         let mut parts = vec![format!("{stored} of {} stored in {}", messages(self.ended()), target.topic)];
-        for (count, what) in [(refused, "refused"), (unknown, "unknown, stored or not"), (unsent, "not sent")]
+        for (count, what) in
+            [(not_stored, "not stored"), (unknown, "unconfirmed and possibly stored"), (unsent, "not sent")]
         {
             if count > 0 {
                 parts.push(format!("{count} {what}"));
@@ -46,6 +49,10 @@ impl Tally {
         }
         parts.join(", ")
     }
+}
+
+fn refusal(refusal: &RefusalError) -> ErrorBody {
+    ErrorBody::new(&refusal.detail, refusal.code.map(Into::into)).with_outcome(refusal.outcome)
 }
 
 fn messages(count: u64) -> String {
@@ -67,33 +74,11 @@ pub(super) struct Report<'a> {
     is_output_closed: bool,
 }
 
-/// A result as a line of JSON. The fields are printed in this order.
-#[derive(Serialize)]
-struct Line<'a> {
-    message: u64,
-    outcome: &'static str,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    receipts: Vec<ReceiptLine<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
-}
-
 #[derive(Serialize)]
 struct Summary<'a> {
     topic: &'a str,
     #[serde(flatten)]
     tally: Tally,
-}
-
-#[derive(Serialize)]
-struct ReceiptLine<'a> {
-    topic: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<&'a str>,
-    partition: String,
-    generation: u64,
-    offset: u64,
-    replicas: u32,
 }
 
 impl<'a> Report<'a> {
@@ -116,26 +101,32 @@ impl<'a> Report<'a> {
         match result {
             Ok(published) => {
                 self.tally.stored += 1;
-                self.line(number, "stored", self.receipts(published.receipts.iter().map(Some)), None);
+                self.print(|index| published.receipts.get(index).copied().map(Ok));
                 self.last = published;
             }
             Err(PublishError::Closed) => self.unsent(1),
-            Err(error) if error.is_not_stored() => self.refused(number, error.to_string()),
             Err(error) => {
-                self.tally.unknown += 1;
-                let results =
-                    if let PublishError::Keys(keys) = &error { keys.results.as_slice() } else { &[] };
-                let receipts = self.receipts(results.iter().map(|result| result.as_ref().ok()));
-                self.failed(number, "unknown", receipts, error.to_string());
+                let outcome = if error.is_not_stored() { Outcome::NotStored } else { Outcome::Unknown };
+                self.count_failure(number, outcome, error.to_string());
+                self.print(|index| match &error {
+                    PublishError::Keys(keys) => {
+                        Some(keys.results.get(index)?.as_ref().copied().map_err(refusal))
+                    }
+                    PublishError::Refused(refused) => Some(Err(refusal(refused))),
+                    _ => {
+                        Some(Err(ErrorBody::new(&error, error.code().map(Into::into)).with_outcome(outcome)))
+                    }
+                });
             }
         }
         self.progress.at(self.tally.ended());
     }
 
-    /// Records that message `number` is certainly not stored.
-    pub(super) fn refused(&mut self, number: u64, error: String) {
-        self.tally.refused += 1;
-        self.failed(number, "refused", Vec::new(), error);
+    /// Records that line `number` of the input is too long to be a message.
+    pub(super) fn too_long(&mut self, number: u64) {
+        let body = ErrorBody::new(super::source::too_long(), Some(ErrorCode::BodyTooLong.into()));
+        self.count_failure(number, Outcome::NotStored, body.error.clone());
+        self.print(|_| Some(Err(body.clone().with_outcome(Outcome::NotStored))));
     }
 
     /// Records messages that were not sent before the command ended.
@@ -143,46 +134,35 @@ impl<'a> Report<'a> {
         self.tally.unsent += count;
     }
 
-    /// `receipts` are those of the keys for which the message is stored.
-    fn failed(&mut self, number: u64, outcome: &'static str, receipts: Vec<ReceiptLine<'a>>, error: String) {
-        let errors = self.tally.refused + self.tally.unknown;
+    fn count_failure(&mut self, number: u64, outcome: Outcome, error: String) {
+        match outcome {
+            Outcome::NotStored => self.tally.not_stored += 1,
+            Outcome::Unknown => self.tally.unknown += 1,
+        }
+        let errors = self.tally.not_stored + self.tally.unknown;
         let has_line = self.style.json && !self.style.quiet;
         if !self.single && !has_line && errors <= ERRORS_PRINTED_MAX {
             self.progress.above(&format!("multibeam: message {number}: {error}"));
         }
-        self.last_error.clone_from(&error);
-        self.line(number, outcome, receipts, Some(error));
+        self.last_error = error;
     }
 
-    fn line(
-        &mut self,
-        message: u64,
-        outcome: &'static str,
-        receipts: Vec<ReceiptLine<'a>>,
-        error: Option<String>,
-    ) {
+    /// With `--json`, prints a line for each topic of a message. `result` gets the index of the topic.
+    fn print(&mut self, result: impl Fn(usize) -> Option<Result<Receipt, ErrorBody>>) {
         if !self.style.json || self.style.quiet || self.is_output_closed {
             return;
         }
-        let line = Line { message, outcome, receipts, error };
-        // Strings and numbers always have a form in JSON.
-        let line = serde_json::to_string(&line).unwrap_or_default();
-        self.is_output_closed = writeln!(std::io::stdout(), "{line}").is_err();
-    }
-
-    /// `receipts` has an entry for each topic, unless the node sent none.
-    fn receipts<'r>(&self, receipts: impl Iterator<Item = Option<&'r Receipt>>) -> Vec<ReceiptLine<'a>> {
-        let line = |(receipt, (topic, key)): (Option<&Receipt>, (String, Option<&'a str>))| {
-            receipt.map(|receipt| ReceiptLine {
-                topic,
-                key,
-                partition: PartitionId(receipt.partition).to_string(),
-                generation: receipt.position.generation.0,
-                offset: receipt.position.offset.0,
-                replicas: receipt.replicas,
-            })
-        };
-        receipts.zip(self.target.topics()).filter_map(line).collect()
+        for (index, topic) in self.target.topics().enumerate() {
+            let line = match result(index) {
+                Some(Ok(Receipt { partition, position, replicas })) => PublishResult::Stored(
+                    http::Receipt::new(topic, format::partition(partition), position, replicas),
+                ),
+                Some(Err(error)) => PublishResult::Failed { topic, error },
+                None => continue,
+            };
+            let line = serde_json::to_string(&line).expect("a result consists of strings and numbers");
+            self.is_output_closed = writeln!(std::io::stdout(), "{line}").is_err();
+        }
     }
 
     /// Prints the summary. Returns an error unless all messages are stored.
@@ -213,9 +193,7 @@ impl<'a> Report<'a> {
         match (tally.stored, last.receipts.last()) {
             (1, Some(_)) => {
                 let topics = target.topics().zip(&last.receipts);
-                topics
-                    .map(|((topic, _), receipt)| format!("stored in {topic} at {}\n", at(receipt)))
-                    .collect()
+                topics.map(|(topic, receipt)| format!("stored in {topic} at {}\n", at(receipt))).collect()
             }
             (count, Some(receipt)) if target.keys.is_empty() => {
                 format!("{} stored in {}, the last at {}\n", messages(count), target.topic, at(receipt))

@@ -120,13 +120,13 @@ impl Ended {
     /// The lines of JSON that are messages.
     #[track_caller]
     pub(crate) fn messages(&self) -> Vec<Value> {
-        self.json().into_iter().filter(|line| line.get("offset").is_some()).collect()
+        self.json().into_iter().filter(|line| line["type"] == "message").collect()
     }
 
     /// The bodies of the messages.
     #[track_caller]
     pub(crate) fn bodies(&self) -> Vec<String> {
-        self.messages().iter().map(|line| line["body"].as_str().unwrap_or("not text").to_owned()).collect()
+        self.messages().iter().map(|line| line["text"].as_str().unwrap_or("not text").to_owned()).collect()
     }
 }
 
@@ -169,7 +169,7 @@ impl Subscriber {
         for _ in topics {
             if args.contains(&"--json") {
                 let line = subscriber.line();
-                assert!(line.starts_with("{\"subscribed\":"), "{line}");
+                assert!(line.starts_with(r#"{"type":"subscribed","#), "{line}");
             } else {
                 subscriber.error_line("subscribed to ");
             }
