@@ -6,9 +6,14 @@ COPY . .
 RUN cargo rustc --locked --profile dist --package multibeam --bin multibeam -- \
         -C target-feature=+crt-static -C strip=debuginfo \
     && install -D target/dist/multibeam /out/root/usr/bin/multibeam \
+    && install -D -m 644 LICENSE /out/root/usr/share/doc/multibeam/LICENSE \
     && mkdir /out/empty
 
 FROM scratch
+LABEL org.opencontainers.image.title="Multibeam" \
+    org.opencontainers.image.description="Push server for WebSocket, server-sent events and TCP clients" \
+    org.opencontainers.image.source="https://github.com/multibeam/multibeam" \
+    org.opencontainers.image.licenses="Apache-2.0"
 COPY --from=build /out/root/ /
 # New volumes take their owner from these folders.
 COPY --from=build --chown=65532:65532 /out/empty/ /var/lib/multibeam/
