@@ -20,3 +20,12 @@ jobs:
       - run: cargo install cargo-fuzz --version 0.13.2 --locked
       - run: for target in $(basename -s .rs fuzz/targets/*.rs); do just fuzz "$target" 600; done
       - run: just tsan 100
+
+  packages:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: packaging/build archive deb npm wheel crates
+      - run: packaging/test archive npm wheel
+      - run: sudo packaging/test deb
