@@ -69,7 +69,7 @@ export interface SubscribeOptions extends ReadOptions, TokenOptions {
    * Where the subscription starts. All later messages follow.
    *
    * - `"new"` (the default): with the next message that is published.
-   * - `"last"`: with the most recent message.
+   * - `"last"`: with the most recent message of each topic.
    * - `"first"`: with the oldest retained message.
    * - `"values"`: with the last value of each topic.
    * - A `Date`: with the first message at or after that time.

@@ -105,9 +105,9 @@ class Client:
     ) -> Subscription:
         """Subscribes to a topic, or to a filter such as `alarm.*` or `alarm.>`.
 
-        `start` is "new" for the next message that is published, "last" for the most recent one, "first" for the oldest
-        retained one, "values" for the last value of each topic, or a datetime. `after` is a saved cursor to resume
-        from. If it is not None, `start` is ignored.
+        `start` is "new" for the next message that is published, "last" for the most recent message of each topic,
+        "first" for the oldest retained message, "values" for the last value of each topic, or a datetime. `after` is a
+        saved cursor to resume from. If it is not None, `start` is ignored.
 
         By default a message counts as processed when you ask for the next event. With `manual_acks`, you must call
         `ack` or `nack` on each message. With `progress`, the subscription also delivers `Progress` events. `token` is a

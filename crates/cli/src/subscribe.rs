@@ -37,8 +37,8 @@ pub(super) struct SubscribeArgs {
     count: Option<u64>,
     /// Where to start reading.
     ///
-    /// 'new' starts with the next message that is published. 'last' starts with the most recent message, and 'first' with
-    /// the oldest retained one. 'values' starts with the last value of each topic.
+    /// 'new' starts with the next message that is published. 'last' starts with the most recent message of each topic, and
+    /// 'first' with the oldest retained message. 'values' starts with the last value of each topic.
     ///
     /// A cursor starts after that position. For a topic it is a position such as 3:17. For a filter it has a position for
     /// each partition, such as 0/0=3:17,0/1=3:9.

@@ -277,7 +277,7 @@ impl Client {
     /// # Errors
     /// The last error, once an attempt with each configured server has failed since the last connection, or
     /// if the client is closed. Unless closed, the client continues to connect. A node that [rejects](ConnectionError::Rejected)
-    /// the client is no failure: this method waits until the client may retry.
+    /// the client does not count as a failure: this method waits until the client may retry.
     pub async fn wait_connected(&self) -> Result<(), ConnectionError> {
         let servers = self.handle.shared.with(|locked, _| locked.session.servers().max(1));
         let servers = u32::try_from(servers).unwrap_or(u32::MAX);

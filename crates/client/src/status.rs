@@ -54,7 +54,7 @@ pub struct ClientStats {
     pub messages: u64,
     /// Gaps reported by the node.
     pub gaps_reported: u64,
-    /// Gaps not reported by the node, found by the client. Above 0 is a bug of the cluster.
+    /// Gaps not reported by the node, found by the client. Any value above 0 shows a bug in the server.
     pub silent_gaps: u64,
     /// Messages dropped because the subscription had received them before.
     pub duplicates_dropped: u64,
