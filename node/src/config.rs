@@ -11,6 +11,7 @@ mod cluster;
 mod current;
 mod file;
 mod jwks;
+mod key_help;
 mod keys;
 mod layers;
 mod limits;
@@ -26,6 +27,7 @@ pub use classes::{class_settings, overflow_word};
 pub use cluster::{ClusterSettings, LinkTlsFiles, SEEDS_MAX, can_vote, cluster_settings};
 pub use current::{Current, CurrentPublisher, CurrentReader, CurrentReaders};
 pub use jwks::Jwks;
+pub use key_help::{auth_settings, general_settings, tls_settings, websocket_settings};
 pub use keys::{Key, keys};
 pub use layers::{Origin, Overrides, unknown_variables};
 pub use limits::{Limit, LimitsFile};
@@ -125,7 +127,7 @@ impl Default for MonitorSettings {
     }
 }
 
-/// Documentation of a key of `[cluster]` or `[[class]]`.
+/// Documentation of a key of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyHelp {
     pub key: &'static str,
@@ -143,7 +145,7 @@ pub enum ConfigError {
     Invalid { origin: Origin, detail: String },
     #[error(
         "messages_bytes_max = {bytes} is too small for {shards} shards, each of which needs \
-         {MESSAGES_BYTES_PER_SHARD_MIN}; choose at least {}, or fewer shards",
+         {MESSAGES_BYTES_PER_SHARD_MIN} bytes; set it to at least {}, or use fewer shards",
         shards * MESSAGES_BYTES_PER_SHARD_MIN
     )]
     MessagesTooFew { shards: usize, bytes: usize },
@@ -151,23 +153,27 @@ pub enum ConfigError {
     #[error("{0}")]
     Cluster(String),
     #[error(
-        "the admin address {0} is not a loopback address, and without keys for tokens the admin server is \
-         open to every caller; set keys in [auth], or choose an address such as {ADMIN_DEFAULT} (--admin, or the key admin)"
+        "the admin address {0} is not a loopback address, and no token keys are configured, so anyone \
+         could use the admin server; set keys in [auth], or use a loopback address such as {ADMIN_DEFAULT} \
+         (--admin, or the setting admin)"
     )]
     AdminNotLoopback(SocketAddr),
     #[error(
-        "anybody who reaches the admin address {0} could revoke tokens or change the cluster; remove admin and revoke from \
-         anonymous in [auth], and use a token with that right ('multibeam token --manage')"
+        "anyone who can reach the admin address {0} could revoke tokens or change the cluster; remove the \
+         rights admin and revoke from auth.anonymous, and use a token for these tasks ('multibeam token \
+         --manage')"
     )]
     AdminOpen(SocketAddr),
     #[error(
-        "anybody who reaches the api address {0} could revoke tokens or publish as a back end; set keys in [auth] and remove \
-         admin, revoke and backend from anonymous there, or choose a loopback address"
+        "anyone who can reach the api address {0} could revoke tokens or publish as a back end; set keys \
+         in [auth] and remove the rights admin, revoke and backend from auth.anonymous, or use a loopback \
+         address"
     )]
     ApiOpen(SocketAddr),
     #[error(
-        "clients of other machines can connect to {0}, and no rights are configured; set keys in [auth] \
-         (--token-key), or say what anybody may do, such as anonymous = \"all\" in [auth] (--anonymous)"
+        "other machines can connect to {0}, but access control is not configured; to require tokens, set \
+         keys in [auth] (--token-key); to allow clients without a token, give them rights, such as \
+         anonymous = \"all\" in [auth] (--anonymous)"
     )]
     NoRights(SocketAddr),
 }

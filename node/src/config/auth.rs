@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// From a minute to ten years.
-const LIFETIME_MS: RangeInclusive<u64> = 60_000..=315_360_000_000;
+pub(super) const LIFETIME_MS: RangeInclusive<u64> = 60_000..=315_360_000_000;
 
 /// Up to five minutes. After a revocation, its subject gets no usable token for so long.
-const CLOCK_SKEW_MS: RangeInclusive<u64> = 0..=300_000;
+pub(super) const CLOCK_SKEW_MS: RangeInclusive<u64> = 0..=300_000;
 
 /// Extensions of files with public keys and certificates.
 const PUBLIC_EXTENSIONS: [&str; 5] = ["pub", "pem", "der", "crt", "cer"];
@@ -60,7 +60,7 @@ impl Auth {
         let mut policy = self.policy.clone();
         for path in &self.key_files {
             let keys = read_keys(path)
-                .map_err(|error| format!("{}, one of the keys in [auth]: {error}", path.display()));
+                .map_err(|error| format!("can't use the key file {} (auth.keys): {error}", path.display()));
             policy.keys.extend(keys?);
         }
         if policy.keys.len() > KEYS_MAX {
@@ -85,9 +85,12 @@ fn read_keys(path: &Path) -> Result<Vec<Key>, String> {
     let keys = Key::parse(&name, &content).map_err(|error| error.to_string())?;
     // The bare bytes of an Ed25519 key look like a secret, so the name is the only sign.
     if is_named_public(path) && keys.iter().any(Key::is_secret) {
-        return Err("its name suggests a public key, but it would be used as a secret for HS256, with which anybody who knows it can \
-                    sign tokens; use the PEM form of a public key, or give a secret a name such as secret.key"
-            .to_owned());
+        return Err(
+            "the file name suggests a public key, but the content would be used as an HS256 secret, so \
+             anyone who has the file could sign tokens; convert a public key to PEM form, or rename a \
+             secret to something like secret.key"
+                .to_owned(),
+        );
     }
     Ok(keys)
 }
@@ -125,7 +128,7 @@ fn rights_of_subjects<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Righ
         Rights::parse_with_subject(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)?;
     if [Manage::Monitor, Manage::Revoke, Manage::Backend].into_iter().any(|right| rights.may(right)) {
         return Err(serde::de::Error::custom(
-            "only publish and subscribe are allowed here; put manage into single tokens",
+            "only publish and subscribe rights are allowed here; grant manage rights in individual tokens",
         ));
     }
     Ok(rights)
@@ -203,10 +206,10 @@ mod tests {
         assert!(open(&format!("{admin}anonymous = 'all'")).unwrap_err().contains("loopback"));
         let with_keys = |rights| open(&format!("{admin}keys = ['a.pem']\nanonymous = '{rights}'"));
         assert!(with_keys("manage monitor").is_ok() && with_keys("manage revoke").is_err());
-        assert!(with_keys("manage admin").unwrap_err().contains("anybody who reaches"));
+        assert!(with_keys("manage admin").unwrap_err().contains("anyone who can reach"));
         assert!(open("api = '0.0.0.0:1'").unwrap_err().contains("api address"));
         assert_eq!(open("api = '0.0.0.0:1'\n[auth]\njwks_url = 'https://a/b'"), Ok((false, false)));
-        assert!(open("[auth]\nauthenticated = 'manage monitor'").unwrap_err().contains("single tokens"));
+        assert!(open("[auth]\nauthenticated = 'manage monitor'").unwrap_err().contains("individual tokens"));
         assert!(open(&format!("{all}anonymous = 'read a'")).unwrap_err().contains("line 3: anonymous: "));
     }
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// From a minute to half of the week for which TLS 1.3 allows a ticket.
-const TICKET_ROTATION_MS: RangeInclusive<u64> = 60_000..=302_400_000;
+pub(super) const TICKET_ROTATION_MS: RangeInclusive<u64> = 60_000..=302_400_000;
 
 /// Settings of the section `[tls]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,8 +49,7 @@ pub enum CertificateSource {
 impl CertificateSource {
     pub(crate) fn read(&self) -> Result<Pem, String> {
         let read = |key: &str, path: &Path| {
-            read_pem(path)
-                .map_err(|error| format!("can't read {}, the {key} in [tls]: {error}", path.display()))
+            read_pem(path).map_err(|error| format!("can't read {} (tls.{key}): {error}", path.display()))
         };
         let (certificate, key) = match self {
             Self::Files { certificate, key } => (read("certificate", certificate)?, read("key", key)?),
