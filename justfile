@@ -51,6 +51,11 @@ test-chat:
     cargo build
     examples/chat/test
 
+# Follow the README and the guide with real nodes and Chromium; needs Python with venv, Node.js and Go
+test-guide *pages:
+    cargo build
+    examples/test {{pages}}
+
 # Ask a Prometheus each expression of deploy/monitoring
 scan-monitoring:
     cargo build
@@ -75,6 +80,14 @@ dist:
     objcopy --only-keep-debug target/dist/multibeam target/dist/multibeam.debug
     objcopy --strip-debug --add-gnu-debuglink=target/dist/multibeam.debug target/dist/multibeam
 
+# Build release packages into target/packages: `archive`, `deb`, `image`, `npm`, `wheel`, `crates` or `checksums`
+package *kinds="archive deb image npm wheel crates checksums":
+    packaging/build {{kinds}}
+
+# Install the built packages in fresh places and deliver a message through each; `deb` needs root
+test-packages *kinds="archive deb image npm wheel":
+    packaging/test {{kinds}}
+
 # Check format and lints
 lint:
     cargo fmt --all --check
@@ -83,6 +96,12 @@ lint:
 # Build the documentation, without warnings
 doc:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
+
+# Rewrite the generated parts of the documents and the code that they include; needs Node.js and Python
+docs $UPDATE_DOCUMENTS="1":
+    cargo test -p multibeam --test all documents::parts
+    cd clients/js && npm ci && npm run reference
+    python3 clients/python/reference.py
 
 # Run a range of seeds in the simulator
 sweep seeds="0..300":
