@@ -14,6 +14,7 @@ import { Line } from "./support/line.js";
 import { decodeClientFrame, describe, parseNodeFrame } from "./support/node-end.js";
 
 const protocol = read("docs/reference/protocol.md");
+const documents = protocol + read("docs/reference/errors.md");
 
 /** One direction of a connection, described as in the goldens: `to-client compact after 6 7 8`. */
 class Direction {
@@ -75,8 +76,9 @@ function goldens() {
 
 /** The first two columns of the table with this head. */
 function table(head: string): [string, string][] {
-  const rows = protocol
-    .slice(protocol.indexOf(`\n| ${head} |`))
+  const rows = documents
+    .slice(documents.indexOf(`\n| ${head} |`))
+    .replaceAll("`", "")
     .split("\n\n")[0]!
     .trim()
     .split("\n");
@@ -141,20 +143,20 @@ test("a changed byte in a golden frame gives a frame or a violation, and no othe
 
 test("numbers and limits match the tables of the protocol document", () => {
   assert.deepEqual(
-    numbers("type | name"),
+    numbers("Type | Name"),
     Object.fromEntries(Object.entries(FrameType).filter(([, it]) => typeof it === "number")),
   );
-  assert.deepEqual(Object.keys(numbers("reason | name")), GAP_REASONS);
+  assert.deepEqual(Object.keys(numbers("Reason | Name")), GAP_REASONS);
   assert.deepEqual(Object.keys(numbers("GOAWAY reason")), GOAWAY_REASONS);
   for (const [name, reason] of Object.entries(numbers("GOAWAY reason")))
     assert.equal(GoAwayReason[reason], name.toUpperCase());
   for (const [name, code] of Object.entries(ErrorCode)) assert.equal(label(code), name);
-  assert.deepEqual(numbers("code | name"), ErrorCode);
-  const closeCodes = numbers("code | name | class");
+  assert.deepEqual(numbers("Number | Error code"), ErrorCode);
+  const closeCodes = numbers("Number | Close code");
   for (const [name, code] of Object.entries(CloseCode)) {
     if (typeof code === "number") assert.equal(code, closeCodes[name], name);
   }
-  const documented = new Map(table("what | at most"));
+  const documented = new Map(table("What | At most"));
   const limitsByRow = {
     "payload of a frame": limits.PAYLOAD_BYTES_MAX,
     "body of a message": limits.BODY_BYTES_MAX,

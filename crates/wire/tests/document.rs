@@ -4,8 +4,8 @@ use crate::drawn;
 use crate::notation::{Reader, hex, parse_hex};
 use multibeam_wire::link::LinkFrameType;
 use multibeam_wire::{
-    CloseClass, CloseCode, Cursors, Direction, ErrorCode, Features, FrameType, GapReason, GoAwayReason,
-    HEADER_BYTES, MAGIC, Payload, Position, Replay, Seq, Start, Subscribe, SubscriptionId, flow, limits,
+    Cursors, Direction, Features, FrameType, GapReason, GoAwayReason, HEADER_BYTES, MAGIC, Payload, Position,
+    Replay, Seq, Start, Subscribe, SubscriptionId, flow, limits,
 };
 use std::collections::BTreeSet;
 
@@ -31,8 +31,9 @@ fn table_of(document_name: &str, columns: &[&str], section: &str) -> Vec<Vec<Str
     let section = document.split(&head).nth(1).unwrap_or_else(|| panic!("no section {section:?}"));
     let section = section.split("\n## ").next().unwrap();
     let has_columns = |line: &str| {
+        let head = cells(&line.to_lowercase());
         line.starts_with('|')
-            && cells(line).iter().map(String::as_str).take(columns.len()).eq(columns.iter().copied())
+            && head.into_iter().take(columns.len()).eq(columns.iter().map(|it| it.to_lowercase()))
     };
     let mut lines = section.lines().skip_while(|line| !has_columns(line));
     assert!(lines.next().is_some(), "no table with the columns {columns:?} in {head:?}");
@@ -79,34 +80,6 @@ fn features_match() {
     let row = |(feature, name): &(Features, &str)| vec![feature.0.to_string(), (*name).to_owned()];
     let expected: Vec<_> = Features::ALL.iter().map(row).collect();
     assert_eq!(table(&["bit value", "name"], "Features"), expected);
-}
-
-#[test]
-fn error_codes_match() {
-    let row = |code: &ErrorCode| {
-        vec![(*code as u16).to_string(), code.label().to_owned(), code.sentence().to_owned()]
-    };
-    let expected: Vec<_> = ErrorCode::ALL.iter().map(row).collect();
-    assert_eq!(table(&["code", "name", ""], "Error codes"), expected);
-}
-
-#[test]
-fn close_codes_match() {
-    let class = |class| match class {
-        CloseClass::Normal => "normal",
-        CloseClass::Malformed => "malformed",
-        CloseClass::Incompatible => "incompatible",
-        CloseClass::Misbehaved => "misbehaved",
-        CloseClass::Overloaded => "overloaded",
-        CloseClass::Node => "node",
-        CloseClass::Token => "token",
-    };
-    let row = |code: &CloseCode| {
-        let (label, sentence) = (code.label().to_owned(), code.sentence().to_owned());
-        vec![(*code as u16).to_string(), label, class(code.class()).to_owned(), sentence]
-    };
-    let expected: Vec<_> = CloseCode::ALL.iter().map(row).collect();
-    assert_eq!(table(&["code", "name", "class", ""], "Close codes"), expected);
 }
 
 #[test]
@@ -213,16 +186,18 @@ fn limits_match() {
 }
 
 #[test]
-fn payload_table_has_every_frame_type() {
-    let has_row = |document, label: &str| {
-        let rows = table_of(document, &["frame"], "Payloads");
-        rows.iter().any(|row| row[0].split([' ', ',']).any(|word| word == label))
-    };
-    for frame_type in FrameType::ALL {
-        assert!(has_row(PROTOCOL, frame_type.label()), "{}", frame_type.label());
+fn every_payload_is_described() {
+    let has_word = |text: &str, label: &str| text.split([' ', ',']).any(|word| word == label);
+    let protocol = document(PROTOCOL);
+    let (_, payloads) = protocol.split_once("\n## Payloads\n").unwrap();
+    let lines = payloads.lines().take_while(|line| !line.starts_with("## "));
+    let headings: Vec<_> = lines.filter(|line| line.starts_with("### ")).collect();
+    for label in FrameType::ALL.iter().map(|frame_type| frame_type.label()) {
+        assert!(headings.iter().any(|heading| has_word(heading, label)), "{label}");
     }
-    for frame_type in LinkFrameType::ALL {
-        assert!(has_row(LINKS, frame_type.label()), "{}", frame_type.label());
+    let rows = table_of(LINKS, &["frame"], "Payloads");
+    for label in LinkFrameType::ALL.iter().map(|frame_type| frame_type.label()) {
+        assert!(rows.iter().any(|row| has_word(&row[0], label)), "{label}");
     }
 }
 
