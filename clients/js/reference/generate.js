@@ -1,0 +1,73 @@
+// Generates docs/reference/javascript.md from the doc comments of the SDK.
+// It fails if the file differs, or rewrites the file if UPDATE_DOCUMENTS is set.
+
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { fileURLToPath } from "node:url";
+import { Application, ReflectionKind, TSConfigReader } from "typedoc";
+
+const INTRODUCTION = `# JavaScript API
+
+This page lists everything that the package \`multibeam\` exports. Start with [\`connect\`](#connect), which returns a
+[\`Client\`](#client). For installation and examples, see the [README of the SDK](../../clients/js/README.md).
+
+The page is generated from the doc comments in [clients/js/src](../../clients/js/src) by \`just docs\`.
+
+`;
+
+const path = (relative) => fileURLToPath(new URL(relative, import.meta.url));
+const document = path("../../../docs/reference/javascript.md");
+const out = mkdtempSync(join(tmpdir(), "multibeam-reference-"));
+
+const application = await Application.bootstrapWithPlugins(
+  {
+    entryPoints: [path("../src/node.ts")],
+    tsconfig: path("../tsconfig.json"),
+    plugin: [path("node_modules/typedoc-plugin-markdown/dist/index.js")],
+    out,
+    router: "module",
+    readme: "none",
+    logLevel: "Warn",
+    // `npm run build` checks the types, with the SDK's own version of TypeScript.
+    skipErrorChecking: true,
+    validation: { notExported: false },
+    disableSources: true,
+    excludeExternals: true,
+    excludeInternal: true,
+    groupOrder: ["Functions", "Interfaces", "Classes", "*"],
+    sort: ["source-order"],
+    hidePageHeader: true,
+    hidePageTitle: true,
+    useCodeBlocks: true,
+    expandObjects: true,
+    expandParameters: true,
+    parametersFormat: "table",
+    propertiesFormat: "table",
+    enumMembersFormat: "table",
+    typeDeclarationFormat: "table",
+    tableColumnSettings: {
+      hideDefaults: true,
+      hideInherited: true,
+      hideModifiers: true,
+      hideOverrides: true,
+    },
+  },
+  [new TSConfigReader()],
+);
+const project = await application.convert();
+// Applications construct nothing themselves: they call `connect`, and they catch errors.
+for (const constructor of project.getReflectionsByKind(ReflectionKind.Constructor)) {
+  project.removeReflection(constructor);
+}
+for (const group of project.groups) group.children.sort((a, b) => a.name.localeCompare(b.name, "en"));
+await application.generateOutputs(project);
+const expected = INTRODUCTION + readFileSync(join(out, "README.md"), "utf8");
+rmSync(out, { recursive: true });
+
+if (process.env.UPDATE_DOCUMENTS) {
+  writeFileSync(document, expected);
+} else if (readFileSync(document, "utf8") !== expected) {
+  console.error("docs/reference/javascript.md differs from the doc comments; run `just docs`");
+  process.exitCode = 1;
+}
