@@ -68,8 +68,9 @@ pub use mail::command::{
 pub use mail::groups::{GroupList, GroupRow, Lag, MemberRow};
 pub use mail::query::{
     ConnectionFilter, ConnectionList, ConnectionRow, Probed, Query, QueryResult, SocketId, Subscriber,
-    UserRow,
+    SubscriptionsRow, UserRow,
 };
+pub use mail::topics::{TOPICS_LISTED_MAX, TopicList, TopicOrder, TopicRow};
 pub use native::{FrameRange, Needs, Output, Received, Staged};
 pub use partition::replication;
 pub use query::LISTED_MAX;

@@ -12,6 +12,7 @@ mod class;
 pub mod cluster;
 pub mod http;
 mod ids;
+pub mod monitoring;
 pub mod mutations;
 mod time;
 
@@ -23,8 +24,9 @@ pub use broker::{
     PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PROBE_MAX, Page, PageRequest, PeerMessages, Probed,
     Properties, PublishRefusal, PublishRequest, Query, QueryResult, RESERVE_PART, Received, Redirect,
     RequestNumber, RoundRobin, Routes, Scheduler, Shard, ShardConfig, ShardSetup, SocketId, SpareCapacity,
-    Staged, Stall, Stat, StatKind, Stats, Stored, StreamRules, Subscriber, Table, TopicLogName,
-    TopicLogState, User, UserId, UserKey, UserRow, bound_producer, footprint, progress_topics,
+    Staged, Stall, Stat, StatKind, Stats, Stored, StreamRules, Subscriber, SubscriptionsRow,
+    TOPICS_LISTED_MAX, Table, TopicList, TopicLogName, TopicLogState, TopicOrder, TopicRow, User, UserId,
+    UserKey, UserRow, bound_producer, footprint, progress_topics,
 };
 pub use broker::{latency, replication, trace_event, why};
 pub use class::{

@@ -27,6 +27,7 @@ mod rooms;
 mod scripts;
 mod support;
 mod tokens;
+mod topics;
 mod transports;
 mod why;
 mod work;

@@ -1,5 +1,5 @@
 //! [`Queries`]: answers the runtime thread's queries about the clients and messages of a shard, for `multibeam why`,
-//! `multibeam connections`, `multibeam top`, presence lists, the metrics, and readiness.
+//! `multibeam connections`, `multibeam top`, the console, presence lists, the metrics, and readiness.
 //!
 //! It only reads the other owners, except that it starts the readiness probe. A result may take many turns, so it has no reply slot,
 //! and waits until the ring has a free one. The runtime gives up on a query after a while.
@@ -7,6 +7,8 @@
 mod connections;
 mod message;
 mod sessions;
+mod subscriptions;
+mod topics;
 mod users;
 
 use crate::broker::base::columns::Column;
@@ -15,6 +17,7 @@ use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::command::Command;
 use crate::broker::mail::query::{ConnectionList, Query, QueryResult, SocketId, Subscriber, UserRow};
+use crate::broker::mail::topics::TopicList;
 use crate::broker::services::Services;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -41,11 +44,12 @@ pub(crate) struct QueriesState {
 struct OpenQuery {
     id: u64,
     query: Arc<Query>,
-    /// The search among the clients or the accounts has not looked at the slots below this.
-    unchecked: ClientSlot,
+    /// The search among the clients, the accounts or the topic logs has not looked at the slots below this.
+    unchecked: u32,
     found: Vec<ConnectionId>,
     connections: ConnectionList,
     users: Vec<UserRow>,
+    topics: TopicList,
 }
 
 /// The queries of a shard, with the owners that they read.
@@ -79,11 +83,15 @@ impl Queries<'_> {
         if open.len() + results.len() >= QUERIES_MAX && results.pop_front().is_none() {
             open.pop_front();
         }
-        let clients = &self.shard.clients;
-        let unchecked =
-            if matches!(*query, Query::Users { .. }) { clients.ledger.slots() } else { clients.slots() };
-        let (found, connections, users) = Default::default();
-        open.push_back(OpenQuery { id, query, unchecked, found, connections, users });
+        let unchecked = if matches!(*query, Query::Users { .. }) {
+            self.shard.clients.ledger.slots()
+        } else if matches!(*query, Query::LargestTopics { .. }) {
+            self.shard.logs.end()
+        } else {
+            self.shard.clients.slots()
+        };
+        let (found, connections, users, topics) = Default::default();
+        open.push_back(OpenQuery { id, query, unchecked, found, connections, users, topics });
     }
 
     /// Works on one query, and sends results.
@@ -121,7 +129,20 @@ impl Queries<'_> {
                 Query::Users { listed } if self.find_users(*listed, &mut open, now) => {
                     Some(QueryResult::Users(open.users))
                 }
-                Query::Why { .. } | Query::Connections(_) | Query::Users { .. } => {
+                Query::LargestTopics { prefix, order }
+                    if self.find_largest_topics(prefix, *order, &mut open, now) =>
+                {
+                    Some(QueryResult::Topics(open.topics))
+                }
+                Query::Topics { names } => Some(QueryResult::Topics(self.look_up_topics(names, now))),
+                Query::Subscriptions { client } if self.find_sessions(client, &mut open) => {
+                    Some(QueryResult::Subscriptions(self.list_subscriptions(&open.found)))
+                }
+                Query::Why { .. }
+                | Query::Connections(_)
+                | Query::Users { .. }
+                | Query::LargestTopics { .. }
+                | Query::Subscriptions { .. } => {
                     return self.state.open.push_back(open);
                 }
             };

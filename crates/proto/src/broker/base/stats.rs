@@ -45,147 +45,155 @@ pub enum StatKind {
 }
 
 stats! {
-    /// Open connections.
+    /// Open client connections, including those that have not finished their handshake.
     Connections "connections" Gauge,
-    /// Sessions after the handshake.
+    /// Client connections that have finished their handshake.
     Sessions "sessions" Gauge,
-    /// Users with an account, counted once on each shard where they have one.
+    /// Users whose memory use is being tracked. A user is counted once on each shard that tracks it.
     Users "users" Gauge,
-    /// Bytes charged to users for connections, subscriptions, groups and buffers.
+    /// Memory in bytes that clients use for connections, subscriptions, consumer groups and buffers.
     UsersBytes "users_bytes" Gauge,
-    /// Maximum of the bytes charged to users.
+    /// The shard's share of users_bytes_max, the memory in bytes that clients may use.
     UsersBytesMax "users_bytes_max" Gauge,
-    /// Topics and filters in memory.
+    /// Topics and filters that are held in memory.
     Topics "topics" Gauge,
-    /// Bytes of the topics without subscribers and of those that other nodes follow, apart from their messages.
+    /// Memory in bytes for topics that have no subscribers or that other nodes read, excluding their messages. The
+    /// setting topics_bytes_max limits it.
     TopicBytes "topic_bytes" Gauge,
-    /// Subscriptions.
+    /// Active subscriptions.
     Subscriptions "subscriptions" Gauge,
-    /// Retained messages.
+    /// Messages that are retained in memory.
     Messages "messages" Gauge,
-    /// Bytes reserved for retained messages and their indexes.
+    /// Memory in bytes for retained messages and their indexes. The setting messages_bytes_max limits it.
     MessageBytes "message_bytes" Gauge,
-    /// Last values, including the progress of groups.
+    /// Stored last values of topics. The saved progress of consumer groups is included.
     Values "values" Gauge,
-    /// Bytes of the last values and their indexes.
+    /// Memory in bytes for last values and their indexes. The setting values_bytes_max limits it.
     ValueBytes "value_bytes" Gauge,
-    /// Bytes reserved for the sequence numbers of producers.
+    /// Memory in bytes for the sequence numbers that are kept to detect duplicate publishes. The setting
+    /// dedup_bytes_per_shard_max limits it.
     DedupBytes "dedup_bytes" Gauge,
-    /// Most work done for clients in one iteration of the event loop, in units of about 20 ns.
+    /// Most work that one iteration of the event loop has done for clients, in units of about 20 ns.
     TurnWorkMax "turn_work_max" Gauge,
-    /// Bytes reserved for incomplete frames.
+    /// Memory in bytes for frames that have been received only in part.
     PartialFrameBytes "partial_frame_bytes" Gauge,
-    /// Maximum number of connections of the node.
+    /// Maximum number of client connections that the shard accepts. The sum over all shards is the limit of the node.
     ConnectionsMax "connections_max" Gauge,
-    /// Maximum number of clients that the node admits per second.
+    /// The shard's share of admissions_per_second, the number of new clients that the node admits per second.
     AdmissionsMax "admissions_max" Gauge,
-    /// Clients waiting to be admitted.
+    /// New clients that are waiting because clients connect faster than admissions_per_second allows.
     AdmissionsWaiting "admissions_waiting" Gauge,
-    /// Consumer groups, counted once on each shard where they have members.
+    /// Consumer groups with members. A group is counted once on each shard where it has members.
     Groups "groups" Gauge,
-    /// Clients that the surge control has admitted.
+    /// New clients that were admitted under the limit admissions_per_second.
     Admitted "admitted" Count,
-    /// Clients whose admission was delayed by the surge control.
+    /// New clients that could not be admitted at once, because clients connected faster than admissions_per_second
+    /// allows.
     AdmissionsDelayed "admissions_delayed" Count,
-    /// Clients rejected with a retry-after time, during a surge or at a connection limit.
+    /// Clients that were told to retry later, because too many were connecting or a connection limit was reached.
     Rejected "rejected" Count,
-    /// Connections of the largest user that were closed because smaller users needed their memory or their slots.
+    /// Connections that were closed to free memory or connection slots for other users. They belong to the user that
+    /// was using the most.
     Displaced "displaced" Count,
-    /// Times that a shard has divided the partitions of a group among its members.
+    /// Times that the partitions of a consumer group were assigned to its members.
     GroupAssignments "group_assignments" Count,
-    /// Connections accepted.
+    /// TCP connections accepted on the client port.
     Accepted "accepted" Count,
     /// Connections upgraded to WebSocket.
     WebSockets "websockets" Count,
-    /// Requests for a stream of server-sent events.
+    /// Requests to open a stream of server-sent events.
     EventStreams "event_streams" Count,
-    /// TLS handshakes with clients that were answered.
+    /// TLS handshakes of clients that the node answered.
     TlsHandshakes "tls_handshakes" Count,
-    /// TLS handshakes with clients that resumed a session.
+    /// TLS handshakes in which the client resumed an earlier TLS session.
     TlsResumed "tls_resumed" Rare,
-    /// Tokens accepted, at the start of a session or to renew it.
+    /// Tokens accepted when a client connected or renewed its token.
     Tokens "tokens" Count,
-    /// Tokens refused because the node does not have the key that they name.
+    /// Tokens refused because the node does not have the key that their kid header names.
     UnknownKeys "unknown_keys" Count,
-    /// Connection events that were dropped because too many waited to be stored.
+    /// Connect and disconnect events that were dropped because too many were waiting to be published.
     ConnectionEventsLost "connection_events_lost" Count,
-    /// Requests refused because the client has no permission for the topic.
+    /// Requests refused because the client has no right to the topic.
     Forbidden "forbidden" Count,
-    /// Publishes refused because their user has exceeded its publish rate.
+    /// Publishes refused because the user exceeded publishes_per_second.
     RateLimited "rate_limited" Count,
-    /// PING frames received: heartbeats of clients that ask for an answer.
+    /// PING frames received. A client sends one to check that its connection is alive.
     Pings "pings" Rare,
-    /// Connections closed, for any reason.
+    /// Client connections closed, for any reason.
     Closed "closed" Count,
     /// Iterations of the event loop.
     Turns "turns" Count,
-    /// Longest series of iterations without sleep.
+    /// Longest run of event loop iterations during which the shard never slept.
     TurnsAwakeMax "turns_awake_max" Gauge,
-    /// Commands that shards have passed to other threads.
+    /// Internal commands that shards sent to other threads.
     Commands "commands" Count,
-    /// Batches of commands that shards have written to rings.
+    /// Batches of internal commands that shards sent to other threads.
     CommandBatches "command_batches" Count,
-    /// Cache lines that shards have shared with other threads for rings, doorbells and messages.
+    /// CPU cache lines that shards shared with other threads to pass commands and messages.
     CommandCacheLines "command_cache_lines" Count,
     /// Bytes received from clients.
     BytesIn "received_bytes" Count,
     /// Bytes sent to clients.
     BytesOut "sent_bytes" Count,
-    /// Messages stored on their home shard.
+    /// Messages that publishers have sent to this node and that were stored. Unlike `stored`, it does not count replicas.
+    Published "published" Count,
+    /// Messages stored on this node as leader or replica. In a cluster, each replica counts the message. Internal
+    /// messages are not counted.
     Stored "stored" Count,
-    /// Publishes recognised as duplicates.
+    /// Retried publishes that were recognised as duplicates and not stored again.
     Duplicates "duplicates" Count,
-    /// Publishes refused.
+    /// Publishes that were refused with an error.
     Refused "refused" Count,
-    /// Messages sent to subscribers.
+    /// Messages sent to subscribers. A message is counted once for each subscriber.
     Delivered "delivered" Count,
-    /// Publishes that exceeded their deadline.
+    /// Publishes that did not complete within publish_deadline_ms.
     DeadlinePassed "deadline_passed" Count,
-    /// Idle topics evicted because the memory for topics was full.
+    /// Topics without subscribers that were evicted because topics_bytes_max was reached.
     TopicsEvicted "topics_evicted" Count,
-    /// Times that the shard found the lease of its node expired.
+    /// Times that a shard found that the node's lease had expired. Without a lease, a node cannot lead partitions.
     LeasesLost "leases_lost" Count,
-    /// Iterations that ended with messages for another node still waiting for earlier ones to be sent.
+    /// Event loop iterations that ended with messages still waiting for the link to another node.
     LinkBusy "link_busy" Count,
-    /// Messages evicted because of their age.
+    /// Messages evicted because they were older than retain_seconds of their topic class.
     EvictedByAge "evicted_by_age" Rare,
-    /// Messages evicted because the memory for messages was full.
+    /// Messages evicted early because messages_bytes_max was reached.
     EvictedByBudget "evicted_by_budget" Rare,
-    /// Clients disconnected because they were too slow for a topic whose class disconnects.
+    /// Clients disconnected because they fell behind on a topic whose class disconnects slow subscribers.
     TooSlow "too_slow" Rare,
-    /// Reads stopped at the limit per connection.
+    /// Times that reading from a connection was paused so that other connections could be served.
     ReadsLimited "reads_limited" Rare,
-    /// Accepts deferred at the limit per iteration.
+    /// Times that accepting connections was postponed to the next iteration of the event loop.
     AcceptsLimited "accepts_limited" Rare,
-    /// Sends deferred at the limit per iteration.
+    /// Times that sending was postponed to the next iteration of the event loop.
     SendsLimited "sends_limited" Rare,
-    /// Accepts that failed for lack of file descriptors (EMFILE, ENFILE).
+    /// Times that accepting a connection failed because no file descriptor was free (EMFILE, ENFILE).
     OutOfDescriptors "out_of_descriptors" Rare,
-    /// Sends that failed for lack of buffers (ENOBUFS, ENOMEM).
+    /// Sends that failed because the kernel had no buffer memory (ENOBUFS, ENOMEM).
     OutOfBuffers "out_of_buffers" Rare,
     /// System calls interrupted by a signal (EINTR).
     Interrupted "interrupted" Rare,
-    /// Accepted connections that could not be registered for events.
+    /// Accepted connections that could not be registered with epoll.
     RegisterFailed "register_failed" Rare,
-    /// Events for connections that were already closed.
+    /// Socket events that arrived for connections that were already closed. They are harmless.
     StaleEvents "stale_events" Rare,
-    /// Commands for connections or topics that no longer existed.
+    /// Internal commands that arrived for connections or topics that no longer existed. They are harmless.
     StaleCommands "stale_commands" Rare,
-    /// Clients that shut down their sending direction while output was pending.
+    /// Clients that closed their sending side while the node still had data to send to them.
     HalfClosed "half_closed" Rare,
-    /// Sends that ended within a frame.
+    /// Sends in which the socket accepted only part of a frame.
     PartialWrites "partial_writes" Rare,
-    /// Commands delayed because a ring between threads was full.
+    /// Internal commands that were delayed because the queue to another thread was full.
     RingFull "ring_full" Rare,
-    /// Times that the input of a client was deferred at the work limit per iteration.
+    /// Times that a client's input was postponed because an iteration of the event loop reached its work limit.
     TurnFull "turn_full" Rare,
-    /// Deliveries delayed because the window of the client was full.
+    /// Deliveries that were delayed because the client's flow-control window was full, until it acknowledged earlier
+    /// messages.
     WindowFull "window_full" Rare,
-    /// Gaps reported to subscribers.
+    /// Gaps reported to subscribers. A gap tells a subscriber that it has missed messages.
     Gaps "gaps" Rare,
     /// Subscriptions resumed from a cursor.
     Resumed "resumed" Rare,
-    /// Pages that subscriptions to filters have read to catch up.
+    /// Pages of older messages that subscriptions to filters read in order to catch up.
     Pages "pages" Rare,
 }
 

@@ -1,10 +1,11 @@
 //! Queries of the runtime thread about the clients and messages of a shard, and their results. `query/` answers them.
 
 use super::groups::GroupList;
+use super::topics::{TopicList, TopicOrder};
 use crate::broker::base::identity::{ClientId, ClientInfo, ClientName, User};
 use crate::broker::trace::latency::LatencyReport;
 use crate::broker::trace::trace_event::MessageReport;
-use crate::broker::trace::why::Report;
+use crate::broker::trace::why::{Report, SESSIONS_MAX};
 use crate::class::PartitionId;
 use crate::ids::Replica;
 use multibeam_wire::Position;
@@ -52,6 +53,19 @@ pub enum Query {
     Enforced {
         epoch: u64,
     },
+    /// The largest topics and filters whose names begin with `prefix`. Their numbers may be incomplete, see [`TopicList`].
+    LargestTopics {
+        prefix: SmolStr,
+        order: TopicOrder,
+    },
+    /// The topics and filters with these names.
+    Topics {
+        names: Vec<SmolStr>,
+    },
+    /// The open connections of one client, with their subscriptions.
+    Subscriptions {
+        client: ClientName,
+    },
 }
 
 /// The result from one shard, or the merged results from several.
@@ -73,6 +87,9 @@ pub enum QueryResult {
     Users(Vec<UserRow>),
     Groups(GroupList),
     Enforced(bool),
+    Topics(TopicList),
+    /// It has one row more than [`SESSIONS_MAX`] if the client has further connections.
+    Subscriptions(Vec<SubscriptionsRow>),
 }
 
 impl Query {
@@ -86,6 +103,9 @@ impl Query {
                 | Self::Message { .. }
                 | Self::Groups { .. }
                 | Self::Enforced { .. }
+                | Self::LargestTopics { .. }
+                | Self::Topics { .. }
+                | Self::Subscriptions { .. }
         )
     }
 }
@@ -116,6 +136,14 @@ impl QueryResult {
                 subscribers.extend(others.into_iter().take(listed.saturating_sub(subscribers.len())));
             }
             (Self::Groups(own), Self::Groups(other), _) => own.merge(other),
+            (Self::Topics(own), Self::Topics(other), Query::LargestTopics { order, .. }) => {
+                own.merge(other, *order);
+            }
+            (Self::Topics(own), Self::Topics(other), _) => own.merge(other, TopicOrder::default()),
+            (Self::Subscriptions(own), Self::Subscriptions(other), _) => {
+                own.extend(other);
+                own.truncate(SESSIONS_MAX + 1);
+            }
             (Self::Enforced(own), Self::Enforced(other), _) => *own &= other,
             (Self::Message(own), Self::Message(other), _) => own.merge(other),
             (Self::Load { latencies, bytes_sent }, Self::Load { latencies: other, bytes_sent: more }, _) => {
@@ -201,6 +229,19 @@ pub struct ConnectionRow {
     pub unacknowledged_bytes: u32,
     /// Whether deliveries wait because the client's window is full.
     pub is_blocked: bool,
+}
+
+/// Maximum number of subscriptions in a [`SubscriptionsRow`].
+pub(crate) const SUBSCRIPTIONS_LISTED_MAX: usize = 32;
+
+/// An open connection with the topics and filters that it subscribes to.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SubscriptionsRow {
+    pub node: NodeId,
+    pub client: ClientInfo,
+    pub subscriptions: Vec<SmolStr>,
+    /// Whether the connection may have further subscriptions.
+    pub is_truncated: bool,
 }
 
 /// One subscription to a topic.

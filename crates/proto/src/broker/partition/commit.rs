@@ -260,8 +260,9 @@ impl Partitions<'_> {
             ..
         } = publish;
         let Stored { partition, position, .. } = stored;
+        let accepted = (!matches!(origin, Origin::Peer { .. })).then_some(accepted_at);
+        self.turn.stats.add(Stat::Published, u64::from(accepted.is_some() && !entry.topic.starts_with("$.")));
         if self.trace.includes(&entry.topic) {
-            let accepted = (!matches!(origin, Origin::Peer { .. })).then_some(accepted_at);
             if let Some(accepted) = accepted {
                 let (stage, us) = (Stage::Stored, now.0.saturating_sub(accepted.0));
                 self.trace.latencies().record((partition.class, stage), us, now, || {

@@ -11,6 +11,7 @@ use crate::broker::trace::why::{Ending, MESSAGES_MAX, Report, SESSIONS_MAX, Sess
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::time::Time;
+use multibeam_token::Action;
 use multibeam_wire::{ErrorCode, TopicFilter};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -180,7 +181,7 @@ impl Queries<'_> {
                 session.acknowledges,
             );
             let (policy, authorization) = (&self.shard.turn.config.access.policy, session.authorization());
-            draft.report.lacks_right = !policy.allows(authorization, |rights| rights.subscribe.allow(topic));
+            draft.report.lacks_right = !policy.has_right(authorization, Action::Subscribe, topic);
             draft.report.is_blocked = session.is_blocked;
             draft
         };

@@ -128,6 +128,16 @@ const fn second(time: Time) -> u64 {
 }
 
 impl LatencyReport {
+    /// One histogram per [`Stage`].
+    #[must_use]
+    pub fn of_all_classes(&self) -> [Histogram; 3] {
+        let mut sums = [Histogram::default(); 3];
+        for stages in self.classes.values() {
+            sums.iter_mut().zip(stages).for_each(|(sum, of_class)| sum.merge(of_class));
+        }
+        sums
+    }
+
     pub(crate) fn merge(&mut self, other: Self) {
         self.now = self.now.max(other.now);
         for (class, stages) in other.classes {

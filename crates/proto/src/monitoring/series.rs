@@ -1,0 +1,163 @@
+//! The time series of a node, and the sums over the series of several nodes.
+
+use super::Reading;
+use crate::latency::Histogram;
+use crate::time::Time;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How far back a series reaches. This is also the longest range that an alert rule looks at.
+pub const SERIES_SPAN: Duration = Duration::from_secs(15 * 60);
+
+const SAMPLES_MAX: usize = samples_in(SERIES_SPAN);
+
+const _: () = assert!(SAMPLES_MAX * size_of::<Sample>() < 100 << 10, "a series takes less than 100 KiB");
+
+pub(super) const fn samples_in(span: Duration) -> usize {
+    (span.as_secs() / SAMPLE_INTERVAL.as_secs()) as usize
+}
+
+/// The start of the interval that contains a time, in seconds since 1970.
+pub(super) const fn interval_start_s(time_ms: u64) -> u64 {
+    time_ms / 1000 / SAMPLE_INTERVAL.as_secs() * SAMPLE_INTERVAL.as_secs()
+}
+
+/// Values that only grow: totals since the start in a [`Reading`], and increases in a [`Sample`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Counters {
+    pub published: u64,
+    pub delivered: u64,
+    /// Publishes that were refused or exceeded their deadline.
+    pub refused: u64,
+    pub gaps: u64,
+    /// Clients that were told to retry later.
+    pub rejected: u64,
+    pub evicted_by_budget: u64,
+    pub leases_lost: u64,
+    pub cpu_us: u64,
+    /// From the publish until the message is stored, and from then until it is sent. The time until a client acknowledges is left
+    /// out, because clients delay their acknowledgements on purpose.
+    pub latencies: [Histogram; 2],
+}
+
+impl Counters {
+    fn since(&self, earlier: &Self) -> Self {
+        Self {
+            published: self.published.saturating_sub(earlier.published),
+            delivered: self.delivered.saturating_sub(earlier.delivered),
+            refused: self.refused.saturating_sub(earlier.refused),
+            gaps: self.gaps.saturating_sub(earlier.gaps),
+            rejected: self.rejected.saturating_sub(earlier.rejected),
+            evicted_by_budget: self.evicted_by_budget.saturating_sub(earlier.evicted_by_budget),
+            leases_lost: self.leases_lost.saturating_sub(earlier.leases_lost),
+            cpu_us: self.cpu_us.saturating_sub(earlier.cpu_us),
+            latencies: [0, 1].map(|stage| self.latencies[stage].since(&earlier.latencies[stage])),
+        }
+    }
+}
+
+/// What happened on one node between two readings.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Sample {
+    /// The end of the interval in seconds since 1970, a multiple of [`SAMPLE_INTERVAL`].
+    pub time_s: u64,
+    /// The exact time between the readings.
+    pub duration_ms: u64,
+    pub increase: Counters,
+    pub connections: u64,
+    pub memory_bytes: u64,
+    pub has_slow_replica: bool,
+}
+
+impl Sample {
+    fn per_second(&self, increase: u64) -> f64 {
+        increase as f64 * 1000.0 / self.duration_ms.max(1) as f64
+    }
+
+    /// CPU time of the process, in percent of one core.
+    #[must_use]
+    pub fn cpu_percent(&self) -> f64 {
+        self.per_second(self.increase.cpu_us) / 10_000.0
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Series {
+    /// The counters of the last reading, and its time.
+    previous: Option<(Counters, Time)>,
+    /// Oldest first.
+    samples: VecDeque<Sample>,
+}
+
+impl Series {
+    pub(super) fn push(&mut self, reading: &Reading, now: Time) {
+        let Some((earlier, earlier_at)) = self.previous.replace((reading.counters.clone(), now)) else {
+            self.samples.reserve_exact(SAMPLES_MAX);
+            return;
+        };
+        let time_s = interval_start_s(reading.time_ms);
+        // The wall clock may have been set back.
+        while self.samples.pop_back_if(|newest| newest.time_s >= time_s).is_some() {}
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(Sample {
+            time_s,
+            duration_ms: now.ms_since(earlier_at),
+            increase: reading.counters.since(&earlier),
+            connections: reading.gauges.connections,
+            memory_bytes: reading.gauges.memory_bytes,
+            has_slow_replica: reading.gauges.slow_replicas > 0,
+        });
+    }
+
+    pub(super) fn counters(&self) -> Option<&Counters> {
+        self.previous.as_ref().map(|(counters, _)| counters)
+    }
+
+    /// The samples of the last `span`, oldest first.
+    pub(super) fn last(&self, span: Duration) -> impl Iterator<Item = &Sample> {
+        self.samples.iter().skip(self.samples.len().saturating_sub(samples_in(span)))
+    }
+}
+
+/// The samples of several nodes for one interval. Values are sums over the nodes, unless their names end in `max`.
+#[derive(Clone, Debug, Default)]
+pub struct Point {
+    /// The number of nodes that have a sample for this interval.
+    pub nodes: usize,
+    pub connections: u64,
+    pub published_per_second: f64,
+    pub delivered_per_second: f64,
+    pub latencies: [Histogram; 2],
+    pub memory_bytes: u64,
+    pub memory_bytes_max: u64,
+    pub cpu_percent: f64,
+    pub cpu_percent_max: f64,
+}
+
+impl Point {
+    /// Adds up the samples of each interval. The keys are their [`Sample::time_s`].
+    pub fn merge<'a>(samples: impl IntoIterator<Item = &'a Sample>) -> BTreeMap<u64, Self> {
+        let mut points = BTreeMap::<u64, Self>::new();
+        for sample in samples {
+            points.entry(sample.time_s).or_default().add(sample);
+        }
+        points
+    }
+
+    fn add(&mut self, sample: &Sample) {
+        self.nodes += 1;
+        self.connections = self.connections.saturating_add(sample.connections);
+        self.published_per_second += sample.per_second(sample.increase.published);
+        self.delivered_per_second += sample.per_second(sample.increase.delivered);
+        self.latencies.iter_mut().zip(&sample.increase.latencies).for_each(|(sum, more)| sum.merge(more));
+        self.memory_bytes = self.memory_bytes.saturating_add(sample.memory_bytes);
+        self.memory_bytes_max = self.memory_bytes_max.max(sample.memory_bytes);
+        self.cpu_percent += sample.cpu_percent();
+        self.cpu_percent_max = self.cpu_percent_max.max(sample.cpu_percent());
+    }
+}
