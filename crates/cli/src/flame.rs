@@ -56,7 +56,7 @@ pub(super) fn flame(args: &FlameArgs) -> Result<(), Failure> {
         &Question::Query("/flame", vec![("all", args.all.to_string()), ("seconds", seconds)]),
     )?;
     let graph: Value = serde_json::from_str(&answer).unwrap_or_default();
-    if let Some(note) = graph["note"].as_str() {
+    for note in ["note", "warning"].into_iter().filter_map(|key| graph[key].as_str()) {
         eprintln!("multibeam: {note}");
     }
     if !args.folded && !args.json {

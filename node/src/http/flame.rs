@@ -38,16 +38,22 @@ pub(super) async fn flame(
     let seconds = seconds.unwrap_or(seconds_max);
     profile.sample_waits(Duration::from_secs(off_cpu_seconds.unwrap_or(0)));
     let window = profile.window(Duration::from_secs(seconds), !all);
-    let (note, turns, p99_us) = (window.sampling.shortcoming(), window.turns, window.p99_us);
+    let note = window.sampling.shortcoming();
     if matches!(window.sampling, Sampling::Off | Sampling::Refused(_)) {
         return Err(Problem::unavailable(note.unwrap_or_default()));
     }
     let body = admin.in_background(move || {
-        let folded = flame::fold(&window);
-        let which = if all { "All".to_owned() } else { format!("The slowest 1 % (above {:.2} ms) of", p99_us as f64 / 1000.0) };
-        let title = format!("{which} {turns} turns of the last {seconds} s: {} ms sampled", folded.values().sum::<u64>() / 1000);
-        let svg = flame::svg(&folded, &title);
-        json!({ "title": title, "note": note, "turns": turns, "p99_us": p99_us, "stacks_us": folded, "svg": svg })
+        let (folded, heading) = (flame::fold(&window), flame::Heading::of(&window, seconds, !all));
+        json!({
+            "title": heading.title,
+            "warning": heading.warning,
+            "note": note,
+            "turns": window.turns,
+            "p99_us": window.p99_us,
+            "samples": window.samples,
+            "svg": flame::svg(&folded, &heading),
+            "stacks_us": folded,
+        })
     });
     Ok(json(StatusCode::OK, &body.await?))
 }

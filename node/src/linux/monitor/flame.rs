@@ -1,10 +1,13 @@
 //! Flame graphs: names the addresses of sampled stacks, and draws them as SVG.
 
+mod svg;
+
+pub use svg::{Heading, svg};
+
 use super::Window;
 use super::profile::Place;
-use multibeam_proto::stable_hash;
 use std::collections::BTreeMap;
-use std::fmt::Write;
+use std::path::Path;
 
 /// Frames outside this function are the same in all stacks.
 const ROOT: &str = "drive_epoll";
@@ -12,12 +15,11 @@ const ROOT: &str = "drive_epoll";
 const KERNEL: &str = "[kernel]";
 const OFF_CPU: &str = "[waiting]";
 
-/// In pixels.
-const WIDTH: f64 = 1200.0;
-const ROW: usize = 17;
-const HEAD: usize = 34;
-const CHARACTER: f64 = 6.7;
-const FRAME_MIN: f64 = 0.5;
+/// The names of Multibeam's own functions begin with this.
+const OWN_PREFIX: &str = "multibeam";
+
+/// With fewer samples, a function that takes a tenth of the time may well appear half or twice as wide.
+const SAMPLES_MIN: usize = 100;
 
 /// Microseconds of each stack, whose frames are joined by `;`, outermost first.
 pub type Folded = BTreeMap<String, u64>;
@@ -51,7 +53,7 @@ fn functions(address: u64) -> Vec<String> {
     let mut names = Vec::new();
     backtrace::resolve(address as *mut _, |symbol| {
         let name = symbol.name().map(|name| format!("{name:#}").replace(';', ","));
-        names.extend(name.map(without_arguments));
+        names.extend(name.map(|name| with_module(without_arguments(name), symbol.filename())));
     });
     if names.is_empty() { vec!["[unknown]".to_owned()] } else { names }
 }
@@ -64,90 +66,63 @@ fn without_arguments(mut name: String) -> String {
     name
 }
 
-#[derive(Default)]
-struct Frame<'a> {
-    us: u64,
-    callees: BTreeMap<&'a str, Frame<'a>>,
+/// Debug symbols name an inlined function without its path, so the name of its source file takes the place of the module.
+fn with_module(name: String, file: Option<&Path>) -> String {
+    let Some(file) = file.filter(|_| !name.contains("::")) else { return name };
+    let is_library =
+        file.iter().any(|part| ["rustc", "rustlib", "library", "registry"].iter().any(|it| part == *it));
+    let is_own = !is_library && file.extension().is_some_and(|extension| extension == "rs");
+    let module = file.file_stem().unwrap_or_default().to_string_lossy();
+    if is_own { format!("{OWN_PREFIX}::{module}::{name}") } else { name }
 }
 
-/// Callers are above their callees. Each frame has its full name and its time as a tooltip.
-#[must_use]
-pub fn svg(folded: &Folded, title: &str) -> String {
-    let mut root = Frame::default();
-    for (stack, us) in folded {
-        root.us += us;
-        stack.split(';').fold(&mut root, |caller, name| {
-            let frame = caller.callees.entry(name).or_default();
-            frame.us += us;
-            frame
+impl Heading {
+    /// The heading for the samples of the last `seconds`: those of the slowest iterations, or all.
+    #[must_use]
+    pub fn of(window: &Window, seconds: u64, is_p99: bool) -> Self {
+        let Window { turns, samples, p99_us, .. } = *window;
+        let title = if is_p99 {
+            let p99_ms = p99_us as f64 / 1000.0;
+            format!(
+                "The slowest 1 % of {turns} event loop iterations in the last {seconds} s (longer than {p99_ms:.2} ms)"
+            )
+        } else {
+            format!("All {turns} event loop iterations in the last {seconds} s")
+        };
+        let remedy =
+            if is_p99 { "Try again under load, or look at all iterations." } else { "Try again under load." };
+        let warning = (samples < SAMPLES_MIN).then(|| {
+            format!("Too few samples for a reliable graph: it has {samples} and needs at least {SAMPLES_MIN}. {remedy}")
         });
+        Self { title, warning }
     }
-    let (mut frames, mut rows, mut open) = (String::new(), 0, vec![(&root, 0.0, 0)]);
-    while let Some((caller, mut x, row)) = open.pop() {
-        for (name, frame) in &caller.callees {
-            let width = WIDTH * frame.us as f64 / root.us.max(1) as f64;
-            if width >= FRAME_MIN {
-                draw(&mut frames, name, frame.us, (x, HEAD + row * ROW, width));
-                open.push((frame, x, row + 1));
-                rows = rows.max(row + 1);
-            }
-            x += width;
-        }
-    }
-    let (height, title) = (HEAD + rows * ROW + 4, escape(title));
-    format!(
-        "<svg xmlns='http://www.w3.org/2000/svg' width='{WIDTH}' height='{height}' viewBox='0 0 {WIDTH} {height}' \
-         font-family='monospace' font-size='11'>\n<rect width='100%' height='100%' fill='#fff'/>\n\
-         <text x='4' y='20' font-family='sans-serif' font-size='14'>{title}</text>\n{frames}</svg>\n"
-    )
-}
-
-fn draw(out: &mut String, name: &str, us: u64, (x, y, width): (f64, usize, f64)) {
-    let shade = stable_hash(name.as_bytes()) % 30;
-    let color = match name {
-        OFF_CPU => "hsl(210,85%,70%)".to_owned(),
-        KERNEL => "hsl(130,45%,68%)".to_owned(),
-        _ if name.contains("multibeam") => format!("hsl({},90%,68%)", 12 + shade),
-        _ => format!("hsl({},55%,80%)", 30 + shade),
-    };
-    // The label is cut at its front, because the end of a path is more specific.
-    let fitting = ((width - 6.0) / CHARACTER) as usize;
-    let mut starts = std::iter::once(0).chain(name.match_indices("::").map(|(at, _)| at + 2));
-    let start = starts.find(|start| name.len() - start <= fitting).or(name.rfind("::").map(|at| at + 2));
-    let label: String =
-        name[start.unwrap_or(0)..].chars().take(if fitting < 3 { 0 } else { fitting }).collect();
-    let _ = writeln!(
-        out,
-        "<g><title>{} ({:.1} ms, {:.1} %)</title><rect x='{x:.1}' y='{y}' width='{width:.1}' height='{}' fill='{color}' \
-         stroke='#fff' stroke-width='.5'/><text x='{:.1}' y='{}'>{}</text></g>",
-        escape(name),
-        us as f64 / 1000.0,
-        100.0 * width / WIDTH,
-        ROW - 1,
-        x + 3.0,
-        y + 12,
-        escape(&label),
-    );
-}
-
-fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::linux::monitor::Sampling;
 
     #[test]
-    fn frames_are_as_wide_as_their_time() {
-        let folded = [("a;<B>::b", 3000), ("a;c", 1000)].map(|(stack, us)| (stack.to_owned(), us)).into();
-        let svg = svg(&folded, "");
-        for frame in [
-            "a (4.0 ms, 100.0 %)</title><rect x='0.0' y='34' width='1200.0'",
-            "&lt;B&gt;::b (3.0 ms, 75.0 %)</title><rect x='0.0' y='51' width='900.0'",
-            "c (1.0 ms, 25.0 %)</title><rect x='900.0' y='51' width='300.0'",
-        ] {
-            assert!(svg.contains(frame), "{frame} is not in {svg}");
-        }
+    fn heading_warns_of_too_few_samples() {
+        let warning = |samples| {
+            let window = Window {
+                sampling: Sampling::Complete,
+                turns: 0,
+                p99_us: 0,
+                samples,
+                stacks: BTreeMap::new(),
+            };
+            Heading::of(&window, 60, true).warning
+        };
+        assert!(warning(99).is_some_and(|warning| warning.contains("it has 99 and needs at least 100")));
+        assert_eq!(warning(100), None);
+    }
+
+    #[test]
+    fn inlined_function_of_this_program_is_named_after_its_file() {
+        let name = |file| with_module("next".to_owned(), Some(Path::new(file)));
+        assert_eq!(name("/src/node/src/shard/event_loop.rs"), "multibeam::event_loop::next");
+        assert_eq!(name("/rustc/1a2b/library/core/src/iter/range.rs"), "next");
     }
 }

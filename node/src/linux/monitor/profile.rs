@@ -144,6 +144,8 @@ pub struct Window {
     pub sampling: Sampling,
     pub turns: u64,
     pub p99_us: u64,
+    /// The number of stack samples.
+    pub samples: usize,
     /// Microseconds of each stack.
     pub(super) stacks: BTreeMap<Stack, u64>,
 }
@@ -207,12 +209,14 @@ impl Profile {
         let mut turns = Turns::default();
         seconds().for_each(|second| turns.merge(&second.turns));
         let (p99_us, mut stacks) = (turns.p99_us(), BTreeMap::<&Stack, u64>::new());
+        let mut samples = 0;
         for sample in seconds().flat_map(|second| &second.samples).filter(|it| !is_p99 || it.turn_us > p99_us)
         {
+            samples += 1;
             *stacks.entry(&sample.stack).or_default() += sample.weight_us;
         }
         let stacks = stacks.into_iter().map(|(stack, us)| (stack.clone(), us)).collect();
-        Window { sampling: shared.sampling.clone(), turns: turns.count(), p99_us, stacks }
+        Window { sampling: shared.sampling.clone(), turns: turns.count(), p99_us, samples, stacks }
     }
 }
 
