@@ -28,6 +28,7 @@ mod leadership;
 mod metrics;
 mod overview;
 mod queries;
+mod recording;
 mod recovery;
 mod reload;
 mod removal;
@@ -50,6 +51,7 @@ pub use identity::{IdentityError, STORE_FILE, StoredIdentity};
 pub use metrics::{ClusterMetric, ClusterMetrics, LeaseStatus};
 pub use overview::{Overview, Overviews};
 pub use queries::ClusterAnswer;
+pub use recording::Recordings;
 pub use recovery::{RecoverError, RecoverOptions, RecoveryReport};
 pub use removal::{AbandonError, RemoveError};
 pub use revocations::RevokeError;
@@ -72,6 +74,7 @@ use leadership::LeaderWatch;
 use multibeam_consensus::{Consensus, Rpc, Settings, Setup, Store};
 use multibeam_proto::cluster::metadata::{ClusterMetadata, TicketKey};
 use multibeam_proto::cluster::{Agent, Balance, FenceTarget, NodeIdentity};
+use multibeam_proto::monitoring::Recorder;
 use multibeam_proto::{Replica, Time};
 use routes::WaitingChanges;
 use std::cell::{Cell, RefCell};
@@ -128,6 +131,7 @@ struct Inner<P: Platform> {
     query_permits: Semaphore,
     metrics: Arc<[Arc<ShardMetrics>]>,
     monitor: Option<Monitor>,
+    recorder: RefCell<Recorder>,
     leadership: RefCell<LeaderWatch>,
     links: Links<P>,
     /// The newest metadata that was sent to a peer, encoded.
@@ -257,6 +261,7 @@ impl<P: Platform> Cluster<P> {
             query_permits: Semaphore::new(queries::CLUSTER_QUERIES_MAX),
             metrics: threads.metrics,
             monitor: threads.monitor,
+            recorder: RefCell::default(),
             leadership: RefCell::default(),
             links,
             state: RefCell::default(),
@@ -346,7 +351,7 @@ impl<P: Platform> Cluster<P> {
     }
 
     fn fail(&self, reason: String) {
-        tracing::error!(node = %self.id(), error = %reason, "cluster failed, the node stops");
+        tracing::error!(node = %self.id(), error = %reason, "cluster failed; the node is stopping");
         self.inner.failure.borrow_mut().get_or_insert(reason);
         self.inner.failed.notify_one();
     }

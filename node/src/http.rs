@@ -4,6 +4,7 @@
 //! tokens, every caller has all rights. In that case [`crate::config`] accepts only loopback addresses for the server,
 //! and requests of other web pages are rejected (see `origin`).
 
+mod alerts;
 mod api;
 mod audit;
 mod caller;
@@ -21,7 +22,10 @@ mod recovery;
 mod reload;
 mod server;
 mod shares;
+mod subscriptions;
+mod timeseries;
 mod top;
+mod topics;
 mod trace;
 mod why;
 
@@ -45,7 +49,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post};
 use axum::serve::Listener;
 use axum::{Extension, Router};
-use multibeam_proto::{Class, PROBE_MAX, Probed, Query, QueryResult};
+use multibeam_proto::{Class, NodeId, PROBE_MAX, Probed, Query, QueryResult};
 use multibeam_token::Manage;
 use problem::Problem;
 use rustls::time_provider::TimeProvider;
@@ -70,15 +74,19 @@ const INDEX: &str = "Multibeam node
 /why/message        ?partition=…&position=…: the trace of one message, like 'multibeam why --message'
 /why/slowest        the slowest messages of each second, like 'multibeam why --slowest'
 /connections        the connections of this node as the kernel sees them, like 'multibeam connections'
-/top                the users that take the most of this node, like 'multibeam top'
+/top                the users with the most memory, connections and CPU time, like 'multibeam top'
+/topics             ?prefix=…&order=subscribers|memory: the largest topics of the cluster
+/subscriptions      ?client=…: the open connections of a client on all nodes, with their subscriptions
+/alerts             the alerts that are active on any node, with what to do
+/timeseries         ?seconds=…: connections, message rates, latency, memory and CPU of the last 15 minutes
 /flame              the flame graph of the slowest turns, as JSON, like 'multibeam flame'
 /console            the topic on which this node publishes the state of the cluster for the next 30 s
 /reload             POST: read the settings again, like 'multibeam reload'
 /cluster/bootstrap  POST: bootstrap the cluster, like 'multibeam cluster bootstrap'
 /cluster/remove     POST {\"node\": \"ID or address\"}: remove a node, like 'multibeam cluster remove'
 /cluster/drain      POST {\"node\": \"ID or address\"}: let a node drain and stop, like 'multibeam cluster drain'
-/cluster/abandon    POST: give up messages of partitions that are offline, like 'multibeam cluster abandon'
-/cluster/recover    POST {\"dry_run\": true}: go on without a lost majority, like 'multibeam cluster recover'
+/cluster/abandon    POST: discard the messages of offline partitions, like 'multibeam cluster abandon'
+/cluster/recover    POST {\"dry_run\": true}: continue after most voters are lost, like 'multibeam cluster recover'
 /cluster/backup     POST: returns topic classes and revocations, like 'multibeam cluster backup'
 /cluster/restore    POST such a backup: load it, like 'multibeam cluster restore'
 /classes            GET: topic classes of the cluster, as JSON; POST such a list to replace them on all
@@ -170,6 +178,13 @@ impl Admin {
         tokio::time::timeout(2 * PROBE_TIMEOUT, self.control.ask(query)).await.ok()?
     }
 
+    /// Asks the shards of all nodes. Returns the merged result, and the members that did not answer.
+    async fn ask_cluster(&self, query: Query) -> Result<(QueryResult, Vec<NodeId>), Problem> {
+        let answer =
+            self.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)?;
+        Ok((answer.result.ok_or_else(no_answer)?, answer.silent))
+    }
+
     fn monitor(&self) -> Result<&Monitor, Problem> {
         self.monitor
             .as_ref()
@@ -212,6 +227,10 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route("/why/slowest", get(trace::slowest))
         .route("/connections", get(connections::list))
         .route("/top", get(top::list))
+        .route("/topics", get(topics::list))
+        .route("/subscriptions", get(subscriptions::list))
+        .route("/alerts", get(alerts::list))
+        .route("/timeseries", get(timeseries::list))
         .route("/groups", get(groups::list))
         .route("/flame", get(flame::flame))
         .route("/console", get(console::request))
@@ -241,10 +260,20 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .merge(monitoring)
         .merge(commands)
         .merge(api::routes(&admin))
+        .fallback(not_found)
         .layer(middleware::from_fn(hide_admin_endpoints))
         .layer(middleware::from_fn_with_state(admin.clone(), origin::check_host))
         .with_state(admin);
     server::serve(listeners, router, settings, limits, stop).await;
+}
+
+async fn not_found(uri: axum::http::Uri) -> Response {
+    let error = if uri.path() == "/v1/subscribe" {
+        "server-sent events are served on the client port (7400 by default), not on this one"
+    } else {
+        "there is no such endpoint; /v1/openapi.json describes the HTTP API"
+    };
+    Problem::new(StatusCode::NOT_FOUND, error).into_response()
 }
 
 /// Middleware for all requests.
@@ -260,7 +289,7 @@ async fn hide_admin_endpoints(
     {
         return failed(
             StatusCode::NOT_FOUND,
-            "this address serves only the HTTP API under /v1; use the admin address",
+            "this address serves only the HTTP API under /v1; use the admin address for all other paths",
         );
     }
     next.run(request).await
@@ -297,6 +326,10 @@ async fn receive_in_time<T>(receive: impl Future<Output = T>) -> Result<T, Probl
 async fn read_json<T: DeserializeOwned>(body: Body, bytes_max: usize) -> Option<T> {
     let body = to_bytes(body, bytes_max).await.ok()?;
     serde_json::from_slice(&body).ok()
+}
+
+fn no_answer() -> Problem {
+    Problem::unavailable("no node has answered in time; check /healthz and try again")
 }
 
 /// The cluster task did not answer.
@@ -394,7 +427,10 @@ async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
 
 async fn classes(State(admin): State<Admin>) -> Response {
     let Some(classes) = admin.control.classes() else {
-        return failed(StatusCode::SERVICE_UNAVAILABLE, "this node belongs to no cluster yet: retry later");
+        return failed(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "this node has not joined a cluster yet; try again later",
+        );
     };
     json(StatusCode::OK, &classes.iter().map(|(_, class)| class).collect::<Vec<&Class>>())
 }

@@ -13,6 +13,7 @@ mod cluster_recovery;
 mod cluster_stopped;
 #[path = "support/command_line.rs"]
 mod command_line;
+mod console;
 mod doctor;
 mod documents;
 mod groups;
@@ -21,6 +22,7 @@ mod history;
 mod hostile;
 mod http_api;
 mod identity_provider;
+mod json_shape;
 mod last_values;
 mod links;
 mod monitor;

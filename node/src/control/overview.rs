@@ -41,10 +41,6 @@ impl<P: Platform> Cluster<P> {
         let sum = |stat: &Stat| {
             (stat.metric().to_owned(), self.inner.metrics.iter().map(|it| it.load(*stat)).sum())
         };
-        let mut latencies = [Histogram::default(); 3];
-        for stages in report.classes.values() {
-            latencies.iter_mut().zip(stages).for_each(|(all, of_class)| all.merge(of_class));
-        }
         let slowest =
             |stage| report.slowest.iter().filter(|it| it.stage == stage).max_by_key(|it| it.us).cloned();
         let tracked =
@@ -52,7 +48,7 @@ impl<P: Platform> Cluster<P> {
         Some(Overview {
             now: self.now(),
             stats: Stat::ALL.iter().map(sum).collect(),
-            latencies,
+            latencies: report.of_all_classes(),
             slowest: Stage::ALL.into_iter().filter_map(slowest).collect(),
             bytes_sent,
             troubled: tracked.troubled.len(),

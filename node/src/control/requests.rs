@@ -30,6 +30,10 @@ pub(super) const QUERY: u16 = OWN_KINDS + 4;
 /// A node asks another one for its [`super::Overview`], with no bytes. The answer is that, or nothing.
 pub(super) const OVERVIEW: u16 = OWN_KINDS + 5;
 
+/// A node asks another one for what it has recorded during the last `Duration`. The answer is a
+/// [`multibeam_proto::monitoring::Recording`].
+pub(super) const RECORDING: u16 = OWN_KINDS + 6;
+
 /// A node tells a voter about its broken links: [`multibeam_proto::cluster::LinkReport`], with an empty answer.
 pub(super) const LINK_REPORT: u16 = OWN_KINDS + 10;
 

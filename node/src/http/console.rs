@@ -32,7 +32,7 @@ const LISTED_MAX: usize = 8;
 const FLOWS_MAX: usize = 4;
 
 const GAUGES: [Stat; 2] = [Stat::Connections, Stat::AdmissionsWaiting];
-const RATES: [Stat; 5] = [Stat::Stored, Stat::Delivered, Stat::Admitted, Stat::Rejected, Stat::Gaps];
+const RATES: [Stat; 5] = [Stat::Published, Stat::Delivered, Stat::Admitted, Stat::Rejected, Stat::Gaps];
 
 #[derive(Debug)]
 pub struct Console {
@@ -173,7 +173,7 @@ mod tests {
     fn summary_of_the_largest_cluster_fits_a_message() {
         let summary = summary(&overviews(7), &overviews(2));
         let node = &summary["nodes"][hex(NodeId(1))];
-        assert_eq!((&node["stored"], &node["connections"]), (&json!(1_000_000), &json!(7_000_000)));
+        assert_eq!((&node["published"], &node["connections"]), (&json!(1_000_000), &json!(7_000_000)));
         assert_eq!(node["flows"][0], json!([hex(NodeId(MEMBERS_MAX as u64)), MEMBERS_MAX * 1_000_000]));
         assert!(summary.to_string().len() < BODY_BYTES_MAX * 3 / 4, "{} bytes", summary.to_string().len());
     }

@@ -4,6 +4,7 @@
 //!  sock_diag ─┐                     ┌─► log: clients in trouble, leaked descriptors
 //!  eBPF ──────┼─► tracker (thread) ─┴─► /metrics, /connections, console
 //!  shards ────┘
+//!  /proc, CPU clock ─► usage ─► charts of the console
 //!  perf events ─► sampler (on each shard's thread) ─► profile ─► /flame
 //! ```
 
@@ -13,12 +14,14 @@ mod profile;
 mod sampler;
 pub mod sock_diag;
 mod tracker;
+mod usage;
 pub mod warnings;
 
 pub use ebpf::KernelCounts;
 pub use profile::{OFF_CPU_MAX, Profile, Sampling, WINDOW, Window};
 pub use sampler::Sampler;
 pub use tracker::{Source, Tracked, Tracker, Trouble, Troubled};
+pub use usage::Usage;
 
 use crate::config::CurrentReaders;
 use crate::shard::metrics::ShardMetrics;

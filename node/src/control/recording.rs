@@ -1,0 +1,90 @@
+//! Passes the metrics of this node to its [`Recorder`](multibeam_proto::monitoring::Recorder), and collects the recordings of all members.
+//!
+//! Recording has no timer of its own: it runs in a wake-up of the heartbeat (decision 22). Only the latencies need an answer from the shards,
+//! which are not asked while no message is published or delivered.
+
+use super::{Cluster, requests};
+use crate::linux::monitor::{Monitor, Trouble, Usage};
+use crate::platform::Platform;
+use multibeam_proto::latency::Histogram;
+use multibeam_proto::monitoring::{Counters, Gauges, Reading, Recording};
+use multibeam_proto::{NodeId, Query, QueryResult, Stat};
+use std::time::Duration;
+
+#[derive(Debug, Default)]
+pub struct Recordings {
+    pub answered: Vec<(NodeId, Recording)>,
+    /// Members that did not answer.
+    pub silent: Vec<NodeId>,
+}
+
+impl<P: Platform> Cluster<P> {
+    /// The active alerts of each member, and its samples of the last `span`.
+    pub async fn recordings(&self, span: Duration) -> Recordings {
+        let (own, mut all) = (async { Some(self.recording(span)) }, Recordings::default());
+        for (node, recording) in self.ask_members(requests::RECORDING, requests::encode(&span), own).await {
+            match recording {
+                Some(recording) => all.answered.push((node, recording)),
+                None => all.silent.push(node),
+            }
+        }
+        all
+    }
+
+    pub(super) fn recording(&self, span: Duration) -> Recording {
+        self.inner.recorder.borrow().recording(span, self.now())
+    }
+
+    /// A node without a monitor, as in the simulator, records nothing.
+    pub(super) fn record_if_due(&self) {
+        let Some(monitor) = &self.inner.monitor else { return };
+        let time_ms = self.inner.platform.wall_ms();
+        if self.inner.recorder.borrow_mut().poll_due(time_ms) {
+            self.inner.platform.spawn(self.clone().record(self.read(monitor, time_ms)));
+        }
+    }
+
+    /// Completes a reading with the latencies, and records it.
+    async fn record(self, mut reading: Reading) {
+        let (recorder, now) = (&self.inner.recorder, self.now());
+        let unchanged = recorder.borrow().unchanged_latencies(&reading.counters);
+        reading.counters.latencies = match unchanged {
+            Some(latencies) => latencies,
+            None => self.ask_latencies().await.unwrap_or_else(|| recorder.borrow().last_latencies()),
+        };
+        recorder.borrow_mut().handle_reading(&reading, now);
+    }
+
+    async fn ask_latencies(&self) -> Option<[Histogram; 2]> {
+        let QueryResult::Load { latencies, .. } = self.ask_shards(Query::Load).await? else { return None };
+        let [stored, sent, _acknowledged] = latencies.of_all_classes();
+        Some([stored, sent])
+    }
+
+    /// Reads everything but the latencies.
+    fn read(&self, monitor: &Monitor, time_ms: u64) -> Reading {
+        let (usage, tracked) = (Usage::read(), monitor.tracker.tracked());
+        let sum = |stat| self.inner.metrics.iter().map(|shard| shard.load(stat)).sum::<u64>();
+        let troubled = |trouble| tracked.troubled.values().filter(|it| it.trouble == trouble).count();
+        let counters = Counters {
+            published: sum(Stat::Published),
+            delivered: sum(Stat::Delivered),
+            refused: sum(Stat::Refused) + sum(Stat::DeadlinePassed),
+            gaps: sum(Stat::Gaps),
+            rejected: sum(Stat::Rejected),
+            evicted_by_budget: sum(Stat::EvictedByBudget),
+            leases_lost: self.inner.counters.leases_lost.get(),
+            cpu_us: usage.cpu_time.as_micros() as u64,
+            latencies: Default::default(),
+        };
+        let gauges = Gauges {
+            connections: sum(Stat::Connections),
+            connections_max: sum(Stat::ConnectionsMax),
+            memory_bytes: usage.resident_bytes as u64,
+            unanswered_connections: troubled(Trouble::Unanswered),
+            leaked_descriptors: troubled(Trouble::Leaked),
+            ..self.metrics().gauges()
+        };
+        Reading { time_ms, counters, gauges }
+    }
+}

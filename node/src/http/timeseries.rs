@@ -1,0 +1,77 @@
+//! `GET /timeseries`: connections, message rates, latency, memory and CPU of the cluster during the last minutes.
+
+use super::api::query;
+use super::problem::Problem;
+use super::why::hex;
+use super::{Admin, json};
+use crate::control::{Recordings, Request};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use multibeam_proto::NodeId;
+use multibeam_proto::latency::{Histogram, Stage};
+use multibeam_proto::monitoring::{Point, Recording, SAMPLE_INTERVAL, SERIES_SPAN};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use std::time::Duration;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Options {
+    seconds: Option<u64>,
+}
+
+pub(super) async fn list(
+    State(admin): State<Admin>,
+    options: Result<Query<Options>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let span = query(options)?.seconds.map_or(SERIES_SPAN, Duration::from_secs);
+    if span > SERIES_SPAN {
+        let seconds_max = SERIES_SPAN.as_secs();
+        return Err(Problem::malformed(format!(
+            "seconds must be at most {seconds_max}; nodes keep no older samples"
+        )));
+    }
+    let now_s = admin.wall_ms() / 1000;
+    let request = |reply| Request::Recordings(span, reply);
+    let Recordings { answered, silent } = admin.cluster.ask(request).await.map_err(Problem::unavailable)?;
+    let points = Point::merge(answered.iter().flat_map(|(_, recording)| &recording.samples));
+    // At both ends of the range only some nodes may have a sample, and the sums would be too low.
+    let complete =
+        points.iter().filter(|(time_s, _)| (1..span.as_secs()).contains(&now_s.saturating_sub(**time_s)));
+    let body = json!({
+        "interval_seconds": SAMPLE_INTERVAL.as_secs(),
+        "points": complete.map(describe).collect::<Value>(),
+        "nodes": answered.iter().filter_map(newest_usage).collect::<Map<_, _>>(),
+        "silent_nodes": silent.into_iter().map(hex).collect::<Value>(),
+    });
+    Ok(json(StatusCode::OK, &body))
+}
+
+fn describe((time_s, point): (&u64, &Point)) -> Value {
+    let percentiles = |of: &Histogram| json!({ "p50": of.quantile_us(0.5), "p99": of.quantile_us(0.99) });
+    let latencies = Stage::ALL.iter().zip(&point.latencies);
+    let latencies: Map<_, _> =
+        latencies.map(|(stage, it)| (stage.label().to_owned(), percentiles(it))).collect();
+    json!({
+        "unix_seconds": time_s,
+        "nodes": point.nodes,
+        "connections": point.connections,
+        "published_per_second": rounded(point.published_per_second),
+        "delivered_per_second": rounded(point.delivered_per_second),
+        "latency_us": latencies,
+        "memory_bytes": { "sum": point.memory_bytes, "max": point.memory_bytes_max },
+        "cpu_percent": { "sum": rounded(point.cpu_percent), "max": rounded(point.cpu_percent_max) },
+    })
+}
+
+fn newest_usage((node, recording): &(NodeId, Recording)) -> Option<(String, Value)> {
+    let newest = recording.samples.last()?;
+    let usage = json!({ "memory_bytes": newest.memory_bytes, "cpu_percent": rounded(newest.cpu_percent()) });
+    Some((hex(*node), usage))
+}
+
+fn rounded(value: f64) -> f64 {
+    (value * 10.0).round() / 10.0
+}

@@ -1,0 +1,65 @@
+//! `GET /topics`: the topics and filters of the cluster with the most subscribers or the most memory.
+
+use super::api::query;
+use super::problem::Problem;
+use super::why::hex;
+use super::{Admin, json, no_answer};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query as UrlQuery, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use multibeam_proto::{Query, QueryResult, TopicOrder, TopicRow};
+use multibeam_wire::TopicFilter;
+use multibeam_wire::limits::TOPIC_BYTES_MAX;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use smol_str::SmolStr;
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Options {
+    prefix: SmolStr,
+    order: TopicOrder,
+}
+
+pub(super) async fn list(
+    State(admin): State<Admin>,
+    options: Result<UrlQuery<Options>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let Options { prefix, order } = query(options)?;
+    if prefix.len() > TOPIC_BYTES_MAX {
+        return Err(Problem::malformed(format!("prefix must not be longer than {TOPIC_BYTES_MAX} bytes")));
+    }
+    let (QueryResult::Topics(largest), mut silent) =
+        admin.ask_cluster(Query::LargestTopics { prefix, order }).await?
+    else {
+        return Err(no_answer());
+    };
+    let names = largest.rows.into_iter().map(|row| row.name).collect();
+    let (QueryResult::Topics(mut list), also_silent) = admin.ask_cluster(Query::Topics { names }).await?
+    else {
+        return Err(no_answer());
+    };
+    list.keep_largest(order);
+    silent.extend(also_silent);
+    silent.sort_unstable();
+    silent.dedup();
+    let classes = admin.control.classes();
+    let describe = |row: &TopicRow| {
+        let classes = classes.as_ref().filter(|_| !TopicFilter::has_wildcard(&row.name));
+        json!({
+            "topic": row.name,
+            "class": classes.map(|classes| classes.class(classes.class_of(&row.name).0).pattern.as_str()),
+            "subscribers": row.subscribers,
+            "messages": row.messages,
+            "bytes": row.bytes,
+            "newest_age_ms": row.newest_age_ms,
+        })
+    };
+    let body = json!({
+        "topics": list.rows.iter().map(describe).collect::<Value>(),
+        "truncated": largest.is_truncated,
+        "silent_nodes": silent.into_iter().map(hex).collect::<Value>(),
+    });
+    Ok(json(StatusCode::OK, &body))
+}
