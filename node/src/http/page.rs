@@ -1,7 +1,7 @@
 //! The console at `/`: shows the state of node and cluster, and publishes and follows topics.
 //!
-//! Its files are part of the binary. `multibeam.min.js` is the bundle of `clients/js`, whose tests check that the copy
-//! is current. The page only reads from the admin server; for messages it is a client like any other.
+//! Its files are part of the binary. `npm run embed` in `clients/js` writes two of them, the SDK and the chart library uPlot, and the
+//! tests there check that the copies are current. The page only reads from the admin server; for messages it is a client like any other.
 
 use super::server::Peer;
 use super::{Admin, INDEX, json};
@@ -14,17 +14,36 @@ use axum::{Extension, Router};
 const HTML: &str = "text/html";
 const SCRIPT: &str = "text/javascript";
 
-/// Path, content type and content of the files that the page loads.
-const FILES: [(&str, &str, &str); 9] = [
-    ("/page/console.js", SCRIPT, include_str!("page/console.js")),
-    ("/page/picture.js", SCRIPT, include_str!("page/picture.js")),
-    ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
-    ("/page/style.css", "text/css", include_str!("page/style.css")),
-    ("/page/main.js", SCRIPT, include_str!("page/main.js")),
-    ("/page/dom.js", SCRIPT, include_str!("page/dom.js")),
-    ("/page/messages.js", SCRIPT, include_str!("page/messages.js")),
-    ("/page/status.js", SCRIPT, include_str!("page/status.js")),
-    ("/page/token.js", SCRIPT, include_str!("page/token.js")),
+/// Pairs each file name with the content of that file in `page/`.
+macro_rules! embed {
+    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };
+}
+
+/// The files that the page loads from `/page/`.
+const FILES: &[(&str, &str)] = embed![
+    "alerts.js",
+    "api.js",
+    "charts.js",
+    "connections.js",
+    "dom.js",
+    "feed.js",
+    "flame.js",
+    "format.js",
+    "groups.js",
+    "icon.svg",
+    "latency.js",
+    "main.js",
+    "messages.js",
+    "nodes.js",
+    "picture.js",
+    "status.js",
+    "style.css",
+    "token.js",
+    "topics.js",
+    "uplot.min.css",
+    "uplot.min.js",
+    "user.js",
+    "views.js",
 ];
 
 /// A WebSocket may go to any host, because the client moves to nodes that join later. Trusted Types without a policy
@@ -38,9 +57,17 @@ pub(super) fn routes() -> Router<Admin> {
         .route("/", get(index))
         .route("/multibeam.min.js", get(sdk))
         .route("/page/settings.json", get(settings));
-    FILES.into_iter().fold(router, |router, (path, content_type, content)| {
-        router.route(path, get(move || async move { file(content_type, content) }))
+    FILES.iter().fold(router, |router, &(name, content)| {
+        router.route(&format!("/page/{name}"), get(move || async move { file(content_type(name), content) }))
     })
+}
+
+fn content_type(name: &str) -> &'static str {
+    match name.rsplit('.').next() {
+        Some("css") => "text/css",
+        Some("svg") => "image/svg+xml",
+        _ => SCRIPT,
+    }
 }
 
 /// The page for browsers, and the list of endpoints for other clients.

@@ -2,18 +2,57 @@
 
 export const byId = (id) => document.getElementById(id);
 
+/** Children that are `false`, `null` or `undefined` are left out. */
 export function element(tag, className, ...children) {
   const created = document.createElement(tag);
   if (className) created.className = className;
-  created.append(...children);
+  created.append(...present(children));
   return created;
 }
 
-/** Keeps equal content, so that a selection stays and a screen reader does not repeat it. */
+const present = (children) => children.filter((child) => child !== false && child != null);
+
+/** Replaces the content of an element. Equal content is kept, so that a selection stays and a screen reader does not repeat it. */
 export function show(id, ...children) {
-  const next = byId(id).cloneNode();
-  next.append(...children);
-  if (!next.isEqualNode(byId(id))) byId(id).replaceChildren(...next.childNodes);
+  const [target, next] = [byId(id), byId(id).cloneNode()];
+  next.append(...present(children));
+  if (next.isEqualNode(target)) return;
+  const focused = target.contains(document.activeElement) && document.activeElement.href;
+  target.replaceChildren(...next.childNodes);
+  if (focused) [...target.querySelectorAll("a")].find(({ href }) => href === focused)?.focus();
 }
 
-export const counted = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
+export const code = (text) => element("code", "", text);
+export const note = (...children) => element("p", "note", ...children);
+export const tag = (text) => element("span", "tag", text);
+
+/** A word with a colored dot. `tone` is "good", "warn", "bad" or "neutral". */
+export const state = (tone, text) => element("span", `state ${tone}`, text);
+
+/** Splits a sentence into text and the code that stands in backticks. */
+export const prose = (text) => text.split("`").map((part, at) => (at % 2 ? code(part) : part));
+
+/** Stands in for a list without entries, and says how it gets some. */
+export const empty = (title, text) =>
+  element("div", "empty", element("strong", "", title), text && element("p", "", ...prose(text)));
+
+/**
+ * A table with one row for each item. A column is `[heading, cell, className]`, where `cell` returns the content for an item. The class
+ * "number" aligns a column to the right, and "optional" hides it on narrow screens.
+ */
+export function table(items, columns) {
+  const headings = columns.map(([heading, , className]) => element("th", className, heading));
+  const cells = (item) =>
+    columns.map(([, cell, className]) => element("td", className, ...[cell(item)].flat()));
+  const head = element("thead", "", element("tr", "", ...headings));
+  const body = element("tbody", "", ...items.map((item) => element("tr", "", ...cells(item))));
+  return element("div", "scrolling", element("table", "", head, body));
+}
+
+/** Calls `handle` with the fields of a form instead of submitting it. */
+export function onSubmit(id, handle) {
+  byId(id).addEventListener("submit", (event) => {
+    event.preventDefault();
+    handle(event.target.elements, event.submitter);
+  });
+}

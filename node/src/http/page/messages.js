@@ -1,6 +1,7 @@
-// The forms to follow and to publish, and the list of messages and gaps.
+// The forms to publish and to subscribe, and the list of messages and gaps.
 
-import { byId, counted, element, show } from "./dom.js";
+import { byId, element, onSubmit, show } from "./dom.js";
+import { clockTime, counted } from "./format.js";
 
 /** Rows of the list. Older ones are removed. */
 const ROWS_MAX = 200;
@@ -10,6 +11,9 @@ const BODY_BYTES_MAX = 1000;
 
 /** Matches the topic in the form to publish, so that the first message appears without another step. */
 const FIRST_FILTER = "alarm.*";
+
+/** The address that `multibeam pub` uses without an option. */
+const DEFAULT_SERVER = "127.0.0.1:7400";
 
 const GAP_REASONS = {
   overflow: "they were evicted before this page got them",
@@ -27,13 +31,16 @@ const followed = new Map();
 /** Events that wait for the next frame, oldest first. A hidden tab gets no frames. */
 const pending = [];
 
-export function startMessages() {
+/** `url` is the client address of the node. */
+export function startMessages(url) {
   onSubmit("follow-form", ({ filter, from }) => {
     if (follow(filter.value.trim(), from.value)) filter.value = "";
   });
   onSubmit("publish-form", ({ topic, text }) => publish(topic.value.trim(), text.value));
   byId("clear").addEventListener("click", () => show("events"));
-  show("messages-note", `newest first, up to ${ROWS_MAX}`);
+  show("messages-note", `The newest ${ROWS_MAX}`);
+  const server = url.host === DEFAULT_SERVER ? "" : ` --server ${url.host}`;
+  show("publish-command", `multibeam pub alarm.fire "third floor"${server}`);
   follow(FIRST_FILTER, "new");
 }
 
@@ -47,13 +54,6 @@ export function useClient(next) {
     read(entry);
   }
   showNotices();
-}
-
-function onSubmit(id, handle) {
-  byId(id).addEventListener("submit", (event) => {
-    event.preventDefault();
-    handle(event.target.elements);
-  });
 }
 
 async function publish(topic, text) {
@@ -75,7 +75,7 @@ async function publish(topic, text) {
 function follow(filter, from) {
   show("follow-result");
   try {
-    if (followed.has(filter)) throw new Error(`This page already follows ${filter}`);
+    if (followed.has(filter)) throw new Error(`This page is already subscribed to ${filter}`);
     const subscription = client.subscribe(filter, { from });
     const entry = { filter, from, subscription, messages: 0, gaps: 0 };
     list(entry);
@@ -88,8 +88,8 @@ function follow(filter, from) {
 }
 
 function list(entry) {
-  const stop = element("button", "quiet", "Stop");
-  stop.ariaLabel = `Stop following ${entry.filter}`;
+  const stop = element("button", "quiet small", "Unsubscribe");
+  stop.ariaLabel = `Unsubscribe from ${entry.filter}`;
   stop.addEventListener("click", () => {
     unfollow(entry);
     byId("follow-form").elements.filter.focus();
@@ -124,7 +124,7 @@ async function read(entry) {
 }
 
 function explain(error) {
-  return error.code === "closed" ? "The node needs a token first" : error.message;
+  return error.kind === "closed" ? "The node needs a token first" : error.message;
 }
 
 async function showNotices() {
@@ -147,7 +147,7 @@ function row({ event, filter, time }) {
   return element(
     "li",
     event.type,
-    element("time", "note", time.toLocaleTimeString("en-GB")),
+    element("time", "note", clockTime(time)),
     element("code", "topic", event.topic ?? filter),
     element("code", "note position", position),
     element("p", "body", text),

@@ -18,7 +18,7 @@ export function onToken(handle) {
     event.target.reset();
     reasons.clear();
     byId("access").hidden = true;
-    byId("follow-form").elements.filter.focus();
+    document.querySelector("nav a").focus();
     handle();
   });
 }

@@ -1,0 +1,84 @@
+// The table of nodes and the picture of their traffic. They combine the status, the feed and the time series.
+
+import { byId, code, note, show, state, table, tag } from "./dom.js";
+import { bytes, counted, number, percent } from "./format.js";
+import { drawCluster } from "./picture.js";
+
+const CONTACTS = { silent: "not responding", degraded: "responding slowly" };
+
+let cluster;
+
+/** By node id: connections and rates from the feed, and memory and CPU from the time series. */
+let [loads, usages] = [{}, {}];
+
+/** The client address of each node that this page has seen as a member. The status has none for an absent node. */
+const addresses = new Map();
+
+export function showMembers(status) {
+  cluster = status;
+  for (const { node, clients } of cluster.members) addresses.set(node, clients);
+  for (const { node, address } of cluster.absent) if (!addresses.has(node)) addresses.set(node, address);
+  showNodes();
+}
+
+export function showLoads(next) {
+  loads = next;
+  showNodes();
+}
+
+export function showUsages(next) {
+  usages = next;
+  showNodes();
+}
+
+export const nameOf = (id) => addresses.get(id) ?? id;
+
+/** Says which nodes are missing from a list, if any. */
+export const silentNote = ({ silent_nodes: silent }) =>
+  silent.length > 0 && note(`This is incomplete, because ${silent.map(nameOf).join(", ")} did not answer.`);
+
+/** The members and the absent nodes, sorted by address. */
+export function allNodes({ members, absent }) {
+  const nodes = [...members, ...absent.map((node) => ({ ...node, contact: node.state }))];
+  return nodes.sort((a, b) => a.address.localeCompare(b.address, "en", { numeric: true }));
+}
+
+/** The tone and the word for the state of a node. */
+export function stateOf({ node, contact, state }) {
+  if (contact !== "alive")
+    return [["stopped", "degraded"].includes(contact) ? "warn" : "bad", CONTACTS[contact] ?? contact];
+  if (state !== "up") return ["warn", state];
+  const { admissions_waiting: waiting = 0, rejected = 0 } = loads[node] ?? {};
+  if (rejected) return ["warn", `refusing ${counted(rejected, "client")}/s`];
+  return waiting ? ["warn", `${counted(waiting, "client")} waiting`] : ["good", "up"];
+}
+
+function showNodes() {
+  if (!cluster) return;
+  const nodes = allNodes(cluster).map((node, at) => {
+    const isAlive = node.contact === "alive";
+    const live = isAlive && { ...loads[node.node], ...usages[node.node] };
+    return { ...node, ...live, number: at + 1, name: nameOf(node.node), tone: stateOf(node)[0] };
+  });
+  const describe = ({ node, name, zone }) => {
+    const roles =
+      nodes.length > 1 ? [node === cluster.node && "this node", node === cluster.leader && "controller"] : [];
+    return [
+      Object.assign(code(name), { title: `Node ${node}` }),
+      ...[...roles, zone].filter(Boolean).map(tag),
+    ];
+  };
+  const list = table(nodes, [
+    ["#", (node) => node.number, "index"],
+    ["Node", describe],
+    ["State", (node) => state(...stateOf(node))],
+    ["Connections", (node) => number(node.connections), "number"],
+    ["Delivered/s", (node) => number(node.delivered), "number optional"],
+    ["Partitions led", (node) => number(node.leader_of), "number optional"],
+    ["Memory", (node) => bytes(node.memory_bytes), "number optional"],
+    ["CPU", (node) => percent(node.cpu_percent), "number optional"],
+  ]);
+  show("nodes", list);
+  byId("picture").parentElement.hidden = nodes.length < 2;
+  drawCluster(nodes);
+}

@@ -1,0 +1,37 @@
+// The view of the largest topics. It does not refresh by itself, because each request searches all topics of all nodes.
+
+import { get, load } from "./api.js";
+import { code, empty, note, table, tag } from "./dom.js";
+import { ago, bytes, number } from "./format.js";
+import { silentNote } from "./nodes.js";
+import { bindForm } from "./views.js";
+
+const COLUMNS = [
+  ["Topic", (row) => [code(row.topic), isFilter(row) && tag("filter")]],
+  ["Class", (row) => (isFilter(row) ? "–" : code(row.class)), "optional"],
+  ["Subscribers", (row) => number(row.subscribers), "number"],
+  ["Retained messages", (row) => number(isFilter(row) ? null : row.messages), "number"],
+  ["Memory", (row) => bytes(isFilter(row) ? null : row.bytes), "number optional"],
+  ["Last message", (row) => ago(row.newest_age_ms), "number optional"],
+];
+
+const isFilter = (row) => row.class === null;
+
+export function startTopics() {
+  bindForm("topics", (query) => load("topic-list", async () => describe(await get("/topics", query), query)));
+}
+
+function describe(answer, { prefix }) {
+  const none = empty(
+    prefix ? `No topic begins with “${prefix}”` : "No topics yet",
+    "A topic is listed while it has subscribers or retained messages. You do not have to create it first.",
+  );
+  return [
+    answer.topics.length ? table(answer.topics, COLUMNS) : none,
+    answer.truncated &&
+      note(
+        `These are the ${answer.topics.length} largest topics. Enter the beginning of a name to find others.`,
+      ),
+    silentNote(answer),
+  ];
+}
