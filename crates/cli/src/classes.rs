@@ -18,10 +18,10 @@ const EXAMPLES: &str = "A topic class holds the settings of all topics that matc
 Only 'apply' contacts a node. Otherwise the command reads the configuration file.
 
 Examples:
-  multibeam classes                          show the built-in classes
-  multibeam classes --config multibeam.toml  show the classes of a configuration file
-  multibeam classes user.42.msg alarm.fire   show the class and partition of two topics
-  multibeam classes apply multibeam.toml     replace the classes of the running cluster with those of a file";
+  multibeam classes                          # Show the built-in classes
+  multibeam classes --config multibeam.toml  # Show the classes of a configuration file
+  multibeam classes user.42.msg alarm.fire   # Show the class and partition of two topics
+  multibeam classes apply multibeam.toml     # Replace the classes of the running cluster with those of a file";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true)]

@@ -21,7 +21,7 @@ use time::OffsetDateTime;
 
 const EXAMPLES: &str = "Examples:
   multibeam cluster init-ca --out certs --node node-1,10.0.0.1 --node node-2,10.0.0.2
-  multibeam cluster init-ca --out certs --node node-3,10.0.0.3   adds a node, with the CA in certs
+  multibeam cluster init-ca --out certs --node node-3,10.0.0.3  # Add a node, using the existing CA
   multibeam cluster init-ca --out certs --node localhost,127.0.0.1,::1 --days 7";
 
 /// Default validity of a node's certificate in days: the former limit of browsers.
