@@ -40,6 +40,7 @@ const application = await Application.bootstrapWithPlugins(
     hidePageHeader: true,
     hidePageTitle: true,
     useCodeBlocks: true,
+    useHTMLAnchors: true,
     expandObjects: true,
     expandParameters: true,
     parametersFormat: "table",

@@ -6,7 +6,7 @@
 //!                                          Revocations ─────┘ end it before its expiry
 //! ```
 //!
-//! Shards and the HTTP server use the same [`Policy`]. This crate reads no file and no clock. `docs/ACCESS.md` specifies
+//! Shards and the HTTP server use the same [`Policy`]. This crate reads no file and no clock. `docs/reference/tokens.md` specifies
 //! the claims.
 
 #![forbid(unsafe_code)]

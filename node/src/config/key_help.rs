@@ -42,7 +42,12 @@ pub fn general_settings() -> Vec<KeyHelp> {
             ADDRESS,
             "A second address that serves only the HTTP API, the health checks and the JavaScript SDK.",
         ),
-        key("shards", "one per core, at least 2", range(&SHARDS), "Number of threads that serve clients."),
+        key(
+            "shards",
+            "one per core",
+            range(&SHARDS),
+            "Number of threads that serve clients. The default is at most one per 256 MiB of memory, and at least 2.",
+        ),
         key(
             "data_dir",
             "`~/.local/share/multibeam`",

@@ -8,7 +8,8 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 /// Labels of the families that have no series on a single idle node, or without eBPF.
-const UNSEEN_LABELS: [(&str, &[&str]); 4] = [
+const UNSEEN_LABELS: [(&str, &[&str]); 5] = [
+    ("multibeam_latency_seconds", &["class", "stage"]),
     ("multibeam_group_members", &["group", "topic"]),
     ("multibeam_group_lag", &["group", "topic"]),
     ("multibeam_cluster_round_trip_seconds", &["peer"]),
@@ -20,7 +21,7 @@ static EXPOSITION: LazyLock<String> = LazyLock::new(|| {
     command.arg("--tls-self-signed");
     let node = NodeProcess::start(command, "");
     // A node leaves out the families of threads that did not answer in time.
-    let late = ["multibeam_latency_seconds_sum", "multibeam_group_lag", "multibeam_tls_certificate_left"];
+    let late = ["multibeam_latency_seconds", "multibeam_group_lag", "multibeam_tls_certificate_left"];
     let mut text = String::new();
     wait_until("all families are present", || {
         text = node.get("/metrics");
