@@ -9,9 +9,8 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::NodeId;
 use multibeam_proto::latency::{Histogram, Stage};
-use multibeam_proto::monitoring::{Point, Recording, SAMPLE_INTERVAL, SERIES_SPAN};
+use multibeam_proto::monitoring::{Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
@@ -36,14 +35,17 @@ pub(super) async fn list(
     let now_s = admin.wall_ms() / 1000;
     let request = |reply| Request::Recordings(span, reply);
     let Recordings { answered, silent } = admin.cluster.ask(request).await.map_err(Problem::unavailable)?;
-    let points = Point::merge(answered.iter().flat_map(|(_, recording)| &recording.samples));
     // At both ends of the range only some nodes may have a sample, and the sums would be too low.
-    let complete =
-        points.iter().filter(|(time_s, _)| (1..span.as_secs()).contains(&now_s.saturating_sub(**time_s)));
+    let is_in_range = |sample: &&Sample| (1..span.as_secs()).contains(&now_s.saturating_sub(sample.time_s));
+    let points =
+        Point::merge(answered.iter().flat_map(|(_, recording)| &recording.samples).filter(is_in_range));
+    let newest = answered.iter().filter_map(|(node, recording)| {
+        Some((hex(*node), usage(recording.samples.iter().rfind(is_in_range)?)))
+    });
     let body = json!({
         "interval_seconds": SAMPLE_INTERVAL.as_secs(),
-        "points": complete.map(describe).collect::<Value>(),
-        "nodes": answered.iter().filter_map(newest_usage).collect::<Map<_, _>>(),
+        "points": points.iter().map(describe).collect::<Value>(),
+        "nodes": newest.collect::<Map<_, _>>(),
         "silent_nodes": silent.into_iter().map(hex).collect::<Value>(),
     });
     Ok(json(StatusCode::OK, &body))
@@ -66,10 +68,8 @@ fn describe((time_s, point): (&u64, &Point)) -> Value {
     })
 }
 
-fn newest_usage((node, recording): &(NodeId, Recording)) -> Option<(String, Value)> {
-    let newest = recording.samples.last()?;
-    let usage = json!({ "memory_bytes": newest.memory_bytes, "cpu_percent": rounded(newest.cpu_percent()) });
-    Some((hex(*node), usage))
+fn usage(sample: &Sample) -> Value {
+    json!({ "memory_bytes": sample.memory_bytes, "cpu_percent": rounded(sample.cpu_percent()) })
 }
 
 fn rounded(value: f64) -> f64 {

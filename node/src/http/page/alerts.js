@@ -7,8 +7,8 @@ import { allNodes, nameOf, stateOf } from "./nodes.js";
 /** These alerts only count nodes. The page lists each of those nodes instead, as soon as the status has it. */
 const NODE_ALERTS = { failed: "MultibeamNodeFailed", excluded: "MultibeamNodeExcluded" };
 
-/** An alert names at most this many nodes. */
-const NAMED_MAX = 3;
+/** The list has at most this many failed nodes, and an alert names at most this many. The table of nodes has all. */
+const NAMED_MAX = 4;
 
 /** States of partitions, as in `multibeam cluster status`. */
 const PARTITION_STATES = {
@@ -18,19 +18,30 @@ const PARTITION_STATES = {
   moving: "being copied to other nodes, or without a slow replica",
 };
 
+const NO_MAJORITY = {
+  tone: "bad",
+  title: "This node cannot reach a majority of the voters, so it accepts no publishes.",
+  remedy:
+    "Start the missing nodes, or repair the network. If they are lost for good, see `multibeam cluster recover --help`.",
+};
+
 export function showHealth(cluster, readiness, alerts) {
   const nodes = allNodes(cluster);
   const down = nodes.filter((node) => node.contact !== "alive");
-  const others = alerts.filter(({ name }) => !Object.values(NODE_ALERTS).includes(name));
-  const problems = [...down.map(ofNode), ...ofThisNode(cluster, readiness), ...others.map(ofAlert)];
+  const hasNoMajority = nodes.length > 1 && cluster.failures_tolerated === null;
+  // Without a majority, it is too late for the warning that one more failure will stop the cluster.
+  const covered = [...Object.values(NODE_ALERTS), hasNoMajority && "MultibeamNoFaultTolerance"];
+  const problems = [
+    ...(hasNoMajority ? [NO_MAJORITY] : []),
+    ...down.slice(0, NAMED_MAX).map(ofNode),
+    ...(hasNoMajority ? [] : ofThisNode(cluster, readiness)),
+    ...alerts.filter(({ name }) => !covered.includes(name)).map(ofAlert),
+  ];
   show("problems", ...problems.map(problemItem));
   showVerdict(...verdict(nodes, down, problems, readiness));
-  const tolerated = cluster.failures_tolerated ?? 0;
-  const facts = [
-    counted(cluster.partitions.total, "partition"),
-    nodes.length > 1 && `tolerates ${tolerated ? counted(tolerated, "node failure") : "no node failure"}`,
-  ];
-  show("facts", facts.filter(Boolean).join(" · "));
+  const tolerated = cluster.failures_tolerated;
+  const tolerance = tolerated > 0 && ` · tolerates ${counted(tolerated, "node failure")}`;
+  show("facts", counted(cluster.partitions.total, "partition"), tolerance);
   showDetails(cluster);
 }
 

@@ -14,6 +14,9 @@ const SPAN_SECONDS = 900;
 /** A request repeats this much of the previous one, in case a node was late with a sample. */
 const OVERLAP_SECONDS = 20;
 
+/** The charts of a node that has just started cover at least this much. */
+const RANGE_SECONDS_MIN = 60;
+
 const PLOT_HEIGHT = 128;
 
 /**
@@ -43,9 +46,14 @@ const CHARTS = [
       ["to send", (point) => point.latency_us.stored_to_sent.p99],
     ],
   },
-  { title: "Memory", format: bytes, floor: 2 ** 21, lines: perNode("resident", (point) => point.memory_bytes) },
   {
-    title: "CPU (100 % is one core)",
+    title: "Memory per node",
+    format: bytes,
+    floor: 2 ** 21,
+    lines: perNode("resident", (point) => point.memory_bytes),
+  },
+  {
+    title: "CPU per node (100 % is one core)",
     format: percent,
     floor: 10,
     lines: perNode("used", (point) => point.cpu_percent),
@@ -55,7 +63,7 @@ const CHARTS = [
 /** With a single node, the first line has the label `alone`, and the second line is empty. */
 function perNode(alone, usage) {
   return [
-    [(point) => (point?.nodes > 1 ? "highest node" : alone), (point) => usage(point).max],
+    [(point) => (point?.nodes > 1 ? "highest" : alone), (point) => usage(point).max],
     ["average", (point) => (point.nodes > 1 ? usage(point).sum / point.nodes : null)],
   ];
 }
@@ -96,7 +104,9 @@ async function update() {
 function draw() {
   if (!points.size)
     return show("charts-note", "The first values appear about 10 seconds after the node has started.");
-  const [newest, range] = [Math.max(...points.keys()), Number(byId("range").querySelector(":checked").value)];
+  const [oldest, newest] = [Math.min(...points.keys()), Math.max(...points.keys())];
+  const chosen = Number(byId("range").querySelector(":checked").value);
+  const range = Math.min(chosen, Math.max(newest - oldest, RANGE_SECONDS_MIN));
   const times = Array.from(
     { length: range / intervalSeconds + 1 },
     (_, at) => newest - range + at * intervalSeconds,

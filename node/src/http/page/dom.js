@@ -12,14 +12,21 @@ export function element(tag, className, ...children) {
 
 const present = (children) => children.filter((child) => child !== false && child != null);
 
-/** Replaces the content of an element. Equal content is kept, so that a selection stays and a screen reader does not repeat it. */
+/**
+ * Replaces the content of an element. The parts that have not changed are kept, so that the focus, a selection and a scroll position
+ * survive an update, and a screen reader does not repeat them.
+ */
 export function show(id, ...children) {
-  const [target, next] = [byId(id), byId(id).cloneNode()];
-  next.append(...present(children));
-  if (next.isEqualNode(target)) return;
-  const focused = target.contains(document.activeElement) && document.activeElement.href;
-  target.replaceChildren(...next.childNodes);
-  if (focused) [...target.querySelectorAll("a")].find(({ href }) => href === focused)?.focus();
+  patch(byId(id), element("div", "", ...children));
+}
+
+function patch(target, source) {
+  const [current, next] = [[...target.childNodes], [...source.childNodes]];
+  if (current.length !== next.length) return target.replaceChildren(...next);
+  for (const [at, node] of current.entries()) {
+    if (node.cloneNode().isEqualNode(next[at].cloneNode())) patch(node, next[at]);
+    else node.replaceWith(next[at]);
+  }
 }
 
 export const code = (text) => element("code", "", text);

@@ -73,15 +73,22 @@ function showNoFeed(title, text) {
   for (const id of PARTS) show(id, empty(title, text));
 }
 
+/** A warning that several nodes have logged is shown once, with its newest time. */
 function showWarnings(warnings) {
-  const lines = warnings.map(([line, node]) => {
-    const [, time, text] = line.match(/^(\S*)\s*(.*)/s);
-    return { time: new Date(time), node, text };
-  });
-  const list = table(lines, [
+  const lines = new Map();
+  for (const [line, node] of warnings) {
+    const [, time, text] = line.replace(` node=${node}`, "").match(/^(\S*)\s*(.*)/s);
+    if (!lines.has(text)) lines.set(text, { time: new Date(time), nodes: new Set(), text });
+    lines.get(text).nodes.add(node);
+  }
+  const columns = [
     ["Time", ({ time }) => clockTime(time)],
-    ["Node", ({ node }) => code(nameOf(node)), "optional"],
+    [
+      "Node",
+      ({ nodes }) => (nodes.size > 1 ? `${nodes.size} nodes` : code(nameOf([...nodes][0]))),
+      "optional",
+    ],
     ["Message", ({ text }) => element("span", "log-line", text), "wide"],
-  ]);
-  show("warnings", lines.length ? list : empty("No node has logged a warning"));
+  ];
+  show("warnings", lines.size ? table([...lines.values()], columns) : empty("No node has logged a warning"));
 }

@@ -8,7 +8,7 @@ import { bindForm } from "./views.js";
 
 const COLUMNS = [
   ["Topic", (row) => [code(row.topic), isFilter(row) && tag("filter")]],
-  ["Class", (row) => (isFilter(row) ? "–" : code(row.class)), "optional"],
+  ["Class", (row) => (row.class === ">" ? "default" : isFilter(row) ? "–" : code(row.class)), "optional"],
   ["Subscribers", (row) => number(row.subscribers), "number"],
   ["Retained messages", (row) => number(isFilter(row) ? null : row.messages), "number"],
   ["Memory", (row) => bytes(isFilter(row) ? null : row.bytes), "number optional"],

@@ -10,7 +10,7 @@ const MARGIN: f64 = 16.0;
 const ROW: usize = 22;
 const CHARACTER: f64 = 7.3;
 const LABEL_PADDING: f64 = 5.0;
-const FRAME_MIN: f64 = 1.0;
+const FRAME_MIN: f64 = 3.0;
 
 /// A label that would have to be cut to fewer characters says nothing, and is left out.
 const LABEL_CHARACTERS_MIN: usize = 6;
@@ -164,7 +164,7 @@ fn draw_frame(out: &mut String, name: &str, (us, share): (u64, f64), (x, y, widt
         escape(name),
         us as f64 / 1000.0,
         100.0 * share,
-        (width - 1.0).max(FRAME_MIN),
+        width - 1.0,
         ROW - 1,
         x + LABEL_PADDING,
         y + 15,
