@@ -74,6 +74,6 @@ fn subscriptions_of_a_client_are_listed_once_each() {
     let QueryResult::Subscriptions(connections) = result else { panic!("{result:?}") };
     assert_eq!(
         connections.iter().map(|row| &row.subscriptions[..]).collect::<Vec<_>>(),
-        [["chat", "news.*"]]
+        [["chat", "news.*", "sys.>"]]
     );
 }

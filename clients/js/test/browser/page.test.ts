@@ -1,18 +1,18 @@
-// The page of the admin server and the SDK in a real Chromium, against real nodes.
+// The console as a client, and the SDK, in a real Chromium against real nodes. `console.test.ts` has the views for operators.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { join } from "node:path";
-import { test, type TestContext } from "node:test";
+import type { TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Client, connect } from "multibeam";
 import type { Browser, BrowserContextOptions, Page } from "playwright-core";
-import { launch } from "../support/chromium.js";
 import { read } from "../support/files.js";
 import { network } from "../support/network.js";
-import { cluster, type Node, OPTIONS, serve, temporaryFile } from "../support/processes.js";
+import { newPage, open, runScenarios, type Scenarios } from "../support/pages.js";
+import { cluster, type Node, serve, temporaryFile } from "../support/processes.js";
 import { Issuer, keyOptions, removeFromTopic, revoke, serveWithKeys } from "../support/tokens.js";
 
 const TOPIC = "user.42.msg";
@@ -21,10 +21,7 @@ const OFFLINE_MS = 30_000;
 /** A renewal has at least a fifth of this time, which is enough on a busy machine. */
 const TOKEN_SECONDS = 10;
 
-/** Only ends a wait that hangs; before the test does, so that the error names what was awaited. */
-const WAIT_MS_MAX = OPTIONS.timeout / 2;
-
-const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<void>> = {
+const SCENARIOS: Scenarios = {
   async "page that was offline for 30 s gets the replay, then live messages"(t, browser) {
     const [node, { proxy, cut, restore }] = [await serve(t), await network(t)];
     const page = await follow(await openPage(t, browser, node, { proxy }), TOPIC);
@@ -45,8 +42,7 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
   async "page loses and repeats nothing when its node is killed"(t, browser) {
     const [node, other] = await cluster(t);
     const page = await follow(await openPage(t, browser, node!), TOPIC);
-    await page.locator("#nodes tr").nth(2).waitFor();
-    await page.locator("#nodes").getByText("controller").waitFor();
+    await page.getByText("All 3 nodes are healthy").waitFor();
     await page.getByText(`Connected to ws://${node!.clients}`).waitFor();
     const publisher = open(t, other!);
     await publishNumbers(publisher, 0, 50);
@@ -63,27 +59,8 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
     while (failed.has(count++));
     t.diagnostic(`${count - failed.size} of ${count} stored`);
     await expectNumbers(page, count, failed);
-    await page.locator("#connection.good", { hasNotText: node!.clients }).waitFor();
+    await page.locator("#connection .good", { hasNotText: node!.clients }).waitFor();
     await page.getByText("gives no status").waitFor();
-  },
-
-  async "console shows flows, latencies and warnings of other nodes, and a flame graph"(t, browser) {
-    const [node, other] = await cluster(t);
-    const page = await openPage(t, browser, node!);
-    await page.locator("#picture .node").nth(2).waitFor();
-    const publisher = open(t, other!);
-    const load = setInterval(() => publisher.publish(TOPIC, "x".repeat(5000)).catch(() => {}), 20);
-    t.after(() => clearInterval(load));
-    await page.locator("#picture .flow").first().waitFor({ state: "attached" });
-    await page
-      .locator("#latencies td", { hasText: /\d (µs|ms)/ })
-      .first()
-      .waitFor();
-    await page.locator("#slowest li", { hasText: TOPIC }).getByText("multibeam why --message").waitFor();
-    await fetch(`http://${other!.clients}/`, { headers: { origin: "https://other.example" } });
-    await page.locator("#warnings li", { hasText: other!.clients }).getByText("client refused").waitFor();
-    await page.getByRole("button", { name: "Slowest 1 %" }).click();
-    await page.getByAltText("The slowest 1 %").or(page.getByText("perf_event_open failed")).waitFor();
   },
 
   async "page publishes and follows by keyboard, and shows markup as text"(t, browser) {
@@ -92,16 +69,18 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
       for (const key of keys)
         await (Array.isArray(key) ? page.keyboard.type(key[0]) : page.keyboard.press(key));
     };
-    await type("Tab", ["chat.*"], "Enter");
+    // Past the search and the form to publish.
+    await page.getByRole("link", { name: "Try it" }).focus();
+    await type("Tab", "Tab", "Tab", "Tab", "Tab", ["chat.*"], "Enter");
     await followed(page, "chat.*");
     const markup = "<b>bold</b>";
-    // Past the start, the button and two buttons to stop. Tab selects the text of a field.
-    await type("Tab", "Tab", "Tab", "Tab", "Tab", ["chat.7"], "Tab", [markup], "Enter");
+    // Tab selects the text of a field.
+    await type("Shift+Tab", "Shift+Tab", "Shift+Tab", ["chat.7"], "Tab", [markup], "Enter");
     await page.getByText("Stored at").waitFor();
     assert.equal(await page.locator("#events .body").textContent(), markup);
-    await type("Shift+Tab", "Shift+Tab", "Enter");
-    await page.getByLabel("Stop following chat.*").waitFor({ state: "detached" });
-    await page.locator("#connections", { hasText: /^1$/ }).waitFor();
+    // Past the form to subscribe, and the first subscription.
+    await type("Tab", "Tab", "Tab", "Tab", "Tab", "Tab", "Enter");
+    await page.getByLabel("Unsubscribe from chat.*").waitFor({ state: "detached" });
     await page.getByText("This node is ready").waitFor();
   },
 
@@ -153,7 +132,7 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
           });
           return client.waitConnected().then(
             () => "connected",
-            (error) => error.code,
+            (error) => error.kind,
           );
         },
         { admin: node.admin, clients: node.clients },
@@ -203,7 +182,7 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
     const urls: string[] = [];
     page.on("request", (request) => urls.push(request.url()));
     page.on("websocket", (socket) => urls.push(socket.url()));
-    await page.goto(`http://${node.admin}/`);
+    await page.goto(`http://${node.admin}/#try`);
     const enter = async (reason: RegExp, token: string) => {
       await page.locator("#token-reasons").getByText(reason).waitFor();
       await page.locator("input[type=password]:focus").waitFor();
@@ -211,8 +190,8 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
       await page.keyboard.press("Enter");
     };
     const subscribe = ["alarm.*", TOPIC];
-    await enter(/code 600/, new Issuer().token({ subscribe }));
-    await enter(/code 601/, issuer.token({ subscribe }));
+    await enter(/TOKEN_MISSING/, new Issuer().token({ subscribe }));
+    await enter(/TOKEN_INVALID/, issuer.token({ subscribe }));
     await followed(page, "alarm.*");
     await enter(/^Status/, issuer.token({ subscribe, manage: ["monitor"] }));
     await page.getByText("This node is ready").waitFor();
@@ -223,9 +202,9 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
     await publishNumbers(publisher, 0, 10);
     await expectNumbers(page, 10);
     await revoke(node, backend, "42");
-    await page.getByText("code 603").waitFor();
+    await page.locator("#token-reasons").getByText("TOKEN_REVOKED").waitFor();
     await publishNumbers(publisher, 10, 20);
-    await enter(/code 603/, issuer.token({ sub: "43", subscribe, manage: ["monitor"] }));
+    await enter(/TOKEN_REVOKED/, issuer.token({ sub: "43", subscribe, manage: ["monitor"] }));
     await expectNumbers(page, 20);
     // The header of each token begins with these characters.
     assert.deepEqual(
@@ -277,10 +256,10 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
     const backend = issuer.token({ sub: "backend", publish: [TOPIC], manage: ["revoke"] });
     const subscribe = ["alarm.*", "chat.*", "$presence.chat.*", TOPIC];
     const page = await newPage(t, browser);
-    await page.goto(`http://${node.admin}/`);
+    await page.goto(`http://${node.admin}/#try`);
     await page
       .locator("#token-reasons")
-      .getByText(/code 600/)
+      .getByText(/TOKEN_MISSING/)
       .waitFor();
     const token = issuer.token({ subscribe, manage: ["monitor"], info: { name: "Ann" } });
     await page.getByLabel("Token", { exact: true }).fill(token);
@@ -288,7 +267,7 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
     for (const filter of ["$presence.chat.7.*", "chat.7", TOPIC]) await follow(page, filter);
     await page.locator("#events .body", { hasText: '"name":"Ann"' }).waitFor();
 
-    await page.getByLabel("Stop following chat.7").click();
+    await page.getByLabel("Unsubscribe from chat.7").click();
     await page.locator("#events").getByText("(the last value was deleted)").waitFor();
 
     await follow(page, "chat.7");
@@ -343,19 +322,7 @@ const SCENARIOS: Record<string, (t: TestContext, browser: Browser) => Promise<vo
 };
 
 // The first scenario mostly sleeps, and the others run meanwhile.
-test("Chromium", { concurrency: 3 }, async (t) => {
-  const browser = await launch();
-  t.after(() => browser.close());
-  const scenarios = Object.entries(SCENARIOS);
-  await Promise.all(scenarios.map(([name, run]) => t.test(name, OPTIONS, (t) => run(t, browser))));
-});
-
-async function newPage(t: TestContext, browser: Browser, options?: BrowserContextOptions): Promise<Page> {
-  const page = await browser.newPage(options);
-  t.after(() => page.close());
-  page.setDefaultTimeout(WAIT_MS_MAX);
-  return page;
-}
+runScenarios("page", 3, SCENARIOS);
 
 async function openPage(
   t: TestContext,
@@ -364,7 +331,7 @@ async function openPage(
   options?: BrowserContextOptions,
 ): Promise<Page> {
   const page = await newPage(t, browser, options);
-  await page.goto(`http://${node.admin}/`);
+  await page.goto(`http://${node.admin}/#try`);
   await followed(page, "alarm.*");
   return page;
 }
@@ -379,12 +346,6 @@ async function follow(page: Page, filter: string): Promise<Page> {
 function followed(page: Page, filter: string): Promise<void> {
   const has = page.getByText(filter, { exact: true });
   return page.locator("#followed li", { has }).getByText("0 messages").waitFor();
-}
-
-function open(t: TestContext, node: Node, token?: string): Client {
-  const client = connect(node.clients, { token, publishDeadlineMs: Infinity });
-  t.after(() => client.close());
-  return client;
 }
 
 function numbers(from: number, to: number): number[] {
@@ -423,7 +384,7 @@ function tokenPage({ admin, clients }: Node): string {
       const client = connect("ws://${clients}", { token: () => fetchToken(), backoffMsMax: 500 });
       const closes = new Set();
       client.addEventListener("status", ({ status: { lastError } }) => {
-        if (lastError && lastError.code !== "token") closes.add(lastError);
+        if (lastError && lastError.kind !== "token") closes.add(lastError);
         const codes = [...closes].map(({ number }) => " " + number).join("");
         connection.textContent = "connects " + client.stats.connects + ", close codes:" + codes;
       });
