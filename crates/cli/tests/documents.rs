@@ -6,6 +6,8 @@
 //!
 //! The other modules generate the parts of `docs/reference`.
 
+#![allow(clippy::wildcard_enum_match_arm, reason = "each check concerns a few of many kinds of events")]
+
 mod commands;
 mod errors;
 mod examples;

@@ -3,8 +3,10 @@
 use super::markdown::{escape, table, yes_or_no};
 use multibeam_node::config::{self, KeyHelp, Limit, LimitsFile, NodeConfig, capacity};
 
+type Settings = fn() -> Vec<KeyHelp>;
+
 /// The sections of the file. `general` stands for the keys outside of any section.
-const SECTIONS: [(&str, fn() -> Vec<KeyHelp>); 7] = [
+const SECTIONS: [(&str, Settings); 7] = [
     ("general", config::general_settings),
     ("auth", config::auth_settings),
     ("tls", config::tls_settings),
