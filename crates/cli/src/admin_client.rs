@@ -96,7 +96,7 @@ impl Answer {
             return Ok(self.body);
         }
         let advice = if self.status == StatusCode::UNAUTHORIZED {
-            "; set MULTIBEAM_TOKEN to a valid token; 'multibeam token' creates one"
+            "; set MULTIBEAM_TOKEN to a valid token"
         } else {
             ""
         };

@@ -29,7 +29,7 @@ const EXAMPLES: &str = "Examples:
 The exit code is 0 only if each subscriber got each of its messages once, in order and unchanged.";
 
 #[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, arg_required_else_help = false)]
 pub(super) struct BenchArgs {
     #[command(subcommand)]
     bench: Bench,

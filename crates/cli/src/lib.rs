@@ -268,7 +268,7 @@ const fn advice(error: &ConnectionError) -> &'static str {
     {
         "add --tls-ca FILE to connect with TLS"
     } else if error.is_token_refusal() {
-        "set MULTIBEAM_TOKEN to a valid token; 'multibeam token' creates one"
+        "set MULTIBEAM_TOKEN to a valid token"
     } else if matches!(error, ConnectionError::Unreachable { .. } | ConnectionError::ConnectTimeout { .. }) {
         "start a node with 'multibeam serve', or choose another one with --server HOST:PORT"
     } else {

@@ -86,7 +86,7 @@ fn notice_is_stored_for_all_clients() {
     fails(
         &["notice", "alarm.fire", "x", "--admin", &admin],
         1,
-        &["class sys.", "alarm.fire", "multibeam pub"],
+        &["match sys.", "alarm.fire", "multibeam pub"],
     );
 }
 

@@ -255,8 +255,8 @@ fn history_is_read_backwards_in_pages() {
         ("before=x&since=x", "one direction"),
         ("after=x&since=x", "after and since"),
         ("last=1&limit=1", "last and limit"),
-        ("last=0", "last must be 1 to 1000"),
-        ("limit=1001", "limit must be 1 to 1000"),
+        ("last=0", "last must be a number from 1 to 1000"),
+        ("limit=1001", "limit must be a number from 1 to 1000"),
         ("since=yesterday", "RFC 3339"),
     ] {
         let (status, answer) = ask(&node, &format!("/v1/history?topic=a&{query}"), "", &[]);
@@ -525,7 +525,7 @@ fn node_on_all_addresses_needs_rights_or_keys() {
     fails(&args, 1, &["0.0.0.0:0", "--token-key", "anonymous = \"all\""]);
     let missing = folder.join("missing.pem");
     let with_key = ["--data-dir", folder.to_str().unwrap(), "--token-key", missing.to_str().unwrap()];
-    fails(&[&args[..], &with_key].concat(), 1, &["missing.pem", "[auth]"]);
+    fails(&[&args[..], &with_key].concat(), 1, &["missing.pem", "auth.keys"]);
     let node = NodeProcess::start_at(
         Command::new(PROGRAM),
         args[1].parse().unwrap(),

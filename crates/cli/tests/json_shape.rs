@@ -42,8 +42,8 @@ fn receipts_are_the_same_in_pub_notice_and_the_http_api() {
 #[test]
 fn refusals_are_the_same_in_pub_and_the_http_api() {
     let node = node();
-    let batch = json!({ "messages": [{ "topic": "sys.news", "text": "x" }] }).to_string();
+    let batch = json!({ "messages": [{ "topic": "$group.x", "text": "x" }] }).to_string();
     let results = ask(&node, "/v1/publish", "", &["-d", &batch]).1["results"].take();
     assert_eq!(json!([results[0]["code"], results[0]["number"]]), json!(["TOPIC_RESERVED", 17]));
-    assert_eq!(json!(output(client("pub", node.clients(), &["sys.news", "x", "--json"])).json()), results);
+    assert_eq!(json!(output(client("pub", node.clients(), &["$group.x", "x", "--json"])).json()), results);
 }

@@ -221,7 +221,7 @@ fn member_waits_for_its_retry_time_and_acknowledges_only_what_it_printed() {
     assert_eq!((start_is_group, acked), (true, Seq(2)));
     let ended = sub.join().unwrap().good();
     assert_eq!(ended.stdout, "a.b 1:1 x\na.b 1:2 x\n");
-    for part in ["(SURGE); retry in 500 ms; waiting", "in group g; partitions of this member: 0/3"] {
+    for part in ["(SURGE); the next attempt is in 500 ms", "in group g; partitions of this member: 0/3"] {
         assert!(ended.stderr.contains(part), "{ended:?}");
     }
 }

@@ -151,5 +151,5 @@ fn not_connected_since() {
     expect(&node, "a", &["unacknowledged"]);
     store(&node, "a", &["2"]);
     expect(&node, "a", &["unacknowledged", "not_connected"]);
-    assert!(why(&node, "a", &[]).contains("s ago (connection broken)"));
+    assert!(why(&node, "a", &[]).contains("s ago (CONNECTION_LOST)"));
 }

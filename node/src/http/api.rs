@@ -85,7 +85,11 @@ async fn check_origin(
 }
 
 pub(super) fn query<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, Problem> {
-    query.map(|query| query.0).map_err(|rejection| Problem::malformed(rejection.body_text()))
+    query.map(|query| query.0).map_err(|rejection| {
+        let text = rejection.body_text();
+        let reason = text.strip_prefix("Failed to deserialize query string: ").unwrap_or(&text);
+        Problem::malformed(format!("the parameters in the URL are invalid: {reason}"))
+    })
 }
 
 /// The body of a response, which stays charged until it is sent.

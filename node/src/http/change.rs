@@ -1,6 +1,7 @@
 //! Cluster commands of the admin server: bootstrap, drain and removal of a node, new generations of partitions that are
 //! offline, and change of the topic classes.
 
+use super::problem::Problem;
 use super::server::LIMITS;
 use super::why::hex;
 use super::{Admin, BODY_TIMEOUT, failed, json, read_json, unanswered};
@@ -11,7 +12,7 @@ use crate::control::{
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use multibeam_proto::{CLASSES_MAX, Class};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -48,11 +49,14 @@ pub(super) fn respond<T, E: ToString, B: Serialize>(
 
 pub(super) async fn bootstrap(State(admin): State<Admin>) -> Response {
     let body = |Bootstrapped { cluster, is_new }| json!({ "cluster": format!("{:032x}", cluster.0), "created": is_new });
-    respond(admin.cluster.ask(Request::Bootstrap).await, body, |error| {
+    let answer = admin.cluster.ask(Request::Bootstrap).await;
+    // This is normal while the nodes are starting, so it is not logged as a failure.
+    if let Ok(Ok(Err(error @ BootstrapError::NotLinked { .. }))) = &answer {
+        return Problem::unavailable(error).into_response();
+    }
+    respond(answer, body, |error| {
         if matches!(error, BootstrapError::Failed(_)) {
             StatusCode::INTERNAL_SERVER_ERROR
-        } else if matches!(error, BootstrapError::NotLinked { .. }) {
-            StatusCode::SERVICE_UNAVAILABLE
         } else {
             StatusCode::CONFLICT
         }

@@ -379,12 +379,12 @@ mod tests {
              this node   n1, incarnation 9, lease 380 ms left\n\
              consensus   leader n1, term 2; this node: role leader, lag 0 entries\n\
              can lose    no voter; the next failure stops the cluster\n\
-             partitions  210 recorded, 209 led, 1 offline, 0 moving\n\
-             links       0 of 1 work\n\
+             partitions  210 in total, 209 with a leader, 1 offline, 0 moving\n\
+             links       0 of 1 working\n\
              \n\
-             member  links           clients         zone  weight  state  contact  leads  in sync  incarnation\n\
-             n1      127.0.0.1:7401  127.0.0.1:7400  a     1       up     itself   105    210      9\n\
-             n2      127.0.0.1:7411  127.0.0.1:7410  a     1       up     alive    105    210      9\n\
+             member  links           clients         zone  weight  state  contact    leads  in sync  incarnation\n\
+             n1      127.0.0.1:7401  127.0.0.1:7400  a     1       up     this node  105    210      9\n\
+             n2      127.0.0.1:7411  127.0.0.1:7410  a     1       up     alive      105    210      9\n\
              \n\
              absent  links           zone  state   last heard\n\
              n4      127.0.0.1:7431  -     failed  12 s ago\n\
@@ -417,7 +417,7 @@ mod tests {
         let members = vec![healthy.members[0].clone(); 3];
         let links = vec![LinkStatus { accepted: true, contact: "alive".into(), ..healthy.links[0].clone() }];
         let text = text(&ClusterStatus { members, links, ..healthy.clone() });
-        assert!(text.starts_with("all partitions are served") && text.lines().count() < 20, "{text}");
+        assert!(text.starts_with("the cluster is healthy") && text.lines().count() < 20, "{text}");
         let moving = (0..4096).map(|index| record(&format!("0/{index}"), "moving")).collect();
         let problems = problems(&ClusterStatus { records: moving, ..healthy });
         assert!(problems[0].ends_with("(0/0, 0/1, 0/2, 0/3, 0/4, ...)"), "{problems:?}");
