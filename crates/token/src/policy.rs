@@ -352,11 +352,9 @@ impl Policy {
         if self.anonymous.as_ref().is_some_and(|rights| rights.filters(action).allow(text)) {
             return Ok(());
         }
-        let has_right = |token: &&Authorization| {
-            token.rights.filters(action).allow(text)
-                || self.authenticated.filters(action).allow_subject(text, &token.subject)
-        };
-        let token = authorization.filter(has_right).ok_or(ErrorCode::Forbidden)?;
+        let token = authorization
+            .filter(|token| self.token_allows(token, action, text))
+            .ok_or(ErrorCode::Forbidden)?;
         let topics = text.strip_prefix(PRESENCE_PREFIX).unwrap_or(text);
         if revoked.has_removed(token.subject_id, token.issued_s(), topics) {
             return Err(ErrorCode::TokenRevoked);
@@ -364,11 +362,25 @@ impl Policy {
         Ok(())
     }
 
-    /// Whether the rights of `authorization`, or those of anybody, allow something.
+    /// Like [`Policy::check`], but ignores removals.
+    pub fn has_right(&self, authorization: Option<&Authorization>, action: Action, text: &str) -> bool {
+        self.anonymous.as_ref().is_some_and(|rights| rights.filters(action).allow(text))
+            || authorization.is_some_and(|token| self.token_allows(token, action, text))
+    }
+
+    #[inline]
+    fn token_allows(&self, token: &Authorization, action: Action, text: &str) -> bool {
+        token.rights.filters(action).allow(text)
+            || self.authenticated.filters(action).allow_subject(text, &token.subject)
+    }
+
+    /// Whether any of the rights that apply to a client allow something.
+    ///
+    /// The filters of `authenticated` still contain `${sub}`, so use [`Policy::has_right`] to ask about a topic.
     #[inline]
     pub fn allows(&self, authorization: Option<&Authorization>, allows: impl Fn(&Rights) -> bool) -> bool {
         self.anonymous.as_ref().is_some_and(&allows)
-            || authorization.is_some_and(|authorization| allows(&authorization.rights))
+            || authorization.is_some_and(|token| allows(&token.rights) || allows(&self.authenticated))
     }
 }
 

@@ -186,6 +186,20 @@ fn issuer_and_audience_must_match_once_they_are_set() {
 }
 
 #[test]
+fn authenticated_rights_count_for_every_token_and_only_with_one() {
+    let rights = "subscribe user.${sub}.msg, publish feedback.${sub}";
+    let authenticated = multibeam_token::Rights::parse_with_subject(rights).unwrap();
+    let policy = Policy { authenticated, ..policy("a", SECRET) };
+    let claims = json!({"sub": "42", "iat": NOW_S, "exp": NOW_S + 60});
+    let token = verify(&policy, &forged(&json!({"alg": "HS256"}), &claims, SECRET)).unwrap();
+    let subscribes = |token, topic| policy.has_right(token, multibeam_token::Action::Subscribe, topic);
+    assert!(subscribes(Some(&token), "user.42.msg"));
+    assert!(!subscribes(Some(&token), "user.43.msg") && !subscribes(None, "user.42.msg"));
+    let publishes = |token| policy.allows(token, |rights| rights.publish.iter().next().is_some());
+    assert!(publishes(Some(&token)) && !publishes(None));
+}
+
+#[test]
 fn authorization_has_the_rights_of_the_claims_and_of_anybody() {
     let policy = Policy { anonymous: Some("subscribe news.>".parse().unwrap()), ..policy("a", SECRET) };
     let claims = json!({"sub": "42", "iat": NOW_S, "exp": NOW_S as f64 + 60.5, "publish": ["chat.*.${sub}"],
