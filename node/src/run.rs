@@ -77,7 +77,7 @@ pub enum RunError {
     #[error("{0}")]
     Cluster(String),
     /// The node needs another disk id or incarnation, and has prepared its store for that.
-    #[error("the node has to be started again; its log says why")]
+    #[error("the node has to restart; its log says why")]
     Restart,
     #[error("a shard did not stop within {} s; its connections were closed", .0.as_secs())]
     Stuck(Duration),
@@ -318,7 +318,8 @@ async fn join<P: Platform>(
     if single_node && !cluster.wait_for_lease(SINGLE_NODE_START_MAX).await {
         let seconds = SINGLE_NODE_START_MAX.as_secs();
         return Err(RunError::Cluster(format!(
-            "this node did not elect itself within {seconds} s; is the disk of the data directory slow?"
+            "this node could not start its single-node cluster within {seconds} s; check whether the disk \
+             of the data directory is slow"
         )));
     }
     if single_node {
@@ -331,8 +332,8 @@ async fn join<P: Platform>(
 fn open_error(config: &NodeConfig, error: IdentityError) -> RunError {
     let Some(damage) = error.damage() else { return ClusterError::from(error).into() };
     let remedy = if config.cluster.is_configured() {
-        "delete it and start the node again: it joins its cluster with a new disk id (do not restore the file from \
-         a backup, since it would contain old votes)"
+        "delete it and start the node again, and it rejoins its cluster with a new disk id; do not restore \
+         the file from a backup, because it would contain outdated votes"
     } else {
         "delete it and start the node again: the file holds the identity of the node, and no messages"
     };

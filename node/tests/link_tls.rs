@@ -30,7 +30,7 @@ async fn handshake(dialler: &LinkTls, host: &str, acceptor: &LinkTls) -> Ends {
 
 fn failure(error: LinkTlsError) -> HandshakeFailure {
     let text = error.to_string();
-    assert!(text.starts_with("no link with the node ") && text.contains("; "), "no advice in {text:?}");
+    assert!(text.starts_with("no link with the ") && text.contains("; "), "no advice in {text:?}");
     match error {
         LinkTlsError::Handshake { failure, .. } => failure,
         LinkTlsError::Unreadable { .. }

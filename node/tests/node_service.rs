@@ -299,7 +299,7 @@ fn notice_reaches_all_connected_clients() {
         }
     });
     let (status, answer) = node.post("/publish", r#"{"topic": "alarm.fire", "text": "x"}"#);
-    assert!(status == 400 && answer.contains("class sys."), "{status} {answer}");
+    assert!(status == 400 && answer.contains("match sys."), "{status} {answer}");
     node.stop();
     std::fs::remove_dir_all(&dir).unwrap();
 }

@@ -94,7 +94,7 @@ async fn unusable_files_are_reported_and_the_last_ones_stay() {
     let other = Cluster::new();
     for (path, content, reason) in [
         (key, &*peer.key, "must be a pair"),
-        (certificate, &peer.certificate[..200], "damaged"),
+        (certificate, &peer.certificate[..200], "not valid PEM"),
         (ca, "", "holds no certificate"),
         (ca, &other.ca, "was not issued by the CA"),
     ] {

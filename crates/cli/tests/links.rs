@@ -472,11 +472,12 @@ fn certificate_of_another_ca_is_refused_and_reported_until_its_files_are_replace
     shows(
         &stranger,
         &format!(
-            "{}: no link with the node at 127.0.0.1: it has a certificate that is not of this cluster's CA",
+            "{}: no link with the node at 127.0.0.1: it has a certificate that was not issued by this cluster's CA",
             links[0]
         ),
     );
-    let here = "no link with the node that dialled: it says that this node's certificate is not of its CA";
+    let here =
+        "no link with the connecting node: it says that this node's certificate was not issued by its CA";
     shows(&nodes[0], &format!("127.0.0.1: {here}"));
     assert_eq!(status(&stranger)["cluster"], "");
     all(&nodes, 3);

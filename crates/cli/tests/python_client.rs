@@ -143,5 +143,11 @@ fn python_client_stores_each_line_once_over_reconnects() {
 fn python_client_reports_refused_messages() {
     let node = NodeProcess::start(Command::new(PROGRAM), CONFIG);
     let Ended { code, stderr, .. } = output_of(python(node.clients(), &["--publish", "a..b"]), b"x\n");
-    assert_eq!((code, stderr.as_str()), (Some(1), "refused: 1 The topic name is malformed.\n"));
+    assert_eq!(
+        (code, stderr.as_str()),
+        (
+            Some(1),
+            "refused: 1 The topic name is invalid. A name consists of segments separated by dots, such as 'chat.lobby', without spaces or wildcards.\n"
+        )
+    );
 }

@@ -20,7 +20,7 @@ fn connection_is_closed_after_three_silent_intervals() {
     assert_eq!(status.state, State::Waiting);
     assert_eq!(
         status.last_error.map(|error| error.to_string()).as_deref(),
-        Some("node:1 sent nothing for 30000 ms; connection closed")
+        Some("node:1 sent nothing for 30000 ms, so the client closed the connection")
     );
     rig.open();
     rig.welcome();

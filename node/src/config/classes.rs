@@ -179,7 +179,7 @@ fn locate(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> Conf
         ClassError::OnConnect(pattern) => (pattern.as_str(), "on_connect"),
     };
     let advice = match error {
-        ClassError::TooMany => " (including built-in ones); remove some",
+        ClassError::TooMany => " (the built-in classes count too)",
         ClassError::Twice(_) => "; remove one of them",
         ClassError::Range { .. }
         | ClassError::TooManyPartitions(_)

@@ -6,17 +6,21 @@ use multibeam_token::{Filters, Manage, Rights};
 use serde_json::{Value, json};
 use std::path::Path;
 
-const BOUND: Option<&str> = Some("the address is bound at the start");
-const RINGS: Option<&str> = Some("threads and their rings are created at the start");
-const LOCKED: Option<&str> = Some("the directory is open and locked");
-const DESCRIPTORS: Option<&str> = Some("descriptors are reserved at the start");
-const TICKETS: Option<&str> = Some("session tickets in use depend on it");
-const ANNOUNCED: Option<&str> = Some("connected clients were told the present value");
-const MEMORY: Option<&str> = Some("memory in use may exceed a new value");
-const FILES: Option<&str> = Some("the node reads the files that it was started with, whenever they change");
-const CLUSTER: Option<&str> = Some("the node joins its cluster with it");
-const CLASSES: Option<&str> =
-    Some("classes are cluster metadata; 'multibeam classes apply' changes them now");
+const BOUND: Option<&str> = Some("the port is opened at startup");
+const LISTENER: Option<&str> = Some("TLS on the client port is set up at startup");
+const RINGS: Option<&str> = Some("the shard threads are created at startup");
+const LOCKED: Option<&str> = Some("the data directory is in use");
+const DESCRIPTORS: Option<&str> = Some("file descriptors are reserved at startup");
+const TICKETS: Option<&str> = Some("the TLS session tickets that clients hold depend on it");
+const ANNOUNCED: Option<&str> = Some("connected clients rely on the current value");
+const MEMORY: Option<&str> = Some("the memory in use could exceed the new limit");
+const FILES: Option<&str> =
+    Some("the path is fixed at startup, but changes to the file itself are loaded automatically");
+const CLUSTER: Option<&str> = Some("cluster settings are read only at startup");
+const CLASSES: Option<&str> = Some(
+    "topic classes are stored in the cluster; use 'multibeam classes apply' to change them without a \
+         restart",
+);
 
 /// How a variable or an option gives a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +105,7 @@ pub fn keys() -> Vec<Key> {
         key("auth.clock_skew_max_ms", Toml, None, |it| json!(it.auth.policy.clock_skew_max.as_millis())),
         key("tls.certificate", Text, FILES, |it| json!(tls_files(it).map(|[certificate, _]| certificate))),
         key("tls.key", Text, FILES, |it| json!(tls_files(it).map(|[_, key]| key))),
-        key("tls.required", Toml, BOUND, |it| json!(it.tls.as_ref().map(|tls| tls.is_required))),
+        key("tls.required", Toml, LISTENER, |it| json!(it.tls.as_ref().map(|tls| tls.is_required))),
         key("tls.early_data", Toml, TICKETS, |it| json!(it.tls.as_ref().map(|tls| tls.early_data))),
         key("tls.ticket_rotation_ms", Toml, TICKETS, |it| {
             json!(it.tls.as_ref().map(|tls| tls.ticket_rotation.as_millis()))

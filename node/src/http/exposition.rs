@@ -34,18 +34,22 @@ impl Exposition {
         let mut out = Writer { is_open_metrics, ..Writer::default() };
         out.family("build", "info", "Version of the running program.")
             .by("version", [(env!("CARGO_PKG_VERSION"), 1)]);
-        out.family("start_time_seconds", GAUGE, "Start time of the node in seconds since 1970.")
+        out.family("start_time_seconds", GAUGE, "Time at which the node started, as Unix time in seconds.")
             .one(float(self.started_ms as f64 / 1000.0));
         for &stat in Stat::ALL {
             let values = self.shards.iter().map(|shard| shard.load(stat)).enumerate();
-            out.family(stat.metric(), metric_type(stat.kind()), stat.help().trim_end_matches('.'))
-                .by("shard", values);
+            out.family(stat.metric(), metric_type(stat.kind()), stat.help()).by("shard", values);
         }
         let closed = |&reason: &CloseReason| {
             (reason.label(), self.shards.iter().map(|shard| shard.closed(reason)).sum::<u64>())
         };
-        out.family("closed_by_reason", COUNTER, "Connections closed, by reason")
-            .by("reason", CloseReason::ALL.iter().map(closed));
+        out.family(
+            "closed_by_reason",
+            COUNTER,
+            "Client connections closed, by reason. The reason is the name of a close code, or PEER_ENDED, \
+             PEER_RESET or REGISTER_FAILED.",
+        )
+        .by("reason", CloseReason::ALL.iter().map(closed));
         if let Some(tracker) = &self.tracker {
             write_tcp(&mut out, tracker);
         }
@@ -65,7 +69,7 @@ fn write_groups(out: &mut Writer, list: &GroupList) {
     out.family(
         "group_members",
         GAUGE,
-        "Members of each consumer group in the cluster, reported by the controller.",
+        "Members of each consumer group, across the cluster. Only the controller reports this metric.",
     );
     for ((group, topic), row) in &list.groups {
         out.series("", &[("group", group), ("topic", topic)], &row.members.len());
@@ -73,7 +77,8 @@ fn write_groups(out: &mut Writer, list: &GroupList) {
     out.family(
         "group_lag",
         GAUGE,
-        "Messages that each consumer group has not acknowledged, reported by the controller.",
+        "Messages that each consumer group has not yet acknowledged. Only the controller reports this \
+         metric.",
     );
     for ((group, topic), row) in &list.groups {
         out.series("", &[("group", group), ("topic", topic)], &list.lag(row).messages);
@@ -155,7 +160,12 @@ fn seconds(us: u64) -> f64 {
 }
 
 fn write_latencies(out: &mut Writer, report: &LatencyReport, classes: &ClassSet) {
-    out.family("latency_seconds", HISTOGRAM, "Time that messages spend in a stage, by class");
+    out.family(
+        "latency_seconds",
+        HISTOGRAM,
+        "Time in seconds that messages spend in each stage of delivery, by topic class. The stage \
+         sent_to_acknowledged includes the up to 500 ms by which SDKs delay acknowledgements.",
+    );
     for (id, class) in classes.iter() {
         for (stage, histogram) in Stage::ALL.into_iter().zip(report.classes.get(&id).into_iter().flatten()) {
             let labels = [("class", class.pattern.as_str()), ("stage", stage.label())];
@@ -170,23 +180,46 @@ fn write_latencies(out: &mut Writer, report: &LatencyReport, classes: &ClassSet)
 fn write_tcp(out: &mut Writer, tracker: &Tracker) {
     let tracked = tracker.tracked();
     let sources = Source::ALL.map(|source| (source.label(), u8::from(source == tracked.source)));
-    out.family("tcp_tracking", GAUGE, "1 for the source of connection tracking").by("source", sources);
-    out.family("tcp_sockets", GAUGE, "Connections of clients in the table of the kernel")
-        .one(tracked.sockets);
+    out.family(
+        "tcp_tracking",
+        GAUGE,
+        "1 for the method by which the node tracks TCP connections, and 0 for the others.",
+    )
+    .by("source", sources);
+    out.family("tcp_sockets", GAUGE, "Client connections according to the kernel.").one(tracked.sockets);
     let count = |trouble| tracked.troubled.values().filter(|it| it.trouble == trouble).count();
     let troubled = Trouble::ALL.map(|trouble| (trouble.label(), count(trouble)));
-    out.family("tcp_troubled", GAUGE, "Connections in trouble").by("trouble", troubled);
+    out.family(
+        "tcp_troubled",
+        GAUGE,
+        "Client connections that are currently stuck, by kind of trouble. A connection counts once it has \
+         been stuck for trouble_after_ms.",
+    )
+    .by("trouble", troubled);
     let reported = Trouble::ALL.map(Trouble::label).into_iter().zip(tracked.reported);
-    out.family("tcp_troubles", COUNTER, "Connections that got into trouble").by("trouble", reported);
-    let Some(counts) = tracker.counts() else { return };
-    out.family("tcp_state_changes", COUNTER, "Changes of connections to a state of TCP")
-        .by("state", counts.states());
-    out.family("tcp_retransmits", COUNTER, "Retransmissions to clients").one(counts.retransmits());
-    out.family("tcp_untracked", COUNTER, "Events that found a map of the eBPF programs full")
-        .one(counts.untracked());
-    let (sum, buckets) = counts.lifetimes();
-    out.family("tcp_lifetime_seconds", HISTOGRAM, "Lifetimes of closed connections");
-    out.histogram(&[], sum, &buckets.collect::<Vec<_>>());
+    out.family("tcp_troubles", COUNTER, "Client connections that became stuck, by kind of trouble.")
+        .by("trouble", reported);
+    // Only eBPF has these counts. Their families are declared in any case, so that every node lists the same ones.
+    let counts = tracker.counts();
+    out.family(
+        "tcp_state_changes",
+        COUNTER,
+        "TCP state changes of client connections, by new state. Available only with eBPF.",
+    );
+    counts.iter().for_each(|counts| out.by("state", counts.states()));
+    out.family("tcp_retransmits", COUNTER, "TCP retransmissions to clients. Available only with eBPF.");
+    counts.iter().for_each(|counts| out.one(counts.retransmits()));
+    out.family("tcp_untracked", COUNTER, "TCP events that were not tracked because an eBPF map was full.");
+    counts.iter().for_each(|counts| out.one(counts.untracked()));
+    out.family(
+        "tcp_lifetime_seconds",
+        HISTOGRAM,
+        "Lifetimes of closed client connections in seconds. Available only with eBPF.",
+    );
+    if let Some(counts) = counts {
+        let (sum, buckets) = counts.lifetimes();
+        out.histogram(&[], sum, &buckets.collect::<Vec<_>>());
+    }
 }
 
 fn write_certificates(out: &mut Writer, certificates: &Certificates) {
@@ -195,26 +228,27 @@ fn write_certificates(out: &mut Writer, certificates: &Certificates) {
         return;
     }
     let each = |value: fn(&Expiry) -> i64| expiries.iter().map(move |it| (it.purpose.label(), value(it)));
-    out.family("tls_certificate_left_seconds", GAUGE, "Time until a certificate expires")
+    out.family("tls_certificate_left_seconds", GAUGE, "Seconds until each certificate expires.")
         .by("certificate", each(|it| it.left_seconds));
     out.family(
         "tls_certificate_warning_seconds",
         GAUGE,
-        "Warnings begin when a certificate has less time left",
+        "Remaining validity in seconds below which the node warns that a certificate expires soon.",
     )
     .by("certificate", each(|it| it.warning_seconds));
     let failed = certificates.errors().map(|(purpose, error)| (purpose.label(), u8::from(error.is_some())));
-    out.family("tls_certificate_reload_failed", GAUGE, "1 while the files of a certificate can't be used")
-        .by("certificate", failed);
+    out.family(
+        "tls_certificate_reload_failed",
+        GAUGE,
+        "1 while the files of a certificate can't be loaded and the previous certificate stays in use, \
+         otherwise 0.",
+    )
+    .by("certificate", failed);
 }
 
 fn write_cluster(out: &mut Writer, metrics: &ClusterMetrics) {
     for metric in ClusterMetric::ALL {
-        out.family(
-            &format!("cluster_{}", metric.metric),
-            metric_type(metric.kind),
-            metric.help.trim_end_matches('.'),
-        );
+        out.family(&format!("cluster_{}", metric.metric), metric_type(metric.kind), metric.help);
         for (label, value) in metric.read(metrics) {
             let value =
                 if metric.metric.ends_with("_seconds") { float(seconds(value)) } else { value.to_string() };

@@ -106,7 +106,7 @@ fn too_many_classes_are_rejected() {
     let most = multibeam_proto::CLASSES_MAX - built_in().len();
     assert_eq!(classes(&tables(most)).len(), multibeam_proto::CLASSES_MAX);
     let error = parse(&tables(most + 1)).unwrap_err();
-    assert!(error.contains("line 118: more than 64 topic classes"), "{error}");
+    assert!(error.contains("line 118: there are more than 64 topic classes"), "{error}");
 }
 
 #[test]

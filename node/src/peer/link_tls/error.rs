@@ -329,6 +329,6 @@ mod tests {
         let text = |seconds| format_time(UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds)));
         assert_eq!(text(0), "1970-01-01 00:00:00 UTC");
         assert_eq!(text(1_700_000_000), "2023-11-14 22:13:20 UTC");
-        assert_eq!(text(u64::MAX), "second 18446744073709551615 of 1970");
+        assert_eq!(text(u64::MAX), "Unix time 18446744073709551615");
     }
 }
