@@ -1,19 +1,20 @@
 //! The command line and the HTTP API print the same JSON for the same message, gap, receipt and error.
 
-use crate::command_line::{client, multibeam, node, output, output_of, publish};
+use crate::command_line::{PROGRAM, client, multibeam, node, output, output_of, publish};
 use crate::http_api::{Events, ask};
+use crate::node_process::NodeProcess;
 use serde_json::{Value, json};
+use std::process::Command;
 
 #[test]
 fn events_are_the_same_in_sub_history_and_both_http_interfaces() {
-    let node = node();
-    publish(&node, &["a.b", "lost", "--ttl", "1ms"]);
+    let node = NodeProcess::start(Command::new(PROGRAM), "[[class]]\npattern = 'a.b'\nretain_messages = 2\n");
+    publish(&node, &["a.b", "evicted"]);
     publish(&node, &["a.b", "two\nlines", "--header", "trace:7", "--last-value"]);
     output_of(client("pub", node.clients(), &["a.b", "-"]), b"\xff\n").good();
     let start = format!("{}:0", node.generation());
-    let page = || ask(&node, &format!("/v1/history?topic=a.b&after={start}"), "", &[]).1["events"].take();
-    crate::command_line::wait_until("the first message has expired", || page()[0]["type"] == "gap");
-    let expected: Vec<Value> = serde_json::from_value(page()).unwrap();
+    let (_, page) = ask(&node, &format!("/v1/history?topic=a.b&after={start}"), "", &[]);
+    let expected: &[Value] = page["events"].as_array().unwrap();
     assert_eq!(json!([expected[1]["headers"], expected[2]["base64"]]), json!([{ "trace": "7" }, "/w=="]));
 
     let history = output(client("history", node.clients(), &["a.b", "--json"])).good();
@@ -24,7 +25,7 @@ fn events_are_the_same_in_sub_history_and_both_http_interfaces() {
     let mut stream = Events::open(&node, &format!("topic=a.b&after={start}"), "", &[]);
     let streamed = ["subscribed", "gap", "message", "message"].map(|name| stream.next(name));
     assert_eq!(sub.json(), streamed);
-    assert_eq!(streamed[1..], expected);
+    assert_eq!(&streamed[1..], expected);
 }
 
 #[test]

@@ -188,7 +188,10 @@ async fn subscribe_fails_if_stored_cursor_is_unusable() {
     let saved = SavedCursor { topic: "a.c".to_owned(), cursor: after(7) };
     store.save("me", &saved).await.unwrap();
     let error = client.subscribe_stored("me", "a.b", Start::New, store.clone()).await.unwrap_err();
-    assert_eq!(error.to_string(), "the cursor me belongs to a.c, not to a.b");
+    assert_eq!(
+        error.to_string(),
+        "the cursor me belongs to a.c, not to a.b; use a separate cursor for each topic or filter"
+    );
     // A cursor of the wrong kind.
     let saved = SavedCursor { topic: "a.>".to_owned(), cursor: after(7) };
     store.save("me", &saved).await.unwrap();
