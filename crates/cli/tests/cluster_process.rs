@@ -89,7 +89,7 @@ fn cluster_of_three_survives_the_loss_of_one_node() {
         wait_until("the controller refuses to remove a live node", || {
             let refused = cluster(node, &["remove", &third]);
             assert!(refused.code == Some(1) && refused.stderr.lines().count() == 1, "{refused:?}");
-            refused.stderr.contains("is alive")
+            refused.stderr.contains("is still running")
         });
     }
     assert_eq!(agree(&all, 3), members);
