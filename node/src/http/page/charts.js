@@ -193,7 +193,7 @@ class Chart {
     return {
       width: 300,
       height: PLOT_HEIGHT,
-      padding: [8, 14, 6, 0],
+      padding: [8, 18, 6, 0],
       legend: { show: false },
       cursor: { y: false, drag: { x: false }, sync: { key: "charts" } },
       scales: { y: { range: (_plot, _min, max) => [0, top(max)] } },
