@@ -374,13 +374,19 @@ impl Policy {
             || self.authenticated.filters(action).allow_subject(text, &token.subject)
     }
 
-    /// Whether any of the rights that apply to a client allow something.
-    ///
-    /// The filters of `authenticated` still contain `${sub}`, so use [`Policy::has_right`] to ask about a topic.
-    #[inline]
-    pub fn allows(&self, authorization: Option<&Authorization>, allows: impl Fn(&Rights) -> bool) -> bool {
-        self.anonymous.as_ref().is_some_and(&allows)
-            || authorization.is_some_and(|token| allows(&token.rights) || allows(&self.authenticated))
+    /// Whether a client has a management right. The rights in `authenticated` never grant one.
+    #[must_use]
+    pub fn may_manage(&self, authorization: Option<&Authorization>, right: Manage) -> bool {
+        self.anonymous.as_ref().is_some_and(|rights| rights.may(right))
+            || authorization.is_some_and(|token| token.rights.may(right))
+    }
+
+    /// Whether there is any topic that a client may publish to.
+    #[must_use]
+    pub fn may_publish_anything(&self, authorization: Option<&Authorization>) -> bool {
+        let publishes = |rights: &Rights| rights.publish.iter().next().is_some();
+        self.anonymous.as_ref().is_some_and(publishes)
+            || authorization.is_some_and(|token| publishes(&token.rights) || publishes(&self.authenticated))
     }
 }
 

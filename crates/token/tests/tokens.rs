@@ -195,8 +195,10 @@ fn authenticated_rights_count_for_every_token_and_only_with_one() {
     let subscribes = |token, topic| policy.has_right(token, multibeam_token::Action::Subscribe, topic);
     assert!(subscribes(Some(&token), "user.42.msg"));
     assert!(!subscribes(Some(&token), "user.43.msg") && !subscribes(None, "user.42.msg"));
-    let publishes = |token| policy.allows(token, |rights| rights.publish.iter().next().is_some());
+    let publishes = |token| policy.may_publish_anything(token);
     assert!(publishes(Some(&token)) && !publishes(None));
+    let policy = Policy { authenticated: "manage admin".parse().unwrap(), ..policy };
+    assert!(!policy.may_manage(Some(&token), multibeam_token::Manage::Admin));
 }
 
 #[test]
@@ -206,7 +208,8 @@ fn authorization_has_the_rights_of_the_claims_and_of_anybody() {
         "topics": ["user.${sub}.msg"], "manage": ["revoke"], "other": {}});
     let authorization =
         verify(&policy, &forged(&json!({"alg": "HS256", "typ": "JWT"}), &claims, SECRET)).unwrap();
-    let subscribes = |topic| policy.allows(Some(&authorization), |rights| rights.subscribe.allow(topic));
+    let subscribes =
+        |topic| policy.has_right(Some(&authorization), multibeam_token::Action::Subscribe, topic);
     assert!(subscribes("news.*") && subscribes("user.42.msg") && !subscribes("user.43.msg"));
     assert!(
         authorization.rights.publish.allow("chat.7.42") && !authorization.rights.publish.allow("user.42.msg")

@@ -39,14 +39,14 @@ impl Auth {
 
     /// Only callers on this machine may revoke tokens or change the cluster without a token.
     pub(super) fn check_admin_address(&self, admin: SocketAddr) -> Result<(), ConfigError> {
-        let is_open = self.policy.allows(None, |rights| rights.may(Manage::Revoke));
+        let is_open = self.policy.may_manage(None, Manage::Revoke);
         if is_open && !admin.ip().is_loopback() { Err(ConfigError::AdminOpen(admin)) } else { Ok(()) }
     }
 
     /// The same for the address that serves only the HTTP API.
     pub(super) fn check_api_address(&self, api: Option<SocketAddr>) -> Result<(), ConfigError> {
         let is_open =
-            self.policy.allows(None, |rights| rights.may(Manage::Revoke) || rights.may(Manage::Backend));
+            self.policy.may_manage(None, Manage::Revoke) || self.policy.may_manage(None, Manage::Backend);
         api.filter(|api| is_open && !api.ip().is_loopback())
             .map_or(Ok(()), |api| Err(ConfigError::ApiOpen(api)))
     }
@@ -185,7 +185,10 @@ mod tests {
         let mut config = parse(text)?;
         complete(&mut config).map_err(|error| error.to_string())?;
         let policy = config.auth.policy;
-        Ok((policy.allows(None, |it| it.publish.allow("a")), policy.allows(None, |it| it.may(Manage::Admin))))
+        Ok((
+            policy.has_right(None, multibeam_token::Action::Publish, "a"),
+            policy.may_manage(None, Manage::Admin),
+        ))
     }
 
     #[test]

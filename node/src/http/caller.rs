@@ -151,7 +151,7 @@ impl Caller {
     /// # Errors
     /// The caller lacks the right. One without a token is asked for one.
     pub(super) fn require(&self, admin: &Admin, right: Manage) -> Result<(), Problem> {
-        if self.policy.allows(self.authorization(), |rights| rights.may(right)) {
+        if self.policy.may_manage(self.authorization(), right) {
             return Ok(());
         }
         let problem = match self.authorization() {

@@ -44,7 +44,7 @@ pub(super) async fn presence(
     let stream = format!("{PRESENCE_PREFIX}{topic}");
     let (token, revoked) = (caller.authorization(), Arc::clone(&admin.control.routes().revoked));
     match caller.policy.check(token, Action::Subscribe, &stream, &revoked) {
-        _ if caller.policy.allows(token, |rights| rights.may(Manage::Monitor)) => {}
+        _ if caller.policy.may_manage(token, Manage::Monitor) => {}
         Ok(()) => {}
         Err(ErrorCode::Forbidden) => return Err(caller.forbidden(&admin, "subscribe", &stream)),
         Err(code) => return Err(Problem::refused(code, code.sentence())),

@@ -118,15 +118,14 @@ async fn read(
     };
     let announced =
         body.size_hint().exact().map_or(bytes_max, |bytes| bytes.try_into().unwrap_or(usize::MAX));
-    let mut kept =
-        if !caller.policy.allows(caller.authorization(), |rights| rights.publish.iter().next().is_some()) {
-            Err(caller.forbidden(admin, "publish", "any topic"))
-        } else if announced > bytes_max {
-            Err(too_long())
-        } else {
-            // The messages of a batch are copied out of it.
-            caller.charge(2 * announced).map(|charge| (Vec::with_capacity(announced), charge))
-        };
+    let mut kept = if !caller.policy.may_publish_anything(caller.authorization()) {
+        Err(caller.forbidden(admin, "publish", "any topic"))
+    } else if announced > bytes_max {
+        Err(too_long())
+    } else {
+        // The messages of a batch are copied out of it.
+        caller.charge(2 * announced).map(|charge| (Vec::with_capacity(announced), charge))
+    };
     let receive = async {
         let mut received = 0;
         while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
