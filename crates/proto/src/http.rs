@@ -16,7 +16,7 @@ use time::format_description::well_known::Rfc3339;
 pub enum Event<'a> {
     Subscribed { topic: &'a str },
     Message(Message<'a>),
-    Gap { topic: &'a str, partition: PartitionId, from: Position, to: Position, reason: &'a str },
+    Gap { topic: &'a str, partition: PartitionId, from: Position, to: Position, reason: &'static str },
     Unreachable { topic: &'a str, partitions: &'a [PartitionId] },
 }
 

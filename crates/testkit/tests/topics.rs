@@ -77,3 +77,11 @@ fn subscriptions_of_a_client_are_listed_once_each() {
         [["chat", "news.*", "sys.>"]]
     );
 }
+
+#[test]
+fn subscriptions_of_each_connection_are_listed() {
+    let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default());
+    let _clients = [(); 5].map(|()| node.client_from(IpAddr::from([10, 0, 0, 1])));
+    let result = ask(&mut node, Query::Subscriptions { client: ClientName::new("10.0.0.1") });
+    assert!(matches!(&result, QueryResult::Subscriptions(rows) if rows.len() == 5), "{result:?}");
+}

@@ -16,17 +16,23 @@ use crate::broker::base::identity::ClientInfo;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::command::Command;
-use crate::broker::mail::query::{ConnectionList, Query, QueryResult, SocketId, Subscriber, UserRow};
+use crate::broker::mail::query::{
+    ConnectionList, Query, QueryResult, SocketId, Subscriber, SubscriptionsRow, UserRow,
+};
 use crate::broker::mail::topics::TopicList;
 use crate::broker::services::Services;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use smol_str::SmolStr;
 use std::collections::VecDeque;
+use std::mem::take;
 use std::sync::Arc;
 
 /// Subscribers that a result lists.
 pub const LISTED_MAX: usize = 1000;
+
+/// Topics that begin with this are used by the nodes themselves, and are not listed.
+const INTERNAL_PREFIX: &str = "$.";
 
 /// Unanswered queries. The runtime has fewer open, so it has given up on the oldest one, which is dropped beyond this limit.
 const QUERIES_MAX: usize = 32;
@@ -50,6 +56,7 @@ struct OpenQuery {
     connections: ConnectionList,
     users: Vec<UserRow>,
     topics: TopicList,
+    subscriptions: Vec<SubscriptionsRow>,
 }
 
 /// The queries of a shard, with the owners that they read.
@@ -90,63 +97,19 @@ impl Queries<'_> {
         } else {
             self.shard.clients.slots()
         };
-        let (found, connections, users, topics) = Default::default();
-        open.push_back(OpenQuery { id, query, unchecked, found, connections, users, topics });
+        let (found, connections, users, topics, subscriptions) = Default::default();
+        open.push_back(OpenQuery { id, query, unchecked, found, connections, users, topics, subscriptions });
     }
 
     /// Works on one query, and sends results.
     pub(crate) fn advance(&mut self, now: Time) {
         if let Some(mut open) = self.state.open.pop_front() {
-            let result = match &*Arc::clone(&open.query) {
-                Query::Probe => self.shard.begin_probe(open.id, now).map(QueryResult::Probe),
-                Query::Presence { topic, listed } => Some(self.find_subscribers(topic, *listed)),
-                Query::Why { client, topic, last } if self.find_sessions(client, &mut open) => {
-                    Some(QueryResult::Why(self.report(client, topic, *last, &open.found, now)))
-                }
-                Query::Message { partition, position, topic } => Some(QueryResult::Message(
-                    self.trace_message((*partition, *position), topic.as_deref(), now),
-                )),
-                Query::Groups { name } => Some(QueryResult::Groups(self.shard.list_groups(name.as_deref()))),
-                Query::Enforced { epoch } => Some(QueryResult::Enforced(
-                    self.shard.turn.routes().epoch >= *epoch && self.shard.clients.are_rights_checked(*epoch),
-                )),
-                Query::Load => {
-                    let bytes_sent = self
-                        .shard
-                        .outbox
-                        .peers()
-                        .iter()
-                        .map(|peer| (peer.replica().node, peer.bytes_sent()))
-                        .collect();
-                    Some(QueryResult::Load {
-                        latencies: self.shard.trace.latencies().report(now),
-                        bytes_sent,
-                    })
-                }
-                Query::Connections(filter) if self.find_connections(filter, &mut open) => {
-                    Some(QueryResult::Connections(open.connections))
-                }
-                Query::Users { listed } if self.find_users(*listed, &mut open, now) => {
-                    Some(QueryResult::Users(open.users))
-                }
-                Query::LargestTopics { prefix, order }
-                    if self.find_largest_topics(prefix, *order, &mut open, now) =>
-                {
-                    Some(QueryResult::Topics(open.topics))
-                }
-                Query::Topics { names } => Some(QueryResult::Topics(self.look_up_topics(names, now))),
-                Query::Subscriptions { client } if self.find_sessions(client, &mut open) => {
-                    Some(QueryResult::Subscriptions(self.list_subscriptions(&open.found)))
-                }
-                Query::Why { .. }
-                | Query::Connections(_)
-                | Query::Users { .. }
-                | Query::LargestTopics { .. }
-                | Query::Subscriptions { .. } => {
-                    return self.state.open.push_back(open);
-                }
-            };
-            self.state.results.extend(result.map(|result| (open.id, result)));
+            match self.work_on(&mut open, now) {
+                Some(result) => self.state.results.push_back((open.id, result)),
+                // The result of a probe comes from `poll_probe`.
+                None if matches!(*open.query, Query::Probe) => {}
+                None => return self.state.open.push_back(open),
+            }
         }
         self.state
             .results
@@ -156,6 +119,42 @@ impl Queries<'_> {
             self.state.results.pop_front_if(|_| self.shard.outbox.quotas_mut().take(runtime))
         {
             self.shard.outbox.send(runtime, Command::QueryResult(id, Box::new(result)));
+        }
+    }
+
+    /// Returns `None` if the result is not complete yet.
+    fn work_on(&mut self, open: &mut OpenQuery, now: Time) -> Option<QueryResult> {
+        match &*Arc::clone(&open.query) {
+            Query::Probe => self.shard.begin_probe(open.id, now).map(QueryResult::Probe),
+            Query::Presence { topic, listed } => Some(self.find_subscribers(topic, *listed)),
+            Query::Why { client, topic, last } => self
+                .find_sessions(client, open)
+                .then(|| QueryResult::Why(self.report(client, topic, *last, &open.found, now))),
+            Query::Message { partition, position, topic } => {
+                Some(QueryResult::Message(self.trace_message((*partition, *position), topic.as_deref(), now)))
+            }
+            Query::Groups { name } => Some(QueryResult::Groups(self.shard.list_groups(name.as_deref()))),
+            Query::Enforced { epoch } => Some(QueryResult::Enforced(
+                self.shard.turn.routes().epoch >= *epoch && self.shard.clients.are_rights_checked(*epoch),
+            )),
+            Query::Load => {
+                let peers = self.shard.outbox.peers().iter();
+                let bytes_sent = peers.map(|peer| (peer.replica().node, peer.bytes_sent())).collect();
+                Some(QueryResult::Load { latencies: self.shard.trace.latencies().report(now), bytes_sent })
+            }
+            Query::Connections(filter) => self
+                .find_connections(filter, open)
+                .then(|| QueryResult::Connections(take(&mut open.connections))),
+            Query::Users { listed } => {
+                self.find_users(*listed, open, now).then(|| QueryResult::Users(take(&mut open.users)))
+            }
+            Query::LargestTopics { prefix, order } => self
+                .find_largest_topics(prefix, *order, open, now)
+                .then(|| QueryResult::Topics(take(&mut open.topics))),
+            Query::Topics { names } => Some(QueryResult::Topics(self.look_up_topics(names, now))),
+            Query::Subscriptions { client } => (self.find_sessions(client, open)
+                && self.list_subscriptions(open))
+            .then(|| QueryResult::Subscriptions(take(&mut open.subscriptions))),
         }
     }
 

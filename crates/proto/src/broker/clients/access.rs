@@ -86,6 +86,13 @@ impl ClientsState {
         !self.checks.has_backlog() || self.checks.checked_in >= epoch
     }
 
+    /// Whether a client has the right to subscribe to a topic, by itself or through the token of a subscription.
+    pub(crate) fn may_subscribe(&self, slot: ClientSlot, policy: &Policy, topic: &str) -> bool {
+        let allows = |token| policy.has_right(token, Action::Subscribe, topic);
+        allows(self[slot].authorization())
+            || self.subscription_tokens.of_client(slot).any(|(_, token)| allows(Some(token)))
+    }
+
     /// Removes the token of a subscription. Returns false if it has none.
     pub(crate) fn remove_subscription_token(
         &mut self,
@@ -275,7 +282,7 @@ impl Clients<'_> {
         text: &str,
     ) -> Result<(), ErrorCode> {
         let (policy, own) = (&self.turn.config.access.policy, self.state[id.slot].authorization());
-        let is_monitor = || policy.allows(own, |rights| rights.may(Manage::Monitor));
+        let is_monitor = || policy.may_manage(own, Manage::Monitor);
         if id.is_internal() || (text.starts_with(CONSOLE_PREFIX) && is_monitor()) {
             return Ok(());
         }
@@ -338,7 +345,7 @@ impl Clients<'_> {
         let (policy, token): (&Policy, _) =
             (&self.turn.config.access.policy, self.state[id.slot].authorization());
         token.is_some_and(|token| token.rights.may(Manage::Backend))
-            || (!id.has_socket() && policy.allows(None, |rights| rights.may(Manage::Backend)))
+            || (!id.has_socket() && policy.may_manage(None, Manage::Backend))
     }
 
     /// Counts and reports a missing right.

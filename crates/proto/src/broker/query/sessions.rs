@@ -11,7 +11,6 @@ use crate::broker::trace::why::{Ending, MESSAGES_MAX, Report, SESSIONS_MAX, Sess
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use multibeam_token::Action;
 use multibeam_wire::{ErrorCode, TopicFilter};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -76,21 +75,23 @@ impl Queries<'_> {
     pub(super) fn find_sessions(&mut self, client: &ClientName, query: &mut OpenQuery) -> bool {
         let work_max = self.shard.turn.end_of_share();
         while self.shard.turn.work < work_max
-            && query.found.len() <= SESSIONS_MAX
             && let Some(slot) = query.unchecked.checked_sub(1)
         {
             query.unchecked = slot;
+            self.shard.turn.work += work::MATCH;
             let Some((id, session)) =
                 self.shard.clients.at(slot).filter(|(_, session)| session.was_connected())
             else {
                 continue;
             };
-            self.shard.turn.work += work::MATCH;
             if client.matches(&session.info()) {
                 query.found.push(id);
             }
+            if query.found.len() > SESSIONS_MAX {
+                query.unchecked = 0;
+            }
         }
-        query.unchecked == 0 || query.found.len() > SESSIONS_MAX
+        query.unchecked == 0
     }
 
     pub(super) fn report(
@@ -171,7 +172,7 @@ impl Queries<'_> {
             begun: BTreeMap::new(),
             indexes: Vec::new(),
         };
-        let of_open = |session: &Client| {
+        let of_open = |id: ConnectionId, session: &Client| {
             let ended = session.ending().map(|ending| (ending, 0));
             let mut draft = draft(
                 session.info(),
@@ -180,8 +181,8 @@ impl Queries<'_> {
                 session.window.acked(),
                 session.acknowledges,
             );
-            let (policy, authorization) = (&self.shard.turn.config.access.policy, session.authorization());
-            draft.report.lacks_right = !policy.has_right(authorization, Action::Subscribe, topic);
+            let policy = &self.shard.turn.config.access.policy;
+            draft.report.lacks_right = !self.shard.clients.may_subscribe(id.slot, policy, topic);
             draft.report.is_blocked = session.is_blocked;
             draft
         };
@@ -196,7 +197,7 @@ impl Queries<'_> {
             | Event::Left { .. }
             | Event::Refused { .. } => None,
         });
-        let open = open.iter().filter_map(|id| Some((*id, of_open(self.shard.clients.get(*id)?))));
+        let open = open.iter().filter_map(|id| Some((*id, of_open(*id, self.shard.clients.get(*id)?))));
         open.chain(ended).take(SESSIONS_MAX + 1).collect()
     }
 

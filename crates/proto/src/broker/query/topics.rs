@@ -1,6 +1,6 @@
 //! The topics of a shard with their subscribers and retained messages, for the console.
 
-use super::{OpenQuery, Queries};
+use super::{INTERNAL_PREFIX, OpenQuery, Queries};
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::{Source, TopicLog};
@@ -12,9 +12,6 @@ use smol_str::SmolStr;
 
 /// A search collects this many rows before it drops the smaller ones.
 const COLLECTED_MAX: usize = 4 * TOPICS_LISTED_MAX;
-
-/// The topics of groups, probes and the console begin with this, and are not listed.
-const INTERNAL_PREFIX: &str = "$.";
 
 impl Queries<'_> {
     /// Continues the search for the largest topics and filters that begin with `prefix`. Returns whether it is complete.

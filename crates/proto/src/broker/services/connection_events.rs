@@ -33,10 +33,13 @@ const EVENT_BYTES: usize = 256;
 /// Members of the cluster that report the loss of another one.
 const REPORTERS: usize = 3;
 
+/// The user that an event is charged to, and its body.
+type WaitingEvent = (UserId, Box<[u8]>);
+
 #[derive(Debug, Default)]
 pub(super) struct ConnectionEvents {
     /// Each of these topics is either in `queue` or in `storing`.
-    waiting: BTreeMap<SmolStr, VecDeque<(UserId, Box<[u8]>)>>,
+    waiting: BTreeMap<SmolStr, VecDeque<WaitingEvent>>,
     queue: VecDeque<SmolStr>,
     storing: Vec<SmolStr>,
     bytes: Shares<UserId>,
