@@ -81,7 +81,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Mutex, Notify, Semaphore, mpsc};
+use tokio::sync::{Mutex, Notify, mpsc};
 
 /// RPCs of the consensus that wait for the link task: up to seven voters with a few each.
 const RPCS_MAX: usize = 64;
@@ -128,7 +128,7 @@ struct Inner<P: Platform> {
     draining: Cell<Option<Time>>,
     /// Numbers of clients, for the controller.
     balance: RefCell<Balance>,
-    query_permits: Semaphore,
+    permits: queries::Permits,
     metrics: Arc<[Arc<ShardMetrics>]>,
     monitor: Option<Monitor>,
     recorder: RefCell<Recorder>,
@@ -258,7 +258,7 @@ impl<P: Platform> Cluster<P> {
             waiting_changes: RefCell::default(),
             draining: Cell::default(),
             balance: RefCell::default(),
-            query_permits: Semaphore::new(queries::CLUSTER_QUERIES_MAX),
+            permits: queries::Permits::new(),
             metrics: threads.metrics,
             monitor: threads.monitor,
             recorder: RefCell::default(),

@@ -11,9 +11,8 @@ mod alerts;
 mod series;
 
 pub use alerts::{ActiveAlert, Alert, RULES, Rule, Scope, Severity};
-pub use series::{Counters, Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
+pub use series::{Counters, Latencies, Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
 
-use crate::latency::Histogram;
 use crate::time::Time;
 use alerts::Alerts;
 use serde::{Deserialize, Serialize};
@@ -60,9 +59,26 @@ pub struct Reading {
 /// What a node has recorded about itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Recording {
+    /// The node's wall-clock time when it answered, in milliseconds since 1970.
+    pub time_ms: u64,
     /// Oldest first.
     pub samples: Vec<Sample>,
     pub alerts: Vec<ActiveAlert>,
+}
+
+impl Recording {
+    /// Converts the times to another node's clock, which showed `time_ms` at the same moment. Samples move by whole
+    /// intervals, so a small difference has no effect.
+    pub fn shift_to(&mut self, time_ms: u64) {
+        let half_interval_ms = SAMPLE_INTERVAL.as_millis() as u64 / 2;
+        let shift_s =
+            series::interval_start_s(time_ms.abs_diff(self.time_ms).saturating_add(half_interval_ms));
+        let shift = if time_ms > self.time_ms { u64::saturating_add } else { u64::saturating_sub };
+        for sample in &mut self.samples {
+            sample.time_s = shift(sample.time_s, shift_s);
+        }
+        self.time_ms = time_ms;
+    }
 }
 
 /// See the module's documentation.
@@ -86,7 +102,7 @@ impl Recorder {
     /// The latencies of the previous reading, if no message has been published or delivered since. They are then still current, and
     /// the caller does not have to wake its shards.
     #[must_use]
-    pub fn unchanged_latencies(&self, counters: &Counters) -> Option<[Histogram; 2]> {
+    pub fn unchanged_latencies(&self, counters: &Counters) -> Option<Latencies> {
         let previous = self.series.counters()?;
         let is_idle = (previous.published, previous.delivered) == (counters.published, counters.delivered);
         is_idle.then_some(previous.latencies)
@@ -94,7 +110,7 @@ impl Recorder {
 
     /// The latencies of the previous reading.
     #[must_use]
-    pub fn last_latencies(&self) -> [Histogram; 2] {
+    pub fn last_latencies(&self) -> Latencies {
         self.series.counters().map(|counters| counters.latencies).unwrap_or_default()
     }
 
@@ -105,8 +121,16 @@ impl Recorder {
 
     /// The active alerts, and the samples of the last `span`.
     #[must_use]
-    pub fn recording(&self, span: Duration, now: Time) -> Recording {
-        Recording { samples: self.series.last(span).cloned().collect(), alerts: self.alerts.active(now) }
+    pub fn recording(&self, span: Duration, time_ms: u64, now: Time) -> Recording {
+        Recording {
+            time_ms,
+            samples: self.series.last(span).cloned().collect(),
+            alerts: self.alerts.active(now),
+        }
+    }
+
+    pub fn invariants(&self) {
+        self.series.invariants();
     }
 }
 

@@ -5,14 +5,32 @@ use crate::platform::Platform;
 use multibeam_proto::{NodeId, Query, QueryResult};
 use serde::de::DeserializeOwned;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 
 /// Time for a node to answer. Its search through a million sessions takes a tenth of a second.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// Queries to all members that a node runs at a time; further ones wait. They share the request slots of a link with
-/// the consensus.
-pub(super) const CLUSTER_QUERIES_MAX: usize = 4;
+/// Requests to all members that a node runs at a time for one purpose; further ones wait. They share the request slots
+/// of a link with the consensus.
+const REQUESTS_MAX: usize = 4;
+
+/// Limits the requests to all members. While a member hangs, each request takes [`ANSWER_MAX`]. Monitoring has its own
+/// limit, so that open consoles do not delay presence lists and revocations then.
+#[derive(Debug)]
+pub(super) struct Permits {
+    queries: Semaphore,
+    monitoring: Semaphore,
+}
+
+impl Permits {
+    pub(super) const fn new() -> Self {
+        Self { queries: Semaphore::const_new(REQUESTS_MAX), monitoring: Semaphore::const_new(REQUESTS_MAX) }
+    }
+
+    const fn of(&self, kind: u16) -> &Semaphore {
+        if kind == requests::QUERY { &self.queries } else { &self.monitoring }
+    }
+}
 
 #[derive(Debug, Default)]
 pub struct ClusterAnswer {
@@ -43,7 +61,7 @@ impl<P: Platform> Cluster<P> {
         request: Vec<u8>,
         own_answer: impl Future<Output = Option<T>>,
     ) -> Vec<(NodeId, Option<T>)> {
-        let _permit = self.inner.query_permits.acquire().await;
+        let _permit = self.inner.permits.of(kind).acquire().await;
         let (metadata, own) = (self.metadata(), self.own().node);
         let (answer, mut answers) = mpsc::channel(metadata.members().len() + 1);
         for (&node, member) in metadata.members().iter().filter(|(node, _)| **node != own) {
@@ -63,5 +81,18 @@ impl<P: Platform> Cluster<P> {
 
     pub(super) async fn ask_shards(&self, query: Query) -> Option<QueryResult> {
         self.inner.platform.timeout(ANSWER_MAX, self.inner.control.ask(query)).await?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn monitoring_does_not_use_up_the_permits_of_queries() {
+        let permits = Permits::new();
+        let _all = permits.of(requests::RECORDING).try_acquire_many(REQUESTS_MAX as u32).unwrap();
+        assert_eq!(permits.of(requests::OVERVIEW).available_permits(), 0);
+        assert_eq!(permits.of(requests::QUERY).available_permits(), REQUESTS_MAX);
     }
 }

@@ -6,8 +6,7 @@
 use super::{Cluster, requests};
 use crate::linux::monitor::{Monitor, Trouble, Usage};
 use crate::platform::Platform;
-use multibeam_proto::latency::Histogram;
-use multibeam_proto::monitoring::{Counters, Gauges, Reading, Recording};
+use multibeam_proto::monitoring::{Counters, Gauges, Latencies, Reading, Recording};
 use multibeam_proto::{NodeId, Query, QueryResult, Stat};
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ pub struct Recordings {
 }
 
 impl<P: Platform> Cluster<P> {
-    /// The active alerts of each member, and its samples of the last `span`.
+    /// The active alerts of each member, and its samples of the last `span`. Their times refer to the clock of this node.
     pub async fn recordings(&self, span: Duration) -> Recordings {
         let (own, mut all) = (async { Some(self.recording(span)) }, Recordings::default());
         for (node, recording) in self.ask_members(requests::RECORDING, requests::encode(&span), own).await {
@@ -28,11 +27,14 @@ impl<P: Platform> Cluster<P> {
                 None => all.silent.push(node),
             }
         }
+        if let Some(((_, own), others)) = all.answered.split_first_mut() {
+            others.iter_mut().for_each(|(_, other)| other.shift_to(own.time_ms));
+        }
         all
     }
 
     pub(super) fn recording(&self, span: Duration) -> Recording {
-        self.inner.recorder.borrow().recording(span, self.now())
+        self.inner.recorder.borrow().recording(span, self.inner.platform.wall_ms(), self.now())
     }
 
     /// A node without a monitor, as in the simulator, records nothing.
@@ -55,10 +57,10 @@ impl<P: Platform> Cluster<P> {
         recorder.borrow_mut().handle_reading(&reading, now);
     }
 
-    async fn ask_latencies(&self) -> Option<[Histogram; 2]> {
+    async fn ask_latencies(&self) -> Option<Latencies> {
         let QueryResult::Load { latencies, .. } = self.ask_shards(Query::Load).await? else { return None };
         let [stored, sent, _acknowledged] = latencies.of_all_classes();
-        Some([stored, sent])
+        Some(Latencies { stored, sent })
     }
 
     /// Reads everything but the latencies.
@@ -75,7 +77,7 @@ impl<P: Platform> Cluster<P> {
             evicted_by_budget: sum(Stat::EvictedByBudget),
             leases_lost: self.inner.counters.leases_lost.get(),
             cpu_us: usage.cpu_time.as_micros() as u64,
-            latencies: Default::default(),
+            latencies: Latencies::default(),
         };
         let gauges = Gauges {
             connections: sum(Stat::Connections),

@@ -53,16 +53,16 @@ pub(super) async fn list(
 
 fn describe((time_s, point): (&u64, &Point)) -> Value {
     let percentiles = |of: &Histogram| json!({ "p50": of.quantile_us(0.5), "p99": of.quantile_us(0.99) });
-    let latencies = Stage::ALL.iter().zip(&point.latencies);
-    let latencies: Map<_, _> =
-        latencies.map(|(stage, it)| (stage.label().to_owned(), percentiles(it))).collect();
     json!({
         "unix_seconds": time_s,
         "nodes": point.nodes,
         "connections": point.connections,
         "published_per_second": rounded(point.published_per_second),
         "delivered_per_second": rounded(point.delivered_per_second),
-        "latency_us": latencies,
+        "latency_us": {
+            Stage::Stored.label(): percentiles(&point.latencies.stored),
+            Stage::Sent.label(): percentiles(&point.latencies.sent),
+        },
         "memory_bytes": { "sum": point.memory_bytes, "max": point.memory_bytes_max },
         "cpu_percent": { "sum": rounded(point.cpu_percent), "max": rounded(point.cpu_percent_max) },
     })

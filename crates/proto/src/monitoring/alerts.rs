@@ -72,7 +72,7 @@ impl Recent<'_> {
     /// The 99th percentile of the time until a publish is stored.
     fn publish_p99(self, range: Duration) -> Duration {
         let mut all = Histogram::default();
-        self.0.last(range).for_each(|sample| all.merge(&sample.increase.latencies[0]));
+        self.0.last(range).for_each(|sample| all.merge(&sample.increase.latencies.stored));
         Duration::from_micros(all.quantile_us(0.99).unwrap_or(0))
     }
 

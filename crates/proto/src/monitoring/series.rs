@@ -25,6 +25,27 @@ pub(super) const fn interval_start_s(time_ms: u64) -> u64 {
     time_ms / 1000 / SAMPLE_INTERVAL.as_secs() * SAMPLE_INTERVAL.as_secs()
 }
 
+/// The latencies of messages. The time until a client acknowledges is left out, because clients delay their
+/// acknowledgements on purpose.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Latencies {
+    /// From the publish until the message is stored.
+    pub stored: Histogram,
+    /// From then until it is sent.
+    pub sent: Histogram,
+}
+
+impl Latencies {
+    fn since(&self, earlier: &Self) -> Self {
+        Self { stored: self.stored.since(&earlier.stored), sent: self.sent.since(&earlier.sent) }
+    }
+
+    fn merge(&mut self, other: &Self) {
+        self.stored.merge(&other.stored);
+        self.sent.merge(&other.sent);
+    }
+}
+
 /// Values that only grow: totals since the start in a [`Reading`], and increases in a [`Sample`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Counters {
@@ -38,9 +59,7 @@ pub struct Counters {
     pub evicted_by_budget: u64,
     pub leases_lost: u64,
     pub cpu_us: u64,
-    /// From the publish until the message is stored, and from then until it is sent. The time until a client acknowledges is left
-    /// out, because clients delay their acknowledgements on purpose.
-    pub latencies: [Histogram; 2],
+    pub latencies: Latencies,
 }
 
 impl Counters {
@@ -54,7 +73,7 @@ impl Counters {
             evicted_by_budget: self.evicted_by_budget.saturating_sub(earlier.evicted_by_budget),
             leases_lost: self.leases_lost.saturating_sub(earlier.leases_lost),
             cpu_us: self.cpu_us.saturating_sub(earlier.cpu_us),
-            latencies: [0, 1].map(|stage| self.latencies[stage].since(&earlier.latencies[stage])),
+            latencies: self.latencies.since(&earlier.latencies),
         }
     }
 }
@@ -122,6 +141,11 @@ impl Series {
     pub(super) fn last(&self, span: Duration) -> impl Iterator<Item = &Sample> {
         self.samples.iter().skip(self.samples.len().saturating_sub(samples_in(span)))
     }
+
+    pub(super) fn invariants(&self) {
+        assert!(self.samples.len() <= SAMPLES_MAX, "too many samples are kept");
+        assert!(self.samples.iter().is_sorted_by(|a, b| a.time_s < b.time_s), "samples are out of order");
+    }
 }
 
 /// The samples of several nodes for one interval. Values are sums over the nodes, unless their names end in `max`.
@@ -132,7 +156,7 @@ pub struct Point {
     pub connections: u64,
     pub published_per_second: f64,
     pub delivered_per_second: f64,
-    pub latencies: [Histogram; 2],
+    pub latencies: Latencies,
     pub memory_bytes: u64,
     pub memory_bytes_max: u64,
     pub cpu_percent: f64,
@@ -154,7 +178,7 @@ impl Point {
         self.connections = self.connections.saturating_add(sample.connections);
         self.published_per_second += sample.per_second(sample.increase.published);
         self.delivered_per_second += sample.per_second(sample.increase.delivered);
-        self.latencies.iter_mut().zip(&sample.increase.latencies).for_each(|(sum, more)| sum.merge(more));
+        self.latencies.merge(&sample.increase.latencies);
         self.memory_bytes = self.memory_bytes.saturating_add(sample.memory_bytes);
         self.memory_bytes_max = self.memory_bytes_max.max(sample.memory_bytes);
         self.cpu_percent += sample.cpu_percent();

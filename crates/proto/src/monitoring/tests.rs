@@ -17,11 +17,12 @@ impl Node {
             self.reading.time_ms += SAMPLE_INTERVAL.as_millis() as u64;
             change(&mut self.reading);
             self.recorder.handle_reading(&self.reading, self.now);
+            self.recorder.invariants();
         }
     }
 
     fn recording(&self) -> Recording {
-        self.recorder.recording(Duration::MAX, self.now)
+        self.recorder.recording(Duration::MAX, self.reading.time_ms, self.now)
     }
 
     /// The name of each alert, and whether it is firing.
@@ -45,7 +46,19 @@ fn series_keeps_the_last_15_minutes() {
     node.run(3600, |_| {});
     let samples = node.recording().samples;
     assert_eq!((samples.len(), samples[0].time_s, samples[179].time_s), (180, 2705, 3600));
-    assert_eq!(node.recorder.recording(Duration::from_secs(10), node.now).samples.len(), 2);
+    assert_eq!(node.recorder.recording(Duration::from_secs(10), 0, node.now).samples.len(), 2);
+}
+
+#[test]
+fn samples_are_shifted_to_another_clock_by_whole_intervals() {
+    let mut node = Node::default();
+    node.run(100, |_| {});
+    let newest_s = |time_ms| {
+        let mut recording = node.recording();
+        recording.shift_to(time_ms);
+        recording.samples.last().unwrap().time_s
+    };
+    assert_eq!([98_000, 102_000, 159_000, 41_000].map(newest_s), [100, 100, 160, 40]);
 }
 
 #[test]
