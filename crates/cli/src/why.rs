@@ -91,7 +91,8 @@ pub(super) fn why(args: &WhyArgs) -> Result<(), Failure> {
         rows.extend(items(&answer["messages"]).iter().map(row));
         let messages =
             if rows.len() > 1 { table(&rows) } else { format!("{topic} has no retained messages\n") };
-        format!("{}{more}{messages}{}", sessions.collect::<String>(), silent(answer))
+        let hint = answer["hint"].as_str().map_or_else(String::new, |hint| format!("{hint}\n"));
+        format!("{}{more}{messages}{hint}{}", sessions.collect::<String>(), silent(answer))
     });
     Ok(())
 }

@@ -8,7 +8,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::{Query, QueryResult, TopicOrder, TopicRow};
+use multibeam_proto::{ClassSet, Query, QueryResult, TopicOrder, TopicRow};
 use multibeam_wire::TopicFilter;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
 use serde::Deserialize;
@@ -45,21 +45,39 @@ pub(super) async fn list(
     silent.sort_unstable();
     silent.dedup();
     let classes = admin.control.classes();
-    let describe = |row: &TopicRow| {
-        let classes = classes.as_ref().filter(|_| !TopicFilter::has_wildcard(&row.name));
-        json!({
-            "topic": row.name,
-            "class": classes.map(|classes| classes.class(classes.class_of(&row.name).0).pattern.as_str()),
-            "subscribers": row.subscribers,
-            "messages": row.messages,
-            "bytes": row.bytes,
-            "newest_age_ms": row.newest_age_ms,
-        })
-    };
     let body = json!({
-        "topics": list.rows.iter().map(describe).collect::<Value>(),
+        "topics": list.rows.iter().filter_map(|row| describe(row, classes.as_deref())).collect::<Value>(),
         "truncated": largest.is_truncated,
         "silent_nodes": silent.into_iter().map(hex).collect::<Value>(),
     });
     Ok(json(StatusCode::OK, &body))
+}
+
+/// `None` if the name, which may come from another node, is neither a topic nor a filter.
+fn describe(row: &TopicRow, classes: Option<&ClassSet>) -> Option<Value> {
+    TopicFilter::check(&row.name).ok()?;
+    let is_filter = TopicFilter::has_wildcard(&row.name);
+    let classes = classes.filter(|_| !is_filter);
+    Some(json!({
+        "topic": row.name,
+        "filter": is_filter,
+        "class": classes.map(|classes| classes.class(classes.class_of(&row.name).0).pattern.as_str()),
+        "subscribers": row.subscribers,
+        "messages": row.messages,
+        "bytes": row.bytes,
+        "newest_age_ms": row.newest_age_ms,
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn row_is_a_topic_or_a_filter_or_is_left_out() {
+        let is_filter = |name: &str| {
+            describe(&TopicRow { name: name.into(), ..TopicRow::default() }, None)?["filter"].as_bool()
+        };
+        assert_eq!(["a.b", "a.*", "", "a..b"].map(is_filter), [Some(false), Some(true), None, None]);
+    }
 }

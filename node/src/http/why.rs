@@ -12,7 +12,7 @@ use multibeam_proto::latency::Timed;
 use multibeam_proto::why::{Line, MESSAGES_MAX, Report, SessionReport, Verdict};
 use multibeam_proto::{ClientInfo, ClientName, NodeId, Query, QueryResult, Time};
 use multibeam_token::SUBJECT_BYTES_MAX;
-use multibeam_wire::{ErrorCode, GapReason, TopicName};
+use multibeam_wire::{ErrorCode, GapReason, TopicName, topic_segment};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -44,15 +44,29 @@ pub(super) async fn why(
     let Some(QueryResult::Why(report)) = result else {
         return Err(Problem::no_node_answered());
     };
+    let subjects = report.sessions.iter().filter_map(|session| session.client.subject.as_deref());
+    // Without a connection, `client` may also be an IP address.
+    let mut subjects = subjects.chain(topic.contains(&client).then_some(client.as_str()));
+    let hint =
+        subjects.find_map(|subject| escaping_hint(subject, &topic)).filter(|_| report.messages.is_empty());
     let body = json!({
         "client": client,
         "topic": topic,
         "messages": report.verdicts().iter().map(|line| message(&report, line)).collect::<Value>(),
         "connections": report.sessions.iter().map(session).collect::<Value>(),
+        "hint": hint,
         "truncated": report.is_cut,
         "silent_nodes": silent.into_iter().map(hex).collect::<Value>(),
     });
     Ok(json(StatusCode::OK, &body))
+}
+
+/// Tells how a subject is written in topic names, if it has characters that are escaped and `topic` lacks that form.
+fn escaping_hint(subject: &str, topic: &str) -> Option<String> {
+    let segment = topic_segment(subject);
+    (segment != subject && !topic.contains(&segment)).then(|| {
+        format!("In topic names, the subject {subject:?} is written as {segment}, because some characters are escaped.")
+    })
 }
 
 pub(super) fn hex(node: NodeId) -> String {
@@ -139,4 +153,17 @@ fn message(report: &Report, line: &Line) -> Value {
         "position": line.position.to_string(), "from": line.after.map(|after| after.to_string()), "age_ms": line.age_ms,
         "verdict": verdict, "reason": reason, "description": text, "connection": line.session,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hint_is_given_if_the_topic_lacks_the_escaped_subject() {
+        let hint = escaping_hint("ann@example.org", "user.ann@example.org.msg").unwrap();
+        assert!(hint.contains("ann@example~2Eorg"), "{hint}");
+        assert_eq!(escaping_hint("ann@example.org", "user.ann@example~2Eorg.msg"), None);
+        assert_eq!(escaping_hint("ann", "user.bob.msg"), None);
+    }
 }
