@@ -46,11 +46,13 @@ export interface PublishOptions {
 
 /** The options of `tokenSubscriptions`. They apply to each subscription. */
 export interface TokenSubscriptionOptions extends ReadOptions {
+  /** Where a subscription starts if it has no cursor; see `SubscribeOptions.start`. */
+  start?: "new" | "last" | "first" | "values" | Date;
   /**
-   * Where each subscription starts; see `SubscribeOptions.from`. To resume after a page was closed, pass a function
-   * that returns the saved cursor of a topic. It is called whenever a subscription is created.
+   * Returns the saved cursor of a topic, if there is one. Use it to resume after a page was closed. It is called
+   * whenever a subscription is created.
    */
-  from?: "new" | "last" | "first" | "values" | Date | ((topic: string) => string | Date | null | undefined);
+  after?: (topic: string) => string | null | undefined;
 }
 
 interface TokenOptions {
@@ -73,12 +75,16 @@ export interface SubscribeOptions extends ReadOptions, TokenOptions {
    * - `"first"`: with the oldest retained message.
    * - `"values"`: with the last value of each topic.
    * - A `Date`: with the first message at or after that time.
-   * - A cursor, such as a saved `subscription.cursor`: with the first message after it.
    */
-  from?: "new" | "last" | "first" | "values" | Date | (string & {});
+  start?: "new" | "last" | "first" | "values" | Date;
+  /**
+   * A cursor, such as a saved `subscription.cursor`. The subscription starts with the first message after it, and
+   * `start` is ignored. If this is null or undefined, `start` applies.
+   */
+  after?: string | null | undefined;
   /**
    * Joins the consumer group with this name, whose members share the messages. The cluster stores the progress of the
-   * group, so you can't use `from`, and the subscription has no cursor.
+   * group, so you can't use `start` or `after`, and the subscription has no cursor.
    */
   group?: string;
 }
@@ -188,7 +194,7 @@ export class Client extends EventTarget {
   subscribe(topic: string, options: SubscribeOptions = {}): Subscription {
     return new Subscription(
       this.#owner,
-      this.#session.subscribe(topic, options.from, options.group, options.token),
+      this.#session.subscribe(topic, options.after ?? options.start, options.group, options.token),
       options,
     );
   }
@@ -243,7 +249,7 @@ export class Client extends EventTarget {
    */
   async *tokenSubscriptions(options: TokenSubscriptionOptions = {}): AsyncGenerator<Subscription, undefined> {
     const { tokenTopics } = this.#session;
-    tokenTopics.addListener(options.from);
+    tokenTopics.addListener((topic) => options.after?.(topic) ?? options.start);
     this.#driver.wake();
     try {
       for (;;) {

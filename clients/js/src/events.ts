@@ -35,6 +35,8 @@ export interface StoredMessage {
   body: Uint8Array;
   /** Returns the body, decoded as UTF-8. */
   text(): string;
+  /** Returns the body, parsed as JSON. Throws a `SyntaxError` if the body is not JSON. */
+  json(): any;
   /** Returns the message in the form of the HTTP API. `JSON.stringify` calls this. */
   toJSON(): MessageJSON;
 }
@@ -93,7 +95,7 @@ export interface SubscribedEvent {
     /** The newest position when the subscription started. Messages up to here are replayed, and later ones are live. */
     head: Position;
     /**
-     * An estimate of the number of messages that will be replayed. It is 0 for a filter, and when `from` is `"values"`
+     * An estimate of the number of messages that will be replayed. It is 0 for a filter, and when `start` is `"values"`
      * or a date.
      */
     replayCount: number;

@@ -58,7 +58,7 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
 
   /**
    * The cursor after the last event that your loop has received. Save it once you have processed that event, and pass
-   * it as `from` to resume there. With `manualAcks`, save `ackedCursor` instead.
+   * it as `after` to resume there. With `manualAcks`, save `ackedCursor` instead.
    */
   get cursor(): string | undefined {
     return this.#inbox.returned?.toString();

@@ -83,7 +83,7 @@ test("last event of a group is acknowledged by close, but not by leaving the loo
   for (const closes of [true, false]) {
     const { client, socket } = scripted(t);
     const node = await socket(0);
-    assert.throws(() => client.subscribe("a.b", { group: "g", from: "first" }), { kind: "invalid" });
+    assert.throws(() => client.subscribe("a.b", { group: "g", start: "first" }), { kind: "invalid" });
     const member = client.subscribe("a.b", { group: "g" });
     await node.answer("WELCOME");
     await node.answer("SUBSCRIBED ack=1 subscription=1 channel=5 from=1:0");

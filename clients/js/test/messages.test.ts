@@ -72,6 +72,15 @@ test("message has its time, sender, headers and last-value flag", OPTIONS, async
   assert.deepEqual(await metadata(), [new Date(7), undefined, {}, false]);
 });
 
+test("message parses its body as JSON", OPTIONS, async (t) => {
+  const { client, node } = await connected(t);
+  const subscription = client.subscribe("a");
+  await node.send("SUBSCRIBED subscription=1 channel=5 from=1:0", "DATA channel=5 position=1:1 body=[7]");
+  await next(subscription);
+  const event = await next(subscription);
+  assert.deepEqual(event?.type === "message" && event.json(), [7]);
+});
+
 test("publish copies its headers and repeats them with the last-value flag", OPTIONS, async (t) => {
   const { client, node } = await connected(t);
   const headers = new Map([["unit", "°C"]]);
@@ -103,7 +112,7 @@ test("headers are checked before a publish is sent", OPTIONS, async (t) => {
 
 test("replay of values continues after a reconnect in the unfinished partitions", OPTIONS, async (t) => {
   const { client, node } = await connected(t);
-  client.subscribe("a.*", { from: "values" });
+  client.subscribe("a.*", { start: "values" });
   await node.expect("SUBSCRIBE start=values cursor=-");
   await node.send(subscribed(1, 9, 4, 0), data(10, 3, 0, 1), data(11, 4, 0, 1));
   const finished = "cursor=partition 1 at 1:4 cursor=partition 2 at 1:0";
@@ -119,7 +128,7 @@ test("replay of values continues after a reconnect in the unfinished partitions"
 
 test("replay is requested again for a partition that was unreachable", OPTIONS, async (t) => {
   const { client, node } = await connected(t);
-  client.subscribe("a.*", { from: "values" });
+  client.subscribe("a.*", { start: "values" });
   await node.send(`${subscribed(1, 0)} channel=11 partition=1 waits=yes`);
   await node.reconnect();
   await node.expect("SUBSCRIBE start=values cursor=partition 0 at 1:0");
@@ -130,7 +139,7 @@ test("replay is requested again for a partition that was unreachable", OPTIONS, 
 
 test("cursors of a replay that do not fit into one frame are sent ahead", OPTIONS, async (t) => {
   const { client, node } = await connected(t);
-  client.subscribe("a.*", { from: "values" });
+  client.subscribe("a.*", { start: "values" });
   await node.send(
     subscribed(1, ...Array(256).fill(5)).replace("SUBSCRIBED", "PARTS"),
     "SUBSCRIBED subscription=1 channel=300 partition=256 from=1:0 head=1:5",
@@ -142,8 +151,8 @@ test("cursors of a replay that do not fit into one frame are sent ahead", OPTION
 
 test("subscription to a topic begins at a date", OPTIONS, async (t) => {
   const { client, node } = await connected(t);
-  assert.throws(() => client.subscribe("a", { from: new Date(NaN) }), { kind: "invalid" });
-  client.subscribe("a", { from: new Date(5000) });
+  assert.throws(() => client.subscribe("a", { start: new Date(NaN) }), { kind: "invalid" });
+  client.subscribe("a", { start: new Date(5000) });
   await node.send("SUBSCRIBED subscription=1 channel=5 partition=3 from=1:0 head=1:8");
   await node.reconnect();
   await node.expect("SUBSCRIBE start=since 5000 cursor=partition 0 at 1:0 replay to 8");

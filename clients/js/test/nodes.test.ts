@@ -103,7 +103,7 @@ test("single node", OPTIONS, async (t) => {
     await Promise.all(topics.map((topic) => first.publish(topic, "")));
     const seen = [];
     for await (const event of news) if (event.type === "message" && seen.push(event.topic) === 7) break;
-    const resumed = await subscribed(second, "news.>", { from: news.cursor });
+    const resumed = await subscribed(second, "news.>", { after: news.cursor });
     while (seen.length < topics.length) seen.push((await nextMessage(resumed)).topic);
     assert.deepEqual(seen.sort(), topics.sort());
   });
@@ -112,7 +112,7 @@ test("single node", OPTIONS, async (t) => {
     const client = open(t, node.clients);
     const from = String((await client.publish("old.topic", ""))?.position);
     await Promise.all(Array.from({ length: 300 }, () => client.publish("old.topic", "")));
-    const gap = await next(await subscribed(client, "old.topic", { from }));
+    const gap = await next(await subscribed(client, "old.topic", { after: from }));
     assert.ok(gap?.type === "gap");
     assert.deepEqual([gap.reason, String(gap.from)], ["overflow", from]);
   });
@@ -135,7 +135,7 @@ test("single node", OPTIONS, async (t) => {
     const { events } = await api(`history?topic=json.topic&after=${from}&limit=1000`);
     assert.deepEqual([events[0].type, events.at(-1).base64], ["gap", "/wA="]);
     const received = [];
-    for await (const event of client.subscribe("json.topic", { from }))
+    for await (const event of client.subscribe("json.topic", { after: from }))
       if (received.push(event) > events.length) break;
     assert.equal(
       JSON.stringify(received),
@@ -177,7 +177,7 @@ test("single node", OPTIONS, async (t) => {
     }
     await client.publish("state.0", "", { lastValue: true });
 
-    const states = await subscribed(client, "state.*", { from: "values" });
+    const states = await subscribed(client, "state.*", { start: "values" });
     const values = [];
     while (values.length < 19) values.push(await nextMessage(states));
     assert.deepEqual(values.map(({ topic }) => topic).sort(), topics.slice(1).sort());
@@ -216,7 +216,7 @@ test("single node", OPTIONS, async (t) => {
     await assert.rejects(client.publish("sys.news", ""), reserved);
     const mismatch = { name: "SubscribeError", kind: "refused", number: ErrorCode.CURSOR_AHEAD };
     const { generation } = (await client.publish("ahead.topic", ""))!.position;
-    await assert.rejects(next(client.subscribe("ahead.topic", { from: `${generation}:999999` })), mismatch);
+    await assert.rejects(next(client.subscribe("ahead.topic", { after: `${generation}:999999` })), mismatch);
   });
 
   await t.test("notice of the operator arrives", async (t) => {
@@ -380,8 +380,8 @@ test("node with keys", OPTIONS, async (t) => {
 
   await t.test("subscriptions of a token resume in a new client", async (t) => {
     const token = issuer.token({ sub: "away", topics: ["user.${sub}.>"] });
-    const take = async (from: () => string | undefined) =>
-      (await open(t, node.clients, { token }).tokenSubscriptions({ from }).next()).value!;
+    const take = async (after: () => string | undefined) =>
+      (await open(t, node.clients, { token }).tokenSubscriptions({ after }).next()).value!;
     const before = await take(() => undefined);
     assert.equal((await next(before))?.type, "subscribed");
     before.close();

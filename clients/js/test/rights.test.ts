@@ -65,7 +65,7 @@ test("rights that change", OPTIONS, async (t) => {
     async (t) => {
       const client = open(t, node.clients, { token: issuer.token({}) });
       const token = async () => issuer.token({ subscription: "chat.6", publish: ["chat.6"] });
-      const chat = client.subscribe("chat.6", { from: "first", token });
+      const chat = client.subscribe("chat.6", { start: "first", token });
       await client.publish("chat.6", "first");
       client.reconnect();
       await client.publish("chat.6", "second");

@@ -49,7 +49,7 @@ function showCurrentRoom() {
 /** Resumes from the saved cursor, and so gets the notifications that were sent while the page was closed. */
 async function followNotifications() {
   const key = `cursor:${me}`;
-  const notifications = client.subscribe(`user.${me}.msg`, { from: localStorage.getItem(key) ?? "first" });
+  const notifications = client.subscribe(`user.${me}.msg`, { after: localStorage.getItem(key), start: "first" });
   for await (const event of notifications) {
     if (event.type === "gap") showNotification(new Date(), "Some notifications are no longer available.");
     if (event.type === "message") {

@@ -7,7 +7,7 @@ const client = connect("ws://127.0.0.1:7400", { token: () => callBackEnd("GET", 
 onSubmit((text) => callBackEnd("POST", "/messages", text));
 
 async function followMessages() {
-  for await (const event of client.subscribe("chat.general.messages", { from: "first" })) {
+  for await (const event of client.subscribe("chat.general.messages", { start: "first" })) {
     if (event.type === "message") show(`${event.headers.author}: ${event.text()}`);
     if (event.type === "gap") show("Some messages may be missing here.");
   }

@@ -158,6 +158,7 @@ export class Stream {
       body,
       attempt: 1,
       text: () => decoder.decode(body),
+      json: () => JSON.parse(decoder.decode(body)),
       toJSON: messageToJSON,
     } as const;
     this.#push({ event, update: [partition, position], release });

@@ -51,7 +51,7 @@ export class Subscriptions {
     if (group !== undefined && (from || !isGroupName(group))) {
       throw invalidSubscription(
         topic,
-        `a group must be one segment of at most ${GROUP_BYTES_MAX} bytes, without "from"`,
+        `a group must be one segment of at most ${GROUP_BYTES_MAX} bytes, without "start" and "after"`,
       );
     }
     const start = parseFrom(topic, from ?? "new");

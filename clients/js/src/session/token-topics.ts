@@ -83,7 +83,7 @@ export class TokenTopics {
       stream.error =
         error instanceof SubscribeError
           ? error
-          : new SubscribeError("invalid", `the function "from" failed for "${topic}": ${error}`);
+          : new SubscribeError("invalid", `the function "after" failed for "${topic}": ${error}`);
       this.#subscriptions.stop(stream);
       return stream;
     }

@@ -33,8 +33,8 @@ const pending = [];
 
 /** `url` is the client address of the node. */
 export function startMessages(url) {
-  onSubmit("follow-form", ({ filter, from }) => {
-    if (follow(filter.value.trim(), from.value)) filter.value = "";
+  onSubmit("follow-form", ({ filter, start }) => {
+    if (follow(filter.value.trim(), start.value)) filter.value = "";
   });
   onSubmit("publish-form", ({ topic, text }) => publish(topic.value.trim(), text.value));
   byId("clear").addEventListener("click", () => show("events"));
@@ -50,7 +50,10 @@ export function useClient(next) {
   show("follow-result");
   for (const entry of followed.values()) {
     entry.subscription.close();
-    entry.subscription = client.subscribe(entry.filter, { from: entry.subscription.cursor ?? entry.from });
+    entry.subscription = client.subscribe(entry.filter, {
+      after: entry.subscription.cursor,
+      start: entry.start,
+    });
     read(entry);
   }
   showNotices();
@@ -72,12 +75,12 @@ async function publish(topic, text) {
 }
 
 /** Returns whether the subscription was created. */
-function follow(filter, from) {
+function follow(filter, start) {
   show("follow-result");
   try {
     if (followed.has(filter)) throw new Error(`This page is already subscribed to ${filter}`);
-    const subscription = client.subscribe(filter, { from });
-    const entry = { filter, from, subscription, messages: 0, gaps: 0 };
+    const subscription = client.subscribe(filter, { start });
+    const entry = { filter, start, subscription, messages: 0, gaps: 0 };
     list(entry);
     read(entry);
     return true;
