@@ -25,7 +25,7 @@ const NO_MAJORITY = {
     "Start the missing nodes, or repair the network. If they are lost for good, see `multibeam cluster recover --help`.",
 };
 
-export function showHealth(cluster, readiness, alerts) {
+export function showHealth(cluster, readiness, { alerts, silent_nodes: silent, error }) {
   const nodes = allNodes(cluster);
   const down = nodes.filter((node) => node.contact !== "alive");
   const hasNoMajority = nodes.length > 1 && cluster.failures_tolerated === null;
@@ -36,6 +36,10 @@ export function showHealth(cluster, readiness, alerts) {
     ...down.slice(0, NAMED_MAX).map(ofNode),
     ...(hasNoMajority ? [] : ofThisNode(cluster, readiness)),
     ...alerts.filter(({ name }) => !covered.includes(name)).map(ofAlert),
+    ...ofMissingAlerts(
+      silent.filter((id) => !down.some(({ node }) => node === id)),
+      error,
+    ),
   ];
   show("problems", ...problems.map(problemItem));
   showVerdict(...verdict(nodes, down, problems, readiness));
@@ -104,6 +108,15 @@ function ofThisNode(cluster, { ready, why }) {
   if (!ready) return [{ tone: "bad", title: `This node is not ready: ${why.replaceAll("`", "")}.`, remedy }];
   const hasNoController = cluster.cluster && !cluster.leader;
   return hasNoController ? [{ tone: "bad", title: "The cluster has no controller.", remedy }] : [];
+}
+
+/** `silent` has the nodes that did not answer although they are not known to be down. */
+function ofMissingAlerts(silent, error) {
+  if (!error && !silent.length) return [];
+  const remedy = error
+    ? `The request for them failed (${error.message}).`
+    : `There was no answer from ${silent.map(nameOf).join(", ")}.`;
+  return [{ tone: "warn", title: "The list of alerts is incomplete.", remedy }];
 }
 
 /** A warning that is still pending often ends by itself, and gets no color. */

@@ -1,9 +1,9 @@
 // Charts of the last minutes. The nodes record the values, so the charts are complete as soon as the page is opened.
 
 import { get, poll } from "./api.js";
-import { byId, element, show } from "./dom.js";
+import { byId, element, note, show } from "./dom.js";
 import { bytes, clockTime, compact, counted, microseconds, number, percent } from "./format.js";
-import { showUsages } from "./nodes.js";
+import { showUsages, silentNote } from "./nodes.js";
 import uPlot from "./uplot.min.js";
 
 const POLL_PAUSE_MS = 2500;
@@ -87,8 +87,11 @@ export function startCharts() {
 async function update() {
   const nowMs = Date.now();
   const seconds = Math.min(SPAN_SECONDS, Math.ceil(Math.abs(nowMs - loadedAtMs) / 1000) + OVERLAP_SECONDS);
-  // If this fails, the top of the page names the cause.
   const answer = await get("/timeseries", { seconds }).catch(() => undefined);
+  show(
+    "charts-problem",
+    answer ? silentNote(answer) : points.size > 0 && note("These charts are out of date."),
+  );
   if (!answer) return;
   [intervalSeconds, loadedAtMs] = [answer.interval_seconds, nowMs];
   for (const point of answer.points) {

@@ -10,7 +10,8 @@ const STATUS_PAUSE_MS = 1000;
 /** Nodes evaluate their alerts every 5 s. */
 const ALERTS_PAUSE_MS = 2500;
 
-let alerts = [];
+/** The last answer of `/alerts`. `error` is set if a later request has failed. */
+let alerts = { alerts: [], silent_nodes: [] };
 
 export function watchStatus() {
   poll(STATUS_PAUSE_MS, updateStatus);
@@ -35,8 +36,9 @@ async function updateStatus() {
 /** This has its own loop, because it waits for other nodes, and the status does not. */
 async function updateAlerts() {
   try {
-    ({ alerts } = await get("/alerts"));
-  } catch {
-    // `updateStatus` reports why the admin server does not answer.
+    alerts = await get("/alerts");
+  } catch (error) {
+    // `updateStatus` reports a missing token.
+    if (!(error instanceof Refused)) alerts = { ...alerts, error };
   }
 }

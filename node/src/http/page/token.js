@@ -25,7 +25,8 @@ export function onToken(handle) {
 
 export function askForToken(part, reason) {
   reasons.set(part, reason);
-  show("token-reasons", ...[...reasons.values()].map((text) => element("li", "", text)));
+  // A token that is refused for the connection is usually refused for the status too, for the same reason.
+  show("token-reasons", element("li", "", reasons.get("connection") ?? reason));
   byId("access").hidden = false;
   // The focus stays in a field that the user may be typing in.
   if (!document.activeElement.value) byId("token").focus();

@@ -7,15 +7,22 @@ import { silentNote } from "./nodes.js";
 import { bindForm } from "./views.js";
 
 const COLUMNS = [
-  ["Topic", (row) => [code(row.topic), isFilter(row) && tag("filter")]],
-  ["Class", (row) => (row.class === ">" ? "default" : isFilter(row) ? "–" : code(row.class)), "optional"],
+  ["Topic", (row) => [code(row.topic), row.filter && tag("filter")]],
+  [
+    "Class",
+    (row) => (row.class === ">" ? "default" : row.class === null ? "–" : code(row.class)),
+    "optional",
+  ],
   ["Subscribers", (row) => number(row.subscribers), "number"],
-  ["Retained messages", (row) => number(isFilter(row) ? null : row.messages), "number"],
-  ["Memory", (row) => bytes(isFilter(row) ? null : row.bytes), "number optional"],
+  ["Retained messages", (row) => number(row.filter ? null : row.messages), "number"],
+  ["Memory", (row) => bytes(row.filter ? null : row.bytes), "number optional"],
   ["Last message", (row) => ago(row.newest_age_ms), "number optional"],
 ];
 
-const isFilter = (row) => row.class === null;
+/** Explains the subscription that clients have without asking for it, if it is among `names`. */
+export const noticesNote = (names) =>
+  names.includes("sys.>") &&
+  note("Clients subscribe to ", code("sys.>"), " when they connect, to receive notices from the operator.");
 
 export function startTopics() {
   bindForm("topics", (query) => load("topic-list", async () => describe(await get("/topics", query), query)));
@@ -32,6 +39,7 @@ function describe(answer, { prefix }) {
       note(
         `These are the ${answer.topics.length} largest topics. Enter the beginning of a name to find others.`,
       ),
+    noticesNote(answer.topics.map((row) => row.topic)),
     silentNote(answer),
   ];
 }

@@ -4,6 +4,7 @@ import { get, load } from "./api.js";
 import { byId, code, element, empty, note, onSubmit, show, state, table } from "./dom.js";
 import { ago } from "./format.js";
 import { nameOf, silentNote } from "./nodes.js";
+import { noticesNote } from "./topics.js";
 import { currentView, goTo, link, onView } from "./views.js";
 
 /** The tone and the heading of each verdict. The node describes it in a sentence. */
@@ -62,10 +63,8 @@ const firstTopic = ({ connections }) =>
 
 function describeConnections(answer, client) {
   const chip = (name) => (isFilter(name) ? code(name) : link("user", { client, topic: name }, code(name)));
-  const subscriptions = (row) => {
-    const names = row.subscriptions.filter((name) => !name.startsWith("$."));
-    return names.length ? element("div", "chips", ...names.map(chip), row.truncated && "…") : "none";
-  };
+  const subscriptions = ({ subscriptions: names, truncated }) =>
+    names.length ? element("div", "chips", ...names.map(chip), truncated && "…") : "none";
   const list = table(answer.connections, [
     ["Client ID", (row) => code(row.client)],
     ["Address", (row) => code(row.address), "optional"],
@@ -78,6 +77,7 @@ function describeConnections(answer, client) {
   );
   return [
     answer.connections.length ? list : none,
+    noticesNote(answer.connections.flatMap((row) => row.subscriptions)),
     answer.truncated &&
       note(
         `Showing the first ${answer.connections.length} connections. Search for a client ID to see another one.`,
@@ -90,7 +90,11 @@ function describeWhy(answer) {
   const { topic, messages, connections } = answer;
   if (!messages.length) {
     const text = "Nothing was published to this topic, or its messages are no longer retained.";
-    return [empty(`There are no messages in ${topic}`, text), silentNote(answer)];
+    return [
+      empty(`There are no messages in ${topic}`, text),
+      answer.hint && note(answer.hint),
+      silentNote(answer),
+    ];
   }
   const list = table(messages.toReversed(), [
     [
