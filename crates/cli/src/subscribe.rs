@@ -5,7 +5,7 @@ use super::format::{self, Gap};
 use super::stop::{Stop, Stopper};
 use super::{ClientArgs, Failure, client, connected, run_client, values};
 use clap::Args;
-use multibeam_client::{Client, Event, FileCursorStore, Start, SubscribeError, check_group_name};
+use multibeam_client::{Client, Cursor, Event, FileCursorStore, Start, SubscribeError, check_group_name};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -14,9 +14,9 @@ use std::time::SystemTime;
 const EXAMPLES: &str = "Examples:
   multibeam sub alarm.fire
   multibeam sub 'alarm.>' 'chat.7.*' --json
-  multibeam sub alarm.fire --from first --count 10
-  multibeam sub alarm.fire --from 1:42
-  multibeam sub 'price.*' --from values
+  multibeam sub alarm.fire --start first --count 10
+  multibeam sub alarm.fire --after 1:42
+  multibeam sub 'price.*' --start values
   multibeam sub alarm.fire --since 10m
   multibeam sub 'alarm.*' --cursor-file alarms.cursor
   multibeam sub 'device.*.telem' --group archive
@@ -39,23 +39,26 @@ pub(super) struct SubscribeArgs {
     ///
     /// 'new' starts with the next message that is published. 'last' starts with the most recent message of each topic, and
     /// 'first' with the oldest retained message. 'values' starts with the last value of each topic.
+    #[arg(long, value_name = "new|last|first|values", default_value = "new", value_parser = start)]
+    start: Start,
+    /// Start with the first message after this cursor.
     ///
-    /// A cursor starts after that position. For a topic it is a position such as 3:17. For a filter it has a position for
-    /// each partition, such as 0/0=3:17,0/1=3:9.
-    #[arg(long, value_name = "new|last|first|values|CURSOR", default_value = "new", value_parser = start)]
-    from: Start,
+    /// For a topic, a cursor is a position such as 3:17. For a filter, it has a position for each partition, such as
+    /// 0/0=3:17,0/1=3:9.
+    #[arg(long, value_name = "CURSOR", value_parser = cursor, conflicts_with = "start")]
+    after: Option<Cursor>,
     /// Start with the messages from this time on, such as 2026-12-24T18:00:00Z, or 10m for ten minutes ago.
-    #[arg(long, value_name = "TIME", value_parser = values::time, conflicts_with = "from")]
+    #[arg(long, value_name = "TIME", value_parser = values::time, conflicts_with_all = ["start", "after"])]
     since: Option<SystemTime>,
     /// Save the cursor in this file, and resume from it on the next run.
     ///
-    /// The file name must end in .cursor. --from and --since apply only if the file does not exist yet.
+    /// The file name must end in .cursor. --start, --after and --since apply only if the file does not exist yet.
     #[arg(long, value_name = "FILE", value_parser = cursor_file)]
     cursor_file: Option<CursorFile>,
     /// Join this consumer group.
     ///
     /// The members of a group share the messages, so that each message goes to one of them. The cluster stores their progress.
-    #[arg(long, value_name = "NAME", value_parser = group, conflicts_with_all = ["from", "since", "cursor_file"])]
+    #[arg(long, value_name = "NAME", value_parser = group, conflicts_with_all = ["start", "after", "since", "cursor_file"])]
     group: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
@@ -67,10 +70,12 @@ fn start(text: &str) -> Result<Start, String> {
         "last" => Ok(Start::Last),
         "first" => Ok(Start::First),
         "values" => Ok(Start::Values),
-        _ => text.parse().map(Start::After).map_err(|_| {
-            "expected new, last, first, values, or a cursor such as 3:17 or 0/0=3:17,0/1=3:9".to_owned()
-        }),
+        _ => Err("expected new, last, first or values; for a cursor, use --after".to_owned()),
     }
+}
+
+fn cursor(text: &str) -> Result<Cursor, &'static str> {
+    text.parse().map_err(|_| "expected a cursor such as 3:17 or 0/0=3:17,0/1=3:9")
 }
 
 fn group(text: &str) -> Result<String, SubscribeError> {
@@ -107,18 +112,19 @@ fn check(args: &SubscribeArgs) -> Result<(), Failure> {
     if args.topics.len() > 1 && args.cursor_file.is_some() {
         return usage("--cursor-file needs exactly one topic or filter");
     }
-    let Start::After(cursor) = &args.from else { return Ok(()) };
+    let Some(cursor) = &args.after else { return Ok(()) };
     match &args.topics[..] {
         [topic] => {
-            values::check_cursor(topic, cursor).map_err(|why| Failure::Usage(format!("--from: {why}")))
+            values::check_cursor(topic, cursor).map_err(|why| Failure::Usage(format!("--after: {why}")))
         }
-        _ => usage("--from with a cursor needs exactly one topic or filter"),
+        _ => usage("--after needs exactly one topic or filter"),
     }
 }
 
 async fn follow(args: &SubscribeArgs, client: &Client, topic: &str) -> Result<Followed, Failure> {
     let failed = |error: &dyn Display| Failure::Failed(format!("can't subscribe to {topic}: {error}"));
-    let start = args.since.map_or_else(|| args.from.clone(), Start::Since);
+    let after = args.after.clone().map(Start::After);
+    let start = after.or(args.since.map(Start::Since)).unwrap_or_else(|| args.start.clone());
     let stream = match (&args.group, &args.cursor_file) {
         // With manual acks, so that the group gets a message again if it could not be printed.
         (Some(group), _) => Stream::Plain(
@@ -245,16 +251,16 @@ mod tests {
     use multibeam_client::Position;
 
     #[test]
-    fn start_is_a_word_or_a_cursor() {
+    fn start_is_a_word_and_after_is_a_cursor() {
         for (text, expected) in
             [("new", Start::New), ("last", Start::Last), ("first", Start::First), ("values", Start::Values)]
         {
             assert_eq!(start(text), Ok(expected));
         }
-        assert_eq!(start("3:17"), Ok(Position::new(3, 17).into()));
-        assert!(matches!(start("0/1=3:17,0/2=1:1"), Ok(Start::After(cursor)) if cursor.parts().count() == 2));
+        assert_eq!(cursor("3:17").unwrap().position(), Some(Position::new(3, 17)));
+        assert_eq!(cursor("0/1=3:17,0/2=1:1").unwrap().parts().count(), 2);
         for bad in ["", "oldest", "3", "3:", ":17", "3:17:1", "-1:2", "0/1=3:17,0/1=3:18"] {
-            assert!(start(bad).is_err(), "{bad}");
+            assert!(start(bad).is_err() && cursor(bad).is_err(), "{bad}");
         }
     }
 

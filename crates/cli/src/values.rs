@@ -27,7 +27,9 @@ pub(super) fn check_cursor(topic: &str, cursor: &Cursor) -> Result<(), &'static 
         (true, Some(_)) => {
             Err("the cursor of a filter needs a position for each partition, such as 0/0=3:17,0/1=3:9")
         }
-        (false, None) => Err("the cursor of a topic is one position, such as 3:17"),
+        (false, None) => Err(
+            "the cursor for a topic must be a single position, such as 3:17; a list of partitions is only for filters",
+        ),
         (true, None) | (false, Some(_)) => Ok(()),
     }
 }

@@ -30,17 +30,18 @@ fn wrong_arguments() {
         ("pub a.b x --header $a:1", &["--header", "reserved"]),
         ("pub a.b x --header a:1 --header a:2", &["--header", "same name"]),
         ("sub a --since yesterday", &["--since", "10m"]),
-        ("sub a --since 10m --from first", &["--since", "--from"]),
+        ("sub a --since 10m --start first", &["--since", "--start"]),
         ("sub a --since 10m --group g", &["--since", "--group"]),
         ("sub", &["TOPIC|FILTER"]),
         ("sub a.b*", &["a.b*", "whole segment"]),
         ("sub a.>.b", &["a.>.b", "the last segment"]),
-        ("sub a --from yesterday", &["yesterday", "3:17"]),
-        ("sub a.* --from 3:17", &["--from", "each partition", "0/0=3:17"]),
-        ("sub a --from 0/0=3:17", &["--from", "one position"]),
-        ("sub a b --from 3:17", &["--from", "one topic or filter"]),
+        ("sub a --after yesterday", &["yesterday", "3:17"]),
+        ("sub a --start 3:17", &["first", "--after"]),
+        ("sub a.* --after 3:17", &["--after", "each partition", "0/0=3:17"]),
+        ("sub a --after 0/0=3:17", &["--after", "single position"]),
+        ("sub a b --after 3:17", &["--after", "one topic or filter"]),
         ("sub a b --cursor-file x.cursor", &["--cursor-file", "one topic or filter"]),
-        ("sub a --group g --from first", &["--group", "--from"]),
+        ("sub a --group g --start first", &["--group", "--start"]),
         ("sub a --group g --cursor-file x.cursor", &["--group", "--cursor-file"]),
         ("sub a --group a.b", &["--group", "without dots"]),
         ("sub a --cursor-file x", &["--cursor-file", "alarms.cursor"]),
@@ -202,10 +203,10 @@ fn pub_reads_messages_from_standard_input() {
     assert!(published.stdout.starts_with("3 messages stored in a.b"), "{published:?}");
 
     let [start, second] = [0, 1].map(|offset| format!("{}:{offset}", node.generation()));
-    let sub = Subscriber::start(node.clients(), &["a.b"], &["--from", &second, "--count", "2", "--json"]);
+    let sub = Subscriber::start(node.clients(), &["a.b"], &["--after", &second, "--count", "2", "--json"]);
     let received = sub.end().good().messages();
     assert_eq!((&received[0]["text"], &received[1]["base64"]), (&json!("two"), &json!("/w==")));
-    let sub = Subscriber::start(node.clients(), &["a.b"], &["--from", &start, "--count", "1"]);
+    let sub = Subscriber::start(node.clients(), &["a.b"], &["--after", &start, "--count", "1"]);
     assert_eq!(sub.end().good().stdout, format!("a.b {second} one\n"));
 }
 
@@ -229,7 +230,7 @@ fn cursor_from_before_a_restart_gets_a_gap() {
         assert!(now > before, "{now} after {before}");
         publish(&node, &["a.b", "new", "--count", "5"]);
         let from = format!("{before}:2");
-        let args = ["--from", &from, "--count", "5"];
+        let args = ["--after", &from, "--count", "5"];
         let json = output(client("sub", node.clients(), &[&["a.b"][..], &args, &["--json"]].concat())).good();
         let gap = json!(from);
         let found = json.json();

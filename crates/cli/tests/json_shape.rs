@@ -21,7 +21,7 @@ fn events_are_the_same_in_sub_history_and_both_http_interfaces() {
     assert_eq!(history.json(), expected);
 
     let sub =
-        output(client("sub", node.clients(), &["a.b", "--from", &start, "--count", "2", "--json"])).good();
+        output(client("sub", node.clients(), &["a.b", "--after", &start, "--count", "2", "--json"])).good();
     let mut stream = Events::open(&node, &format!("topic=a.b&after={start}"), "", &[]);
     let streamed = ["subscribed", "gap", "message", "message"].map(|name| stream.next(name));
     assert_eq!(sub.json(), streamed);

@@ -1,4 +1,4 @@
-//! Last values: `pub --last-value` and `sub --from values`, on one node and in a cluster.
+//! Last values: `pub --last-value` and `sub --start values`, on one node and in a cluster.
 
 use crate::command_line::{PROGRAM, Subscriber, client, node, output, publish};
 use crate::node_process::NodeProcess;
@@ -13,7 +13,7 @@ const CLASS: &str = "[[class]]\npattern = 'price.*'\npartitions = 4\nretain_mess
 /// The bodies of the first `count` messages that a subscriber from the values gets, sorted.
 #[track_caller]
 fn values(node: &NodeProcess, topic: &str, count: usize) -> Vec<String> {
-    let args = [topic, "--from", "values", "--count", &count.to_string(), "--json"];
+    let args = [topic, "--start", "values", "--count", &count.to_string(), "--json"];
     let ended = output(client("sub", node.clients(), &args)).good();
     assert!(ended.json().iter().all(|line| line["type"] != "gap"), "{ended:?}");
     assert!(ended.messages().iter().all(|message| message["last_value"] == true), "{ended:?}");
@@ -41,7 +41,7 @@ fn empty_last_value_deletes_the_value_and_is_delivered() {
     publish(&node, &["alarm.fire", "on", "--last-value"]);
     publish(&node, &["alarm.water", "off", "--last-value"]);
     let subscribe = |count| {
-        Subscriber::start(node.clients(), &["alarm.*"], &["--from", "values", "--count", count, "--json"])
+        Subscriber::start(node.clients(), &["alarm.*"], &["--start", "values", "--count", count, "--json"])
     };
     let mut early = subscribe("3");
     for body in ["on", "off"] {

@@ -238,7 +238,7 @@ fn headers_are_shown_in_json_but_not_in_text() {
     let node = node();
     publish(&node, &["a.b", "x", "--header", "link:http://a:1", "--header", "empty:"]);
     publish(&node, &["a.b", "y"]);
-    let sub = ["a.b", "--from", "first", "--count", "2", "--json"];
+    let sub = ["a.b", "--start", "first", "--count", "2", "--json"];
     for (command, args) in [("sub", &sub[..]), ("history", &["a.b", "--json"])] {
         let messages = output(client(command, node.clients(), args)).good().messages();
         assert_eq!(messages[0]["headers"], json!({ "link": "http://a:1", "empty": "" }));

@@ -133,7 +133,7 @@ fn python_client_stores_each_line_once_over_reconnects() {
     let ended = crate::command_line::ended(child);
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert_eq!(ended.stderr.matches("disconnected").count(), 5, "{}", ended.stderr);
-    let args = ["log.web", "--from", "first", "--count", &LINES.to_string(), "--json"];
+    let args = ["log.web", "--start", "first", "--count", &LINES.to_string(), "--json"];
     let bodies = output(client("sub", node.clients(), &args)).good().bodies();
     assert!(bodies.iter().map(String::as_str).eq((0..LINES).map(|line| format!("line {line}"))));
     assert_eq!(node.metric("multibeam_stored_total", ""), LINES, "a line is stored twice");

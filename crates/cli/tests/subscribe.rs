@@ -32,8 +32,9 @@ fn sub_prints_its_start_position() {
     let node = NodeProcess::start(Command::new(PROGRAM), "shards = 1\n");
     publish(&node, &["a.b", "x", "--count", "3"]);
     let generation = node.generation();
-    for (from, after, replayed) in [("first", 0, 3), ("last", 2, 1), (&format!("{generation}:1"), 1, 2)] {
-        let ended = output(client("sub", node.clients(), &["a.b", "--from", from, "--count", "1"])).good();
+    let cursor = format!("--after={generation}:1");
+    for (option, after, replayed) in [("--start=first", 0, 3), ("--start=last", 2, 1), (&cursor, 1, 2)] {
+        let ended = output(client("sub", node.clients(), &["a.b", option, "--count", "1"])).good();
         let start = format!(
             "starting after {generation}:{after}, newest message at {generation}:3; replaying {replayed} "
         );
@@ -49,7 +50,7 @@ fn cursor_file_resumes_the_last_run() {
     let file = dir.join("new/place.cursor");
     let file = file.to_str().unwrap();
     let run = |count: &str| {
-        let args = ["a.b", "--from", "first", "--cursor-file", file, "--count", count, "--json"];
+        let args = ["a.b", "--start", "first", "--cursor-file", file, "--count", count, "--json"];
         output(client("sub", node.clients(), &args)).good().bodies()
     };
     for body in ["1", "2", "3", "4", "5"] {
@@ -139,7 +140,7 @@ fn sub_resumes_a_filter() {
     let file = dir.join("alarms.cursor");
     let file = file.to_str().unwrap();
     let run = |count: &str| {
-        let args = ["alarm.>", "--from", "first", "--cursor-file", file, "--count", count, "--json"];
+        let args = ["alarm.>", "--start", "first", "--cursor-file", file, "--count", count, "--json"];
         output(client("sub", node.clients(), &args)).good()
     };
     for topic in ["alarm.fire", "alarm.water", "alarm.fire.north", "chat.room"] {
