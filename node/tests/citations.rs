@@ -37,7 +37,11 @@ impl Known {
                 .map(str::to_owned)
                 .collect()
         };
-        let names = [("internals/cluster.md", 'R'), ("internals/architecture.md", 'R'), ("reference/guarantees.md", 'P')];
+        let names = [
+            ("internals/cluster.md", 'R'),
+            ("internals/architecture.md", 'R'),
+            ("reference/guarantees.md", 'P'),
+        ];
         let names = names.into_iter().flat_map(|(document, kind)| defined_in(document, kind)).collect();
         let decisions = files.iter().filter_map(|file| file.strip_prefix("/docs/internals/decisions/"));
         let decisions = decisions.filter_map(leading_number).collect();

@@ -192,7 +192,7 @@ fn failover_measures_how_long_clients_wait() {
     let args = ["failover", "--runs", "1", "--victim", "leader", "--fault", "kill", "--json"];
     let Output { status, stdout, stderr } = bench(&args);
     let stderr = String::from_utf8(stderr).unwrap();
-    if stderr.contains("it needs root") {
+    if stderr.contains("run this command as root") {
         println!("*** SKIPPED: no network namespaces here: {stderr}");
         return;
     }

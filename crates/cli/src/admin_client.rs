@@ -170,14 +170,16 @@ impl Asking {
     async fn open_by(connector: &impl Connector, node: SocketAddr) -> Result<Self, String> {
         let stream = connector.connect(&node.to_string()).await.map_err(|error| {
             let advice = "start a node with 'multibeam serve', or choose another one with --admin IP:PORT";
-            match error.kind() {
-                ErrorKind::ConnectionRefused => format!("nothing listens at {node}; {advice}"),
-                // The kind of all errors of TLS.
-                ErrorKind::InvalidData => format!(
+            if error.kind() == ErrorKind::ConnectionRefused {
+                format!("nothing listens at {node}; {advice}")
+            } else if error.kind() == ErrorKind::InvalidData {
+                // This is the kind of all errors of TLS.
+                format!(
                     "can't connect to {node} with TLS: {error}; check that the node uses TLS, that its certificate names \
                      this IP address, and that --tls-ca is the CA that issued it"
-                ),
-                _ => format!("can't connect to {node}: {error}; {advice}"),
+                )
+            } else {
+                format!("can't connect to {node}: {error}; {advice}")
             }
         })?;
         let handshake = http1::handshake(TokioIo::new(Box::new(stream) as Box<dyn Stream>)).await;

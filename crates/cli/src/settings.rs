@@ -98,7 +98,7 @@ fn warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
         ),
         (
             config.shards > cores.max(2),
-            "there are more shards than processors, so they wait for each other; lower shards",
+            "there are more shards than processors, so shards compete for CPU time; reduce the setting 'shards'",
         ),
         (
             shard.publish_deadline < Duration::from_secs(3),

@@ -47,6 +47,7 @@ async fn subscribed(client: &Client, topic: &str) -> Subscription {
     subscription
 }
 
+#[expect(clippy::wildcard_enum_match_arm, reason = "any other event fails the test")]
 async fn text(subscription: &mut Subscription) -> String {
     loop {
         match soon(subscription.next()).await {
@@ -129,6 +130,7 @@ async fn slow_handler_keeps_its_connection() {
     assert_eq!((text(&mut slow).await.as_str(), client.stats().connects), ("2", 1));
 }
 
+#[expect(clippy::wildcard_enum_match_arm, reason = "any other event fails the test")]
 async fn next_change(presence: &mut Presence) -> String {
     match soon(presence.next()).await {
         PresenceEvent::Joined(member) => format!("+{}", member.info["name"].as_str().unwrap()),

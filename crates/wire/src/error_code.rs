@@ -86,8 +86,7 @@ error_codes! {
     /// The partition of this topic is offline, because it has no leader or too few replicas. Retry later; 'multibeam
     /// cluster status' shows the cause.
     Offline = 18 "OFFLINE",
-    /// The client has no right to this topic or filter. Check the rights in its token. Joining a group also needs the
-    /// right to subscribe to '$group.NAME'.
+    /// The client has no right to make this request. Check the rights in its token.
     Forbidden = 19 "FORBIDDEN",
     /// The group name is invalid. It must be a single segment of a topic name, without dots, spaces or wildcards.
     GroupInvalid = 20 "GROUP_INVALID",

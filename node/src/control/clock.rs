@@ -86,10 +86,10 @@ impl<P: Platform> Cluster<P> {
         let ahead_ms = self.agreed_ms().map_or(0, |agreed_ms| metadata.epoch().saturating_sub(agreed_ms));
         if ahead_ms > CLOCK_DIFFERENCE_MAX_MS {
             warnings.push(format!(
-                "The cluster's epoch, which is derived from the time, is {} s ahead of the clocks of the \
-                 voters. Most of these clocks are wrong, or were wrong earlier. Until they catch up, do \
+                "The cluster's epoch is {} s ahead of the voters' clocks. Epochs are taken from these clocks, so \
+                 most of them are wrong now or were wrong earlier. Until the clocks have passed the epoch, do \
                  not restore copies of data directories; use 'multibeam cluster backup' and 'multibeam \
-                 cluster restore'.",
+                 cluster restore' instead.",
                 ahead_ms / 1000
             ));
         }

@@ -75,7 +75,7 @@ impl EventLog {
                             %peer,
                             %address,
                             epoch,
-                            "member removed: it stopped responding; start it again, or run 'multibeam \
+                            "member failed: it stopped responding; start it again, or run 'multibeam \
                              cluster remove' if it is permanently gone"
                         )
                     }
@@ -85,7 +85,7 @@ impl EventLog {
                             %peer,
                             %address,
                             epoch,
-                            "member removed: it could not exchange data with all others; check the network \
+                            "member excluded: it could not exchange data with all others; check the network \
                              and firewalls between the nodes"
                         );
                     }
@@ -96,7 +96,7 @@ impl EventLog {
                             %address,
                             epoch,
                             reason = reason.map(Departure::label),
-                            "member removed"
+                            "member left"
                         )
                     }
                 }

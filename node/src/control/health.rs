@@ -79,6 +79,22 @@ fn absence(AbsentStatus { node, address, state, silence_ms, .. }: &AbsentStatus)
     })
 }
 
+/// Explains why the cluster would not survive the failure of a voter.
+fn no_tolerance(present: usize, voters: usize) -> String {
+    if present < voters {
+        format!("One more failure will stop the cluster: only {present} of {voters} voters are left.")
+    } else if voters < 3 {
+        format!(
+            "One failure can stop the cluster, because the number of voters is {voters}. To survive a \
+             failure, it needs at least three nodes and three voters."
+        )
+    } else {
+        "One failure can stop the cluster until a change of the voters is complete. This is normal for a \
+         moment after a node has joined."
+            .to_owned()
+    }
+}
+
 /// Describes the risks to the availability of the cluster. Each has a key that stays the same while the risk lasts.
 fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str, DiskId), String)> {
     let (metadata, voters) = (agent.metadata(), agent.voters().all().count());
@@ -111,19 +127,7 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
                  others or repair the network."
             ),
         ),
-        Some(0) if present < voters => add(
-            "tolerance",
-            all,
-            format!("One more failure will stop the cluster: only {present} of {voters} voters are left."),
-        ),
-        Some(0) => add(
-            "tolerance",
-            all,
-            format!(
-                "One failure can stop the cluster, because the number of voters is {voters}. To survive a \
-                 failure, it needs at least three nodes and three voters."
-            ),
-        ),
+        Some(0) => add("tolerance", all, no_tolerance(present, voters)),
         Some(_) if !critical_zones.is_empty() => add(
             "zones",
             all,
@@ -200,5 +204,17 @@ impl<P: Platform> Cluster<P> {
                 found.insert(key, times);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lack_of_tolerance_has_the_right_reason() {
+        assert!(no_tolerance(2, 3).contains("only 2 of 3 voters"));
+        assert!(no_tolerance(1, 1).contains("the number of voters is 1"));
+        assert!(no_tolerance(3, 3).contains("change of the voters"));
     }
 }

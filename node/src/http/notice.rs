@@ -78,7 +78,10 @@ pub(super) async fn store(admin: &Admin, home: ShardId, request: PublishRequest)
         Ok(Some(Err(PublishRefusal { code, outcome: Outcome::NotStored }))) => refused(code.sentence()),
         Ok(Some(Err(PublishRefusal { code, outcome: Outcome::Unknown }))) => unknown(code.sentence()),
         Ok(None) => refused("the node has too many requests or is stopping; try again"),
-        Err(_) => unknown(&format!("no answer within {} s; see /healthz", PUBLISH_TIMEOUT.as_secs())),
+        Err(_) => unknown(&format!(
+            "the publish was not confirmed within {} s; check this node's health at /healthz",
+            PUBLISH_TIMEOUT.as_secs()
+        )),
     }
 }
 

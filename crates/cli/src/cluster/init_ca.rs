@@ -96,7 +96,8 @@ pub(super) fn init_ca(args: &InitCaArgs) -> Result<(), Failure> {
     // Ignore the error if standard output is closed.
     let _ = io::stdout().write_all(text.as_bytes());
     eprintln!(
-        "for tests only: {} can issue a certificate for any node; do not copy it to nodes, or delete it",
+        "for tests only: {} can issue a certificate for any node; do not copy it to nodes, but keep it in a \
+         safe place, because you need it to add or replace a node",
         out.join("ca.key").display()
     );
     Ok(())

@@ -70,8 +70,9 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     let mut problems = Vec::new();
     if status.cluster.is_empty() {
         problems.push("this node belongs to no cluster: run 'multibeam cluster bootstrap'".to_owned());
-    }
-    if status.isolated {
+    } else if status.isolated && status.absent.is_empty() && status.links.iter().all(is_healthy) {
+        problems.push("this node is isolated although its links work; this is normal for a moment after a bootstrap or a start".to_owned());
+    } else if status.isolated {
         problems.push("this node is isolated: it can't reach a majority of the voters; check the network, and that the other nodes are running".to_owned());
     }
     if status.leader.is_empty() && !status.cluster.is_empty() {
@@ -399,7 +400,7 @@ mod tests {
             ClusterStatus { cluster: String::new(), isolated: true, leader: String::new(), ..status() };
         let text = text(&alone);
         assert!(
-            text.contains("bootstrap") && text.contains("isolated") && text.contains("leader -"),
+            text.contains("bootstrap") && !text.contains("isolated") && text.contains("leader -"),
             "{text}"
         );
     }
@@ -421,5 +422,13 @@ mod tests {
         let moving = (0..4096).map(|index| record(&format!("0/{index}"), "moving")).collect();
         let problems = problems(&ClusterStatus { records: moving, ..healthy });
         assert!(problems[0].ends_with("(0/0, 0/1, 0/2, 0/3, 0/4, ...)"), "{problems:?}");
+    }
+
+    #[test]
+    fn network_is_blamed_only_if_a_link_does_not_work() {
+        let cut_off = ClusterStatus { isolated: true, absent: Vec::new(), ..status() };
+        assert!(problems(&cut_off)[0].contains("check the network"));
+        let links = vec![LinkStatus { accepted: true, contact: "alive".into(), ..cut_off.links[0].clone() }];
+        assert!(problems(&ClusterStatus { links, ..cut_off })[0].contains("its links work"));
     }
 }

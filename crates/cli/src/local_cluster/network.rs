@@ -138,5 +138,8 @@ fn ip(args: &str) -> Result<(), String> {
         return Ok(());
     }
     let error = String::from_utf8_lossy(&output.stderr);
-    Err(format!("'ip {args}' failed ({}); it needs root, veth and bridges", error.trim()))
+    Err(format!(
+        "'ip {args}' failed ({}); run this command as root, on a kernel that supports veth devices and bridges",
+        error.trim()
+    ))
 }

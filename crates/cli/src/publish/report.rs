@@ -108,12 +108,12 @@ impl<'a> Report<'a> {
             Err(error) => {
                 let outcome = if error.is_not_stored() { Outcome::NotStored } else { Outcome::Unknown };
                 self.count_failure(number, outcome, error.to_string());
-                self.print(|index| match &error {
-                    PublishError::Keys(keys) => {
+                self.print(|index| {
+                    if let PublishError::Keys(keys) = &error {
                         Some(keys.results.get(index)?.as_ref().copied().map_err(refusal))
-                    }
-                    PublishError::Refused(refused) => Some(Err(refusal(refused))),
-                    _ => {
+                    } else if let PublishError::Refused(refused) = &error {
+                        Some(Err(refusal(refused)))
+                    } else {
                         Some(Err(ErrorBody::new(&error, error.code().map(Into::into)).with_outcome(outcome)))
                     }
                 });
